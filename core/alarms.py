@@ -23,7 +23,7 @@ from .wire.proto import rpc_pb2 as rpc
 __all__ = ["Alarm", "Alarms"]
 
 _KEY = Layout(">Qi")
-_REFUSED_WHEN_CORRUPT: Final = (
+_REJECTED_WHEN_CORRUPT: Final = (
     Command.PUT, Command.DELETE_RANGE, Command.TXN, Command.COMPACTION, Command.LEASE_GRANT,
     Command.LEASE_REVOKE, Command.LEASE_EXPIRE, Command.MACHINE_CALL,
 )  # fmt: skip
@@ -60,25 +60,25 @@ class Alarms:
     def handle(self, payload: bytes) -> tuple[bytes, Delta]:
         """Apply an ``AlarmRequest``."""
         request = rpc.AlarmRequest.FromString(payload)
-        asked = Alarm(request.memberID, request.alarm)
-        shown: tuple[Alarm, ...] = ()
+        requested = Alarm(request.memberID, request.alarm)
+        reported: tuple[Alarm, ...] = ()
         if request.action == rpc.AlarmRequest.GET:
-            shown = tuple(alarm for alarm in self.raised if request.alarm in (rpc.NONE, alarm.kind))
+            reported = tuple(alarm for alarm in self.raised if request.alarm in (rpc.NONE, alarm.kind))
         elif request.action == rpc.AlarmRequest.DEACTIVATE:
-            shown = (asked,) if asked in self.raised else ()
-            self.raised = tuple(alarm for alarm in self.raised if alarm != asked)
-            self._change("alarm", _KEY.pack(asked.member, asked.kind), None)
-        elif request.action == rpc.AlarmRequest.ACTIVATE and asked != Alarm(0, rpc.NONE):
-            shown = (asked,)
-            if asked not in self.raised:
-                self.raised = tuple(sorted((*self.raised, asked)))
-                self._change("alarm", _KEY.pack(asked.member, asked.kind), b"")
-        members = [rpc.AlarmMember(memberID=alarm.member, alarm=alarm.kind) for alarm in shown]  # type: ignore[arg-type]
+            reported = (requested,) if requested in self.raised else ()
+            self.raised = tuple(alarm for alarm in self.raised if alarm != requested)
+            self._change("alarm", _KEY.pack(requested.member, requested.kind), None)
+        elif request.action == rpc.AlarmRequest.ACTIVATE and requested != Alarm(0, rpc.NONE):
+            reported = (requested,)
+            if requested not in self.raised:
+                self.raised = tuple(sorted((*self.raised, requested)))
+                self._change("alarm", _KEY.pack(requested.member, requested.kind), b"")
+        members = [rpc.AlarmMember(memberID=alarm.member, alarm=alarm.kind) for alarm in reported]  # type: ignore[arg-type]
         return rpc.AlarmResponse(alarms=members).SerializeToString(), ()
 
-    def refuse(self, kind: int, payload: bytes, apply_version: int) -> None:
+    def check_command(self, kind: int, payload: bytes, apply_version: int) -> None:
         """Raise ``RpcError`` (CORRUPT or NO_SPACE) if an active alarm rejects the command."""
-        writes = kind in _REFUSED_WHEN_CORRUPT or (kind in _V2_COMMANDS and apply_version >= STATE_HASH)
+        writes = kind in _REJECTED_WHEN_CORRUPT or (kind in _V2_COMMANDS and apply_version >= STATE_HASH)
         if writes and any(alarm.kind == rpc.CORRUPT for alarm in self.raised):
             raise rpc_errors.CORRUPT.with_traceback(None)
         if any(alarm.kind == rpc.NOSPACE for alarm in self.raised):

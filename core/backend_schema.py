@@ -24,8 +24,8 @@ from .mvcc.chunks import (
     Rows,
     decode_gone,
     decode_index,
-    place_of,
-    place_of_key,
+    position_of,
+    position_of_key,
 )
 from .mvcc.record import Record
 from .raft.types import SnapshotMeta
@@ -134,7 +134,7 @@ def load_machine(rows: Rows, custom: Iterable[Definition] = ()) -> LoadedState:
             chunk = decode_index(index)
             count, dropped = len(chunk), gone.get(key)
             if dropped:
-                chunk = [record for record in chunk if place_of(record) not in dropped]
+                chunk = [record for record in chunk if position_of(record) not in dropped]
             yield from chunk
             old = not chunk or chunk[0].mod_revision <= meta.compacted
             found.append((key, count, chunk if old else []))
@@ -143,8 +143,8 @@ def load_machine(rows: Rows, custom: Iterable[Definition] = ()) -> LoadedState:
     machine.applied_index, machine.applied_term = meta.index, meta.term
     holds = machine.store.holds
     for key, count, chunk in found:
-        chunks.add(place_of_key(key), count, sorted(gone.get(key, ())))
+        chunks.add(position_of_key(key), count, sorted(gone.get(key, ())))
         for record in chunk:
             if not holds(record.key, record.mod_revision, record.sub):
-                chunks.drop(place_of(record))
+                chunks.drop(position_of(record))
     return LoadedState(machine, chunks, meta)

@@ -27,7 +27,7 @@ from .raft.types import (
 )
 from .wire.proto import rpc_pb2 as rpc
 
-__all__ = ["ForceNewClusterError", "stand_alone"]
+__all__ = ["ForceNewClusterError", "force_new_cluster"]
 
 _HEADER = Layout(">BQQ")
 
@@ -36,7 +36,7 @@ class ForceNewClusterError(Rejected):
     """This member's data cannot be turned into a single-member cluster. Nothing was written."""
 
 
-def stand_alone(
+def force_new_cluster(
     own_id: int,
     hard_state: HardState,
     entries: tuple[Entry, ...],
@@ -65,16 +65,16 @@ def stand_alone(
             _change(voters, learners, entry)
     last = entries[-1] if entries else None
     end = last.index if last is not None else applied
-    everybody = sorted({**voters, **learners})
-    if everybody and own_id not in everybody:
+    member_ids = sorted({**voters, **learners})
+    if member_ids and own_id not in member_ids:
         raise ForceNewClusterError(
             f"member {own_id:x} is not a member according to its own log: it was removed or never added"
         )
     commands: list[tuple[MemberCommand, rpc.Member]] = []
     if own_id not in voters:
-        command = MemberCommand.PROMOTE if everybody else MemberCommand.ADD
-        commands.append((command, rpc.Member(ID=own_id, peerURLs=() if everybody else own_urls)))
-    commands += [(MemberCommand.REMOVE, rpc.Member(ID=other)) for other in everybody if other != own_id]
+        command = MemberCommand.PROMOTE if member_ids else MemberCommand.ADD
+        commands.append((command, rpc.Member(ID=own_id, peerURLs=() if member_ids else own_urls)))
+    commands += [(MemberCommand.REMOVE, rpc.Member(ID=other)) for other in member_ids if other != own_id]
     term = hard_state.current_term + 1
     added = tuple(
         Entry(term, end + number, _command(command, member), EntryKind.CONF_CHANGE)

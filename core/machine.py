@@ -23,9 +23,9 @@ from google.protobuf.message import DecodeError
 from . import rpc_errors, serialize
 from .alarms import Alarm, Alarms
 from .apply_version import INTRODUCED_IN, ApplyVersion
-from .auth.commands import AUTH_COMMANDS, AuthCommands, refusal, unwrap
+from .auth.commands import AUTH_COMMANDS, AuthCommands, authorize_command, unwrap
 from .auth.store import AuthStore
-from .auth.values import NOBODY
+from .auth.values import ANONYMOUS
 from .command import COUNTED_BY_V2, HEADER, ApplyResult, Command, Handled, encode_command
 from .errors import CannotApply, Corruption
 from .lease.commands import LeaseCommands
@@ -33,9 +33,9 @@ from .lease.lessor import Lessor
 from .members import Members
 from .mvcc.counters import Counters
 from .mvcc.evaluate import evaluate_delete, evaluate_put, evaluate_txn
-from .mvcc.incremental import PAGE_KEYS, Steps, begun, finish
-from .mvcc.pagination import answer_in_pages, answer_in_slices, range_is_long
-from .mvcc.ranges import answer_range
+from .mvcc.incremental import PAGE_KEYS, Steps, finish, run_first_step
+from .mvcc.pagination import range_is_long, serve_range_in_pages, serve_range_in_slices
+from .mvcc.ranges import serve_range
 from .mvcc.record import Delta, Event, Record
 from .mvcc.store import Store
 from .mvcc.validate import check_compaction
@@ -108,7 +108,7 @@ class Machine:
             **self._leases.handlers(),
             **self.members.handlers(),
             **self.custom.handlers(),
-            **AuthCommands(self.auth, lambda: self.applied_index).table(),
+            **AuthCommands(self.auth, lambda: self.applied_index).handlers(),
             Command.CAPTURE_STATE: partial(self.captures.handle, self),
             Command.V2_WRITE: self._v2_write,
             Command.V2_EXPIRE: self._v2_expire,
@@ -160,7 +160,7 @@ class Machine:
             RpcError: FUTURE_REVISION or COMPACTED.
         """
         self.tally.ranges += 1
-        return self.store.revision, answer_range(self.store, request)
+        return self.store.revision, serve_range(self.store, request)
 
     def range_is_long(self, request: rpc.RangeRequest) -> bool:
         """Return whether the range is large enough to need ``range_in_pages``."""
@@ -170,12 +170,12 @@ class Machine:
         """Like ``range``, but read one page per step at the initial revision and return the body in parts."""
         self.tally.ranges += 1
         revision = self.store.revision
-        return revision, (yield from answer_in_pages(self.store, request))
+        return revision, (yield from serve_range_in_pages(self.store, request))
 
     def range_in_slices(self, request: rpc.RangeRequest) -> Generator[list[bytes], None, None]:
         """Like ``range_in_pages``, but yield the parts of the body as they are produced."""
         self.tally.ranges += 1
-        return answer_in_slices(self.store, request)
+        return serve_range_in_slices(self.store, request)
 
     def read_txn(self, request: rpc.TxnRequest) -> Steps[tuple[int, list[bytes]]]:
         """Serve a read-only transaction (``evaluate.is_read_only``) incrementally, like
@@ -227,7 +227,7 @@ class Machine:
         error: RpcError
         try:
             if self.auth.enabled or kind == _AS_USER:
-                kind, payload = self._admit(kind, payload)
+                kind, payload = self._authorize(kind, payload)
             handler = self._handlers.get(kind)
             if handler is None:
                 raise CannotApply(
@@ -237,10 +237,10 @@ class Machine:
             if kind in INTRODUCED_IN and (rejection := self.apply_version.rejection(kind)):
                 raise rejection
             if self._alarms.raised:
-                self._alarms.refuse(kind, payload, self.apply_version.active)
+                self._alarms.check_command(kind, payload, self.apply_version.active)
             handled = handler(payload)
-        except RpcError as refused:
-            error = refused.with_traceback(None)
+        except RpcError as rejected:
+            error = rejected.with_traceback(None)
         except CannotApply:
             self.applied_index, self.applied_term = entry.index - 1, before
             raise
@@ -265,29 +265,29 @@ class Machine:
         delta: Delta = ()
         try:
             parts, delta = yield from steps
-        except RpcError as refused:
-            error = refused.with_traceback(None)
+        except RpcError as rejected:
+            error = rejected.with_traceback(None)
         self.applied_index, self.applied_term = entry.index, entry.term
         return ApplyResult(member, sequence, self.store.revision, b"", error, delta, tuple(parts))
 
-    def _admit(self, kind: int, payload: bytes) -> tuple[int, bytes]:
+    def _authorize(self, kind: int, payload: bytes) -> tuple[int, bytes]:
         """Unwrap the command and authorize it. Raises ``RpcError`` if the user lacks permission."""
-        who = NOBODY
+        identity = ANONYMOUS
         if kind == _AS_USER:
-            who, kind, payload = unwrap(payload)
+            identity, kind, payload = unwrap(payload)
             if kind == _AS_USER:  # malformed for every build, so not a reason to stop the member
                 raise rpc_errors.unknown_request("nested user envelope")
         if self.auth.enabled:
-            error = refusal(self.auth, self.lessor, who, kind, payload)
+            error = authorize_command(self.auth, self.lessor, identity, kind, payload)
             if error is not None:
                 raise error.with_traceback(None)
         return kind, payload
 
     def _advance(self, delta: Delta) -> None:
         self.store.advance(delta)
-        self._hang(delta)
+        self._update_lease_keys(delta)
 
-    def _hang(self, events: Iterable[Event]) -> None:
+    def _update_lease_keys(self, events: Iterable[Event]) -> None:
         """Attach keys to leases and detach them according to ``events``."""
         for event in events:
             record, previous = event.record, event.previous
@@ -299,7 +299,7 @@ class Machine:
     def _advance_in_pages(self, delta: Delta) -> Steps[None]:
         """Like ``_advance``, but one page per step. Lease attachments are updated along the way."""
         for first in range(0, len(delta), PAGE_KEYS):
-            self._hang(delta[first : first + PAGE_KEYS])
+            self._update_lease_keys(delta[first : first + PAGE_KEYS])
             yield
         yield from self.store.advance_in_pages(delta)
 
@@ -307,24 +307,24 @@ class Machine:
         return evaluate_put(self.store, rpc.PutRequest.FromString(payload), self.lessor, self.tally)
 
     def _delete_range(self, payload: bytes) -> Handled:
-        return self._carried_out(
+        return self._apply_evaluation(
             evaluate_delete(self.store, rpc.DeleteRangeRequest.FromString(payload), self.tally)
         )
 
     def _txn(self, payload: bytes) -> Handled:
         request = rpc.TxnRequest.FromString(payload)
-        return self._carried_out(evaluate_txn(self.store, request, self.lessor, self.tally))
+        return self._apply_evaluation(evaluate_txn(self.store, request, self.lessor, self.tally))
 
-    def _carried_out(self, evaluation: Steps[tuple[list[bytes], Delta]]) -> Handled:
+    def _apply_evaluation(self, evaluation: Steps[tuple[list[bytes], Delta]]) -> Handled:
         """Return the evaluation's result directly if it is cheap and small, otherwise a generator."""
-        result = begun(evaluation)
+        result = run_first_step(evaluation)
         if isinstance(result, tuple):
             parts, delta = result
             if len(delta) <= PAGE_KEYS:
                 return b"".join(parts), delta
-        return self._carry_out(result)
+        return self._apply_in_steps(result)
 
-    def _carry_out(
+    def _apply_in_steps(
         self, evaluation: tuple[list[bytes], Delta] | Steps[tuple[list[bytes], Delta]]
     ) -> Steps[tuple[list[bytes], Delta]]:
         parts, delta = evaluation if isinstance(evaluation, tuple) else (yield from evaluation)
@@ -396,7 +396,7 @@ class Machine:
         self.custom.loaded()
         for record in self.store.leased():
             self.lessor.attach(record.lease, record.key)
-        self.v2.settle()
+        self.v2.finish_loading()
 
     def scrub(self, limit: int) -> None:
         """Physically drop about ``limit`` compacted records. Call this while ``scrubbing`` is true.

@@ -43,7 +43,7 @@ __all__ = [
     "added_member_id",
     "bootstrap_entries",
     "conf_change",
-    "first_voters",
+    "initial_voters",
     "list_body",
 ]
 
@@ -55,10 +55,10 @@ _BOOTSTRAP_TERM = 1
 
 Handler = Callable[[bytes], tuple[bytes, Delta]]
 #: Records a changed backend row: bucket, key, value (None deletes the row).
-Note = Callable[[str, bytes, "bytes | None"], None]
+RecordChange = Callable[[str, bytes, "bytes | None"], None]
 
 
-def _forget(bucket: str, key: bytes, value: bytes | None) -> None:
+def _discard_change(bucket: str, key: bytes, value: bytes | None) -> None:
     """Discard the change. Used when there is no backend."""
 
 
@@ -105,9 +105,9 @@ class Members:
     ``version`` increases with every change, so that drivers can detect changes cheaply.
     """
 
-    def __init__(self, note: Note = _forget) -> None:
+    def __init__(self, record_change: RecordChange = _discard_change) -> None:
         self._members: dict[int, MemberView] = {}
-        self._note = note
+        self._record_change = record_change
         self.removed: dict[int, None] = {}
         self.version = 0
 
@@ -170,11 +170,11 @@ class Members:
         if member is None:
             del self._members[member_id]
             self.removed[member_id] = None
-            self._note("members", key, None)
-            self._note("members_removed", key, b"removed")
+            self._record_change("members", key, None)
+            self._record_change("members_removed", key, b"removed")
         else:
             self._members[member_id] = member
-            self._note("members", key, member.message().SerializeToString())
+            self._record_change("members", key, member.message().SerializeToString())
         self.version += 1
 
     def _add(self, payload: bytes) -> tuple[bytes, Delta]:
@@ -183,9 +183,9 @@ class Members:
             raise rpc_errors.MEMBER_NOT_FOUND.with_traceback(None)
         if request.ID in self._members:
             raise rpc_errors.MEMBER_EXISTS.with_traceback(None)
-        self._refuse_known_urls(request.peerURLs, except_of=0)
+        self._check_urls_unused(request.peerURLs, except_of=0)
         learners = sum(member.is_learner for member in self._members.values())
-        if request.isLearner and learners >= _most_learners(payload):
+        if request.isLearner and learners >= _max_learners(payload):
             raise rpc_errors.TOO_MANY_LEARNERS.with_traceback(None)
         self._set(request.ID, _view_of(request))
         shown = rpc.Member(ID=request.ID, peerURLs=request.peerURLs, isLearner=request.isLearner)
@@ -207,7 +207,7 @@ class Members:
     def _update(self, payload: bytes) -> tuple[bytes, Delta]:
         request = rpc.MemberUpdateRequest.FromString(payload)
         member = self._require(request.ID)
-        self._refuse_known_urls(request.peerURLs, except_of=request.ID)
+        self._check_urls_unused(request.peerURLs, except_of=request.ID)
         self._set(member.id, msgspec.structs.replace(member, peer_urls=tuple(request.peerURLs)))
         return list_body(self), ()
 
@@ -226,7 +226,7 @@ class Members:
             raise rpc_errors.MEMBER_NOT_FOUND.with_traceback(None)
         return member
 
-    def _refuse_known_urls(self, urls: Iterable[str], *, except_of: int) -> None:
+    def _check_urls_unused(self, urls: Iterable[str], *, except_of: int) -> None:
         taken = {url: None for m in self._members.values() if m.id != except_of for url in m.peer_urls}
         if any(url in taken for url in urls):
             raise rpc_errors.PEER_URL_EXISTS.with_traceback(None)
@@ -245,7 +245,7 @@ def added_member(member: rpc.Member, max_learners: int) -> bytes:
     return member.SerializeToString() + internal.MemberLimits(max_learners=max_learners).SerializeToString()
 
 
-def _most_learners(payload: bytes) -> int:
+def _max_learners(payload: bytes) -> int:
     return internal.MemberLimits.FromString(payload).max_learners or LEARNERS_MAX
 
 
@@ -300,7 +300,7 @@ def bootstrap_entries(members: Iterable[tuple[int, str, tuple[str, ...]]]) -> tu
     return tuple(entries)
 
 
-def first_voters(entries: Iterable[Entry]) -> tuple[int, ...]:
+def initial_voters(entries: Iterable[Entry]) -> tuple[int, ...]:
     """Return the initial voters from the bootstrap entries, or () if the log no longer has them.
 
     A restarting member reads them from its own disk, regardless of its current flags.

@@ -37,7 +37,7 @@ class Serializable(Protocol):
     custom: Machines
 
 
-class _Whole(msgspec.Struct, array_like=True):
+class _State(msgspec.Struct, array_like=True):
     """The serialized state. Fields may only be appended."""
 
     applied_index: int
@@ -64,7 +64,7 @@ def pack(machine: Serializable) -> bytes:
         for lease in sorted(machine.lessor, key=lambda lease: lease.id)
     ]
     store = machine.store
-    whole = _Whole(
+    state = _State(
         machine.applied_index,
         machine.applied_term,
         store.revision,
@@ -80,7 +80,7 @@ def pack(machine: Serializable) -> bytes:
         machine.custom.rows(),
         machine.apply_version.active,
     )
-    return msgspec.msgpack.encode(whole)
+    return msgspec.msgpack.encode(state)
 
 
 def _records(store: Store) -> list[Record]:
@@ -100,26 +100,26 @@ def unpack_into(machine: Serializable, data: bytes) -> None:
         CannotApply: This build does not support the state's apply version.
     """
     try:
-        whole = msgspec.msgpack.decode(data, type=_Whole)
+        state = msgspec.msgpack.decode(data, type=_State)
     except msgspec.MsgspecError as error:
         raise Corruption(f"the snapshot cannot be decoded: {error}") from error
-    check_supported(whole.apply_version, "the snapshot")
-    machine.apply_version.active = whole.apply_version
-    machine.applied_index, machine.applied_term = whole.applied_index, whole.applied_term
-    machine.store.load(whole.revision, whole.compacted, whole.records)
-    for lease in whole.leases:
+    check_supported(state.apply_version, "the snapshot")
+    machine.apply_version.active = state.apply_version
+    machine.applied_index, machine.applied_term = state.applied_index, state.applied_term
+    machine.store.load(state.revision, state.compacted, state.records)
+    for lease in state.leases:
         machine.lessor.grant(lease.id, lease.ttl)
         machine.lessor.checkpoint(lease.id, lease.remaining)
         for key in lease.keys:
             machine.lessor.attach(lease.id, key)
-    machine.alarms = tuple(whole.alarms)
-    machine.versions.cluster, machine.versions.downgrade = whole.cluster_version, whole.downgrade
-    machine.members.load(whole.members, whole.removed)
+    machine.alarms = tuple(state.alarms)
+    machine.versions.cluster, machine.versions.downgrade = state.cluster_version, state.downgrade
+    machine.members.load(state.members, state.removed)
     load_auth = machine.auth.loaders()
-    for bucket, key, value in whole.auth:
+    for bucket, key, value in state.auth:
         load_auth[bucket](key, value)
-    machine.v2.restore(whole.v2)
+    machine.v2.restore(state.v2)
     load_custom = machine.custom.loaders()
-    for bucket, key, value in whole.custom:
+    for bucket, key, value in state.custom:
         load_custom[bucket](key, value)
     machine.custom.loaded()

@@ -22,7 +22,7 @@ import msgspec
 
 from .auth.values import User, encode_role
 from .command import Handled
-from .mvcc.incremental import PAGE_BYTES, PAGE_KEYS, Steps, begun
+from .mvcc.incremental import PAGE_BYTES, PAGE_KEYS, Steps, run_first_step
 from .mvcc.record import Delta
 from .serialize import Serializable
 from .statemachine.canonical import CanonicalForm
@@ -72,7 +72,7 @@ class Captures:
 
     def handle(self, machine: Serializable, payload: bytes) -> Handled:
         """Apply a ``CAPTURE_STATE`` entry. The response is its log index in 8 bytes, big-endian."""
-        result = begun(self._capture(machine, machine.applied_index))
+        result = run_first_step(self._capture(machine, machine.applied_index))
         return (result[0][0], ()) if isinstance(result, tuple) else result
 
     def _capture(self, machine: Serializable, index: int) -> Steps[tuple[list[bytes], Delta]]:
@@ -132,12 +132,12 @@ def _sources(machine: Serializable) -> Iterator[_Source]:
     yield _component("v2 keys", v2.tree.nodes.items())
     yield _component("v2 auth", v2.secrets.nodes.items())
     # Members that migrated from etcd data directories start their event histories at different indexes.
-    first = v2.remembered_from
+    first = v2.oldest_watchable_index
     yield _component("v2 events", enumerate(v2.events_from(first)), layout=f"from index {first}")
-    yield _component("state machine versions", custom.in_force.items())
+    yield _component("state machine versions", custom.active_versions.items())
     yield _component("state machine announcements", custom.announcements())
     for name, definition in custom.definitions.items():
-        if name in custom.in_force:
+        if name in custom.active_versions:
             yield _state_machine(definition, custom.rows_of(name))
 
 

@@ -222,23 +222,23 @@ def merge(traces: Iterable[Trace]) -> Trace:
     one file keep their order. With clock skew between hosts, a message may appear to arrive before it was
     sent; this does not affect ``verify``.
     """
-    several = list(traces)
-    if len(several) == 1:
-        return several[0]
+    trace_list = list(traces)
+    if len(trace_list) == 1:
+        return trace_list[0]
     members: dict[int, str] = {}
-    for trace in several:
+    for trace in trace_list:
         members.update((node, name) for node, name in trace.header.members if name or node not in members)
-    end = max((record.time_ns for trace in several for record in trace.records), default=0)
+    end = max((record.time_ns for trace in trace_list for record in trace.records), default=0)
     keyed: list[tuple[int, int, int, Record]] = []
-    for place, trace in enumerate(several):
+    for place, trace in enumerate(trace_list):
         latest = 0
         for number, record in enumerate(trace.records):
             latest = max(latest, record.time_ns)
             keyed.append((latest, place, number, record))
         keyed += [(latest, place, len(trace.records), note) for note in _silence(trace, latest, end)]
     keyed.sort(key=lambda row: row[:3])
-    header = msgspec.structs.replace(several[0].header, members=tuple(sorted(members.items())))
-    return Trace(header, tuple(row[3] for row in keyed), any(trace.truncated for trace in several))
+    header = msgspec.structs.replace(trace_list[0].header, members=tuple(sorted(members.items())))
+    return Trace(header, tuple(row[3] for row in keyed), any(trace.truncated for trace in trace_list))
 
 
 #: A running member ticks 10 times per second.
@@ -327,10 +327,10 @@ class Replay:
         return None
 
 
-def _difference(ours: Effects, recorded: Effects) -> str:
+def _difference(replayed: Effects, recorded: Effects) -> str:
     for name in Effects.__struct_fields__:
-        if getattr(ours, name) != getattr(recorded, name):
-            return f"{name}: replayed {getattr(ours, name)!r}, recorded {getattr(recorded, name)!r}"
+        if getattr(replayed, name) != getattr(recorded, name):
+            return f"{name}: replayed {getattr(replayed, name)!r}, recorded {getattr(recorded, name)!r}"
     return "the effects differ"
 
 

@@ -12,13 +12,13 @@ class Archive:
     """The protected resource. It rejects writes with a fencing token below the highest one it has seen."""
 
     def __init__(self, write: Callable[[str], object]) -> None:
-        self.newest = 0
+        self.highest_token = 0
         self._write = write
 
     def add(self, token: int, line: str) -> None:
-        if token < self.newest:
-            raise PermissionError(f"token {token} is older than {self.newest}")
-        self.newest = token
+        if token < self.highest_token:
+            raise PermissionError(f"token {token} is older than {self.highest_token}")
+        self.highest_token = token
         self._write(line)
 
 

@@ -26,9 +26,9 @@ async def follow(write: Callable[[str], object]) -> None:
 
 def replace(path: Path, text: str) -> None:
     """Replace a file atomically, so that readers never see a partial write."""
-    draft = path.with_suffix(".new")
-    draft.write_text(text)
-    os.replace(draft, path)  # then: nginx -s reload
+    temporary = path.with_suffix(".new")
+    temporary.write_text(text)
+    os.replace(temporary, path)  # then: nginx -s reload
     print(f"{path}: {text.count('server')} backend(s)", flush=True)
 
 

@@ -8,13 +8,13 @@ import trio
 import tercet
 
 
-async def compute(part: int, parts: int, tell: Callable[[str], object] = print) -> None:
+async def compute(part: int, parts: int, report: Callable[[str], object] = print) -> None:
     """Square a number, wait until all workers have stored their squares, and report the sum."""
     async with tercet.connect() as db:
         await db.put(f"squares/{part}", str(part * part), idempotent=True)
         async for squares in db.views(prefix="squares/"):
             if len(squares) == parts:
-                tell(f"part {part}: the sum is {sum(map(int, squares.values()))}")
+                report(f"part {part}: the sum is {sum(map(int, squares.values()))}")
                 break
 
 

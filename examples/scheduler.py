@@ -8,16 +8,16 @@ import trio
 import tercet
 
 
-async def keep_time(name: str, ticks: int, tell: Callable[[str], object] = print) -> None:
+async def run_scheduler(name: str, ticks: int, report: Callable[[str], object] = print) -> None:
     """Campaign for leadership, emit ``ticks`` ticks at 1 per second, and then resign."""
     async with tercet.connect() as db:
         while ticks:
             try:
-                async with db.election("scheduler").campaign(name, ttl=5) as office:
+                async with db.election("scheduler").campaign(name, ttl=5) as leader:
                     while ticks:
                         tick = int(await db.get("ticks") or "0") + 1
-                        await db.put("ticks", str(tick), held=office)  # fails if leadership was lost
-                        tell(f"{name}: tick {tick}")
+                        await db.put("ticks", str(tick), held=leader)  # fails if leadership was lost
+                        report(f"{name}: tick {tick}")
                         ticks -= 1
                         await trio.sleep(1)
             except tercet.TercetError:
@@ -25,4 +25,4 @@ async def keep_time(name: str, ticks: int, tell: Callable[[str], object] = print
 
 
 if __name__ == "__main__":
-    trio.run(keep_time, sys.argv[1], int(sys.argv[2]))
+    trio.run(run_scheduler, sys.argv[1], int(sys.argv[2]))

@@ -23,7 +23,7 @@ async def serve(host: str, port: int) -> None:
             await trio.sleep_forever()
 
 
-async def greet_all(tell: Callable[[str], object]) -> None:
+async def greet_all(report: Callable[[str], object]) -> None:
     """Connect to each server when it registers. Ignore servers that have already gone away."""
     greeted: set[str] = set()
     async with tercet.connect() as db:
@@ -32,7 +32,7 @@ async def greet_all(tell: Callable[[str], object]) -> None:
                 host, _, port = address.rpartition(":")
                 with suppress(OSError):
                     async with await trio.open_tcp_stream(host, int(port)) as stream:
-                        tell((await stream.receive_some()).decode().strip())
+                        report((await stream.receive_some()).decode().strip())
             greeted = set(instances)
 
 

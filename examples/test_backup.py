@@ -11,7 +11,7 @@ async def test_backups_never_interleave(world: tercet.SimulatedWorld) -> None:
     lines: list[str] = []
     archive = Archive(lines.append)
 
-    async def insist() -> None:
+    async def back_up_with_retries() -> None:
         """Retry after losing the lock. The archive rejects late writes from a paused holder."""
         name = str(world.random.random())
         while True:
@@ -21,12 +21,12 @@ async def test_backups_never_interleave(world: tercet.SimulatedWorld) -> None:
             except (tercet.TercetError, PermissionError):
                 await trio.sleep(0.5)
 
-    await world.run_clients(insist)
-    whole = [line for number, line in enumerate(lines) if "3 of 3" in line and is_whole(lines, number)]
-    assert len(whole) == sum("3 of 3" in line for line in lines) >= 3
+    await world.run_clients(back_up_with_retries)
+    complete = [line for number, line in enumerate(lines) if "3 of 3" in line and is_complete(lines, number)]
+    assert len(complete) == sum("3 of 3" in line for line in lines) >= 3
 
 
-def is_whole(lines: list[str], last: int) -> bool:
+def is_complete(lines: list[str], last: int) -> bool:
     """Return whether the three lines that end at index ``last`` are the parts of one backup."""
     name = lines[last].partition(":")[0]
     return lines[last - 2 : last + 1] == [f"{name}: part {part} of 3" for part in (1, 2, 3)]
@@ -34,14 +34,14 @@ def is_whole(lines: list[str], last: int) -> bool:
 
 @tercet.simulate(members=3, clients=2, faults="none", seeds=2)
 async def test_lock_of_a_crashed_holder_is_released_after_the_ttl(world: tercet.SimulatedWorld) -> None:
-    begun = trio.Event()
+    started = trio.Event()
     first, second = world.clients
-    first.start(back_up, "first", Archive(lambda line: begun.set()))
-    await begun.wait()
+    first.start(back_up, "first", Archive(lambda line: started.set()))
+    await started.wait()
     world.crash(first)
-    died_at = world.now
+    crashed_at = world.now
     await second.run(back_up, "second", Archive(print))
-    assert 3 < world.now - died_at < 8
+    assert 3 < world.now - crashed_at < 8
 
 
 @tercet.simulate(members=3, clients=2, faults="none", seeds=2)

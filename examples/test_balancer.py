@@ -6,7 +6,7 @@ from balancer import follow
 import tercet
 
 
-async def offer(address: str) -> None:
+async def register_backend(address: str) -> None:
     async with tercet.connect() as db, db.registry("web").register(address, "1"):
         await trio.sleep_forever()
 
@@ -16,8 +16,8 @@ async def test_table_tracks_the_live_backends(world: tercet.SimulatedWorld) -> N
     tables: list[str] = []
     proxy, one, two = world.clients
     proxy.start(follow, tables.append)
-    one.start(offer, "10.0.0.1:80")
-    two.start(offer, "10.0.0.2:80")
+    one.start(register_backend, "10.0.0.1:80")
+    two.start(register_backend, "10.0.0.2:80")
     await trio.sleep(1)
     assert tables[-1] == (
         "upstream web {\n    server 10.0.0.1:80 weight=1;\n    server 10.0.0.2:80 weight=1;\n}\n"

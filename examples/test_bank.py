@@ -7,7 +7,7 @@ import pytest
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
 
 BANK = Path(__file__).with_name("bank.py")
-CARELESS = """
+WITHOUT_TRANSACTION = """
 
 async def client(db, chance):
     giver, taker = chance.sample(ACCOUNTS, 2)
@@ -25,13 +25,13 @@ def test_no_money_is_lost(seed: int) -> None:
     calls = [operation.f for operation in record.history.operations]
     assert [call for call in calls if call != "client"] == ["check", "judge"]
     assert outcome.plan.schedule is not None
-    own = [fault for fault in outcome.plan.schedule if (fault.kind, fault.duration) == ("power-cut", 800)]
-    assert own and outcome.faults_fired["power-cut"]
+    custom = [fault for fault in outcome.plan.schedule if (fault.kind, fault.duration) == ("power-cut", 800)]
+    assert custom and outcome.faults_fired["power-cut"]
 
 
 def test_transfer_without_a_transaction_is_detected(tmp_path: Path) -> None:
     file = tmp_path / "careless.py"
-    file.write_text(BANK.read_text() + CARELESS)
+    file.write_text(BANK.read_text() + WITHOUT_TRANSACTION)
     plan = Plan(seed=1, seconds=2.0, clients=3, pause_ms=50, profile=str(file), schedule=())
     outcome, record = run_plan(plan)
     assert (outcome.verdict, outcome.checker) == ("invalid", "own")

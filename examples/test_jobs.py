@@ -21,8 +21,8 @@ async def test_no_job_is_lost(world: tercet.SimulatedWorld) -> None:
     async with tercet.connect() as db:
         for job in JOBS:
             await db.queue("jobs").put(job)
-        async for left in db.views(prefix="jobs/jobs/"):
-            if not left:
+        async for remaining in db.views(prefix="jobs/jobs/"):
+            if not remaining:
                 break
     assert sorted(set(done)) == sorted(JOBS)
 
@@ -30,10 +30,10 @@ async def test_no_job_is_lost(world: tercet.SimulatedWorld) -> None:
 @tercet.simulate(members=3, clients=2, faults="none", seeds=2)
 async def test_job_of_a_paused_worker_is_redelivered(world: tercet.SimulatedWorld) -> None:
     done: list[str] = []
-    begun = trio.Event()
+    started = trio.Event()
 
     async def do(job: str) -> None:
-        begun.set()
+        started.set()
         await trio.sleep(1)
         done.append(job)
 
@@ -41,7 +41,7 @@ async def test_job_of_a_paused_worker_is_redelivered(world: tercet.SimulatedWorl
     one.start(work, do)
     async with tercet.connect() as db:
         await db.queue("jobs").put("precious")
-        await begun.wait()
+        await started.wait()
         paused = world.pause(one)
         two.start(work, do)
         await trio.sleep(10)

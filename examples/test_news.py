@@ -10,29 +10,29 @@ MESSAGES = [f"message {number}" for number in range(10)]
 
 @tercet.simulate(members=3, clients=2, seeds=3)
 async def test_no_message_is_lost_or_duplicated(world: tercet.SimulatedWorld) -> None:
-    heard: dict[str, list[str | None]] = {str(host): [] for host in world.clients}
+    received: dict[str, list[str | None]] = {str(host): [] for host in world.clients}
     bookmarks: dict[str, int] = {}  # a real subscriber would persist its position
 
     async def listen(name: str) -> None:
         async with tercet.connect() as db:
             async for message in subscribe(db, "all", bookmarks.get(name, 1)):
-                heard[name].append(message.value)
+                received[name].append(message.value)
                 bookmarks[name] = message.revision
-                if len(heard[name]) == len(MESSAGES):
+                if len(received[name]) == len(MESSAGES):
                     break
 
     listeners = [host.start(listen, str(host)) for host in world.clients]
     async with tercet.connect() as db:
         last = 0
         for message in MESSAGES:
-            last = await insist(db, message, last)
+            last = await publish_with_retries(db, message, last)
             await trio.sleep(0.5)
     for listener in listeners:
         await listener.wait()
-    assert list(heard.values()) == [MESSAGES] * 2
+    assert list(received.values()) == [MESSAGES] * 2
 
 
-async def insist(db: tercet.Client, message: str, last: int) -> int:
+async def publish_with_retries(db: tercet.Client, message: str, last: int) -> int:
     """Publish exactly once, retrying whenever the outcome is unknown."""
     while True:
         try:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from .checkers.dispatch import MODEL_NAMES, check_history, validate_operation
 from .checkers.verdict import EXIT_CODES, Limits, Status, Verdict, worst
-from .file_hints import meant
+from .file_hints import file_hint
 from .history.edn import parse
 from .history.format import History, Scalar
 from .history.readers import FORMATS, INCOMPLETE, detect, read_history, scalar
@@ -148,7 +148,7 @@ def _check_file(
     except OSError as error:
         return _unread(error.strerror or str(error))
     except ValueError as error:
-        return _unread(f"{error}{meant(path)}")
+        return _unread(f"{error}{file_hint(path)}")
     except Exception as error:
         traceback.print_exc()
         return Verdict(verdict="unknown", checker="checker", reason=f"the checker crashed: {error!r}")
@@ -162,7 +162,7 @@ def _files(argument: Path) -> list[tuple[Path, str]]:
     """Return the files that an argument names, each with "" or the reason why it cannot be checked."""
     if not os.path.isdir(argument):
         return [(argument, "")]
-    return list(_walk(argument, set())) or [(argument, f"no history in this directory{meant(argument)}")]
+    return list(_walk(argument, set())) or [(argument, f"no history in this directory{file_hint(argument)}")]
 
 
 def _walk(directory: Path, visited: set[Path]) -> Iterator[tuple[Path, str]]:
@@ -187,10 +187,10 @@ def _print(path: Path, verdict: Verdict, spent: float) -> None:
     if verdict.checker == "reader":
         click.echo(f"{path}: {click.style('unknown', fg='yellow')}: {verdict.reason}")
         return
-    colour = {"valid": "green", "invalid": "red", "unknown": "yellow"}[verdict.verdict]
+    color = {"valid": "green", "invalid": "red", "unknown": "yellow"}[verdict.verdict]
     size = f"{verdict.checked} of {verdict.total}" if verdict.verdict != "valid" else str(verdict.total)
     click.echo(
-        f"{path}: {click.style(verdict.verdict, fg=colour)} ({verdict.checker}, {size} operations, "
+        f"{path}: {click.style(verdict.verdict, fg=color)} ({verdict.checker}, {size} operations, "
         f"{spent * 1000:.1f} ms)"
     )
     if verdict.reason:

@@ -7,10 +7,10 @@ from typing import Final
 
 from tercet.net.command_hints import command
 
-__all__ = ["meant"]
+__all__ = ["file_hint"]
 
 #: Marker file -> description of the directory.
-_FOLDERS: Final = {"outcome.json": "a stored run", "campaign.jsonl": "a campaign"}
+_DIRECTORIES: Final = {"outcome.json": "a stored run", "campaign.jsonl": "a campaign"}
 #: Magic bytes near the start of a file -> (description, command that reads it).
 _FILES: Final = {
     b"TERCETTR": ("a trace", "trace show"),
@@ -20,21 +20,21 @@ _FILES: Final = {
 _FIRST_BYTES: Final = 64
 
 
-def meant(path: Path) -> str:
+def file_hint(path: Path) -> str:
     """Return a hint to append to an error message, or "" if the path is not recognized."""
-    for name, what in _FOLDERS.items():
+    for name, description in _DIRECTORIES.items():
         if (path / name).is_file():
-            return _say(what, "campaign report", path)
+            return _hint(description, "campaign report", path)
         if path.name == name and path.is_file():
-            return _say(what, "campaign report", path.parent)
+            return _hint(description, "campaign report", path.parent)
     if path.is_file():
         with path.open("rb") as file:
             start = file.read(_FIRST_BYTES)
-        for mark, (what, words) in _FILES.items():
+        for mark, (description, subcommand) in _FILES.items():
             if mark in start:
-                return _say(what, words, path)
+                return _hint(description, subcommand, path)
     return ""
 
 
-def _say(what: str, words: str, path: Path) -> str:
-    return f"; this is {what}: {command('tercet', *words.split(), str(path))}"
+def _hint(description: str, subcommand: str, path: Path) -> str:
+    return f"; this is {description}: {command('tercet', *subcommand.split(), str(path))}"

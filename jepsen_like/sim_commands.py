@@ -10,7 +10,7 @@ from tercet.sim.run import Experiment
 
 from .checkers.dispatch import check_history
 from .mutations import resolve_mutation
-from .workloads.kv import PROFILES, Workload
+from .workloads.kv import WORKLOADS, Workload
 
 __all__ = ["explore", "run"]
 
@@ -18,12 +18,12 @@ __all__ = ["explore", "run"]
 class _Harness:
     """The workloads, checker and mutations that the simulator's commands need from this layer."""
 
-    workloads = tuple(PROFILES)
+    workloads = tuple(WORKLOADS)
 
     def experiment(self, workload: str, seed: int) -> Workload:
-        return Workload(seed, PROFILES[workload], fast_clocks=1.0)
+        return Workload(seed, WORKLOADS[workload], fast_clocks=1.0)
 
-    def judge(self, experiment: Experiment) -> tuple[str, str]:
+    def check(self, experiment: Experiment) -> tuple[str, str]:
         assert isinstance(experiment, Workload)
         verdict = check_history(experiment.history())
         return verdict.verdict, verdict.reason

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 
-from tercet.sim.faults.catalog import KINDS, LEADER, SOME_CLIENTS, Fault, Kind, Schedule, kinds_named
+from tercet.sim.faults.catalog import KINDS, LEADER, SOME_CLIENTS, Fault, Kind, Schedule, parse_kinds
 
 __all__ = ["faults", "schedules"]
 
@@ -69,7 +69,7 @@ def schedules(
         min_size, max_size: Bounds on the number of faults.
         leader: Whether a fault may target the member that is leader when it fires.
     """
-    allowed = kinds_named(kinds)
+    allowed = parse_kinds(kinds)
     families = sorted({KINDS[name].family for name in allowed})
     active = draw(st.lists(st.sampled_from(families), min_size=1, unique=True).map(sorted))
     menu = tuple(name for name in allowed if KINDS[name].family in active)

@@ -21,7 +21,7 @@ class Address(NamedTuple):
     path: str = ""
 
     @property
-    def place(self) -> tuple[str, int]:
+    def bind_address(self) -> tuple[str, int]:
         """The bind address; equal for URLs that share a listener."""
         return (self.path, 0) if self.path else (self.host, self.port)
 

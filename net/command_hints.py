@@ -10,10 +10,10 @@ from pathlib import Path
 __all__ = ["command"]
 
 
-def command(program: str, *words: str) -> str:
+def command(program: str, *arguments: str) -> str:
     """Return a command line for one of our programs, with its full path unless PATH resolves to it."""
-    beside = Path(sys.executable).parent / program
+    sibling = Path(sys.executable).parent / program
     found = shutil.which(program)
-    if not beside.exists() or (found and Path(found).samefile(beside)):
-        return shlex.join([program, *words])
-    return shlex.join([str(beside), *words])
+    if not sibling.exists() or (found and Path(found).samefile(sibling)):
+        return shlex.join([program, *arguments])
+    return shlex.join([str(sibling), *arguments])

@@ -18,8 +18,13 @@ from .telemetry.log_rotation import Rotation
 from .tls.settings import ClientTls, TlsSettings
 
 __all__ = [
-    "CLUSTER_TOKEN", "UNBOUNDED_STREAMS", "MemberConfig", "ProxyMode", "cluster_id", "member_id",
-    "wal_folder",
+    "CLUSTER_TOKEN",
+    "UNBOUNDED_STREAMS",
+    "MemberConfig",
+    "ProxyMode",
+    "cluster_id",
+    "default_wal_dir",
+    "member_id",
 ]  # fmt: skip
 
 #: The default ``--initial-cluster-token``.
@@ -40,7 +45,7 @@ def cluster_id(member_ids: tuple[int, ...]) -> int:
     return int.from_bytes(hashlib.sha1(joined).digest()[:8], "big")
 
 
-def wal_folder(data_dir: str) -> str:
+def default_wal_dir(data_dir: str) -> str:
     """Return the default WAL directory of a data directory."""
     return posixpath.join(data_dir, "member", "wal")
 
@@ -153,9 +158,9 @@ class MemberConfig:
     seed: int = 0
 
     @property
-    def log_folder(self) -> str:
+    def wal_directory(self) -> str:
         """The directory of the WAL segments."""
-        return self.wal_dir or wal_folder(self.data_dir)
+        return self.wal_dir or default_wal_dir(self.data_dir)
 
     @property
     def own_peer_urls(self) -> tuple[str, ...]:

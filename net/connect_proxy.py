@@ -6,12 +6,12 @@ import h11
 
 from .world import Connection
 
-__all__ = ["ask_for_tunnel"]
+__all__ = ["open_tunnel"]
 
 _READ_BYTES = 4096
 
 
-async def ask_for_tunnel(connection: Connection, authority: str) -> None:
+async def open_tunnel(connection: Connection, authority: str) -> None:
     """Open a tunnel to ``authority`` (``host:port``). Raises ``OSError`` if the proxy rejects it."""
     http = h11.Connection(h11.CLIENT)
     request = h11.Request(method="CONNECT", target=authority, headers=[("Host", authority)])

@@ -1,7 +1,7 @@
 """Limit inbound connections so that they cannot exhaust the member's file descriptors.
 
 A member that cannot open its next WAL segment must stop, and one that cannot accept its leader's connection
-stalls. ``share_out`` therefore divides the descriptors among the connection types up front, and a
+stalls. ``divide_descriptors`` therefore divides the descriptors among the connection types up front, and a
 ``ConnectionLimiter`` closes connections beyond each share.
 """
 
@@ -15,10 +15,10 @@ import trio
 
 from .world import Connection, Listener, World
 
-__all__ = ["CLIENTS_MAX", "OWN_DESCRIPTORS", "ConnectionLimiter", "FdBudget", "share_out"]
+__all__ = ["CLIENTS_MAX", "RESERVED_DESCRIPTORS", "ConnectionLimiter", "FdBudget", "divide_descriptors"]
 
 #: Reserved, as in etcd, for the WAL, the backend, outbound peer connections, snapshots and DNS lookups.
-OWN_DESCRIPTORS: Final = 150
+RESERVED_DESCRIPTORS: Final = 150
 #: Upper bounds per connection type, regardless of the descriptor limit.
 CLIENTS_MAX: Final = 20_000
 PEERS_MAX: Final = 256
@@ -39,7 +39,7 @@ class FdBudget:
         return max(1, self.clients // 2)
 
 
-def share_out(descriptors: int) -> FdBudget:
+def divide_descriptors(descriptors: int) -> FdBudget:
     """Divide the process's file descriptor limit among the connection types.
 
     Raises:
@@ -47,7 +47,7 @@ def share_out(descriptors: int) -> FdBudget:
     """
     peers = max(16, min(PEERS_MAX, descriptors // 16))
     scrapers = max(8, min(SCRAPERS_MAX, descriptors // 32))
-    clients = descriptors - OWN_DESCRIPTORS - peers - scrapers
+    clients = descriptors - RESERVED_DESCRIPTORS - peers - scrapers
     if clients < 1:
         least = descriptors - clients + 1
         raise ValueError(
@@ -57,7 +57,7 @@ def share_out(descriptors: int) -> FdBudget:
     return FdBudget(min(clients, CLIENTS_MAX), peers, scrapers)
 
 
-def _no_room() -> bool:
+def _never_evict() -> bool:
     return False
 
 
@@ -69,24 +69,24 @@ class ConnectionLimiter:
         most: Maximum number of concurrent connections.
     """
 
-    def __init__(self, world: World, kind: str, most: int) -> None:
+    def __init__(self, world: World, kind: str, limit: int) -> None:
         self._world = world
         self._kind = kind
-        self._most = most
-        self._told = False
-        self.taken = 0
+        self._limit = limit
+        self._warned = False
+        self.active = 0
 
-    async def fill(
+    async def accept_loop(
         self,
         listener: Listener,
         serve: Callable[[Connection], Awaitable[None]],
-        make_room: Callable[[], bool] = _no_room,
+        evict: Callable[[], bool] = _never_evict,
     ) -> None:
         """Accept and serve connections until cancelled, or until the listener and all of them are closed.
 
         Args:
             serve: Handles one connection, which is closed afterwards.
-            make_room: Called at the limit; returns True if it evicted a connection.
+            evict: Called at the limit; returns True if it evicted a connection.
         """
         async with trio.open_nursery() as nursery:
             while True:
@@ -94,27 +94,29 @@ class ConnectionLimiter:
                     connection = await listener.accept()
                 except trio.ClosedResourceError:
                     return
-                if self.taken < self._most or make_room():
-                    self.taken += 1
-                    nursery.start_soon(self._seat, connection, serve)
+                if self.active < self._limit or evict():
+                    self.active += 1
+                    nursery.start_soon(self._serve_connection, connection, serve)
                 else:
                     connection.close()
-                    self._tell(connection)
+                    self._warn_once(connection)
 
-    async def _seat(self, connection: Connection, serve: Callable[[Connection], Awaitable[None]]) -> None:
+    async def _serve_connection(
+        self, connection: Connection, serve: Callable[[Connection], Awaitable[None]]
+    ) -> None:
         try:
             await serve(connection)
         finally:
             connection.close()
-            self.taken -= 1
-            if self.taken < self._most // 2:
-                self._told = False
+            self.active -= 1
+            if self.active < self._limit // 2:
+                self._warned = False
 
-    def _tell(self, connection: Connection) -> None:
-        if not self._told:
-            self._told = True
+    def _warn_once(self, connection: Connection) -> None:
+        if not self._warned:
+            self._warned = True
             self._world.probe.log(
                 "warn", f"too many {self._kind} connections: rejecting new ones until some close",
-                open=self._most, remote=connection.remote,
+                open=self._limit, remote=connection.remote,
                 advice="close idle connections or raise the open file limit (ulimit -n)",
             )  # fmt: skip

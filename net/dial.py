@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from .address import Address, read_url
-from .connect_proxy import ask_for_tunnel
+from .connect_proxy import open_tunnel
 from .tls.connection import TlsConnection
 from .tls.context import ClientCredentials
 from .tls.settings import ClientTls, TlsError
@@ -56,20 +56,20 @@ class Dialer:
         if address.path:
             transport = await world.net.connect_unix(address.path)
         else:
-            place = read_url(self._proxy) if self._proxy and address.secure else address
-            transport = await world.net.connect(place.host, place.port)
+            target = read_url(self._proxy) if self._proxy and address.secure else address
+            transport = await world.net.connect(target.host, target.port)
         secure = self._secure_by_default if address.secure is None else address.secure
         if not secure:
             return transport
         try:
             if self._proxy:
-                await ask_for_tunnel(transport, address.authority)
-            return await self._shake_hands(transport, address)
+                await open_tunnel(transport, address.authority)
+            return await self._handshake(transport, address)
         except BaseException:
             transport.close()
             raise
 
-    async def _shake_hands(self, transport: Connection, address: Address) -> Connection:
+    async def _handshake(self, transport: Connection, address: Address) -> Connection:
         settings = self._credentials.settings
         try:
             context = self._credentials.context()

@@ -25,10 +25,10 @@ from .config import MemberConfig
 from .server.http.handlers import TEXT, Request, Response, plain_error
 from .world import World
 
-__all__ = ["PLACES", "FailPoints"]
+__all__ = ["ETCD_FAILPOINTS", "FailPoints"]
 
 #: Maps etcd's failpoint names to ours (``Probe.point``).
-PLACES: Final[Mapping[str, str]] = {
+ETCD_FAILPOINTS: Final[Mapping[str, str]] = {
     "raftBeforeSave": "wal.append.before",
     "raftAfterSave": "wal.append.after",
     "raftAfterWALRelease": "wal.release.removed",
@@ -50,7 +50,7 @@ class _Term:
     action: str
     seconds: float = 0.0
     left: int = -1  # remaining hits; -1: unlimited
-    share: float = 1.0
+    probability: float = 1.0
 
 
 def _read_terms(text: str) -> list[_Term]:
@@ -60,12 +60,12 @@ def _read_terms(text: str) -> list[_Term]:
         match = _TERM.fullmatch(part.strip())
         if match is None:
             raise ValueError(f"failpoint: could not parse {part.strip()!r}")
-        count, share, action, argument = match.groups()
+        count, probability, action, argument = match.groups()
         seconds = 0.0
         if action == "sleep":
             word = (argument or "").strip('"')
             seconds = int(word) / 1000 if word.isdecimal() else parse_duration(word)
-        part_of = float(share) / 100 if share else 1.0
+        part_of = float(probability) / 100 if probability else 1.0
         found.append(_Term(action, seconds, int(count) if count else -1, part_of))
     return found
 
@@ -79,15 +79,15 @@ class FailPoints:
     def __init__(self, initial: str = "") -> None:
         self._terms: dict[str, tuple[str, list[_Term]]] = {}
         self._names: dict[str, list[str]] = {}
-        for name, place in PLACES.items():
-            self._names.setdefault(place, []).append(name)
+        for name, point in ETCD_FAILPOINTS.items():
+            self._names.setdefault(point, []).append(name)
         for part in filter(None, initial.split(";")):
             name, _, text = part.partition("=")
             self.set(name.strip(), text)
 
     def set(self, name: str, text: str) -> None:
         """Set a failpoint. Raises ``ValueError`` for an unknown name or malformed terms."""
-        if name not in PLACES:
+        if name not in ETCD_FAILPOINTS:
             raise ValueError(f"failpoint: failpoint {name} does not exist")
         self._terms[name] = text.strip(), _read_terms(text)
 
@@ -95,9 +95,9 @@ class FailPoints:
         """Clear a failpoint and return whether it was set."""
         return self._terms.pop(name, None) is not None
 
-    def reach(self, place: str) -> None:
+    def reach(self, point: str) -> None:
         """Run the actions that are set for the given Tercet failpoint."""
-        for name in self._names.get(place, ()) if self._terms else ():
+        for name in self._names.get(point, ()) if self._terms else ():
             _, terms = self._terms.get(name, ("", []))
             self._do(name, terms)
 
@@ -105,7 +105,7 @@ class FailPoints:
         for term in terms:
             if not term.left:
                 continue
-            if term.share < 1.0 and random.random() >= term.share:
+            if term.probability < 1.0 and random.random() >= term.probability:
                 return
             term.left -= term.left > 0
             if term.action == "sleep":
@@ -122,7 +122,7 @@ class FailPoints:
         if request.method == "GET":
             if name and name not in self._terms:
                 return plain_error(404, f"failed to GET: failpoint: failpoint {name} is disabled")
-            lines = [f"{one}={self._terms.get(one, ('', []))[0]}\n" for one in sorted(PLACES)]
+            lines = [f"{one}={self._terms.get(one, ('', []))[0]}\n" for one in sorted(ETCD_FAILPOINTS)]
             return Response(200, [TEXT], (f"{self._terms[name][0]}\n" if name else "".join(lines)).encode())
         if request.method == "PUT":
             try:

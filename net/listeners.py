@@ -14,7 +14,7 @@ from dataclasses import replace
 from urllib.parse import urlsplit
 
 from .config import MemberConfig
-from .connection_limits import ConnectionLimiter, share_out
+from .connection_limits import ConnectionLimiter, divide_descriptors
 from .dial import Address, listen, read_url
 from .tls.auto import with_certificate
 from .tls.context import CLIENT_PORT_PROTOCOLS, ServerCredentials
@@ -22,20 +22,20 @@ from .tls.listener import TlsListener
 from .tls.settings import TlsError, TlsSettings
 from .world import Listener, World
 
-__all__ = ["Listeners", "with_own_certificates"]
+__all__ = ["Listeners", "with_auto_certificates"]
 
 
-def with_own_certificates(world: World, config: MemberConfig) -> MemberConfig:
+def with_auto_certificates(world: World, config: MemberConfig) -> MemberConfig:
     """Return the configuration with certificates generated for ``--auto-tls`` and ``--peer-auto-tls``.
 
     Raises ``TlsError`` or a disk error.
     """
-    folder = posixpath.join(config.data_dir, "fixtures")
+    directory = posixpath.join(config.data_dir, "fixtures")
     client = with_certificate(
-        world, config.client_tls, posixpath.join(folder, "client"), _hosts(config.listen_client_urls)
+        world, config.client_tls, posixpath.join(directory, "client"), _hosts(config.listen_client_urls)
     )
     peer = with_certificate(
-        world, config.peer_tls, posixpath.join(folder, "peer"), _hosts(config.listen_peer_urls)
+        world, config.peer_tls, posixpath.join(directory, "peer"), _hosts(config.listen_peer_urls)
     )
     return replace(config, client_tls=client, peer_tls=peer)
 
@@ -53,10 +53,10 @@ class Listeners:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        shares = share_out(world.descriptors)
-        self.client_places = ConnectionLimiter(world, "client", shares.clients)
-        self.peer_places = ConnectionLimiter(world, "peer", shares.peers)
-        self.metrics_places = ConnectionLimiter(world, "metrics", shares.scrapers)
+        budget = divide_descriptors(world.descriptors)
+        self.client_limiter = ConnectionLimiter(world, "client", budget.clients)
+        self.peer_limiter = ConnectionLimiter(world, "peer", budget.peers)
+        self.metrics_limiter = ConnectionLimiter(world, "metrics", budget.scrapers)
         self.client: list[Listener] = []
         self.peer: list[Listener] = []
         self.metrics: list[Listener] = []
@@ -76,11 +76,11 @@ class Listeners:
             ("listen-client-http-urls", config.listen_client_http_urls, client, self.http),
             ("listen-metrics-urls", config.listen_metrics_urls, client, self.metrics),
         ):
-            places: dict[tuple[str, int], list[Address]] = {}
+            groups: dict[tuple[str, int], list[Address]] = {}
             for url in urls:
                 address = read_url(url)
-                places.setdefault(address.place, []).append(address)
-            for addresses in places.values():
+                groups.setdefault(address.bind_address, []).append(address)
+            for addresses in groups.values():
                 with _noting(f"The address comes from --{flag}={','.join(urls)}"):
                     listeners.append(await self._bind(addresses, credentials))
         for name, settings in (("client", config.client_tls), ("peer", config.peer_tls)):
@@ -103,7 +103,7 @@ class Listeners:
         listener = await listen(self._world, addresses[0])
         if not secure:
             return listener
-        return TlsListener(self._world, listener, credentials, plain_too=len(secure) < len(addresses))
+        return TlsListener(self._world, listener, credentials, allow_plaintext=len(secure) < len(addresses))
 
     def close(self) -> None:
         for listener in (*self.client, *self.peer, *self.metrics, *self.http):

@@ -31,7 +31,7 @@ from .background.corruption_check import CorruptionCheck
 from .background.version_monitor import VersionMonitor
 from .config import MemberConfig
 from .dial import Dialer
-from .listeners import Listeners, with_own_certificates
+from .listeners import Listeners, with_auto_certificates
 from .node.node import Limits, Node
 from .peers.channel import Identity
 from .peers.metrics import peer_samples
@@ -41,16 +41,16 @@ from .peers.transport import Peers
 from .server.call import Methods
 from .server.console.handler import Console
 from .server.http.connection import make_http1_handler, make_metrics_handler, only_http
-from .server.limits import front_limits
+from .server.limits import server_limits
 from .server.mux import ClientServer
 from .server.services import Services, build_methods
 from .server.startup_gate import StartupGate
 from .server.v2.router import V2Router
 from .startup.bootstrap import BootstrapResult, plan_start
-from .startup.discovery import meet
+from .startup.discovery import join_discovery
 from .startup.discovery_srv import discover
 from .startup.migrate import adopt_etcd_directory
-from .startup.publish import keep_version, log_soft_state, publish, publish_machines
+from .startup.publish import log_soft_state, publish, publish_cluster_version, publish_machines
 from .startup.recovery import recover
 from .startup.restore import check_restored
 from .storage.committer import Committer
@@ -65,8 +65,8 @@ __all__ = ["RunningMember", "run_member"]
 
 DRAIN_SECONDS: Final = 0.5
 REMOVED_STOP_SECONDS: Final = 1.0  # delay after removal; peers may still need responses
-HAND_OVER_SECONDS: Final = 1.0  # maximum wait for a leadership transfer at shutdown
-HAND_OVER_POLL_SECONDS: Final = 0.01
+TRANSFER_SECONDS: Final = 1.0  # maximum wait for a leadership transfer at shutdown
+TRANSFER_POLL_SECONDS: Final = 0.01
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,12 +119,12 @@ async def _run(world: World, config: MemberConfig, task_status: trio.TaskStatus[
         listeners = Listeners(world)
         resources.callback(world.probe.log, "info", "closed etcd server", name=config.name)
         resources.callback(listeners.close)
-        check_directory(world.disk, config.data_dir, config.log_folder)
-        config = await discover(world, with_own_certificates(world, config))
-        config = await meet(world, config)
+        check_directory(world.disk, config.data_dir, config.wal_directory)
+        config = await discover(world, with_auto_certificates(world, config))
+        config = await join_discovery(world, config)
         check_restored(world, config.data_dir)
-        folder, alone = config.log_folder, config.force_new_cluster
-        await adopt_etcd_directory(world, config.data_dir, folder, alone=alone)
+        wal_dir, force_new_cluster = config.wal_directory, config.force_new_cluster
+        await adopt_etcd_directory(world, config.data_dir, wal_dir, force_new_cluster=force_new_cluster)
         start = await plan_start(world, config)  # before listening, or new members would deadlock
         await listeners.open(config)
         member = await _Member.open(world, config, start, resources)
@@ -142,9 +142,9 @@ class _Member:
         peers: Peers,
         identity: Identity,
         start: BootstrapResult,
-        keeper: Committer,
+        committer: Committer,
     ) -> None:
-        self._keeper = keeper
+        self._committer = committer
         self._compactor = Compactor(
             world, node, config.auto_compaction_mode, config.auto_compaction_retention
         )
@@ -163,7 +163,7 @@ class _Member:
         self._peers = peers
         self._services: Services = build_methods(node, world, config)
         node.snapshots = self._snapshots = SnapshotDriver(
-            world, identity.member_id, node.happen, peers, keeper
+            world, identity.member_id, node.post_event, peers, committer
         )
         peer_http = make_http1_handler(node, config, None)
 
@@ -175,7 +175,7 @@ class _Member:
             identity,
             admit=self._admit,
             deliver=node.deliver,
-            answer=node.answer_call,
+            call_handler=node.handle_call,
             http_handler=serve_peer_http,
             snapshot_handler=self._snapshots.serve,
         )
@@ -185,23 +185,23 @@ class _Member:
         self._client_http = make_http1_handler(
             node, config, self._services, self._v2 if config.enable_v2 else None, gate
         )
-        self._front = ClientServer(
+        self._client_server = ClientServer(
             world,
             self._services,
             None if config.listen_client_http_urls else self._client_http,
-            limits=front_limits(config),
+            limits=server_limits(config),
             gate=gate,
         )
         self._metrics_http = make_metrics_handler(node, config, gate)
         metrics = getattr(world.probe, "metrics", None)
         if isinstance(metrics, Metrics):  # simulated members have no metrics registry
             metrics.add_source(lambda: peer_samples(peers, self._peer_server))
-        node.database_size = lambda: (keeper.backend.size(), keeper.backend.size_in_use())
-        node.flush = self._services.turns.flush = self._front.flusher.flush
+        node.database_size = lambda: (committer.backend.size(), committer.backend.size_in_use())
+        node.flush = self._services.read_scheduler.flush = self._client_server.flusher.flush
         node.on_soft_state.append(partial(log_soft_state, world))
-        node.on_members.append(self._follow_members)
+        node.on_members.append(self._update_peers)
         peers.on_removed = node.removed.set
-        peers.on_lost = lambda member_id: node.happen(Unreachable(member_id))
+        peers.on_lost = lambda member_id: node.post_event(Unreachable(member_id))
         self._failed = False
 
     @classmethod
@@ -211,7 +211,7 @@ class _Member:
         """Recover from disk and build the components. Cleanup is registered in ``resources``."""
         identity = Identity(start.identity.cluster_id, start.identity.member_id)
         found = await recover(world, config, start, resources)
-        keeper = found.keeper
+        committer = found.committer
         if config.trace_file:
             tracer = TraceWriter(world, config.trace_file, Header(program="tercet", members=start.names))
             resources.callback(tracer.close)
@@ -225,24 +225,24 @@ class _Member:
             member_id=identity.member_id,
             cluster_id=identity.cluster_id,
             state=found.state,
-            machine=keeper.machine,
+            machine=committer.machine,
             storage=found.storage,
             outbox=peers,
             limits=_limits(config),
             tick_seconds=config.heartbeat_interval_ms / 1000,
             incarnation=found.incarnation,
         )
-        keeper.attach(node)
-        node.keeper = keeper
+        committer.attach(node)
+        node.committer = committer
         node.recorder = recorder
-        return cls(world, config, node, peers, identity, start, keeper)
+        return cls(world, config, node, peers, identity, start, committer)
 
     async def run(self, listeners: Listeners, task_status: trio.TaskStatus[RunningMember]) -> None:
         """Run until cancelled or removed, then shut down gracefully. A failure skips the graceful
         shutdown.
         """
         async with trio.open_nursery() as nursery:
-            stop = await nursery.start(self._everything, listeners)
+            stop = await nursery.start(self._run_tasks, listeners)
             task_status.started(
                 RunningMember(
                     self.node,
@@ -260,7 +260,7 @@ class _Member:
             finally:
                 if not self._failed:
                     with trio.CancelScope(shield=True):
-                        await self._stop_in_order(listeners)
+                        await self._shut_down(listeners)
                 stop()
 
     async def _leave_the_cluster(self) -> None:
@@ -286,11 +286,11 @@ class _Member:
         known = self._peers.peers.get(sender)
         if known is not None:
             known.said = urls
-        if known is not None or (urls and self._peers.meet(sender, urls)):
+        if known is not None or (urls and self._peers.add_unknown(sender, urls)):
             return None
         return HelloReject(f"member {sender:x} is not part of this cluster")
 
-    def _follow_members(self) -> None:
+    def _update_peers(self) -> None:
         """Update the peer connections after a membership change."""
         members = self.node.machine.members
         if members.get(self.node.member_id) is not None:
@@ -300,9 +300,9 @@ class _Member:
         for gone in self._peers.peers:
             if gone not in urls and gone in members.removed:
                 self._peer_server.let_go(gone)
-        self._peers.follow(urls, members.removed)
+        self._peers.set_members(urls, members.removed)
 
-    async def _everything(
+    async def _run_tasks(
         self, listeners: Listeners, *, task_status: trio.TaskStatus[Callable[[], None]]
     ) -> None:
         """Run all tasks. Once started, they are shielded from outer cancellation until ``stop`` is called."""
@@ -310,31 +310,33 @@ class _Member:
             with trio.CancelScope() as scope:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self.node.run)
-                    nursery.start_soon(self._keeper.run)
+                    nursery.start_soon(self._committer.run)
                     nursery.start_soon(self._compactor.run)
                     nursery.start_soon(self._corruption.run)
                     nursery.start_soon(self._snapshots.run)
                     nursery.start_soon(self._peers.run)
-                    nursery.start_soon(self._front.run)
+                    nursery.start_soon(self._client_server.run)
                     nursery.start_soon(self._services.run)
                     nursery.start_soon(self._v2.run)
-                    nursery.start_soon(keep_version, self._world, self._config, self.node)
+                    nursery.start_soon(publish_cluster_version, self._world, self._config, self.node)
                     nursery.start_soon(publish_machines, self._world, self.node)
                     nursery.start_soon(self._versions.run)
                     nursery.start_soon(self._apply_version.run)
-                    peers, make_room = self._peer_server.serve, self._peer_server.drop_a_stranger
+                    peers, evict = self._peer_server.serve, self._peer_server.drop_unadmitted
                     for listener in listeners.peer:
-                        nursery.start_soon(listeners.peer_places.fill, listener, peers, make_room)
+                        nursery.start_soon(listeners.peer_limiter.accept_loop, listener, peers, evict)
                     scrapes = only_http(self._world, self._metrics_http)
                     for listener in listeners.metrics:
-                        nursery.start_soon(listeners.metrics_places.fill, listener, scrapes)
+                        nursery.start_soon(listeners.metrics_limiter.accept_loop, listener, scrapes)
                     requests = only_http(self._world, self._client_http)
                     for listener in listeners.http:
-                        nursery.start_soon(listeners.client_places.fill, listener, requests)
+                        nursery.start_soon(listeners.client_limiter.accept_loop, listener, requests)
                     if self._config.initial_corrupt_check:
                         await self._corruption.check_at_start()
                     for listener in listeners.client:
-                        nursery.start_soon(listeners.client_places.fill, listener, self._front.serve)
+                        nursery.start_soon(
+                            listeners.client_limiter.accept_loop, listener, self._client_server.serve
+                        )
                     nursery.start_soon(self._become_ready, listeners)
                     task_status.started(scope.cancel)
                     # A caller that is already cancelled never receives ``stop``, so do not shield.
@@ -353,25 +355,25 @@ class _Member:
             self._world.probe.log("info", "ready to serve client requests", address=listener.address)
         self._ready.set()
 
-    async def _stop_in_order(self, listeners: Listeners) -> None:
+    async def _shut_down(self, listeners: Listeners) -> None:
         self._world.probe.log("info", "stopping", name=self._config.name)
-        await self._hand_over()
+        await self._transfer_leadership()
         for listener in (*listeners.client, *listeners.http):
             listener.close()
-        self._services.shut()
+        self._services.shutdown()
         self._v2.shut()
-        await self._front.drain(DRAIN_SECONDS)
+        await self._client_server.drain(DRAIN_SECONDS)
 
-    async def _hand_over(self) -> None:
+    async def _transfer_leadership(self) -> None:
         """If this member is the leader, transfer leadership to another voter before stopping."""
         node, clock = self.node, self._world.clock
         others = [member for member in node.machine.members.voters() if member.id != node.member_id]
         if not node.is_leader or not others or node.removed.is_set():
             return
         node.transfer_leadership(0)
-        with clock.timeout(HAND_OVER_SECONDS):
+        with clock.timeout(TRANSFER_SECONDS):
             while node.leader_id in (0, node.member_id):
-                await clock.sleep(HAND_OVER_POLL_SECONDS)
+                await clock.sleep(TRANSFER_POLL_SECONDS)
 
 
 def _limits(config: MemberConfig) -> Limits:

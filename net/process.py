@@ -34,12 +34,12 @@ from .member import RunningMember, run_member
 from .proxies.v2.server import run_proxy, starts_as_proxy
 from .real.fd_limit import raise_open_files_limit
 from .real.member_world import member_world
-from .real.stall_detector import watch_standstill
+from .real.stall_detector import detect_stalls
 from .real.stuck_calls import log_stuck_calls
 from .real.world import RealProbe
 from .server.console.live_trace import Player
 from .startup.discovery import ClusterFull
-from .startup.recovery_hints import describe, way_out
+from .startup.recovery_hints import describe, recovery_steps
 from .telemetry.metrics import Metrics
 from .telemetry.runtime_metrics import GcPauses
 from .world import World
@@ -138,7 +138,7 @@ def _run(
         return 130
     except (OSError, TercetError, ValueError) as problem:
         world.probe.log("error", "member failed", error=describe(problem))
-        steps = way_out(problem, world.disk, config, command, arguments)
+        steps = recovery_steps(problem, world.disk, config, command, arguments)
         sys.stderr.write("\n".join(filter(None, (f"tercet: {describe(problem)}", steps))) + "\n")
         return 1
 
@@ -151,14 +151,16 @@ async def _serve(world: World, config: MemberConfig, player: Callable[[], Player
             async with trio.open_nursery() as nursery:
                 if serve_points is not None:
                     await nursery.start(serve_points)
-                running: RunningMember | None = await nursery.start(_run_and_end, world, config, scope)
-                _settle_collector()
-                _wake_disk_threads_soon()
+                running: RunningMember | None = await nursery.start(
+                    _run_member_or_proxy, world, config, scope
+                )
+                _tune_gc()
+                _shorten_switch_interval()
                 nursery.start_soon(_notify_when_ready, world, running)
                 if running is not None:
                     running.console.player = player
-                    _tell_addresses(world, running)
-                    with watch_standstill(world.probe):
+                    _log_addresses(world, running)
+                    with detect_stalls(world.probe):
                         await trio.sleep_forever()
     except BaseExceptionGroup as group:
         raise only_leaf(group) from None
@@ -169,10 +171,10 @@ async def _notify_when_ready(world: World, running: RunningMember | None) -> Non
     """Notify systemd once the member is ready; a proxy (None) is ready as soon as it listens."""
     if running is not None:
         await running.ready.wait()
-    _tell_supervisor(world.environment.get("NOTIFY_SOCKET", ""))
+    _notify_systemd(world.environment.get("NOTIFY_SOCKET", ""))
 
 
-def _tell_addresses(world: World, running: RunningMember) -> None:
+def _log_addresses(world: World, running: RunningMember) -> None:
     world.probe.log(
         "info",
         "listening",
@@ -189,23 +191,23 @@ def _fail_points(world: World) -> Callable[..., Awaitable[None]] | None:
     if not address or not isinstance(probe, RealProbe):
         return None
     from .failpoints import FailPoints
-    from .server.http.connection import make_site_handler, only_http
+    from .server.http.connection import make_router_handler, only_http
 
     points = FailPoints(world.environment.get("GOFAIL_FAILPOINTS", ""))
     probe.point = points.reach
-    handler = make_site_handler(points)
+    handler = make_router_handler(points)
 
     async def serve(*, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         listener = await listen(world, read_url(address))
         task_status.started()
-        await ConnectionLimiter(world, "fail point", FAIL_POINT_CONNECTIONS).fill(
+        await ConnectionLimiter(world, "fail point", FAIL_POINT_CONNECTIONS).accept_loop(
             listener, only_http(world, handler)
         )
 
     return serve
 
 
-async def _run_and_end(
+async def _run_member_or_proxy(
     world: World,
     config: MemberConfig,
     scope: trio.CancelScope,
@@ -252,7 +254,7 @@ def _stop_on_signal(world: World, scope: trio.CancelScope) -> Iterator[None]:
             signal.signal(number, handler)
 
 
-def _tell_supervisor(address: str) -> None:
+def _notify_systemd(address: str) -> None:
     """Send ``READY=1`` to the socket of a ``Type=notify`` systemd unit; do nothing for an empty address."""
     if address:
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
@@ -260,7 +262,7 @@ def _tell_supervisor(address: str) -> None:
             sock.send(b"READY=1")
 
 
-def _wake_disk_threads_soon() -> None:
+def _shorten_switch_interval() -> None:
     """Shorten the GIL switch interval so that disk threads can report a finished fsync promptly.
 
     With Python's default of 5 ms, a 0.3 ms fsync took 2.6 ms to be reported. With this setting it took 1.5
@@ -269,7 +271,7 @@ def _wake_disk_threads_soon() -> None:
     sys.setswitchinterval(SWITCH_SECONDS)
 
 
-def _settle_collector() -> None:
+def _tune_gc() -> None:
     """Freeze the long-lived startup objects and make garbage collections rare."""
     gc.collect()
     gc.freeze()

@@ -7,11 +7,11 @@ from contextlib import asynccontextmanager
 
 import trio
 
-__all__ = ["Tasks", "beside"]
+__all__ = ["Tasks", "in_background"]
 
 
 @asynccontextmanager
-async def beside(task: Callable[[], Awaitable[object]]) -> AsyncIterator[None]:
+async def in_background(task: Callable[[], Awaitable[object]]) -> AsyncIterator[None]:
     """Run ``task`` in the background while the body runs.
 
     An exception of the task cancels the body and is raised; an exception of the body takes precedence.

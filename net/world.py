@@ -40,7 +40,7 @@ __all__ = [
 T = TypeVar("T")
 
 #: The read size of ``ReceiveLoop``.
-HEARD_BYTES: Final = 64 * 1024
+RECEIVE_BYTES: Final = 64 * 1024
 
 
 class Clock(Protocol):
@@ -88,11 +88,11 @@ class Connection(Protocol):
     async def receive(self, max_bytes: int) -> bytes:
         """Return 1 to ``max_bytes`` bytes, or ``b""`` at EOF."""
 
-    async def hear(self, take: Callable[[bytes], bool], *, urgent: bool = False) -> None:
-        """Pass received data to ``take`` until it returns False.
+    async def receive_each(self, on_data: Callable[[bytes], bool], *, urgent: bool = False) -> None:
+        """Pass received data to ``on_data`` until it returns False.
 
-        ``take`` is called inline and from any task, which avoids a task wake-up per request. Its last
-        argument is ``b""`` at EOF. An exception from ``take`` ends the loop and is raised here. To be
+        ``on_data`` is called inline and from any task, which avoids a task wake-up per request. Its last
+        argument is ``b""`` at EOF. An exception from ``on_data`` ends the loop and is raised here. To be
         distinguishable from such exceptions, connection errors are raised as ``trio.BrokenResourceError``, or
         ``trio.ClosedResourceError`` after ``close``. ``urgent`` connections do not queue behind the others.
         """
@@ -108,17 +108,17 @@ class Connection(Protocol):
 
 
 class ReceiveLoop:
-    """Mixin that implements ``Connection.hear`` on top of ``receive``."""
+    """Mixin that implements ``Connection.receive_each`` on top of ``receive``."""
 
-    async def hear(self: Receiver, take: Callable[[bytes], bool], *, urgent: bool = False) -> None:
+    async def receive_each(self: Receiver, on_data: Callable[[bytes], bool], *, urgent: bool = False) -> None:
         """As in ``Connection``."""
         data = b"?"
         while data:
             try:
-                data = await self.receive(HEARD_BYTES)
+                data = await self.receive(RECEIVE_BYTES)
             except OSError as problem:
                 raise trio.BrokenResourceError(str(problem)) from problem
-            if not take(data):
+            if not on_data(data):
                 return
 
 

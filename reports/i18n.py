@@ -12,7 +12,7 @@ from functools import cache
 from importlib import resources
 from typing import Final, TypeAlias
 
-__all__ = ["LANGUAGES", "Phrase", "catalogue", "listed", "numbered", "say"]
+__all__ = ["LANGUAGES", "Phrase", "catalog", "extract_numbers", "join_phrases", "render_phrase"]
 
 Phrase: TypeAlias = "str | tuple[Phrase | int, ...]"
 
@@ -20,7 +20,7 @@ LANGUAGES: Final = ("en", "zh")
 
 
 @cache
-def catalogue(language: str) -> dict[str, str]:
+def catalog(language: str) -> dict[str, str]:
     """Return the mapping from English templates to ``language``. The mapping is empty for English.
 
     Raises:
@@ -37,24 +37,26 @@ def catalogue(language: str) -> dict[str, str]:
     return found
 
 
-def say(phrase: Phrase | int, language: str = "en") -> str:
+def render_phrase(phrase: Phrase | int, language: str = "en") -> str:
     """Render a phrase in ``language``. ``player/static/i18n.js`` implements the same algorithm."""
-    known = catalogue(language)
+    translations = catalog(language)
     if not isinstance(phrase, tuple):
-        return known.get(str(phrase), str(phrase))
+        return translations.get(str(phrase), str(phrase))
     template, *values = phrase
-    said = [say(value, language) for value in values]
-    return re.sub(r"\{(\d+)\}", lambda place: said[int(place[1])], known.get(str(template), str(template)))
+    arguments = [render_phrase(value, language) for value in values]
+    return re.sub(
+        r"\{(\d+)\}", lambda place: arguments[int(place[1])], translations.get(str(template), str(template))
+    )
 
 
-def listed(phrases: list[Phrase]) -> Phrase:
+def join_phrases(phrases: list[Phrase]) -> Phrase:
     """Return a phrase that joins ``phrases`` with commas."""
     if len(phrases) == 1:
         return phrases[0]
     return (", ".join(f"{{{place}}}" for place in range(len(phrases))), *phrases)
 
 
-def numbered(text: str) -> Phrase:
+def extract_numbers(text: str) -> Phrase:
     """Convert preformatted text to a phrase by replacing each number with a placeholder.
 
     ``"candidate 3 in term 2"`` becomes ``("candidate {0} in term {1}", "3", "2")``.
@@ -62,5 +64,5 @@ def numbered(text: str) -> Phrase:
     numbers = re.findall(r"\d+", text)
     if not numbers:
         return text
-    places = iter(range(len(numbers)))
-    return (re.sub(r"\d+", lambda _: f"{{{next(places)}}}", text), *numbers)
+    indexes = iter(range(len(numbers)))
+    return (re.sub(r"\d+", lambda _: f"{{{next(indexes)}}}", text), *numbers)

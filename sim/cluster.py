@@ -69,11 +69,11 @@ class Cluster:
         if not 1 <= size <= 9:
             raise ValueError(f"need 1 <= size <= 9, got {size}")
         self.sim = sim
-        self.names = self._first = member_names(size)
+        self.names = self._founders = member_names(size)
         self.states: dict[str, RaftState] = {}
         self.nodes: dict[str, Node] = {}  # latest incarnation, by host
         self.steps = 0
-        self.offices: list[int] = []  # times of leader elections, in virtual ns
+        self.election_times: list[int] = []  # times of leader elections, in virtual ns
         self._listeners = listeners
         self._recorder = recorder
         self._rng = stream(sim.seed, "cluster")
@@ -88,7 +88,7 @@ class Cluster:
         #: Per-member ``MemberConfig`` overrides that apply from the next start, as after an upgrade.
         self.options_of: dict[str, Mapping[str, Any]] = {}
         self._moved: set[str] = set()  # members that listen on the second of ``PEER_PORTS``
-        self._roster = dict.fromkeys(self.names, self.names)  # each member's initial cluster
+        self._initial_clusters = dict.fromkeys(self.names, self.names)  # each member's initial cluster
         for name in self.names:
             sim.host(name)
         sim.step_recorder = self._recorder_for
@@ -123,8 +123,8 @@ class Cluster:
             data_dir="/data",
             listen_client_urls=("http://0.0.0.0:2379",),
             advertise_client_urls=(self.client_url(name),),
-            **self._places(name),
-            initial_cluster_state="new" if name in self._first else "existing",
+            **self._peer_url_fields(name),
+            initial_cluster_state="new" if name in self._founders else "existing",
             log_level="warn",
             seed=stream(self.sim.seed, "member", name).getrandbits(63),
             **{
@@ -134,13 +134,13 @@ class Cluster:
             },
         )
 
-    def _places(self, name: str) -> dict[str, Any]:
+    def _peer_url_fields(self, name: str) -> dict[str, Any]:
         """Return the configuration fields that contain peer URLs."""
         own = self.peer_url(name)
         return {
             "listen_peer_urls": (own.replace(name, "0.0.0.0"),),
             "initial_advertise_peer_urls": (own,),
-            "initial_cluster": {other: (self.peer_url(other),) for other in self._roster[name]},
+            "initial_cluster": {other: (self.peer_url(other),) for other in self._initial_clusters[name]},
         }
 
     def start(self) -> None:
@@ -152,14 +152,14 @@ class Cluster:
         """Start a stopped member."""
         self.sim.start(name, self._program(name))
 
-    def join(self, name: str, beside: Sequence[str]) -> None:
+    def join(self, name: str, peers: Sequence[str]) -> None:
         """Start a member on a new host after a client has added it to the cluster.
 
         Args:
             name: The new host.
-            beside: The current members, excluding ``name``.
+            peers: The current members, excluding ``name``.
         """
-        self._roster[name] = (*beside, name)
+        self._initial_clusters[name] = (*peers, name)
         self.names = (*self.names, name)
         self.sim.host(name)
         self.sim.start(name, self._program(name))
@@ -167,7 +167,7 @@ class Cluster:
     def leave(self, name: str) -> None:
         """Stop tracking a removed member. It is expected to exit by itself."""
         self.names = tuple(other for other in self.names if other != name)
-        self._first = tuple(other for other in self._first if other != name)
+        self._founders = tuple(other for other in self._founders if other != name)
 
     def leader(self) -> str | None:
         """Return the running member that is leader in the highest term, or None."""
@@ -178,7 +178,7 @@ class Cluster:
                     best = name
         return best
 
-    def left_behind(self, name: str) -> bool:
+    def needs_snapshot(self, name: str) -> bool:
         """Return whether a member needs a snapshot because the leader has compacted the entries it lacks."""
         leader, state = self.leader(), self.states.get(name)
         if leader is None or state is None:
@@ -200,7 +200,7 @@ class Cluster:
                 world.disk.write_atomic(_KEY_FILE, b"known to all members, and to nobody else")
             while True:
                 try:
-                    placed = replace(config, **self._places(name))  # peer URLs may have changed
+                    placed = replace(config, **self._peer_url_fields(name))  # peer URLs may have changed
                     return await run_member(world, placed, task_status=_Started(self.nodes, name))
                 except BootstrapError:
                     if config.initial_cluster_state == "new":
@@ -221,7 +221,7 @@ class Cluster:
             if state.role == Role.LEADER:
                 before = states.get(name)
                 if before is None or (before.role, before.current_term) != (state.role, state.current_term):
-                    self.offices.append(self.sim.engine.now)
+                    self.election_times.append(self.sim.engine.now)
             states[name] = state
             self.steps += 1
             for listener in listeners:

@@ -17,11 +17,11 @@ import click
 import msgspec
 
 from .cluster import member_names
-from .faults.catalog import KINDS, Schedule, describe_schedule, draw_schedule, kinds_named
+from .faults.catalog import KINDS, Schedule, describe_schedule, generate_schedule, parse_kinds
 from .output_files import OutputFile
 from .run import Experiment, Result, run_simulation
 
-__all__ = ["Harness", "RunRow", "make_sim_group", "parse_seeds", "tell_faults"]
+__all__ = ["Harness", "RunRow", "list_faults_callback", "make_sim_group", "parse_seeds"]
 
 _EXIT = {"valid": 0, "invalid": 1, "unknown": 2}
 
@@ -36,7 +36,7 @@ class Harness(Protocol):
     def experiment(self, workload: str, seed: int) -> Experiment:
         """Return a new experiment for one run."""
 
-    def judge(self, experiment: Experiment) -> tuple[str, str]:
+    def check(self, experiment: Experiment) -> tuple[str, str]:
         """Check the history of a finished run. Return the verdict (valid, invalid or unknown) and a
         reason.
         """
@@ -74,7 +74,7 @@ def make_sim_group(harness: Harness) -> click.Group:
                   help="Length of the fault phase in virtual time.")  # fmt: skip
     @click.option("--seed", type=int, help="Default: a random seed, which is printed.")
     @click.option("--seeds", help="An inclusive range of seeds, N..M.")
-    @click.option("--faults", default="all", show_default=True, callback=tell_faults,
+    @click.option("--faults", default="all", show_default=True, callback=list_faults_callback,
                   help="all, none, or comma-separated fault kinds and families; '?' lists them.")  # fmt: skip
     @click.option("--schedule", "schedule_file", type=click.Path(path_type=Path, exists=True),
                   help="Read the fault schedule from a JSON file instead of generating it.")  # fmt: skip
@@ -112,13 +112,13 @@ def make_sim_group(harness: Harness) -> click.Group:
             raise click.UsageError("--write-schedule requires a single seed")
         schedule = _read_schedule(schedule_file)
         try:
-            kinds = kinds_named(faults)
+            kinds = parse_kinds(faults)
             planted: AbstractContextManager[None] = harness.mutation(mutation) if mutation else nullcontext()
         except ValueError as error:
             raise click.UsageError(str(error)) from error
         if written is not None:
             if schedule is None:
-                schedule = draw_schedule(chosen[0], member_names(nodes), seconds, kinds)
+                schedule = generate_schedule(chosen[0], member_names(nodes), seconds, kinds)
             written.write_bytes(msgspec.json.format(msgspec.json.encode(schedule)) + b"\n")
         with planted:
             worst = _simulate(
@@ -141,7 +141,7 @@ def _simulate(
         experiment = harness.experiment(workload, seed)
         recorder = None if trace is None else parts.append
         result = run_simulation(seed, experiment, trace=recorder, **options)
-        row = _row(result, *harness.judge(experiment))
+        row = _row(result, *harness.check(experiment))
         if trace is not None:
             trace.write_bytes(b"".join(parts))
         _progress(None, len(seeds), seed)
@@ -150,7 +150,7 @@ def _simulate(
     return worst
 
 
-def tell_faults(context: click.Context, _: click.Parameter, value: str) -> str:
+def list_faults_callback(context: click.Context, _: click.Parameter, value: str) -> str:
     """Click callback for a faults option: if the value is "?", list the faults by family and exit."""
     if value != "?":
         return value

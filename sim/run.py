@@ -26,10 +26,10 @@ from .checkers.suite import Checkers
 from .cluster import Cluster, StepListener, member_names
 from .engine.engine import Livelock, SimulationStuck
 from .engine.escape_guard import Escape
-from .faults.catalog import KINDS, Schedule, draw_schedule
+from .faults.catalog import KINDS, Schedule, generate_schedule
 from .faults.client_faults import client_names
 from .faults.divergence import alarm_drill
-from .faults.knobs import Knobs, draw_knobs, in_force, member_options
+from .faults.knobs import Knobs, generate_knobs, member_options, override_knobs
 from .faults.nemesis import FaultInterval, Nemesis
 from .faults.operator import Operator
 from .trace_recorder import Recording
@@ -40,10 +40,12 @@ __all__ = ["ClientContext", "Experiment", "Result", "run_simulation"]
 
 _BOOT_SECONDS = 10.0  # timeout for the first election
 _HEAL_SECONDS = 30.0  # timeout for every member to serve again
-_CALM_SECONDS = 8.0  # clients are paused after this much of that timeout; most clusters recover sooner
+_PAUSE_CLIENTS_SECONDS = (
+    8.0  # clients are paused after this much of that timeout; most clusters recover sooner
+)
 _FINISH_SECONDS = 12.0  # timeout for clients to finish their last operations
 _POLL_SECONDS = 0.25
-_NOBODYS_KEY = b"\0judge"
+_UNUSED_KEY = b"\0judge"
 
 
 class ClientContext:
@@ -54,7 +56,7 @@ class ClientContext:
     """
 
     #: Factor by which a client scales its timeouts and liveness bounds.
-    patience = 1.0
+    timeout_factor = 1.0
 
     def __init__(self, sim: SimWorld, cluster: Cluster, number: int, count: int) -> None:
         self.number = number
@@ -74,17 +76,17 @@ class ClientContext:
         """The client URLs of the current members."""
         return self._cluster.endpoints
 
-    def next_life(self) -> ClientContext:
+    def next_incarnation(self) -> ClientContext:
         """Return the context for the client's next incarnation."""
         found = ClientContext(self._sim, self._cluster, self.number + self.count, self.count)
         found.stop = self.stop
         return found
 
-    def stands_still(self, number: int) -> bool:
+    def is_paused(self, number: int) -> bool:
         """Return whether the host of client ``number`` is paused and so cannot observe anything."""
         return self._sim.host(client_names(self.count)[number % self.count]).paused
 
-    def tries_again(self) -> bool:
+    def should_retry(self) -> bool:
         """Return whether the client should retry a call whose outcome is indeterminate."""
         if self._sim.clients_retry:
             self._sim.host(self.host).count("tried again")
@@ -115,7 +117,7 @@ class ClientContext:
 class Experiment(Protocol):
     """The workload of a run."""
 
-    async def client(self, setting: ClientContext) -> None:
+    async def client(self, context: ClientContext) -> None:
         """Run one client. Return within seconds after ``setting.stop`` is set."""
 
     @property
@@ -175,25 +177,25 @@ def run_simulation(
         drill: End a run that has no problems with ``divergence.alarm_drill``, if it has at least three
             voters. ``options`` must set ``corrupt_check_time``.
     """
-    sizes = draw_knobs(seed) if sizes is None else sizes
+    sizes = generate_knobs(seed) if sizes is None else sizes
     sim = SimWorld(seed, full_log=full_log)
     recording = None if trace is None else Recording(sim, member_names(nodes), trace)
     settings = {"bcrypt_cost": 4, **member_options(sizes), **(options or {})}
     machines = {**settings, **(upgrade or {})}.get("machines", ())
-    judges = Checkers(sim, lambda name: cluster.nodes.get(name), machines)
-    situations = Marks()
-    listeners = (*judges.listeners, situations, *listeners)
+    checkers = Checkers(sim, lambda name: cluster.nodes.get(name), machines)
+    marks = Marks()
+    listeners = (*checkers.listeners, marks, *listeners)
     cluster = Cluster(sim, nodes, listeners=listeners, recorder=recording, options=settings, upgrade=upgrade)
-    plan = draw_schedule(seed, cluster.names, seconds, kinds) if schedule is None else schedule
+    plan = generate_schedule(seed, cluster.names, seconds, kinds) if schedule is None else schedule
     run = _Run(sim, cluster, experiment, plan, seconds, clients)
     if recording is not None:
         recording.begin(cluster)
-        run.chaos.on_change = recording.note
+        run.nemesis.on_change = recording.note
     logs: dict[str, list[LogLine]] = {}
 
     async def main() -> None:
         await run.main()
-        if drill and not run.problems and _voters(cluster) >= 3 and judges.freeze():
+        if drill and not run.problems and _voters(cluster) >= 3 and checkers.freeze():
             logs.update(_logs(cluster))  # the errors that a drill provokes would mislead the reader
             if problem := await alarm_drill(cluster):
                 run.problems.append(problem)
@@ -201,11 +203,11 @@ def run_simulation(
 
     started = time.process_time()
     try:
-        with in_force(sizes):
+        with override_knobs(sizes):
             sim.run(main)
     except (Escape, Livelock, SimulationStuck) as error:
         run.problems.append(f"{type(error).__name__}: {error}")
-    run.problems[:0] = judges.problems()
+    run.problems[:0] = checkers.problems()
     return Result(
         seed=seed,
         nodes=nodes,
@@ -214,13 +216,13 @@ def run_simulation(
         cpu_seconds=time.process_time() - started,
         operations=experiment.operations,
         events=sim.engine.events,
-        faults_fired=dict(sorted(run.chaos.fired.items())),
-        points=dict(sorted({**situations.counts, **_points(sim)}.items())),
+        faults_fired=dict(sorted(run.nemesis.fired.items())),
+        points=dict(sorted({**marks.counts, **_points(sim)}.items())),
         problems=run.problems,
         schedule=plan,
-        bands=run.chaos.bands,
+        bands=run.nemesis.intervals,
         compactions=run.operator.compactions,
-        offices=cluster.offices,
+        offices=cluster.election_times,
         logs=logs or _logs(cluster),
     )
 
@@ -258,8 +260,8 @@ class _Run:
         self.seconds = seconds
         self.problems: list[str] = []
         self.operator = Operator(sim, cluster)
-        self.chaos = Nemesis(sim, cluster.names, cluster.leader, self.operator, cluster.left_behind)
-        self._settings = [ClientContext(sim, cluster, number, clients) for number in range(clients)]
+        self.nemesis = Nemesis(sim, cluster.names, cluster.leader, self.operator, cluster.needs_snapshot)
+        self._contexts = [ClientContext(sim, cluster, number, clients) for number in range(clients)]
         self._may_lose = any(KINDS[fault.kind].destructive for fault in plan)
         # when the last fsync started before healing completes; a slow disk lasts until then
         self._disks_done = 0.0
@@ -268,29 +270,29 @@ class _Run:
         sim = self.sim
         self.cluster.start()
         await self._wait_for_leader()
-        for setting in self._settings:
-            sim.start(setting.host, self._client_program(setting))
-        self.chaos.play(self.plan)
+        for context in self._contexts:
+            sim.start(context.host, self._client_program(context))
+        self.nemesis.play(self.plan)
         await sim.sleep(self.seconds)
-        self._judge_failures()
-        self.chaos.heal()
+        self._check_failures()
+        self.nemesis.heal()
         self._disks_done = max(sim.host(name).disk.busy_until for name in self.cluster.names) / 1e9
         if not self.problems and await self._settle() and await self._converge():
             await self._finish_clients()
             await self._compare()
         else:  # the run has already failed; further operations would add no information
-            for setting in self._settings:
-                self.sim.kill(setting.host)
-        self._judge_failures()
-        self.problems += self.operator.ward.problems
+            for context in self._contexts:
+                self.sim.kill(context.host)
+        self._check_failures()
+        self.problems += self.operator.atlas.problems
 
     def _client_program(self, first: ClientContext) -> Program:
-        lives = [first]
+        incarnations = [first]
 
         async def program(_: World) -> None:
-            setting = lives[-1]
-            lives.append(setting.next_life())
-            await self.experiment.client(setting)
+            context = incarnations[-1]
+            incarnations.append(context.next_incarnation())
+            await self.experiment.client(context)
 
         return program
 
@@ -302,42 +304,44 @@ class _Run:
                 return
             await self.sim.sleep(_POLL_SECONDS / 5)
 
-    def _judge_failures(self) -> None:
+    def _check_failures(self) -> None:
         """Report every program that exited with an exception, unless a disk fault explains it."""
         for when, name, error in self.sim.failures:
             if not (
                 (self._may_lose and name in self.cluster.names)
-                or self.chaos.expects(when, name, error)
-                or self.operator.ward.expects(when, name, error)
+                or self.nemesis.expects(when, name, error)
+                or self.operator.atlas.expects(when, name, error)
             ):
                 self.problems.append(f"{name} crashed at {when / 1e9:.3f} s: {_describe(error)}")
         self.sim.failures.clear()
 
     async def _finish_clients(self) -> None:
-        for setting in self._settings:
-            setting.stop.set()
+        for context in self._contexts:
+            context.stop.set()
         deadline = self.sim.now + _FINISH_SECONDS
-        while any(self.sim.running(s.host) for s in self._settings) and self.sim.now < deadline:
+        while any(self.sim.running(s.host) for s in self._contexts) and self.sim.now < deadline:
             await self.sim.sleep(_POLL_SECONDS)
-        for setting in self._settings:
-            if self.sim.kill(setting.host):
-                self.problems.append(f"client {setting.host} did not finish within {_FINISH_SECONDS:g} s")
+        for context in self._contexts:
+            if self.sim.kill(context.host):
+                self.problems.append(f"client {context.host} did not finish within {_FINISH_SECONDS:g} s")
 
     # -- liveness and convergence -----------------------------------------------------------------
 
     async def _converge(self) -> bool:
         """Check that every member serves a linearizable read and a write after healing."""
         return await self._until(
-            lambda answers: all(answer is not None for answer in answers),
+            lambda answers: all(response is not None for response in answers),
             lambda answers: (
                 "members unavailable: "
                 + ", ".join(
-                    name for name, answer in zip(self.cluster.names, answers, strict=True) if answer is None
+                    name
+                    for name, response in zip(self.cluster.names, answers, strict=True)
+                    if response is None
                 )
             ),
         )
 
-    async def _wait(self, good: Callable[[], bool]) -> bool:
+    async def _wait(self, condition: Callable[[], bool]) -> bool:
         """Wait until ``good()`` holds or the healing timeout expires, and return whether it holds.
 
         Clients are paused during a long wait, because their failing requests cost more CPU than a whole run.
@@ -345,9 +349,9 @@ class _Run:
         begun = self.sim.now
         deadline = max(begun, self._disks_done) + _HEAL_SECONDS
         paused: list[str] = []
-        while not (found := good()) and self.sim.now < deadline:
-            if not paused and self.sim.now >= begun + _CALM_SECONDS:
-                paused = [setting.host for setting in self._settings]
+        while not (found := condition()) and self.sim.now < deadline:
+            if not paused and self.sim.now >= begun + _PAUSE_CLIENTS_SECONDS:
+                paused = [context.host for context in self._contexts]
                 for name in paused:
                     self.sim.pause(name)
             await self.sim.sleep(_POLL_SECONDS)
@@ -367,51 +371,51 @@ class _Run:
 
     async def _compare(self) -> None:
         """Check that all members converge on the same state, in memory and on disk."""
-        agreement = ConvergenceChecker(self.cluster)
+        convergence = ConvergenceChecker(self.cluster)
         deadline = self.sim.now + _HEAL_SECONDS
-        while (found := agreement.problem()) and self.sim.now < deadline:
+        while (found := convergence.problem()) and self.sim.now < deadline:
             await self.sim.sleep(_POLL_SECONDS)
         if found:
             self.problems.append(f"{_HEAL_SECONDS:g} s after healing: {found}")
 
     async def _until(
         self,
-        good: Callable[[list[str | None]], bool],
+        condition: Callable[[list[str | None]], bool],
         explain: Callable[[list[str | None]], str],
     ) -> bool:
-        judge = _Judge(self.cluster)
-        self.sim.start("judge", judge.program)
-        if not (found := await self._wait(lambda: good(judge.answers))):
-            self.problems.append(f"{_HEAL_SECONDS:g} s after healing: {explain(judge.answers)}")
+        probe = _AvailabilityProbe(self.cluster)
+        self.sim.start("judge", probe.program)
+        if not (found := await self._wait(lambda: condition(probe.responses))):
+            self.problems.append(f"{_HEAL_SECONDS:g} s after healing: {explain(probe.responses)}")
         self.sim.kill("judge")
         return found
 
 
-class _Judge:
-    """Polls every member with a read and a write. ``answers`` holds the latest results.
+class _AvailabilityProbe:
+    """Polls every member with a read and a write. ``responses`` holds the latest results.
 
     The write has no effect: it deletes a key that is never created.
     """
 
     def __init__(self, cluster: Cluster) -> None:
-        self.answers: list[str | None] = [None] * len(cluster.names)
+        self.responses: list[str | None] = [None] * len(cluster.names)
         self._cluster = cluster
 
     async def program(self, world: World) -> None:
         async with trio.open_nursery() as nursery:
-            for number in range(len(self.answers)):
-                nursery.start_soon(self._ask, number, world)
+            for number in range(len(self.responses)):
+                nursery.start_soon(self._poll, number, world)
 
-    async def _ask(self, number: int, world: World) -> None:
+    async def _poll(self, number: int, world: World) -> None:
         url = self._cluster.endpoints[number]
         async with self._cluster.client("judge", (url,), 2.0) as client:
             while True:
                 try:
                     await client.get(b"\0", limit=1)
-                    await client.delete(_NOBODYS_KEY)
-                    self.answers[number] = "serves"
+                    await client.delete(_UNUSED_KEY)
+                    self.responses[number] = "serves"
                 except TercetError:
-                    self.answers[number] = None
+                    self.responses[number] = None
                 await world.clock.sleep(_POLL_SECONDS)
 
 

@@ -17,7 +17,7 @@ import hypothesis
 import pytest
 
 #: These tests run documented commands verbatim on fixed ports, so they must not run concurrently.
-ON_USUAL_PORTS = ("test_readme.py", "test_runbooks.py")
+FIXED_PORT_TESTS = ("test_readme.py", "test_runbooks.py")
 
 hypothesis.settings.register_profile(
     "tercet",
@@ -40,7 +40,7 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Group tests by file for pytest-xdist, because the tests of a file share fixtures."""
     for item in items:
-        group = "usual ports" if item.path.name in ON_USUAL_PORTS else str(item.path)
+        group = "usual ports" if item.path.name in FIXED_PORT_TESTS else str(item.path)
         item.add_marker(pytest.mark.xdist_group(group))
 
 

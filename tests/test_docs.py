@@ -27,7 +27,7 @@ from tercet.core.raft import RULES
 from tercet.sim.faults.catalog import KINDS
 
 ROOT = Path(__file__).parent.parent
-FOLDERS = ("core", "jepsen_like", "net", "reports", "sim")
+PACKAGES = ("core", "jepsen_like", "net", "reports", "sim")
 DOCS = sorted((ROOT / "docs").rglob("*.md"))
 NAMES = ROOT / "docs" / "reference" / "names.md"
 FAULTS = ROOT / "docs" / "faults.md"
@@ -35,7 +35,7 @@ RAFT = ROOT / "docs" / "raft.md"
 FINDINGS = ROOT / "findings"
 TRANSCRIPTS = ROOT / "tests" / "core" / "transcripts"
 #: Number of rows in the fault catalog for each ID prefix.
-CATALOGUE: Final[Mapping[str, int]] = {"N": 15, "P": 8, "D": 8, "C": 4, "M": 3, "L": 1, "O": 5, "K": 1}
+CATALOG: Final[Mapping[str, int]] = {"N": 15, "P": 8, "D": 8, "C": 4, "M": 3, "L": 1, "O": 5, "K": 1}
 
 PATH = re.compile(r"(?:core|jepsen_like|net|reports|sim|src|tests|docs)/[\w./-]*")
 FILE = re.compile(r"\w+\.(?:py|proto)")
@@ -63,7 +63,7 @@ def names_of(body: list[ast.stmt]) -> Names:
             case ast.ClassDef(name=name):
                 found.classes[name] = inner = names_of(node.body)
                 inner.bases = tuple(base.id for base in node.bases if isinstance(base, ast.Name))
-                inner.values |= {k: v for k, v in own_fields(node).items() if k not in inner.values}
+                inner.values |= {k: v for k, v in instance_attributes(node).items() if k not in inner.values}
                 found.values[name] = None
             case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name):
                 found.values[name] = None
@@ -74,7 +74,7 @@ def names_of(body: list[ast.stmt]) -> Names:
     return found
 
 
-def own_fields(node: ast.ClassDef) -> dict[str, ast.expr | None]:
+def instance_attributes(node: ast.ClassDef) -> dict[str, ast.expr | None]:
     """Return the attributes that methods assign to ``self``."""
     found: dict[str, ast.expr | None] = {}
     for inner in ast.walk(node):
@@ -93,8 +93,8 @@ def own_fields(node: ast.ClassDef) -> dict[str, ast.expr | None]:
 def modules() -> dict[str, Names]:
     """Return all project modules by dotted name, without the ``tercet`` prefix."""
     found = {}
-    for folder in FOLDERS:
-        for path in sorted((ROOT / folder).rglob("*.py")):
+    for package in PACKAGES:
+        for path in sorted((ROOT / package).rglob("*.py")):
             if not path.name.endswith("_pb2.py"):
                 parts = path.relative_to(ROOT).with_suffix("").parts
                 name = ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
@@ -121,7 +121,7 @@ def all_names() -> frozenset[str]:
 @cache
 def all_strings() -> frozenset[str]:
     """Return all string literals in the code."""
-    paths = [path for folder in FOLDERS for path in (ROOT / folder).rglob("*.py")]
+    paths = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py")]
     trees = (ast.parse(path.read_text()) for path in paths if not path.name.endswith("_pb2.py"))
     return frozenset(
         node.value
@@ -142,8 +142,8 @@ def resolve(dotted: str) -> tuple[bool, ast.expr | None]:
     """Return whether a dotted name resolves to a module or definition, and its assigned value."""
     parts = dotted.removeprefix("tercet.").split(".")
     for length in range(len(parts), 0, -1):
-        place = modules().get(".".join(parts[:length]))
-        if place is not None:
+        scope = modules().get(".".join(parts[:length]))
+        if scope is not None:
             break
     else:
         return False, None
@@ -151,16 +151,16 @@ def resolve(dotted: str) -> tuple[bool, ast.expr | None]:
     if not rest:
         return True, None
     for owner in rest[:-1]:
-        if owner not in place.classes:
+        if owner not in scope.classes:
             return False, None
-        place = place.classes[owner]
-    return has_member(place, rest[-1]), place.values.get(rest[-1])
+        scope = scope.classes[owner]
+    return has_member(scope, rest[-1]), scope.values.get(rest[-1])
 
 
 # ---- Claims in the documents
 
 
-def quoted(text: str) -> list[str]:
+def code_spans(text: str) -> list[str]:
     """Return the code spans (text in backticks)."""
     return re.findall(r"`([^`\n]+)`", text)
 
@@ -193,7 +193,7 @@ def exists(word: str) -> bool:
     if PATH.fullmatch(word):
         return (ROOT / word).exists()
     if FILE.fullmatch(word):
-        return any(any((ROOT / folder).rglob(word)) for folder in (*FOLDERS, "tests"))
+        return any(any((ROOT / package).rglob(word)) for package in (*PACKAGES, "tests"))
     if DOTTED.fullmatch(word):
         return resolve(word)[0]
     if MEMBER.fullmatch(word):
@@ -210,19 +210,19 @@ def is_ours(word: str) -> bool:
         return word[1:-1] in all_strings()
     if re.fullmatch(r"[A-Za-z_]\w*", word):
         return word in all_names()
-    looks = any(pattern.fullmatch(word) for pattern in (PATH, FILE, DOTTED, MEMBER))
-    return looks and exists(word)
+    is_reference = any(pattern.fullmatch(word) for pattern in (PATH, FILE, DOTTED, MEMBER))
+    return is_reference and exists(word)
 
 
-def unknown_words(text: str, *, only_ours: bool) -> list[str]:
+def unknown_references(text: str, *, only_ours: bool) -> list[str]:
     """Return the code spans of a document that refer to something that does not exist."""
     if not only_ours:
-        return [word for word in quoted(text) if not exists(word)]
+        return [word for word in code_spans(text) if not exists(word)]
     found = []
-    for heads, rows in tables(text):
-        column = heads.index("Ours")
+    for headers, rows in tables(text):
+        column = headers.index("Ours")
         for row in rows:
-            words = quoted(row[column])
+            words = code_spans(row[column])
             found += [word for word in words if not is_ours(word)]
             if not words and row[column] != "-":
                 found.append(row[column])
@@ -249,13 +249,13 @@ def number(node: ast.expr | None) -> float | None:
 def wrong_values(text: str) -> list[str]:
     """Return the rows of "Value" tables that do not match a constant in the code."""
     found = []
-    for heads, rows in tables(text):
-        if heads[1] != "Value":
+    for headers, rows in tables(text):
+        if headers[1] != "Value":
             continue
         for row in rows:
-            said = number(ast.parse(row[1], mode="eval").body)
-            real = number(resolve(quoted(row[0])[0])[1])
-            if said is None or said != real:
+            documented = number(ast.parse(row[1], mode="eval").body)
+            real = number(resolve(code_spans(row[0])[0])[1])
+            if documented is None or documented != real:
                 found.append(f"{row[0]}: documented as {row[1]}, but the code has {real}")
     return found
 
@@ -265,10 +265,10 @@ FaultRow = tuple[str, str, str, str, str, bool]
 
 def documented_faults(text: str) -> list[FaultRow]:
     """Return (kind, code, family, targets, amount, destructive) for each documented fault."""
-    for heads, rows in tables(text):
-        if heads[0] == "Kind":
+    for headers, rows in tables(text):
+        if headers[0] == "Kind":
             return [
-                (quoted(row[0])[0], row[1], row[2], row[3], row[4], row[0].endswith("(destructive)"))
+                (code_spans(row[0])[0], row[1], row[2], row[3], row[4], row[0].endswith("(destructive)"))
                 for row in rows
             ]
     return []
@@ -290,7 +290,7 @@ def real_faults() -> list[FaultRow]:
 
 def missing_rows(text: str) -> list[str]:
     """Return the catalog IDs that a document lists as not implemented."""
-    return [row[0] for heads, rows in tables(text) if heads[0] == "Id" for row in rows]
+    return [row[0] for headers, rows in tables(text) if headers[0] == "Id" for row in rows]
 
 
 def figures(text: str) -> list[tuple[str, str]]:
@@ -300,18 +300,18 @@ def figures(text: str) -> list[tuple[str, str]]:
 
 def is_excerpt(quoted_text: str, whole: str) -> bool:
     """Return whether the parts between ``...`` lines occur in the text as complete lines, in order."""
-    place, whole = 0, f"\n{whole}\n"
+    position, whole = 0, f"\n{whole}\n"
     for part in quoted_text.split("\n...\n"):
-        place = whole.find(f"\n{part}\n", place)
-        if place < 0:
+        position = whole.find(f"\n{part}\n", position)
+        if position < 0:
             return False
-        place += len(part) + 1
+        position += len(part) + 1
     return True
 
 
 def documented_rules(text: str) -> list[list[str]]:
     """Return the rows of the rule table: rule, description, source."""
-    return [row for heads, rows in tables(text) if heads[0] == "Rule" for row in rows]
+    return [row for headers, rows in tables(text) if headers[0] == "Rule" for row in rows]
 
 
 # ---- Tests
@@ -323,7 +323,7 @@ def test_core_documents_exist() -> None:
 
 @pytest.mark.parametrize("path", DOCS, ids=lambda path: str(path.relative_to(ROOT)))
 def test_documented_names_exist(path: Path) -> None:
-    assert unknown_words(path.read_text(), only_ours=path == NAMES) == []
+    assert unknown_references(path.read_text(), only_ours=path == NAMES) == []
 
 
 @pytest.mark.parametrize("path", DOCS, ids=lambda path: str(path.relative_to(ROOT)))
@@ -348,10 +348,10 @@ def test_fault_table_matches_the_simulator() -> None:
 
 def test_each_catalog_row_is_implemented_or_listed_as_missing() -> None:
     missing = missing_rows(FAULTS.read_text())
-    catalogue = [f"{letter}{n}" for letter, count in CATALOGUE.items() for n in range(1, count + 1)]
+    catalog = [f"{letter}{n}" for letter, count in CATALOG.items() for n in range(1, count + 1)]
     codes = {code for kind in KINDS.values() for code in kind.code.split(", ")}
-    assert missing == [row for row in catalogue if row not in codes]
-    assert codes <= set(catalogue)
+    assert missing == [row for row in catalog if row not in codes]
+    assert codes <= set(catalog)
 
 
 def test_raft_guide_figures_match_the_transcripts() -> None:
@@ -370,7 +370,7 @@ def test_excerpt_check_detects_a_modified_figure() -> None:
 
 
 def test_rule_table_matches_the_raft_core() -> None:
-    assert documented_rules(RAFT.read_text()) == [[rule, *said] for rule, said in RULES.items()]
+    assert documented_rules(RAFT.read_text()) == [[rule, *details] for rule, details in RULES.items()]
 
 
 @pytest.mark.parametrize(
@@ -382,13 +382,13 @@ def test_rule_table_matches_the_raft_core() -> None:
     ],
 )  # fmt: skip
 def test_name_check_detects_an_unknown_name(word: str) -> None:
-    assert unknown_words(f"As `{word}` shows.", only_ours=False) == [word]
+    assert unknown_references(f"As `{word}` shows.", only_ours=False) == [word]
 
 
 @pytest.mark.parametrize("word", ["Progress.match_indices", "NoSuchName", "any words", '"no such text"'])
 def test_name_check_detects_an_unknown_name_in_the_ours_column(word: str) -> None:
     table = f"| Raft | Ours |\n|---|---|\n| term | `Progress.match_index`, `{word}` |\n"
-    assert unknown_words(table, only_ours=True) == [word]
+    assert unknown_references(table, only_ours=True) == [word]
 
 
 @pytest.mark.parametrize("value", ["8191", "1 << 14"])

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from .e2e.processes import PATIENCE, free_ports
+from .e2e.processes import TIMEOUT, free_ports
 from .test_pytest_plugin import run_pytest
 
 GUIDE = (Path(__file__).parent.parent / "docs" / "embed.md").read_text()
@@ -47,15 +47,15 @@ class Program:
         )
         stack.callback(self.process.kill)
 
-    def says(self) -> str:
+    def read_line(self) -> str:
         """Read one line of output. Kill the process on timeout."""
         assert self.process.stdout is not None
-        give_up = threading.Timer(PATIENCE, self.process.kill)
-        give_up.start()
+        watchdog = threading.Timer(TIMEOUT, self.process.kill)
+        watchdog.start()
         try:
             return self.process.stdout.readline().strip()
         finally:
-            give_up.cancel()
+            watchdog.cancel()
 
 
 @pytest.fixture
@@ -67,11 +67,11 @@ def stack() -> Iterator[ExitStack]:
 
 def test_three_embedded_members_vote_and_a_killed_one_recovers(folder: Path, stack: ExitStack) -> None:
     programs = {name: Program(folder, name, stack) for name in ("n1", "n2", "n3")}
-    said = [program.says() for program in programs.values()]
-    assert sorted(line.split(": ")[1] for line in said) == ["1", "2", "3"]
+    lines = [program.read_line() for program in programs.values()]
+    assert sorted(line.split(": ")[1] for line in lines) == ["1", "2", "3"]
     programs["n1"].process.kill()
     programs["n1"].process.wait()
-    assert Program(folder, "n1", stack).says() == "n1 votes for ann: 4"
+    assert Program(folder, "n1", stack).read_line() == "n1 votes for ann: 4"
 
 
 def test_example_test_from_the_guide_passes(folder: Path) -> None:

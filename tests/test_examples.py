@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from .e2e.processes import PATIENCE, PATIENT, Cluster, environment, wait_until
+from .e2e.processes import CTL_TIMEOUT_ENV, TIMEOUT, Cluster, environment, wait_until
 
 ROOT = Path(__file__).parent.parent
 EXAMPLES = ROOT / "examples"
@@ -38,10 +38,10 @@ def test_every_example_has_a_page_a_test_and_an_index_entry() -> None:
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda path: path.stem)
 def test_every_test_cited_by_a_page_exists(page: Path) -> None:
-    proofs = re.findall(r"`(test_\w+)`", page.read_text())
-    assert proofs
+    cited = re.findall(r"`(test_\w+)`", page.read_text())
+    assert cited
     tests = (EXAMPLES / f"test_{page.stem}.py").read_text()
-    assert [proof for proof in proofs if f"def {proof}(" not in tests] == []
+    assert [name for name in cited if f"def {name}(" not in tests] == []
 
 
 @pytest.mark.needs("etcdctl")
@@ -51,36 +51,46 @@ def test_page_commands_produce_the_shown_output(page: Path, cluster: Cluster, tm
     blocks = re.findall(r"```console\n(.*?)```", page.read_text(), re.DOTALL)
     assert blocks
     for block in blocks:
-        play(block.splitlines(), cluster, tmp_path)
+        run_console_block(block.splitlines(), cluster, tmp_path)
 
 
-def play(lines: list[str], cluster: Cluster, folder: Path) -> None:
+def run_console_block(lines: list[str], cluster: Cluster, directory: Path) -> None:
     """Run the commands of a console block and wait until all shown lines have been printed.
 
     Each command writes to a separate file, because unbuffered programs would interleave within lines.
     """
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', '')}"
-    where = {"PATH": path, "ETCDCTL_API": "3", "ETCDCTL_ENDPOINTS": cluster.endpoints}
-    variables = environment() | PATIENT | where
+    overrides = {"PATH": path, "ETCDCTL_API": "3", "ETCDCTL_ENDPOINTS": cluster.endpoints}
+    variables = environment() | CTL_TIMEOUT_ENV | overrides
     commands = [line[2:] for line in lines if line.startswith("$ ")]
-    screens = [folder / f"screen-{number}" for number in range(len(commands))]
+    output_files = [directory / f"screen-{number}" for number in range(len(commands))]
     shown = {line for line in lines if not line.startswith("$ ")}
     running = []
 
-    def said() -> list[str]:
-        return [line for screen in screens if screen.exists() for line in screen.read_text().splitlines()]
+    def output_lines() -> list[str]:
+        return [
+            line
+            for output_file in output_files
+            if output_file.exists()
+            for line in output_file.read_text().splitlines()
+        ]
 
     try:
-        for command, screen in zip(commands, screens, strict=True):
-            with open(screen, "wb") as out:
+        for command, output_file in zip(commands, output_files, strict=True):
+            with open(output_file, "wb") as out:
                 process = subprocess.Popen(
-                    command.removesuffix("&"), shell=True, cwd=folder, env=variables, stdout=out, stderr=out,
+                    command.removesuffix("&"),
+                    shell=True,
+                    cwd=directory,
+                    env=variables,
+                    stdout=out,
+                    stderr=out,
                     start_new_session=True,
-                )  # fmt: skip
+                )
             running.append(process)
             if not command.endswith("&"):
-                assert process.wait(PATIENCE) == 0, said()
-        wait_until(lambda: f"{shown} in {said()}", lambda: shown <= set(said()))
+                assert process.wait(TIMEOUT) == 0, output_lines()
+        wait_until(lambda: f"{shown} in {output_lines()}", lambda: shown <= set(output_lines()))
     finally:
         for process in running:
             if process.poll() is None:

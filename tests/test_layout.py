@@ -14,7 +14,7 @@ import grimp
 import pytest
 
 ROOT = Path(__file__).parent.parent
-FOLDERS = ("core", "jepsen_like", "net", "reports", "sim")
+PACKAGES = ("core", "jepsen_like", "net", "reports", "sim")
 #: Modules in net that are process entry points or implement the real I/O interfaces.
 NOT_DRIVERS = {
     "net/real/world.py",
@@ -56,23 +56,23 @@ def project() -> dict[str, dict[str, dict[str, object]]]:
     return tomllib.loads((ROOT / "pyproject.toml").read_text())
 
 
-def python_files(folder: str) -> list[Path]:
-    return sorted(p for p in (ROOT / folder).rglob("*.py") if not p.name.endswith("_pb2.py"))
+def python_files(package: str) -> list[Path]:
+    return sorted(p for p in (ROOT / package).rglob("*.py") if not p.name.endswith("_pb2.py"))
 
 
 def test_package_list_matches_the_directory_tree() -> None:
     listed = project()["tool"]["setuptools"]["packages"]
     found = ["tercet"]
-    for folder in FOLDERS:
-        for init in (ROOT / folder).rglob("__init__.py"):
+    for package in PACKAGES:
+        for init in (ROOT / package).rglob("__init__.py"):
             found.append("tercet." + ".".join(init.parent.relative_to(ROOT).parts))
     assert listed == sorted(found)
 
 
 def test_package_dirs_and_symlinks_point_to_the_root_directories() -> None:
     mapping = project()["tool"]["setuptools"]["package-dir"]
-    assert mapping == {"tercet": "src/tercet", **{f"tercet.{name}": name for name in FOLDERS}}
-    for name in FOLDERS:
+    assert mapping == {"tercet": "src/tercet", **{f"tercet.{name}": name for name in PACKAGES}}
+    for name in PACKAGES:
         link = ROOT / "src" / "tercet" / name
         assert link.is_symlink()
         assert str(link.readlink()) == f"../../{name}"
@@ -91,19 +91,19 @@ def test_root_directories_are_not_importable_as_top_level_packages(tmp_path: Pat
 
 
 def test_every_module_has_a_docstring_and_declares_its_exports() -> None:
-    silent = []
-    for folder in FOLDERS:
-        for path in python_files(folder):
+    incomplete = []
+    for package in PACKAGES:
+        for path in python_files(package):
             tree = ast.parse(path.read_text())
             assigns = (n for n in tree.body if isinstance(n, ast.Assign))
             exports = any(ast.unparse(n.targets[0]) == "__all__" for n in assigns)
             only_doc = len(tree.body) <= 1
             if ast.get_docstring(tree) is None or not (only_doc or exports):
-                silent.append(str(path.relative_to(ROOT)))
-    assert silent == []
+                incomplete.append(str(path.relative_to(ROOT)))
+    assert incomplete == []
 
 
-def _escapes(path: Path) -> list[str]:
+def _direct_host_access(path: Path) -> list[str]:
     """Return the operating system facilities that a driver uses without going through its World."""
     found = []
     for node in ast.walk(ast.parse(path.read_text())):
@@ -120,14 +120,14 @@ def _escapes(path: Path) -> list[str]:
 
 
 def test_drivers_access_the_host_only_through_their_world() -> None:
-    escapes = []
+    violations = []
     for path in python_files("net"):
         relative = str(path.relative_to(ROOT))
         if relative not in NOT_DRIVERS and not relative.startswith(
             ("net/cli/ctl/", "net/cli/ctl_v2/", "net/cli/cluster/")
         ):
-            escapes += _escapes(path)
-    assert escapes == []
+            violations += _direct_host_access(path)
+    assert violations == []
 
 
 @pytest.mark.parametrize(
@@ -138,15 +138,15 @@ def test_driver_check_detects_direct_host_access(
 ) -> None:
     monkeypatch.setattr(sys.modules[__name__], "ROOT", tmp_path)
     (tmp_path / "driver.py").write_text(text)
-    assert _escapes(tmp_path / "driver.py")
+    assert _direct_host_access(tmp_path / "driver.py")
 
 
 def test_only_the_simulator_engine_uses_trio_internals() -> None:
     private = re.compile(r"_ALLOW_DETERMINISTIC_SCHEDULING|trio\._core")
     users = [
         str(path.relative_to(ROOT))
-        for folder in FOLDERS
-        for path in python_files(folder)
+        for package in PACKAGES
+        for path in python_files(package)
         if private.search(path.read_text())
     ]
     assert users == ["sim/engine/fast_scheduler.py", "sim/engine/seeds.py"]

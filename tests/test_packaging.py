@@ -48,7 +48,7 @@ def image() -> dict[str, list[str]]:
     return found
 
 
-def variables_of_the_image() -> dict[str, str]:
+def image_variables() -> dict[str, str]:
     pairs = (word.partition("=") for line in image()["ENV"] for word in shlex.split(line))
     return {name: value for name, _, value in pairs}
 
@@ -69,14 +69,14 @@ def test_systemd_unit_is_well_formed_and_starts_a_member() -> None:
     assert "ETCD_DATA_DIR" in names
 
 
-def started(folder: Path, words: list[str], **variables: str) -> list[str]:
+def run_entrypoint(directory: Path, args: list[str], **variables: str) -> list[str]:
     """Return the program name and arguments that the image's entry point executes."""
     for name in ("etcd", "etcdctl"):
-        (folder / name).write_text('#!/bin/sh\nbasename "$0"\nprintf "%s\\n" "$@"\n')
-        (folder / name).chmod(0o755)
-    path = f"{folder}:{os.environ['PATH']}"
+        (directory / name).write_text('#!/bin/sh\nbasename "$0"\nprintf "%s\\n" "$@"\n')
+        (directory / name).chmod(0o755)
+    path = f"{directory}:{os.environ['PATH']}"
     environment = {"PATH": path, **variables}
-    return subprocess.check_output([PACKAGING / "entrypoint", *words], env=environment, text=True).split()
+    return subprocess.check_output([PACKAGING / "entrypoint", *args], env=environment, text=True).split()
 
 
 def test_image_accepts_the_same_invocations_as_the_etcd_image(tmp_path: Path) -> None:
@@ -85,16 +85,16 @@ def test_image_accepts_the_same_invocations_as_the_etcd_image(tmp_path: Path) ->
     assert json.loads(found["ENTRYPOINT"][0]) == ["tercet-entrypoint"]
     assert "ln -s tercet /usr/local/bin/etcd " in found["RUN"][0]
     # conflicts with flags
-    assert [name for name in variables_of_the_image() if name.startswith("ETCD_")] == []
+    assert [name for name in image_variables() if name.startswith("ETCD_")] == []
     flags = ["-name", "n1"]
-    assert started(tmp_path, flags) == ["etcd", *flags]
-    assert started(tmp_path, ["etcd", *flags]) == ["etcd", *flags]
-    assert started(tmp_path, [str(tmp_path / "etcd"), *flags]) == ["etcd", *flags]
-    assert started(tmp_path, ["sh", "-c", "exec etcd -name $NAME"], NAME="n1") == ["etcd", *flags]
-    assert started(tmp_path, ["etcdctl", "version"]) == ["etcdctl", "version"]
-    assert started(tmp_path, [], ETCD_LISTEN_CLIENT_URLS="http://0.0.0.0:1") == ["etcd"]
+    assert run_entrypoint(tmp_path, flags) == ["etcd", *flags]
+    assert run_entrypoint(tmp_path, ["etcd", *flags]) == ["etcd", *flags]
+    assert run_entrypoint(tmp_path, [str(tmp_path / "etcd"), *flags]) == ["etcd", *flags]
+    assert run_entrypoint(tmp_path, ["sh", "-c", "exec etcd -name $NAME"], NAME="n1") == ["etcd", *flags]
+    assert run_entrypoint(tmp_path, ["etcdctl", "version"]) == ["etcdctl", "version"]
+    assert run_entrypoint(tmp_path, [], ETCD_LISTEN_CLIENT_URLS="http://0.0.0.0:1") == ["etcd"]
     for variables in ({}, {"ETCD_ADVERTISE_CLIENT_URLS": "http://n1:2379"}):
-        config = parse(started(tmp_path, [], **variables)[1:], variables).config
+        config = parse(run_entrypoint(tmp_path, [], **variables)[1:], variables).config
         assert config.listen_client_urls == ("http://0.0.0.0:2379",)
 
 
@@ -102,7 +102,7 @@ def test_compose_services_form_one_cluster() -> None:
     services = compose()["services"]
     ids = []
     for name, service in services.items():
-        config = parse(service["command"], variables_of_the_image()).config
+        config = parse(service["command"], image_variables()).config
         assert config.name == name
         assert config.peer_tls.auto
         assert sorted(config.initial_cluster) == sorted(services)
@@ -131,13 +131,13 @@ def test_backup_service_saves_a_snapshot_and_keeps_the_last_48(tmp_path: Path) -
         (tmp_path / f"20200101T0000{number:02}Z.db").write_text("old")
     with Cluster(tmp_path / "members") as cluster:
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-        where = {
+        overrides = {
             "ETCDCTL_ENDPOINTS": cluster.endpoints, "STATE_DIRECTORY": str(tmp_path), "PATH": path,
             "ETCDCTL_DIAL_TIMEOUT": "60s",
         }  # fmt: skip
         for command in commands:
-            words = shlex.split(command.replace("%%", "%"))
-            subprocess.run(words, env={**environment(), **where}, check=True, capture_output=True)
+            args = shlex.split(command.replace("%%", "%"))
+            subprocess.run(args, env={**environment(), **overrides}, check=True, capture_output=True)
     kept = sorted(tmp_path.glob("*.db"))
     assert len(kept) == 48
     status = subprocess.check_output(["etcdctl", "snapshot", "status", kept[-1]], text=True)

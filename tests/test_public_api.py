@@ -60,8 +60,8 @@ def test_client_guide_snippets_run() -> None:
 def test_client_guide_exception_tree_matches_the_code() -> None:
     tree = re.search(r"```text\n(.*?)```", GUIDE.read_text(), re.DOTALL)
     assert tree is not None
-    above: list[type] = []
+    ancestors: list[type] = []
     for depth, name in re.findall(r"^([ │├└─]*)(\w+)", tree[1], re.MULTILINE):
         error = getattr(tercet, name)
-        above[len(depth) // 4 :] = [error]
-        assert error.__mro__[: len(above)] == tuple(reversed(above))
+        ancestors[len(depth) // 4 :] = [error]
+        assert error.__mro__[: len(ancestors)] == tuple(reversed(ancestors))

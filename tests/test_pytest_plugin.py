@@ -12,16 +12,16 @@ import pytest
 from _pytest.assertion.rewrite import AssertionRewritingHook
 
 import tercet
-from tercet.pytest_plugin import keep_asserts
+from tercet.pytest_plugin import disable_assert_rewriting
 
 GUIDE = Path(__file__).parent.parent / "docs" / "testing.md"
 
 
-def run_pytest(folder: Path, *arguments: str) -> str:
+def run_pytest(directory: Path, *arguments: str) -> str:
     plugins = ("-p", "pytest_trio.plugin", "-p", "tercet.pytest_plugin", "-o", "trio_mode=true")
     done = subprocess.run(
         [sys.executable, "-m", "pytest", *plugins, *arguments],
-        cwd=folder, capture_output=True, text=True,
+        cwd=directory, capture_output=True, text=True,
         env={**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""},
     )  # fmt: skip
     return done.stdout + done.stderr
@@ -32,13 +32,13 @@ def test_guide_race_is_found_and_the_printed_command_reproduces_it(tmp_path: Pat
     assert example is not None
     (tmp_path / "test_jobs.py").write_text(example[1])
     (tmp_path / "test_of_trio.py").write_text("async def test_beside_it(nursery):\n    pass\n")
-    told = run_pytest(tmp_path)
-    assert "1 failed, 1 passed" in told
-    command = re.search(r"pytest '(test_jobs.py::test_no_job_runs_twice)' --tercet-replay '([^']+)'", told)
-    assert command is not None, told
-    again = run_pytest(tmp_path, command[1], "--tercet-replay", command[2])
-    assert f"--tercet-replay '{command[2]}'" in again
-    assert "1 failed" in again
+    output = run_pytest(tmp_path)
+    assert "1 failed, 1 passed" in output
+    command = re.search(r"pytest '(test_jobs.py::test_no_job_runs_twice)' --tercet-replay '([^']+)'", output)
+    assert command is not None, output
+    replay_output = run_pytest(tmp_path, command[1], "--tercet-replay", command[2])
+    assert f"--tercet-replay '{command[2]}'" in replay_output
+    assert "1 failed" in replay_output
 
 
 def test_installed_package_is_exempt_from_assertion_rewriting(pytestconfig: pytest.Config) -> None:
@@ -48,5 +48,5 @@ def test_installed_package_is_exempt_from_assertion_rewriting(pytestconfig: pyte
     assert hook.find_spec("tercet.core", tercet.__path__) is not None
     manager = pytest.PytestPluginManager()
     manager.rewrite_hook = hook
-    keep_asserts(manager)
+    disable_assert_rewriting(manager)
     assert hook.find_spec("tercet.core", tercet.__path__) is None

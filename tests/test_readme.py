@@ -1,9 +1,9 @@
 """Run every command in the README verbatim and check its output.
 
 A ``console`` block consists of commands (``$ ...``), each followed by its output. Times and sizes are
-illustrative. The rest, as selected by ``_promises``, must appear in the real output, in particular verdicts
-and digests: a digest is the same on every host until the simulated code changes. ``exit status N`` after a
-command gives its expected exit status.
+illustrative. The rest, as selected by ``_stable_output``, must appear in the real output, in particular
+verdicts and digests: a digest is the same on every host until the simulated code changes. ``exit status N``
+after a command gives its expected exit status.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from pathlib import Path
 
 import pytest
 
-from .e2e.processes import PATIENT
+from .e2e.processes import CTL_TIMEOUT_ENV
 
 ROOT = Path(__file__).parent.parent
 #: The first is run by the fixture below, the second by continuous integration.
@@ -52,7 +52,7 @@ def commands() -> list[Command]:
     return found
 
 
-def _promises(command: Command) -> list[str]:
+def _stable_output(command: Command) -> list[str]:
     """Return the parts of the shown output that do not depend on the host."""
     stable = []
     for line in command.shown:
@@ -76,7 +76,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def _environment() -> dict[str, str]:
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', '')}"
-    return {**os.environ, **PATIENT, "PATH": path, "ETCDCTL_API": "3"}
+    return {**os.environ, **CTL_TIMEOUT_ENV, "PATH": path, "ETCDCTL_API": "3"}
 
 
 @pytest.fixture(scope="module")
@@ -138,5 +138,5 @@ def test_readme_command_produces_the_shown_output(command: Command, folder: Path
         command.line, shell=True, cwd=folder, env=_environment(), capture_output=True, text=True, timeout=1200
     )
     assert done.returncode == command.status, done.stdout + done.stderr
-    for promise in _promises(command):
-        assert promise in done.stdout, f"{promise!r} is not in:\n{done.stdout}"
+    for expected in _stable_output(command):
+        assert expected in done.stdout, f"{expected!r} is not in:\n{done.stdout}"

@@ -18,14 +18,14 @@ from pathlib import Path
 
 import pytest
 
-from .e2e.processes import PATIENT
+from .e2e.processes import CTL_TIMEOUT_ENV
 
-RECIPES = (Path(__file__).parent.parent / "docs" / "runbooks.md").read_text()
-END = "\x01end of a command\x01"
+RUNBOOKS = (Path(__file__).parent.parent / "docs" / "runbooks.md").read_text()
+END_MARKER = "\x01end of a command\x01"
 #: Timeout per command, in seconds. A command that waits for a dead member would otherwise hang.
-MOST = 600.0
+COMMAND_TIMEOUT = 600.0
 #: Use a private network namespace if the host allows it, because the documented ports may be in use.
-APART = ("unshare", "--net", "--map-root-user", "sh", "-c", 'ip link set lo up && exec "$@"', "sh")
+UNSHARE = ("unshare", "--net", "--map-root-user", "sh", "-c", 'ip link set lo up && exec "$@"', "sh")
 
 
 @dataclass
@@ -43,7 +43,7 @@ class Command:
 def sections() -> dict[str, list[Command]]:
     """Return the commands by heading. Commands before the first heading have the key ``""``."""
     found: dict[str, list[Command]] = {}
-    for part in re.split(r"^## ", f"\n{RECIPES}", flags=re.MULTILINE):
+    for part in re.split(r"^## ", f"\n{RUNBOOKS}", flags=re.MULTILINE):
         commands: list[Command] = []
         for block in re.findall(r"^```console\n(.*?)^```", part, re.DOTALL | re.MULTILINE):
             for line in block.splitlines():
@@ -60,12 +60,12 @@ def sections() -> dict[str, list[Command]]:
 class Shell:
     """One bash process that runs all commands. Its children are killed with it."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         clean = {name: value for name, value in os.environ.items() if not name.startswith("ETCD")}
-        apart = APART if subprocess.run([*APART, "true"], capture_output=True).returncode == 0 else ()
+        unshare = UNSHARE if subprocess.run([*UNSHARE, "true"], capture_output=True).returncode == 0 else ()
         self.process = subprocess.Popen(
-            [*apart, "bash"], cwd=folder, env={**clean, **PATIENT, "PATH": path}, text=True,
+            [*unshare, "bash"], cwd=directory, env={**clean, **CTL_TIMEOUT_ENV, "PATH": path}, text=True,
             start_new_session=True,
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
         )  # fmt: skip
@@ -73,18 +73,18 @@ class Shell:
     def run(self, text: str) -> tuple[int, list[str]]:
         """Run a command; return its exit status and output lines."""
         assert self.process.stdin is not None and self.process.stdout is not None
-        self.process.stdin.write(f"{text}\nprintf '\\n%s %s\\n' '{END}' $?\n")
+        self.process.stdin.write(f"{text}\nprintf '\\n%s %s\\n' '{END_MARKER}' $?\n")
         self.process.stdin.flush()
         lines: list[str] = []
-        late = threading.Timer(MOST, self.kill)
-        late.start()
+        watchdog = threading.Timer(COMMAND_TIMEOUT, self.kill)
+        watchdog.start()
         try:
             for line in self.process.stdout:
-                if line.startswith(END):
+                if line.startswith(END_MARKER):
                     return int(line.split()[-1]), lines
                 lines.append(" ".join(line.split()))
         finally:
-            late.cancel()
+            watchdog.cancel()
         raise AssertionError(f"the shell exited or timed out:\n{lines}")
 
     def kill(self) -> None:
@@ -100,18 +100,18 @@ def shell(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shell]:
     made.process.communicate()
 
 
-def promised(line: str) -> str:
+def output_pattern(line: str) -> str:
     """Convert a line of expected output to a regular expression."""
     return ".*".join(re.escape(" ".join(part.split())) for part in line.split("..."))
 
 
 def test_at_least_ten_runbooks_follow_the_standard_structure() -> None:
-    recipes = re.split(r"^## ", RECIPES, flags=re.MULTILINE)[1:]
-    assert len(recipes) >= 10
-    for recipe in recipes:
+    runbooks = re.split(r"^## ", RUNBOOKS, flags=re.MULTILINE)[1:]
+    assert len(runbooks) >= 10
+    for runbook in runbooks:
         labels = ("**Situation.**", "**Procedure.**", "**Result.**", "**Troubleshooting.**")
-        places = [recipe.find(label) for label in labels]
-        assert -1 < places[0] < places[1] < places[2] < places[3], recipe.partition("\n")[0]
+        positions = [runbook.find(label) for label in labels]
+        assert -1 < positions[0] < positions[1] < positions[2] < positions[3], runbook.partition("\n")[0]
 
 
 @pytest.mark.needs("etcd", "etcdctl", "curl")
@@ -119,9 +119,9 @@ def test_at_least_ten_runbooks_follow_the_standard_structure() -> None:
 def test_runbook_commands_produce_the_shown_output(heading: str, shell: Shell) -> None:
     for command in sections()[heading]:
         status, lines = shell.run(command.text)
-        said = "\n".join(lines)
-        assert status == command.status, f"{command.text}\nexited with status {status}:\n{said}"
+        output = "\n".join(lines)
+        assert status == command.status, f"{command.text}\nexited with status {status}:\n{output}"
         for line in command.shown:
             if not line.startswith("exit status "):
-                found = [one for one in lines if re.search(promised(line), one)]
-                assert found, f"{command.text}\ndid not print {line!r}; output:\n{said}"
+                found = [one for one in lines if re.search(output_pattern(line), one)]
+                assert found, f"{command.text}\ndid not print {line!r}; output:\n{output}"

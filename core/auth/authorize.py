@@ -25,110 +25,116 @@ __all__ = [
 ]  # fmt: skip
 
 
-def check_keys(auth: AuthStore, who: Identity, key: bytes, range_end: bytes, kind: int) -> RpcError | None:
+def check_keys(
+    auth: AuthStore, identity: Identity, key: bytes, range_end: bytes, kind: int
+) -> RpcError | None:
     """Check READ or WRITE access to a range. Errors: USER_EMPTY, AUTH_OLD_REVISION, PERMISSION_DENIED."""
     if not auth.enabled:
         return None
-    if not who.revision:
+    if not identity.revision:
         return rpc_errors.USER_EMPTY
-    if who.revision < auth.revision:
+    if identity.revision < auth.revision:
         return rpc_errors.AUTH_OLD_REVISION
-    return None if auth.permits(who.name, key, range_end, kind) else rpc_errors.PERMISSION_DENIED
+    return None if auth.permits(identity.name, key, range_end, kind) else rpc_errors.PERMISSION_DENIED
 
 
-def check_admin(auth: AuthStore, who: Identity) -> RpcError | None:
+def check_admin(auth: AuthStore, identity: Identity) -> RpcError | None:
     """Require the root role. Errors: USER_EMPTY, PERMISSION_DENIED."""
     if not auth.enabled:
         return None
-    if not who.name:
+    if not identity.name:
         return rpc_errors.USER_EMPTY
-    return None if auth.is_root(who.name) else rpc_errors.PERMISSION_DENIED
+    return None if auth.is_root(identity.name) else rpc_errors.PERMISSION_DENIED
 
 
-def check_user(auth: AuthStore, who: Identity) -> RpcError | None:
+def check_user(auth: AuthStore, identity: Identity) -> RpcError | None:
     """Require an authenticated user. Error: USER_EMPTY."""
-    return rpc_errors.USER_EMPTY if auth.enabled and not who.name else None
+    return rpc_errors.USER_EMPTY if auth.enabled and not identity.name else None
 
 
-def check_range(auth: AuthStore, who: Identity, request: rpc.RangeRequest) -> RpcError | None:
+def check_range(auth: AuthStore, identity: Identity, request: rpc.RangeRequest) -> RpcError | None:
     """Require read access to the range."""
-    return check_keys(auth, who, request.key, request.range_end, READ)
+    return check_keys(auth, identity, request.key, request.range_end, READ)
 
 
-def check_put(auth: AuthStore, who: Identity, request: rpc.PutRequest, lessor: Lessor) -> RpcError | None:
+def check_put(
+    auth: AuthStore, identity: Identity, request: rpc.PutRequest, lessor: Lessor
+) -> RpcError | None:
     """Require write access to the key and to all keys of its lease, and read access for ``prev_kv``."""
-    error = check_keys(auth, who, request.key, b"", WRITE)
+    error = check_keys(auth, identity, request.key, b"", WRITE)
     if error is None and request.lease:
-        error = check_lease_keys(auth, who, request.lease, lessor, WRITE)
+        error = check_lease_keys(auth, identity, request.lease, lessor, WRITE)
     if error is None and request.prev_kv:
-        error = check_keys(auth, who, request.key, b"", READ)
+        error = check_keys(auth, identity, request.key, b"", READ)
     return error
 
 
-def check_call(auth: AuthStore, who: Identity, machine: str, method: str, kind: int) -> RpcError | None:
+def check_call(auth: AuthStore, identity: Identity, machine: str, method: str, kind: int) -> RpcError | None:
     """Check a user state machine call against the permissions for the key ``machine/NAME/METHOD``.
 
     A command needs WRITE and a query needs READ. The key need not exist.
     """
-    return check_keys(auth, who, f"machine/{machine}/{method}".encode(), b"", kind)
+    return check_keys(auth, identity, f"machine/{machine}/{method}".encode(), b"", kind)
 
 
-def check_delete(auth: AuthStore, who: Identity, request: rpc.DeleteRangeRequest) -> RpcError | None:
+def check_delete(auth: AuthStore, identity: Identity, request: rpc.DeleteRangeRequest) -> RpcError | None:
     """Require write access to the range, and read access for ``prev_kv``."""
-    return check_keys(auth, who, request.key, request.range_end, WRITE) or (
-        check_keys(auth, who, request.key, request.range_end, READ) if request.prev_kv else None
+    return check_keys(auth, identity, request.key, request.range_end, WRITE) or (
+        check_keys(auth, identity, request.key, request.range_end, READ) if request.prev_kv else None
     )
 
 
 def check_lease_keys(
-    auth: AuthStore, who: Identity, lease_id: int, lessor: Lessor, kind: int
+    auth: AuthStore, identity: Identity, lease_id: int, lessor: Lessor, kind: int
 ) -> RpcError | None:
     """Check access to all keys of a lease: WRITE to revoke it, READ to list them."""
     lease = lessor.get(lease_id)
     for key in lease.keys if lease is not None else ():
-        error = check_keys(auth, who, key, b"", kind)
+        error = check_keys(auth, identity, key, b"", kind)
         if error is not None:
             return error
     return None
 
 
-def check_txn(auth: AuthStore, who: Identity, request: rpc.TxnRequest, lessor: Lessor) -> RpcError | None:
+def check_txn(
+    auth: AuthStore, identity: Identity, request: rpc.TxnRequest, lessor: Lessor
+) -> RpcError | None:
     """Check every comparison and every operation in both branches of a transaction."""
     for compare in request.compare:
-        error = check_keys(auth, who, compare.key, compare.range_end, READ)
+        error = check_keys(auth, identity, compare.key, compare.range_end, READ)
         if error is not None:
             return error
-    return _check_operations(auth, who, request.success, lessor) or _check_operations(
-        auth, who, request.failure, lessor
+    return _check_operations(auth, identity, request.success, lessor) or _check_operations(
+        auth, identity, request.failure, lessor
     )
 
 
 def _check_operations(
-    auth: AuthStore, who: Identity, operations: Iterable[rpc.RequestOp], lessor: Lessor
+    auth: AuthStore, identity: Identity, operations: Iterable[rpc.RequestOp], lessor: Lessor
 ) -> RpcError | None:
     for operation in operations:
         error: RpcError | None = None
         match operation.WhichOneof("request"):
             case "request_range":
-                error = check_range(auth, who, operation.request_range)
+                error = check_range(auth, identity, operation.request_range)
             case "request_put":
-                error = check_put(auth, who, operation.request_put, lessor)
+                error = check_put(auth, identity, operation.request_put, lessor)
             case "request_delete_range":
-                error = check_delete(auth, who, operation.request_delete_range)
+                error = check_delete(auth, identity, operation.request_delete_range)
             case "request_txn":
-                error = check_txn(auth, who, operation.request_txn, lessor)
+                error = check_txn(auth, identity, operation.request_txn, lessor)
         if error is not None:
             return error
     return None
 
 
-def check_user_get(auth: AuthStore, who: Identity, name: str) -> RpcError | None:
+def check_user_get(auth: AuthStore, identity: Identity, name: str) -> RpcError | None:
     """Require the root role, unless the user requests their own record."""
-    error = check_admin(auth, who)
-    return None if error is not None and who.name and who.name == name else error
+    error = check_admin(auth, identity)
+    return None if error is not None and identity.name and identity.name == name else error
 
 
-def check_role_get(auth: AuthStore, who: Identity, role: str) -> RpcError | None:
+def check_role_get(auth: AuthStore, identity: Identity, role: str) -> RpcError | None:
     """Require the root role, unless the user has the requested role."""
-    error = check_admin(auth, who)
-    return None if error is not None and auth.has_role(who.name, role) else error
+    error = check_admin(auth, identity)
+    return None if error is not None and auth.has_role(identity.name, role) else error

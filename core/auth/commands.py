@@ -2,8 +2,8 @@
 
 ``AuthCommands`` provides the handlers for the state machine. While auth is enabled, the proposing member
 wraps each proposal in an ``AS_USER`` command with the caller's identity (``wrap``). The state machine
-authorizes that identity with ``refusal`` when it applies the entry. Internal proposals, such as lease expiry
-and version updates, are neither wrapped nor checked.
+authorizes that identity with ``authorize_command`` when it applies the entry. Internal proposals, such as
+lease expiry and version updates, are neither wrapped nor checked.
 """
 
 from __future__ import annotations
@@ -26,7 +26,13 @@ from .store import AuthStore
 from .values import WRITE, Identity, Permission
 
 __all__ = [
-    "AS_USER", "AUTHENTICATE", "AUTH_COMMANDS", "AuthCommands", "encode_authenticate", "refusal", "unwrap",
+    "AS_USER",
+    "AUTHENTICATE",
+    "AUTH_COMMANDS",
+    "AuthCommands",
+    "authorize_command",
+    "encode_authenticate",
+    "unwrap",
     "wrap",
 ]  # fmt: skip
 
@@ -64,18 +70,18 @@ _ENVELOPE = Layout(">BQH")  # command, auth revision, length of the user name
 _NAME_BYTES_MAX = 0xFFFF
 _AUTHENTICATE = Layout(">QB")  # auth revision, length of the token digest
 
-Answer = tuple[bytes, Delta]
+HandlerResult = tuple[bytes, Delta]
 
 
-def wrap(who: Identity, kind: int, payload: bytes) -> bytes:
+def wrap(identity: Identity, kind: int, payload: bytes) -> bytes:
     """Wrap a command in an ``AS_USER`` payload.
 
     A name that is too long is replaced by the empty name, so the command will be rejected.
     """
-    name = who.name.encode("utf-8", "replace")
+    name = identity.name.encode("utf-8", "replace")
     if len(name) > _NAME_BYTES_MAX:
         name = b""
-    return _ENVELOPE.pack(kind, who.revision, len(name)) + name + payload
+    return _ENVELOPE.pack(kind, identity.revision, len(name)) + name + payload
 
 
 def unwrap(payload: bytes) -> tuple[Identity, int, bytes]:
@@ -100,33 +106,35 @@ def encode_authenticate(name: str, revision: int, digest: bytes) -> bytes:
     return _AUTHENTICATE.pack(revision, len(digest)) + digest + name.encode()
 
 
-def refusal(auth: AuthStore, lessor: Lessor, who: Identity, kind: int, payload: bytes) -> RpcError | None:
+def authorize_command(
+    auth: AuthStore, lessor: Lessor, identity: Identity, kind: int, payload: bytes
+) -> RpcError | None:
     """Authorize a command: return the error, or None if it is allowed. May raise ``DecodeError``.
 
     Call this only while auth is enabled. Commands without a rule are allowed.
     """
     if kind in _GUARDED_KV:
         if kind == _PUT:
-            return authorize.check_put(auth, who, rpc.PutRequest.FromString(payload), lessor)
+            return authorize.check_put(auth, identity, rpc.PutRequest.FromString(payload), lessor)
         if kind == _DELETE_RANGE:
-            return authorize.check_delete(auth, who, rpc.DeleteRangeRequest.FromString(payload))
+            return authorize.check_delete(auth, identity, rpc.DeleteRangeRequest.FromString(payload))
         if kind == _TXN:
-            return authorize.check_txn(auth, who, rpc.TxnRequest.FromString(payload), lessor)
+            return authorize.check_txn(auth, identity, rpc.TxnRequest.FromString(payload), lessor)
         lease_id = rpc.LeaseRevokeRequest.FromString(payload).ID
-        return authorize.check_user(auth, who) or authorize.check_lease_keys(
-            auth, who, lease_id, lessor, WRITE
+        return authorize.check_user(auth, identity) or authorize.check_lease_keys(
+            auth, identity, lease_id, lessor, WRITE
         )
     if kind == _MACHINE_CALL:
         calls = calls_in(machines.CallRequest.FromString(payload))
-        refusals = (authorize.check_call(auth, who, one.machine, one.method, WRITE) for one in calls)
-        return next(filter(None, refusals), None)
+        errors = (authorize.check_call(auth, identity, one.machine, one.method, WRITE) for one in calls)
+        return next(filter(None, errors), None)
     if not ENABLE <= kind <= ROLE_REVOKE:
         return None
     if kind == USER_GET:
-        return authorize.check_user_get(auth, who, rpc.AuthUserGetRequest.FromString(payload).name)
+        return authorize.check_user_get(auth, identity, rpc.AuthUserGetRequest.FromString(payload).name)
     if kind == ROLE_GET:
-        return authorize.check_role_get(auth, who, rpc.AuthRoleGetRequest.FromString(payload).role)
-    return None if kind in _OPEN_TO_ALL else authorize.check_admin(auth, who)
+        return authorize.check_role_get(auth, identity, rpc.AuthRoleGetRequest.FromString(payload).role)
+    return None if kind in _OPEN_TO_ALL else authorize.check_admin(auth, identity)
 
 
 class AuthCommands:
@@ -136,7 +144,7 @@ class AuthCommands:
         self._auth = auth
         self._index = index
 
-    def table(self) -> dict[int, Callable[[bytes], Answer]]:
+    def handlers(self) -> dict[int, Callable[[bytes], HandlerResult]]:
         """Return the handler of each command. Handlers produce no events and may raise ``RpcError``."""
         return {
             ENABLE: self._enable,
@@ -158,20 +166,20 @@ class AuthCommands:
             ROLE_REVOKE: self._role_revoke,
         }
 
-    def _enable(self, payload: bytes) -> Answer:
+    def _enable(self, payload: bytes) -> HandlerResult:
         self._auth.enable()
         return b"", ()
 
-    def _disable(self, payload: bytes) -> Answer:
+    def _disable(self, payload: bytes) -> HandlerResult:
         self._auth.disable()
         return b"", ()
 
-    def _status(self, payload: bytes) -> Answer:
+    def _status(self, payload: bytes) -> HandlerResult:
         auth = self._auth
         response = rpc.AuthStatusResponse(enabled=auth.enabled, authRevision=auth.revision)
         return response.SerializeToString(), ()
 
-    def _authenticate(self, payload: bytes) -> Answer:
+    def _authenticate(self, payload: bytes) -> HandlerResult:
         """Issue a token. The response has only the index; the proposing member adds the secret."""
         try:
             revision, size = _AUTHENTICATE.unpack_from(payload)
@@ -183,44 +191,44 @@ class AuthCommands:
         self._auth.authenticate(name, revision, rest[:size], index)
         return rpc.AuthenticateResponse(token=str(index)).SerializeToString(), ()
 
-    def _user_add(self, payload: bytes) -> Answer:
+    def _user_add(self, payload: bytes) -> HandlerResult:
         request = rpc.AuthUserAddRequest.FromString(payload)
         no_password = request.options.no_password
-        password = b"" if no_password else _hash_in(request.hashedPassword)
+        password = b"" if no_password else _decode_hash(request.hashedPassword)
         self._auth.add_user(request.name, password, no_password=no_password)
         return b"", ()
 
-    def _user_get(self, payload: bytes) -> Answer:
+    def _user_get(self, payload: bytes) -> HandlerResult:
         user = self._auth.user(rpc.AuthUserGetRequest.FromString(payload).name)
         return rpc.AuthUserGetResponse(roles=user.roles).SerializeToString(), ()
 
-    def _user_list(self, payload: bytes) -> Answer:
+    def _user_list(self, payload: bytes) -> HandlerResult:
         return rpc.AuthUserListResponse(users=sorted(self._auth.users)).SerializeToString(), ()
 
-    def _user_delete(self, payload: bytes) -> Answer:
+    def _user_delete(self, payload: bytes) -> HandlerResult:
         self._auth.delete_user(rpc.AuthUserDeleteRequest.FromString(payload).name)
         return b"", ()
 
-    def _user_change_password(self, payload: bytes) -> Answer:
+    def _user_change_password(self, payload: bytes) -> HandlerResult:
         request = rpc.AuthUserChangePasswordRequest.FromString(payload)
-        self._auth.change_password(request.name, _hash_in(request.hashedPassword))
+        self._auth.change_password(request.name, _decode_hash(request.hashedPassword))
         return b"", ()
 
-    def _user_grant(self, payload: bytes) -> Answer:
+    def _user_grant(self, payload: bytes) -> HandlerResult:
         request = rpc.AuthUserGrantRoleRequest.FromString(payload)
         self._auth.grant_role(request.user, request.role)
         return b"", ()
 
-    def _user_revoke(self, payload: bytes) -> Answer:
+    def _user_revoke(self, payload: bytes) -> HandlerResult:
         request = rpc.AuthUserRevokeRoleRequest.FromString(payload)
         self._auth.revoke_role(request.name, request.role)
         return b"", ()
 
-    def _role_add(self, payload: bytes) -> Answer:
+    def _role_add(self, payload: bytes) -> HandlerResult:
         self._auth.add_role(rpc.AuthRoleAddRequest.FromString(payload).name)
         return b"", ()
 
-    def _role_get(self, payload: bytes) -> Answer:
+    def _role_get(self, payload: bytes) -> HandlerResult:
         role = self._auth.role(rpc.AuthRoleGetRequest.FromString(payload).role)
         response = rpc.AuthRoleGetResponse()
         for permission in role.permissions:
@@ -231,14 +239,14 @@ class AuthCommands:
             )
         return response.SerializeToString(), ()
 
-    def _role_list(self, payload: bytes) -> Answer:
+    def _role_list(self, payload: bytes) -> HandlerResult:
         return rpc.AuthRoleListResponse(roles=sorted(self._auth.roles)).SerializeToString(), ()
 
-    def _role_delete(self, payload: bytes) -> Answer:
+    def _role_delete(self, payload: bytes) -> HandlerResult:
         self._auth.delete_role(rpc.AuthRoleDeleteRequest.FromString(payload).role)
         return b"", ()
 
-    def _role_grant(self, payload: bytes) -> Answer:
+    def _role_grant(self, payload: bytes) -> HandlerResult:
         request = rpc.AuthRoleGrantPermissionRequest.FromString(payload)
         self._auth.role(request.name)  # report a missing role first, as etcd does
         if not request.HasField("perm"):
@@ -247,13 +255,13 @@ class AuthCommands:
         self._auth.grant_permission(request.name, Permission(int(perm.permType), perm.key, perm.range_end))
         return b"", ()
 
-    def _role_revoke(self, payload: bytes) -> Answer:
+    def _role_revoke(self, payload: bytes) -> HandlerResult:
         request = rpc.AuthRoleRevokePermissionRequest.FromString(payload)
         self._auth.revoke_permission(request.role, request.key, request.range_end)
         return b"", ()
 
 
-def _hash_in(text: str) -> bytes:
+def _decode_hash(text: str) -> bytes:
     """Decode a request's base64-encoded bcrypt hash. Raises ``RpcError`` if it is malformed."""
     try:
         return b64decode(text, validate=True)

@@ -41,11 +41,11 @@ class IntervalSet:
 
     def covers(self, start: bytes, end: bytes | None) -> bool:
         """Return whether one merged interval starts at or before ``start`` and ends at or after ``end``."""
-        place = bisect_right(self._starts, start) - 1
-        if place < 0:
+        position = bisect_right(self._starts, start) - 1
+        if position < 0:
             return False
-        mine = self._ends[place]
-        return mine is None or (end is not None and end <= mine)
+        interval_end = self._ends[position]
+        return interval_end is None or (end is not None and end <= interval_end)
 
 
 def _reaches(end: bytes | None, start: bytes) -> bool:

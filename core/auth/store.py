@@ -3,8 +3,8 @@
 Every change increments the auth revision, so decisions made before a change can be detected as stale. A
 rejected operation raises ``RpcError`` and leaves the state unchanged.
 
-The token provider learns about issued and invalidated tokens from ``take_notices``. Changed rows are reported
-to the backend in etcd's encodings.
+The token provider learns about issued and invalidated tokens from ``take_token_events``. Changed rows are
+reported to the backend in etcd's encodings.
 """
 
 from __future__ import annotations
@@ -45,10 +45,10 @@ Row = tuple[str, bytes, bytes]
 
 _ENABLED, _REVISION = b"authEnabled", b"authRevision"
 _NUMBER = Layout(">Q")
-_MAX_NOTICES = 100_000
+_MAX_TOKEN_EVENTS = 100_000
 
 
-def _forget(bucket: str, key: bytes, value: bytes | None) -> None:
+def _discard_change(bucket: str, key: bytes, value: bytes | None) -> None:
     """Discard the change. Used when there is no backend."""
 
 
@@ -59,14 +59,16 @@ class AuthStore:
         note: Called with the bucket, key and value of each changed row. None deletes the row.
     """
 
-    def __init__(self, note: Callable[[str, bytes, bytes | None], None] = _forget) -> None:
+    def __init__(self, record_change: Callable[[str, bytes, bytes | None], None] = _discard_change) -> None:
         self.enabled = False
         self.revision = 1
         self.users: dict[str, User] = {}
         self.roles: dict[str, Role] = {}
-        self._note = note
+        self._record_change = record_change
         self._coverage: dict[str, tuple[IntervalSet, IntervalSet]] = {}  # user -> (readable, writable)
-        self._notices: list[TokenEvent] = [CLEAR]  # this store may replace another: invalidate all tokens
+        self._token_events: list[TokenEvent] = [
+            CLEAR
+        ]  # this store may replace another: invalidate all tokens
 
     # ---- queries
 
@@ -129,16 +131,16 @@ class AuthStore:
         if not self.is_root(ROOT):
             raise rpc_errors.ROOT_ROLE_MISSING.with_traceback(None)
         self.enabled = True
-        self._note_switch()
+        self._record_enabled()
 
     def disable(self) -> None:
         """Disable auth and invalidate all tokens."""
         if not self.enabled:
             return
         self.enabled = False
-        self._note_switch()
+        self._record_enabled()
         self._commit()
-        self._notice(CLEAR)
+        self._emit(CLEAR)
 
     def authenticate(self, name: str, revision: int, digest: bytes, index: int) -> None:
         """Issue a token. The proposing member has verified the password at ``revision``.
@@ -155,7 +157,7 @@ class AuthStore:
         if user is None or user.no_password:
             raise rpc_errors.AUTH_FAILED.with_traceback(None)
         if digest:
-            self._notice(TokenEvent(name, digest, index))
+            self._emit(TokenEvent(name, digest, index))
 
     # ---- users
 
@@ -175,9 +177,9 @@ class AuthStore:
         self.user(name)
         del self.users[name]
         self._coverage.pop(name, None)
-        self._note(USERS, row_key(name), None)
+        self._record_change(USERS, row_key(name), None)
         self._commit()
-        self._notice(TokenEvent(name))
+        self._emit(TokenEvent(name))
 
     def change_password(self, name: str, password: bytes) -> None:
         """Set the password hash, unless the user has ``no_password``, and invalidate the user's tokens."""
@@ -186,7 +188,7 @@ class AuthStore:
             user = msgspec.structs.replace(user, password=password)
         self._put_user(user)
         self._commit()
-        self._notice(TokenEvent(name))
+        self._emit(TokenEvent(name))
 
     def grant_role(self, name: str, role: str) -> None:
         """Grant a role. This is idempotent. The root role need not exist."""
@@ -225,7 +227,7 @@ class AuthStore:
         self.role(name)
         del self.roles[name]
         self._coverage.clear()
-        self._note(ROLES, row_key(name), None)
+        self._record_change(ROLES, row_key(name), None)
         for user in list(self.users.values()):
             if name in user.roles:
                 self._put_user(_without(user, name))
@@ -250,14 +252,14 @@ class AuthStore:
 
     # ---- token events and persistence
 
-    def take_notices(self) -> list[TokenEvent]:
+    def take_token_events(self) -> list[TokenEvent]:
         """Return the token events since the last call, in order."""
-        notices, self._notices = self._notices, []
-        return notices
+        events, self._token_events = self._token_events, []
+        return events
 
     @property
-    def has_notices(self) -> bool:
-        return bool(self._notices)
+    def has_token_events(self) -> bool:
+        return bool(self._token_events)
 
     def rows(self) -> list[Row]:
         """Return the whole state as rows. Equal states produce equal rows."""
@@ -296,24 +298,26 @@ class AuthStore:
     def _put_user(self, user: User) -> None:
         self.users[user.name] = user
         self._coverage.pop(user.name, None)
-        self._note(USERS, row_key(user.name), encode_user(user))
+        self._record_change(USERS, row_key(user.name), encode_user(user))
 
     def _put_role(self, role: Role) -> None:
         self.roles[role.name] = role
         self._coverage.clear()
-        self._note(ROLES, row_key(role.name), encode_role(role))
+        self._record_change(ROLES, row_key(role.name), encode_role(role))
 
-    def _note_switch(self) -> None:
-        self._note(AUTH, _ENABLED, b"\1" if self.enabled else b"\0")
+    def _record_enabled(self) -> None:
+        self._record_change(AUTH, _ENABLED, b"\1" if self.enabled else b"\0")
 
     def _commit(self) -> None:
         self.revision += 1
-        self._note(AUTH, _REVISION, _NUMBER.pack(self.revision))
+        self._record_change(AUTH, _REVISION, _NUMBER.pack(self.revision))
 
-    def _notice(self, notice: TokenEvent) -> None:
-        if len(self._notices) >= _MAX_NOTICES:  # no consumer: invalidating all tokens is always safe
-            self._notices = [CLEAR]
-        self._notices.append(notice)
+    def _emit(self, event: TokenEvent) -> None:
+        if (
+            len(self._token_events) >= _MAX_TOKEN_EVENTS
+        ):  # no consumer: invalidating all tokens is always safe
+            self._token_events = [CLEAR]
+        self._token_events.append(event)
 
 
 def _without(user: User, role: str) -> User:

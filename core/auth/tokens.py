@@ -12,10 +12,10 @@ from hashlib import sha256
 
 import msgspec
 
-__all__ = ["CLEAR", "LETTERS", "SimpleTokens", "TokenEvent", "digest_of", "split_token"]
+__all__ = ["CLEAR", "SECRET_LENGTH", "SimpleTokens", "TokenEvent", "digest_of", "split_token"]
 
 #: The length of a token's secret, in characters from A-Z and a-z.
-LETTERS = 16
+SECRET_LENGTH = 16
 _DIGITS_MAX = 20
 
 
@@ -31,18 +31,18 @@ class TokenEvent(msgspec.Struct, frozen=True, array_like=True):
 CLEAR = TokenEvent("")
 
 
-def digest_of(letters: str) -> bytes:
+def digest_of(secret: str) -> bytes:
     """Return the stored digest of a token's secret. It needs no salt: the secret has 91 bits of entropy."""
-    return sha256(letters.encode()).digest()
+    return sha256(secret.encode()).digest()
 
 
 def split_token(token: str) -> tuple[str, int] | None:
     """Return a token's secret and index, or None if it is not a simple token."""
-    letters, point, digits = token.partition(".")
-    if not point or not digits.isascii() or not digits.isdigit() or len(digits) > _DIGITS_MAX:
+    secret, dot, digits = token.partition(".")
+    if not dot or not digits.isascii() or not digits.isdigit() or len(digits) > _DIGITS_MAX:
         return None
     index = int(digits)
-    return (letters, index) if index < 1 << 64 else None
+    return (secret, index) if index < 1 << 64 else None
 
 
 class SimpleTokens:
@@ -56,23 +56,23 @@ class SimpleTokens:
     def __len__(self) -> int:
         return len(self._tokens)
 
-    def take(self, notices: Iterable[TokenEvent], now: float) -> None:
+    def take(self, events: Iterable[TokenEvent], now: float) -> None:
         """Apply token events from the auth store."""
-        for notice in notices:
-            if not notice.name:
+        for event in events:
+            if not event.name:
                 self._tokens.clear()
                 self._of_user.clear()
-            elif not notice.digest:
-                for key in self._of_user.pop(notice.name, {}):
+            elif not event.digest:
+                for key in self._of_user.pop(event.name, {}):
                     del self._tokens[key]
             else:
-                key = (notice.digest, notice.index)
-                self._tokens[key] = (notice.name, now + self._lifetime)
-                self._of_user.setdefault(notice.name, {})[key] = None
+                key = (event.digest, event.index)
+                self._tokens[key] = (event.name, now + self._lifetime)
+                self._of_user.setdefault(event.name, {})[key] = None
 
-    def use(self, letters: str, index: int, now: float) -> str | None:
+    def use(self, secret: str, index: int, now: float) -> str | None:
         """Return the token's user and reset its TTL, or return None if it is unknown or expired."""
-        key = (digest_of(letters), index)
+        key = (digest_of(secret), index)
         found = self._tokens.get(key)
         if found is None:
             return None
@@ -90,7 +90,7 @@ class SimpleTokens:
 
     def _drop(self, key: tuple[bytes, int]) -> None:
         name, _ = self._tokens.pop(key)
-        mine = self._of_user[name]
-        del mine[key]
-        if not mine:
+        user_tokens = self._of_user[name]
+        del user_tokens[key]
+        if not user_tokens:
             del self._of_user[name]

@@ -10,7 +10,7 @@ import msgspec
 from ..wire.proto import auth_pb2 as authpb
 
 __all__ = [
-    "NOBODY", "READ", "READWRITE", "ROOT", "WRITE", "Identity", "Permission", "Role", "User",
+    "ANONYMOUS", "READ", "READWRITE", "ROOT", "WRITE", "Identity", "Permission", "Role", "User",
     "decode_role", "decode_user", "encode_role", "encode_user",
 ]  # fmt: skip
 
@@ -28,7 +28,7 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
 
 
 #: A request without credentials.
-NOBODY = Identity("", 0)
+ANONYMOUS = Identity("", 0)
 
 
 class Permission(msgspec.Struct, frozen=True, array_like=True):

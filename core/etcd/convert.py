@@ -68,9 +68,9 @@ def _auth_of(machine: Machine) -> StoredAuth:
 def state_in(rows: Rows, meta: Meta) -> EtcdState:
     """Return the state in the rows of one commit, except for the keys."""
     machine = Machine()
-    apart = machine.custom.loaders() | machine.v2.loaders()  # these rows are copied unchanged
+    copied = machine.custom.loaders() | machine.v2.loaders()  # these rows are copied unchanged
     for bucket, load in machine.loaders().items():
-        for key, value in rows.scan(bucket) if bucket not in apart else ():
+        for key, value in rows.scan(bucket) if bucket not in copied else ():
             load(key, value)
     return msgspec.structs.replace(
         state_of(machine),
@@ -104,30 +104,34 @@ class StoredKeys:
         self._compacted = compacted
         self._holds = holds
         self._compacted_now = compacted_now
-        self._left_out: array[int] | None = None  # mod_revision and sub of each skipped record, in order
+        self._skipped: array[int] | None = None  # mod_revision and sub of each skipped record, in order
 
     def __call__(self) -> Iterator[tuple[bytes, bytes]]:
-        return self._first_pass() if self._left_out is None else self._later_pass(self._left_out)
+        return self._first_pass() if self._skipped is None else self._later_pass(self._skipped)
 
     def _first_pass(self) -> Iterator[tuple[bytes, bytes]]:
-        left_out: array[int] = array("q")
+        skipped: array[int] = array("q")
         compacted = self._compacted
         for record, data in stored_records(self._rows):
             if record.mod_revision <= compacted and self._is_superseded(record):
-                left_out.extend((record.mod_revision, record.sub))
+                skipped.extend((record.mod_revision, record.sub))
             else:
                 yield key_entry(record, data)
-        self._left_out = left_out
+        self._skipped = skipped
 
     def _is_superseded(self, record: Record) -> bool:
         """Return False if a later compaction may have dropped the record; keeping it is harmless."""
         held = self._holds(record.key, record.mod_revision, record.sub)
         return not held and self._compacted_now() == self._compacted
 
-    def _later_pass(self, left_out: array[int]) -> Iterator[tuple[bytes, bytes]]:
-        place, end = 0, len(left_out)
+    def _later_pass(self, skipped: array[int]) -> Iterator[tuple[bytes, bytes]]:
+        position, end = 0, len(skipped)
         for record, data in stored_records(self._rows):
-            if place < end and left_out[place] == record.mod_revision and left_out[place + 1] == record.sub:
-                place += 2
+            if (
+                position < end
+                and skipped[position] == record.mod_revision
+                and skipped[position + 1] == record.sub
+            ):
+                position += 2
             else:
                 yield key_entry(record, data)

@@ -27,7 +27,7 @@ from ..v2.tree import Tree, parent_of
 from ..wire.proto import stored_pb2 as stored
 from ..wire.varint import encode_varint
 from .bbolt.reader import Bucket
-from .schema import MACHINES, V2_STORE, Entries, StoredMember, encode_place
+from .schema import MACHINES, V2_STORE, Entries, StoredMember, encode_revision
 from .snapshot import Import
 from .wal import records
 
@@ -35,7 +35,7 @@ __all__ = [
     "LOG_NAME",
     "TERM",
     "log_file",
-    "log_of_another_cluster",
+    "log_with_cluster_id",
     "restored_buckets",
     "store_file",
     "store_name",
@@ -63,7 +63,7 @@ def restored_buckets(source: Import, members: int, bump: int = 0) -> list[tuple[
     revision.
     """
     found: list[tuple[bytes, Entries]] = []
-    skipped = encode_place(source.last_revision() + bump, 0) if bump else b""
+    skipped = encode_revision(source.last_revision() + bump, 0) if bump else b""
     for name, bucket in source.buckets():
         if name == V2_STORE:
             continue
@@ -122,9 +122,7 @@ def log_file(member_id: int, cluster_id: int, members: Sequence[MemberView]) -> 
     return log.data
 
 
-def log_of_another_cluster(
-    files: Iterable[tuple[str, bytes]], cluster_id: int
-) -> Iterator[tuple[str, bytes]]:
+def log_with_cluster_id(files: Iterable[tuple[str, bytes]], cluster_id: int) -> Iterator[tuple[str, bytes]]:
     """Yield the name and content of each WAL segment with the cluster ID replaced.
 
     Raises:
@@ -172,19 +170,19 @@ def _store(members: Sequence[MemberView], v2: V2Store) -> dict[str, Any]:
         path = f"/0/members/{member.id:x}"
         leaf = _node(f"{path}/raftAttributes", index, None, _attributes(member))
         nodes[f"{member.id:x}"] = _node(path, index, {"raftAttributes": leaf})
-    everybody = _node("/0/members", 1, nodes)
-    parts = {"0": _node("/0", 0, {"members": everybody}), "1": _branch(v2.tree, "/", "/1")}
+    members_dir = _node("/0/members", 1, nodes)
+    parts = {"0": _node("/0", 0, {"members": members_dir}), "1": _subtree(v2.tree, "/", "/1")}
     if "/2" in v2.secrets.nodes:
-        parts["2"] = _branch(v2.secrets, "/2", "")
+        parts["2"] = _subtree(v2.secrets, "/2", "")
     return {"Root": _node("/", 0, parts), "CurrentIndex": max(len(members), v2.index), "CurrentVersion": 2}
 
 
-def _branch(tree: Tree, top: str, above: str) -> dict[str, Any]:
-    """Convert the subtree at ``top``, prefixing each path with ``above``."""
+def _subtree(tree: Tree, top: str, prefix: str) -> dict[str, Any]:
+    """Convert the subtree at ``top``, prefixing each path with ``prefix``."""
     found: dict[str, dict[str, Any]] = {}
-    for path in (top, *tree.below(top)):
+    for path in (top, *tree.descendants(top)):
         node = tree.nodes[path]
-        whole = (above + path).rstrip("/")
+        whole = (prefix + path).rstrip("/")
         made = _node(whole, node.created, {} if node.dir else None, node.value or "")
         found[path] = made | {"ModifiedIndex": node.modified, "ExpireTime": node.expiration or _NO_TIME}
         if path != top:

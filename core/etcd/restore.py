@@ -18,10 +18,10 @@ from ..mvcc.chunks import (
     DATA_BUCKET,
     INDEX_BUCKET,
     chunk_key,
-    cut_chunks,
     encode_data,
     encode_index,
-    place_of,
+    position_of,
+    split_into_chunks,
 )
 from ..mvcc.record import Record
 from ..raft.types import Entry, EntryKind, SnapshotMeta, encode_conf_change
@@ -75,8 +75,8 @@ class RestoreJob:
             if value is not None:  # a new backend has nothing to delete, and rejects the v2 root's empty key
                 yield bucket, key, value
         yield from restored_rows(self._source.machines())
-        for chunk in cut_chunks(self._records()):
-            key = chunk_key(place_of(chunk[0]))
+        for chunk in split_into_chunks(self._records()):
+            key = chunk_key(position_of(chunk[0]))
             yield INDEX_BUCKET, key, encode_index(chunk)
             yield DATA_BUCKET, key, encode_data(chunk)
         self.revision = max(self.revision, self._compacted)
@@ -94,10 +94,10 @@ def _machine_of(state: EtcdState, members: Sequence[MemberView]) -> Machine:
     """Build a state machine with everything except the keys, by applying equivalent requests."""
     machine = Machine()
     machine.apply_version.adopt(state.apply_version, "the snapshot")
-    asked = [(_addition(member), EntryKind.CONF_CHANGE) for member in members]
+    entries = [(_member_add_entry(member), EntryKind.CONF_CHANGE) for member in members]
     requests = (encode_command(command, 0, 0, request) for command, request in _requests(state))
-    asked += [(request, EntryKind.NORMAL) for request in requests]
-    for data, kind in asked:
+    entries += [(request, EntryKind.NORMAL) for request in requests]
+    for data, kind in entries:
         outcome = machine.apply(Entry(1, machine.applied_index + 1, data, kind))
         if outcome.error is not None:
             raise DamagedDatabase(f"the snapshot contains invalid state: {outcome.error.message}")
@@ -109,7 +109,7 @@ def _machine_of(state: EtcdState, members: Sequence[MemberView]) -> Machine:
     return machine
 
 
-def _addition(member: MemberView) -> bytes:
+def _member_add_entry(member: MemberView) -> bytes:
     """Return the data of the entry that adds a member."""
     header = encode_command(Command.MEMBER_ADD, 0, 0, b"")
     change = conf_change(MemberCommand.ADD, member.message().SerializeToString(), header)

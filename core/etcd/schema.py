@@ -41,7 +41,7 @@ __all__ = [
     "StoredMember",
     "decode_record",
     "decode_state",
-    "encode_place",
+    "encode_revision",
     "encode_state",
     "key_entries",
     "key_entry",
@@ -68,7 +68,7 @@ V2_STORE = b"tercetV2"
 #: Yields one bucket's entries by ascending key. Called twice; both calls must yield the same entries.
 Entries: TypeAlias = Callable[[], Iterable[tuple[bytes, bytes]]]
 
-_PLACE = Layout(">qcq")
+_REVISION_KEY = Layout(">qcq")
 _NUMBER = Layout(">Q")
 _SIGNED = Layout(">q")
 
@@ -120,9 +120,9 @@ class EtcdState(msgspec.Struct, frozen=True, kw_only=True):
 # ---- keys
 
 
-def encode_place(revision: int, sub: int) -> bytes:
+def encode_revision(revision: int, sub: int) -> bytes:
     """Encode a revision as a 17-byte key. The caller appends ``t`` for a tombstone."""
-    return _PLACE.pack(revision, b"_", sub)
+    return _REVISION_KEY.pack(revision, b"_", sub)
 
 
 def key_entries(records: Iterable[Record]) -> Iterator[tuple[bytes, bytes]]:
@@ -134,10 +134,10 @@ def key_entries(records: Iterable[Record]) -> Iterator[tuple[bytes, bytes]]:
 
 def key_entry(record: Record, data: bytes) -> tuple[bytes, bytes]:
     """Convert a record and its encoded value to an entry of the ``key`` bucket."""
-    place = _PLACE.pack(record.mod_revision, b"_", record.sub)
+    revision_key = _REVISION_KEY.pack(record.mod_revision, b"_", record.sub)
     if record.version:
-        return place, data
-    return place + b"t", kv_pb2.KeyValue(key=record.key).SerializeToString()
+        return revision_key, data
+    return revision_key + b"t", kv_pb2.KeyValue(key=record.key).SerializeToString()
 
 
 def decode_record(name: bytes, value: bytes) -> tuple[int, int, bool, kv_pb2.KeyValue]:
@@ -148,17 +148,17 @@ def decode_record(name: bytes, value: bytes) -> tuple[int, int, bool, kv_pb2.Key
     """
     if len(name) not in (17, 18) or name[8:9] != b"_" or (len(name) == 18 and name[17:] != b"t"):
         raise DamagedDatabase(f"{name[:32].hex()} is not a valid revision key")
-    revision, _, sub = _PLACE.unpack_from(name)
+    revision, _, sub = _REVISION_KEY.unpack_from(name)
     try:
         content = kv_pb2.KeyValue.FromString(value)
     except DecodeError as error:
         raise DamagedDatabase(f"the record {revision}_{sub} cannot be decoded") from error
     deleted = len(name) == 18
-    sound = bool(content.key) and revision >= 1 and sub >= 0
+    valid = bool(content.key) and revision >= 1 and sub >= 0
     if not deleted:
-        sound &= content.mod_revision == revision and 1 <= content.create_revision <= revision
-        sound &= content.version >= 1
-    if not sound:
+        valid &= content.mod_revision == revision and 1 <= content.create_revision <= revision
+        valid &= content.version >= 1
+    if not valid:
         raise DamagedDatabase(f"the record {revision}_{sub} is inconsistent")
     return revision, sub, deleted, content
 
@@ -174,8 +174,8 @@ def encode_state(state: EtcdState, keys: Entries) -> list[tuple[bytes, Entries]]
         auth_entries.insert(0, (b"authEnabled", b"\1" if auth.enabled else b"\0"))
     meta = [(b"consistent_index", _NUMBER.pack(state.applied_index))]
     if state.compacted > 0:
-        place = encode_place(state.compacted, 0)
-        meta += [(b"finishedCompactRev", place), (b"scheduledCompactRev", place)]
+        revision_key = encode_revision(state.compacted, 0)
+        meta += [(b"finishedCompactRev", revision_key), (b"scheduledCompactRev", revision_key)]
     small: dict[bytes, Iterable[tuple[bytes, bytes]]] = {
         b"alarm": [
             (rpc.AlarmMember(memberID=member, alarm=kind).SerializeToString(), b"")  # type: ignore[arg-type]
@@ -286,7 +286,7 @@ def _number(value: bytes | None) -> int:
 def _revision(value: bytes | None) -> int:
     if value is None:
         return -1
-    if len(value) != _PLACE.size:
+    if len(value) != _REVISION_KEY.size:
         raise ValueError(f"invalid revision length: {len(value)} bytes")
-    revision: int = _PLACE.unpack(value)[0]
+    revision: int = _REVISION_KEY.unpack(value)[0]
     return revision

@@ -95,7 +95,7 @@ class Export:
             for key, value in entries():
                 bucket.add(key, value)
                 seen += 1
-                if seen >= _ENTRIES_PER_STEP or (flush_bytes and writer.waiting >= flush_bytes):
+                if seen >= _ENTRIES_PER_STEP or (flush_bytes and writer.pending_bytes >= flush_bytes):
                     seen = 0
                     yield False
 

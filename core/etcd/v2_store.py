@@ -19,7 +19,7 @@ from ..command import Command, encode_command
 from ..errors import Corruption
 from ..v2.errors import V2Error
 from ..v2.store import V2Store
-from ..v2.timestamps import moment_from_text, moment_text
+from ..v2.timestamps import format_timestamp, parse_timestamp
 from ..v2.values import Expiry, Node, Write
 from ..wire.proto import stored_pb2 as stored
 
@@ -62,7 +62,7 @@ def read_store(data: bytes) -> tuple[int, V2Store]:
     store = V2Store()
     for name, tree, cut in (("1", store.tree, len(_KEYS)), ("2", store.secrets, 0)):
         top = (found.Root.Children or {}).get(name)
-        for node in _below(top, cut) if top is not None else ():
+        for node in _subtree_nodes(top, cut) if top is not None else ():
             tree.load(node)
             tree.touched[node.key] = None
     store.count(found.CurrentIndex)
@@ -70,16 +70,16 @@ def read_store(data: bytes) -> tuple[int, V2Store]:
     return snapshot.metadata.index, store
 
 
-def _below(top: _Node, cut: int) -> Iterator[Node]:
+def _subtree_nodes(top: _Node, cut: int) -> Iterator[Node]:
     """Yield the nodes of a subtree, with the first ``cut`` characters removed from their paths."""
     waiting = [top]
     while waiting:
         node = waiting.pop()
-        end = moment_from_text(node.ExpireTime) if node.ExpireTime else 0
+        end = parse_timestamp(node.ExpireTime) if node.ExpireTime else 0
         is_dir = node.Children is not None
         yield Node(
             key=node.Path[cut:], value=None if is_dir else node.Value, dir=is_dir,
-            expiration=moment_text(end) if end > 0 else None,
+            expiration=format_timestamp(end) if end > 0 else None,
             modified=node.ModifiedIndex, created=node.CreatedIndex,
         )  # fmt: skip
         waiting += (node.Children or {}).values()
@@ -91,7 +91,7 @@ def apply_v2(store: V2Store, data: bytes) -> None:
     if request is None:
         return
     if request.method == "SYNC":
-        due = [(path, end) for path, end in store.tree.ends.items() if end <= request.time]
+        due = [(path, end) for path, end in store.tree.expirations.items() if end <= request.time]
         due.sort(key=lambda one: (one[1], one[0]))
         store.expire(msgspec.msgpack.encode(Expiry(request.time, tuple(due))))
         return

@@ -35,7 +35,7 @@ __all__ = [
     "is_etcd_log",
     "is_new",
     "members_at",
-    "reaching",
+    "padded_to",
     "read_log",
     "records",
     "v2_store_at",
@@ -101,7 +101,7 @@ def read_log(files: Iterable[tuple[str, bytes]]) -> EtcdLog:
     """
     log = EtcdLog(entries={}, snapshots={})
     for _, record in records(files):
-        _take(log, record)
+        _apply_record(log, record)
     return log
 
 
@@ -113,19 +113,19 @@ def records(files: Iterable[tuple[str, bytes]]) -> Iterator[tuple[str, stored.Wa
     """
     total = 0
     for name, data in files:
-        place = 0
-        while place + _LENGTH.size <= len(data):
-            (length,) = _LENGTH.unpack_from(data, place)
+        offset = 0
+        while offset + _LENGTH.size <= len(data):
+            (length,) = _LENGTH.unpack_from(data, offset)
             if not length:
                 break
             size, padding = length & (1 << 56) - 1, (length >> 56 & 7 if length >> 63 else 0)
-            start = place + _LENGTH.size
+            start = offset + _LENGTH.size
             if start + size > len(data):
-                raise Corruption(f"etcd's log {name} is truncated in the record at offset {place}")
+                raise Corruption(f"etcd's log {name} is truncated in the record at offset {offset}")
             try:
                 record = stored.WalRecord.FromString(data[start : start + size])
             except DecodeError as error:
-                raise Corruption(f"etcd's log {name} is damaged at offset {place}") from error
+                raise Corruption(f"etcd's log {name} is damaged at offset {offset}") from error
             if record.type == _CRC:
                 if total and record.crc != total:
                     raise Corruption(f"etcd's log {name} does not continue the previous segment")
@@ -133,19 +133,19 @@ def records(files: Iterable[tuple[str, bytes]]) -> Iterator[tuple[str, stored.Wa
             else:
                 total = google_crc32c.extend(total, record.data)
                 if total != record.crc:
-                    raise Corruption(f"etcd's log {name} is damaged at offset {place}")
+                    raise Corruption(f"etcd's log {name} is damaged at offset {offset}")
                 yield name, record
-            place = start + size + padding
+            offset = start + size + padding
 
 
-def _take(log: EtcdLog, record: stored.WalRecord) -> None:
+def _apply_record(log: EtcdLog, record: stored.WalRecord) -> None:
     try:
-        _take_data(log, record)
+        _apply_record_data(log, record)
     except DecodeError as error:
         raise Corruption(f"etcd's log has a record of type {record.type} that cannot be read") from error
 
 
-def _take_data(log: EtcdLog, record: stored.WalRecord) -> None:
+def _apply_record_data(log: EtcdLog, record: stored.WalRecord) -> None:
     if record.type == _METADATA:
         metadata = stored.WalMetadata.FromString(record.data)
         log.member_id, log.cluster_id = metadata.member_id, metadata.cluster_id
@@ -225,11 +225,11 @@ def v2_store_at(log: EtcdLog, applied: int, files: Iterable[bytes]) -> V2Store |
             apply_v2(store, entry.data)
         else:
             store.count(1 + (stored.ConfChange.FromString(entry.data).type == _REMOVE))
-    store.untold.clear()
+    store.unpublished.clear()
     return store
 
 
-def reaching(log: EtcdLog, index: int) -> EtcdLog:
+def padded_to(log: EtcdLog, index: int) -> EtcdLog:
     """Return the log, padded with empty entries up to ``index`` if it is shorter."""
     last, term = max((0, *log.entries, *log.snapshots)), log.hard_state.current_term
     if last >= index:
@@ -261,14 +261,14 @@ def convert(log: EtcdLog, applied: int) -> tuple[Entry, ...]:
     while index in log.entries:
         entry = log.entries[index]
         if entry.type == _CONF_CHANGE:
-            found.append(_change_of_members(entry))
+            found.append(_convert_conf_change(entry))
         else:
             found.append(Entry(entry.term, index, _command(entry) if entry.data else b""))
         index += 1
     return tuple(found)
 
 
-def _change_of_members(entry: stored.RaftEntry) -> Entry:
+def _convert_conf_change(entry: stored.RaftEntry) -> Entry:
     """Convert a configuration change."""
     change = stored.ConfChange.FromString(entry.data)
     if change.type == _REMOVE:

@@ -39,7 +39,7 @@ class LeaseCommands:
         self,
         store: Store,
         lessor: Lessor,
-        tally: Counters,
+        counters: Counters,
         *,
         change: Callable[[str, bytes, bytes | None], None],
         advance: Callable[[Delta], Steps[None]],
@@ -47,7 +47,7 @@ class LeaseCommands:
     ) -> None:
         self._store = store
         self._lessor = lessor
-        self._tally = tally
+        self._counters = counters
         self._change = change
         self._advance = advance
         self._term = term
@@ -73,19 +73,19 @@ class LeaseCommands:
         error = self._lessor.grant(request.ID, request.TTL, self._term())
         if error is not None:
             raise error.with_traceback(None)
-        self._tally.grant(request.TTL)
+        self._counters.grant(request.TTL)
         self._changed(request.ID)
         return rpc.LeaseGrantResponse(ID=request.ID, TTL=request.TTL).SerializeToString(), ()
 
     def _revoke(self, payload: bytes) -> Handled:
-        return self._end(rpc.LeaseRevokeRequest.FromString(payload).ID)
+        return self._revoke_lease(rpc.LeaseRevokeRequest.FromString(payload).ID)
 
     def _expire(self, payload: bytes) -> Handled:
         """Revoke an expired lease, but only if the leader of this entry's term detected the expiry."""
         request = internal.LeaseExpire.FromString(payload)
         if request.term != self._term():
             raise rpc_errors.NOT_LEADER.with_traceback(None)
-        return self._end(request.ID)
+        return self._revoke_lease(request.ID)
 
     def _checkpoint(self, payload: bytes) -> tuple[bytes, Delta]:
         for checkpoint in rpc.LeaseCheckpointRequest.FromString(payload).checkpoints:
@@ -93,42 +93,42 @@ class LeaseCommands:
             self._changed(checkpoint.ID)
         return b"", ()
 
-    def _end(self, lease_id: int) -> Handled:
+    def _revoke_lease(self, lease_id: int) -> Handled:
         lease = self._lessor.get(lease_id)
         if lease is None:
             raise rpc_errors.LEASE_NOT_FOUND.with_traceback(None)
         if len(lease.keys) > PAGE_KEYS:
-            return self._end_in_pages(lease)
+            return self._revoke_in_pages(lease)
         delta = finish(self._deletion_of(lease))
-        self._forget(lease, len(delta))
+        self._remove(lease, len(delta))
         return b"", delta
 
-    def _end_in_pages(self, lease: Lease) -> Steps[tuple[list[bytes], Delta]]:
+    def _revoke_in_pages(self, lease: Lease) -> Steps[tuple[list[bytes], Delta]]:
         delta = yield from self._deletion_of(lease)
         yield from self._advance(delta)
-        self._forget(lease, len(delta))
+        self._remove(lease, len(delta))
         return [], delta
 
     def _deletion_of(self, lease: Lease) -> Steps[Delta]:
         """Compute the delta that deletes the lease's keys."""
-        draft = WriteTxn(self._store)
+        txn = WriteTxn(self._store)
         keys = yield from sorted_in_pages(lease.keys)
         for number, key in enumerate(keys, 1):
-            record = draft.latest(key)
+            record = txn.latest(key)
             if record is not None:
-                draft.delete(record)
+                txn.delete(record)
             if number % PAGE_KEYS == 0:
                 yield
-        return draft.delta()
+        return txn.delta()
 
-    def _forget(self, lease: Lease, deleted: int) -> None:
+    def _remove(self, lease: Lease, deleted: int) -> None:
         self._lessor.remove(lease.id)
         self._changed(lease.id)
-        tally = self._tally
-        tally.leases_revoked += 1
-        before = tally.operations
-        tally.deletes += deleted
-        tally.end(before)
+        counters = self._counters
+        counters.leases_revoked += 1
+        before = counters.operations
+        counters.deletes += deleted
+        counters.end(before)
 
     def _changed(self, lease_id: int) -> None:
         lease = self._lessor.get(lease_id)

@@ -42,7 +42,7 @@ class Deadlines(Generic[_Id]):
         self._ends[lease_id] = end
         heappush(self._heap, (end, lease_id))
         if len(self._heap) > 64 and len(self._heap) > 4 * len(self._ends):
-            self._heap = [(moment, key) for key, moment in self._ends.items()]
+            self._heap = [(deadline, key) for key, deadline in self._ends.items()]
             heapify(self._heap)
 
     def drop(self, lease_id: _Id) -> None:
@@ -53,16 +53,16 @@ class Deadlines(Generic[_Id]):
         self._ends.clear()
         self._heap.clear()
 
-    def next_end(self) -> float | None:
+    def next_deadline(self) -> float | None:
         """Return the earliest deadline, or None if nothing is tracked."""
-        self._settle()
+        self._drop_stale()
         return self._heap[0][0] if self._heap else None
 
     def due(self, now: float, limit: int) -> list[_Id]:
         """Return up to ``limit`` leases with a deadline <= ``now``, earliest first. They remain tracked."""
         found: dict[_Id, float] = {}  # setting the same deadline twice leaves duplicate heap entries
         while len(found) < limit:
-            self._settle()
+            self._drop_stale()
             if not self._heap or self._heap[0][0] > now:
                 break
             end, lease_id = heappop(self._heap)
@@ -71,7 +71,7 @@ class Deadlines(Generic[_Id]):
             heappush(self._heap, (end, lease_id))
         return list(found)
 
-    def _settle(self) -> None:
+    def _drop_stale(self) -> None:
         heap, ends = self._heap, self._ends
         while heap and ends.get(heap[0][1]) != heap[0][0]:
             heappop(heap)

@@ -48,7 +48,7 @@ class ChangeLog:
         self._entries[revision - self._base] = ()
         self.first = revision + 1
 
-    def give_back(self) -> None:
+    def reclaim(self) -> None:
         """Reclaim the space of dropped entries if they make up more than half of the list."""
         stale = self.first - self._base
         if stale > len(self._entries) // 2:
@@ -60,31 +60,31 @@ class ChangeLog:
         """Rebuild the log of revisions ``first`` to ``newest`` from key histories."""
         changes = cls(first)
         entries: list[Keys] = [()] * (newest + 1 - first)
-        crowded: dict[int, list[tuple[int, bytes]]] = {}
+        multi_key: dict[int, list[tuple[int, bytes]]] = {}
         for key, history in histories.items():
             for record in history:
-                place = record.mod_revision - first
-                if place >= 0:
-                    if entries[place]:
-                        crowded[place] = []
-                    entries[place] = key
-        if crowded:
-            _fill_crowded(histories.items(), first, entries, crowded)
+                position = record.mod_revision - first
+                if position >= 0:
+                    if entries[position]:
+                        multi_key[position] = []
+                    entries[position] = key
+        if multi_key:
+            _fill_multi_key(histories.items(), first, entries, multi_key)
         changes._entries = entries
         return changes
 
 
-def _fill_crowded(
+def _fill_multi_key(
     histories: Iterable[tuple[bytes, History]],
     first: int,
     entries: list[Keys],
-    crowded: dict[int, list[tuple[int, bytes]]],
+    multi_key: dict[int, list[tuple[int, bytes]]],
 ) -> None:
     """Fill in the entries of revisions that changed more than one key."""
     for key, history in histories:
         for record in history:
-            rows = crowded.get(record.mod_revision - first)
+            rows = multi_key.get(record.mod_revision - first)
             if rows is not None:
                 rows.append((record.sub, key))
-    for place, rows in crowded.items():
-        entries[place] = tuple(key for _, key in sorted(rows))
+    for position, rows in multi_key.items():
+        entries[position] = tuple(key for _, key in sorted(rows))

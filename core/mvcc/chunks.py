@@ -30,10 +30,9 @@ __all__ = [
     "INDEX_BUCKET",
     "Chunk",
     "ChunkMap",
-    "Place",
+    "RecordPosition",
     "Rows",
     "chunk_key",
-    "cut_chunks",
     "data_in",
     "decode_gone",
     "decode_index",
@@ -42,8 +41,9 @@ __all__ = [
     "encode_index",
     "find_all",
     "missing_value",
-    "place_of",
-    "place_of_key",
+    "position_of",
+    "position_of_key",
+    "split_into_chunks",
     "stored_records",
 ]
 
@@ -61,10 +61,10 @@ _COUNT = Layout(">I")
 _ROW = Layout(">QII")  # mod_revision, sub, end offset of the encoded value
 _SUB_BITS = 32
 _SUB_MASK = (1 << _SUB_BITS) - 1
-_FEW = 16  # below this many records per chunk, binary search beats a scan
+_SCAN_THRESHOLD = 16  # below this many records per chunk, binary search beats a scan
 
 #: A record's position: its revision and sub-revision packed into one integer that sorts by age.
-Place: TypeAlias = int
+RecordPosition: TypeAlias = int
 Chunk: TypeAlias = list[Record]
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -81,17 +81,17 @@ class Rows(Protocol):
     ) -> Iterator[tuple[bytes, bytes]]: ...
 
 
-def place_of(record: Record) -> Place:
+def position_of(record: Record) -> RecordPosition:
     """Return the record's position."""
     return record.mod_revision << _SUB_BITS | record.sub
 
 
-def chunk_key(place: Place) -> bytes:
-    """Return the row key, in both buckets, of the chunk that starts at ``place``."""
-    return _KEY.pack(place >> _SUB_BITS, place & (1 << _SUB_BITS) - 1)
+def chunk_key(position: RecordPosition) -> bytes:
+    """Return the row key, in both buckets, of the chunk that starts at ``position``."""
+    return _KEY.pack(position >> _SUB_BITS, position & (1 << _SUB_BITS) - 1)
 
 
-def place_of_key(key: bytes) -> Place:
+def position_of_key(key: bytes) -> RecordPosition:
     """Return the start position of the chunk with this row key.
 
     Raises:
@@ -103,7 +103,7 @@ def place_of_key(key: bytes) -> Place:
     return int(revision) << _SUB_BITS | int(sub)
 
 
-def cut_chunks(records: Iterable[Record]) -> Iterator[Chunk]:
+def split_into_chunks(records: Iterable[Record]) -> Iterator[Chunk]:
     """Split records into chunks. They must be sorted by position and have their values in memory."""
     chunk: Chunk = []
     size = 0
@@ -132,7 +132,7 @@ def encode_data(chunk: Chunk) -> bytes:
     end = 0
     for record in chunk:
         data = record.data
-        assert data is not None, place_of(record)
+        assert data is not None, position_of(record)
         end += len(data)
         table.append(_ROW.pack(record.mod_revision, record.sub, end))
         parts.append(data)
@@ -151,12 +151,12 @@ def decode_index(row: bytes) -> Chunk:
         raise Corruption(f"a row of the backend's index cannot be decoded: {problem}") from problem
 
 
-def encode_gone(places: Iterable[Place]) -> bytes:
+def encode_gone(positions: Iterable[RecordPosition]) -> bytes:
     """Encode a row in ``gone``: the positions of obsolete records."""
-    return b"".join(map(chunk_key, places))
+    return b"".join(map(chunk_key, positions))
 
 
-def decode_gone(row: bytes) -> frozenset[Place]:
+def decode_gone(row: bytes) -> frozenset[RecordPosition]:
     """Decode the positions in a row of ``gone``.
 
     Raises:
@@ -189,32 +189,32 @@ def data_in(row: bytes | memoryview, mod_revision: int, sub: int) -> bytes | Non
     return None
 
 
-def find_all(row: bytes | memoryview, places: Sequence[Place], found: list[bytes]) -> None:
-    """Append to ``found`` the encoded values at the sorted ``places`` of a row in ``key``.
+def find_all(row: bytes | memoryview, positions: Sequence[RecordPosition], found: list[bytes]) -> None:
+    """Append to ``found`` the encoded values at the sorted ``positions`` of a row in ``key``.
 
     Raises:
         Corruption: A value is missing.
     """
-    if len(places) < _FEW:
-        for place in places:
-            data = data_in(row, place >> _SUB_BITS, place & _SUB_MASK)
+    if len(positions) < _SCAN_THRESHOLD:
+        for position in positions:
+            data = data_in(row, position >> _SUB_BITS, position & _SUB_MASK)
             if data is None:
-                raise missing_value(place >> _SUB_BITS, place & _SUB_MASK)
+                raise missing_value(position >> _SUB_BITS, position & _SUB_MASK)
             found.append(data)
         return
     (count,) = _COUNT.unpack_from(row)
     base = begin = _COUNT.size + count * _ROW.size
-    wanted = iter(places)
-    place = next(wanted)
+    wanted = iter(positions)
+    position = next(wanted)
     for revision, sub, end in _ROW.iter_unpack(row[_COUNT.size : base]):
         end += base
-        if revision << _SUB_BITS | sub == place:
+        if revision << _SUB_BITS | sub == position:
             found.append(bytes(row[begin:end]))
-            place = next(wanted, -1)
-            if place < 0:
+            position = next(wanted, -1)
+            if position < 0:
                 return
         begin = end
-    raise missing_value(place >> _SUB_BITS, place & _SUB_MASK)
+    raise missing_value(position >> _SUB_BITS, position & _SUB_MASK)
 
 
 def stored_records(rows: Rows) -> Iterator[tuple[Record, bytes]]:
@@ -222,7 +222,7 @@ def stored_records(rows: Rows) -> Iterator[tuple[Record, bytes]]:
     for key, row in rows.scan(DATA_BUCKET):
         gone = decode_gone(rows.get(GONE_BUCKET, key) or b"")
         for record, data in _records_of(key, row, rows.get(INDEX_BUCKET, key)):
-            if place_of(record) not in gone:
+            if position_of(record) not in gone:
                 yield record, data
 
 
@@ -254,11 +254,11 @@ class ChunkMap:
     """The stored chunks, keyed by the position of their first record, and their obsolete records."""
 
     def __init__(self) -> None:
-        self._firsts: list[Place] = []  # sorted
-        self._counts: dict[Place, int] = {}
-        self._gone: dict[Place, list[Place]] = {}  # the obsolete records of each chunk
-        self._unsaved: dict[Place, None] = {}  # chunks whose ``gone`` row is out of date
-        self._stale: dict[Place, None] = {}  # chunks to rewrite or delete, oldest first
+        self._firsts: list[RecordPosition] = []  # sorted
+        self._counts: dict[RecordPosition, int] = {}
+        self._gone: dict[RecordPosition, list[RecordPosition]] = {}  # the obsolete records of each chunk
+        self._unsaved: dict[RecordPosition, None] = {}  # chunks whose ``gone`` row is out of date
+        self._stale: dict[RecordPosition, None] = {}  # chunks to rewrite or delete, oldest first
 
     def __len__(self) -> int:
         return len(self._firsts)
@@ -268,11 +268,11 @@ class ChunkMap:
         """Whether ``take_stale`` or ``take_gone`` has work to return."""
         return bool(self._stale or self._unsaved)
 
-    def wanted(self, first: Place) -> int:
+    def wanted(self, first: RecordPosition) -> int:
         """Return the number of live records in a chunk."""
         return self._counts[first] - len(self._gone.get(first, ()))
 
-    def add(self, first: Place, count: int, gone: Iterable[Place] = ()) -> None:
+    def add(self, first: RecordPosition, count: int, gone: Iterable[RecordPosition] = ()) -> None:
         """Register a new last chunk of ``count`` records. ``gone`` lists those already stored as obsolete."""
         assert not self._firsts or self._firsts[-1] < first
         self._firsts.append(first)
@@ -280,31 +280,31 @@ class ChunkMap:
         found = list(gone)
         if found:
             self._gone[first] = found
-            self._look_at(first)
+            self._mark_if_stale(first)
 
-    def chunk_of(self, place: Place) -> Place | None:
-        """Return the chunk that would hold ``place``, or None if it precedes all chunks."""
-        index = bisect_right(self._firsts, place)
+    def chunk_of(self, position: RecordPosition) -> RecordPosition | None:
+        """Return the chunk that would hold ``position``, or None if it precedes all chunks."""
+        index = bisect_right(self._firsts, position)
         return self._firsts[index - 1] if index else None
 
-    def run_of(self, places: Sequence[Place], begin: int) -> tuple[Place | None, int]:
+    def run_of(self, positions: Sequence[RecordPosition], begin: int) -> tuple[RecordPosition | None, int]:
         """Return the chunk of ``places[begin]`` and the index at which its part of the sorted list ends."""
-        index = bisect_right(self._firsts, places[begin])
+        index = bisect_right(self._firsts, positions[begin])
         if index == len(self._firsts):
-            end = len(places)
+            end = len(positions)
         else:
-            end = bisect_left(places, self._firsts[index], begin)
+            end = bisect_left(positions, self._firsts[index], begin)
         return (self._firsts[index - 1] if index else None), end
 
-    def drop(self, place: Place) -> None:
+    def drop(self, position: RecordPosition) -> None:
         """Mark a stored record as obsolete."""
-        first = self.chunk_of(place)
+        first = self.chunk_of(position)
         if first is not None:
-            self._gone.setdefault(first, []).append(place)
+            self._gone.setdefault(first, []).append(position)
             self._unsaved[first] = None
-            self._look_at(first)
+            self._mark_if_stale(first)
 
-    def take_gone(self, runs: Iterable[Iterable[Place]]) -> list[tuple[str, bytes, bytes | None]]:
+    def take_gone(self, runs: Iterable[Iterable[RecordPosition]]) -> list[tuple[str, bytes, bytes | None]]:
         """Return the ``gone`` rows to change in the commit that rewrites or deletes ``runs``."""
         rows: list[tuple[str, bytes, bytes | None]] = []
         for run in runs:
@@ -317,10 +317,10 @@ class ChunkMap:
             rows.append((GONE_BUCKET, chunk_key(first), encode_gone(self._gone[first])))
         return rows
 
-    def take_stale(self, limit: int) -> list[list[Place]]:
+    def take_stale(self, limit: int) -> list[list[RecordPosition]]:
         """Return runs of chunks to merge or delete, with about ``limit`` chunks to rewrite."""
-        runs: list[list[Place]] = []
-        taken: dict[Place, None] = {}
+        runs: list[list[RecordPosition]] = []
+        taken: dict[RecordPosition, None] = {}
         while self._stale and limit > 0:
             first = next(iter(self._stale))
             run = self._run_from(first, taken)
@@ -332,7 +332,7 @@ class ChunkMap:
                 limit -= len(run)
         return runs
 
-    def replace(self, run: list[Place], count: int) -> None:
+    def replace(self, run: list[RecordPosition], count: int) -> None:
         """Replace a run by one chunk of ``count`` records at its first position, or by none if that is 0."""
         for first in run[1:] if count else run:
             del self._firsts[bisect_right(self._firsts, first) - 1]
@@ -343,7 +343,7 @@ class ChunkMap:
             self._counts[run[0]] = count
             self._gone.pop(run[0], None)
 
-    def _run_from(self, first: Place, taken: Mapping[Place, None]) -> list[Place]:
+    def _run_from(self, first: RecordPosition, taken: Mapping[RecordPosition, None]) -> list[RecordPosition]:
         run, total = [first], self.wanted(first)
         index = bisect_right(self._firsts, first)
         while total and index < len(self._firsts):
@@ -354,7 +354,7 @@ class ChunkMap:
             index += 1
         return run
 
-    def _look_at(self, first: Place) -> None:
-        wanted = self.wanted(first)
-        if wanted * 2 < self._counts[first] or not wanted:
+    def _mark_if_stale(self, first: RecordPosition) -> None:
+        live_count = self.wanted(first)
+        if live_count * 2 < self._counts[first] or not live_count:
             self._stale[first] = None

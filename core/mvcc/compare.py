@@ -9,18 +9,20 @@ from __future__ import annotations
 from ..wire.proto import rpc_pb2 as rpc
 from .counters import Counters
 from .incremental import Steps
-from .pagination import Pageable, select_in_pages, wire_forms_in_pages
+from .pagination import Pageable, encoded_values_in_pages, select_in_pages
 from .ranges import range_end_of
 from .record import Record, value_of
 
-__all__ = ["branches"]
+__all__ = ["select_branches"]
 
 
-def branches(view: Pageable, request: rpc.TxnRequest, tally: Counters, path: list[bool]) -> Steps[None]:
+def select_branches(
+    view: Pageable, request: rpc.TxnRequest, counters: Counters, path: list[bool]
+) -> Steps[None]:
     """Append to ``path`` whether each transaction succeeds: this one, then nested ones, depth first."""
     succeeded = True
     for compare in request.compare:
-        tally.ranges += 1
+        counters.ranges += 1
         if compare.range_end:
             succeeded = yield from _range_holds(view, compare)
         else:
@@ -30,7 +32,7 @@ def branches(view: Pageable, request: rpc.TxnRequest, tally: Counters, path: lis
     path.append(succeeded)
     for operation in request.success if succeeded else request.failure:
         if operation.WhichOneof("request") == "request_txn":
-            yield from branches(view, operation.request_txn, tally, path)
+            yield from select_branches(view, operation.request_txn, counters, path)
 
 
 def _key_holds(view: Pageable, compare: rpc.Compare) -> bool:
@@ -38,8 +40,8 @@ def _key_holds(view: Pageable, compare: rpc.Compare) -> bool:
     if record is None:
         return _missing_holds(compare)
     if compare.target == rpc.Compare.VALUE:
-        return _judge(compare, value_of(view.data_of(record)), compare.value)
-    return _judge(compare, _number(record, compare.target), _number(compare, compare.target))
+        return _compare(compare, value_of(view.data_of(record)), compare.value)
+    return _compare(compare, _number(record, compare.target), _number(compare, compare.target))
 
 
 def _range_holds(view: Pageable, compare: rpc.Compare) -> Steps[bool]:
@@ -50,20 +52,20 @@ def _range_holds(view: Pageable, compare: rpc.Compare) -> Steps[bool]:
             yield
         empty = empty and not page
         if compare.target != rpc.Compare.VALUE:
-            if not all(_judge(compare, _number(record, compare.target), wanted) for record in page):
+            if not all(_compare(compare, _number(record, compare.target), wanted) for record in page):
                 return False
             continue
-        for number, (_, forms) in enumerate(wire_forms_in_pages(view, page)):
+        for number, (_, values) in enumerate(encoded_values_in_pages(view, page)):
             if number:
                 yield
-            if not all(_judge(compare, value_of(form), compare.value) for form in forms):
+            if not all(_compare(compare, value_of(encoded), compare.value) for encoded in values):
                 return False
     return _missing_holds(compare) if empty else True
 
 
 def _missing_holds(compare: rpc.Compare) -> bool:
     """Compare against a missing key, which has revision, version and lease 0 but no value."""
-    return compare.target != rpc.Compare.VALUE and _judge(compare, 0, _number(compare, compare.target))
+    return compare.target != rpc.Compare.VALUE and _compare(compare, 0, _number(compare, compare.target))
 
 
 # The attribute for each comparison target. It has the same name in a record and in a request.
@@ -80,7 +82,7 @@ def _number(of: Record | rpc.Compare, target: int) -> int:
     return number
 
 
-def _judge(compare: rpc.Compare, have: int | bytes, want: int | bytes) -> bool:
+def _compare(compare: rpc.Compare, have: int | bytes, want: int | bytes) -> bool:
     match compare.result:
         case rpc.Compare.EQUAL:
             return have == want

@@ -18,11 +18,11 @@ from typing import Final, TypeAlias
 from .. import rpc_errors
 from ..wire.proto import rpc_pb2 as rpc
 from ..wire.varint import encode_varint
-from .compare import branches
+from .compare import select_branches
 from .counters import Counters
 from .incremental import PAGE_KEYS, Steps
-from .pagination import answer_in_pages, range_is_long, wire_forms_in_pages
-from .ranges import Readable, answer_range, range_end_of
+from .pagination import encoded_values_in_pages, range_is_long, serve_range_in_pages
+from .ranges import Readable, range_end_of, serve_range
 from .record import Delta, Event, Record, make_record, value_of
 from .store import Store
 from .write_txn import WriteTxn
@@ -37,7 +37,7 @@ _STEP_BYTES: Final = 128 << 10
 
 
 def evaluate_put(
-    store: Store, request: rpc.PutRequest, leases: Container[int], tally: Counters
+    store: Store, request: rpc.PutRequest, leases: Container[int], counters: Counters
 ) -> tuple[bytes, Delta]:
     """Evaluate a standalone put.
 
@@ -53,13 +53,13 @@ def evaluate_put(
     previous = store.latest(key)
     value = request.value
     if request.ignore_value or request.ignore_lease:
-        tally.ranges += 1
-        value, lease = _kept(store, previous, request)
-        tally.txns += 1
+        counters.ranges += 1
+        value, lease = _resolve_ignored(store, previous, request)
+        counters.txns += 1
     elif request.prev_kv:
-        tally.ranges += 1
-        tally.txns += 1
-    tally.puts += 1
+        counters.ranges += 1
+        counters.txns += 1
+    counters.puts += 1
     revision = store.revision + 1
     if previous is None:
         record = make_record(key, revision, revision, 0, 1, value, lease)
@@ -74,18 +74,18 @@ def evaluate_put(
 
 
 def evaluate_delete(
-    store: Store, request: rpc.DeleteRangeRequest, tally: Counters
+    store: Store, request: rpc.DeleteRangeRequest, counters: Counters
 ) -> Steps[tuple[list[bytes], Delta]]:
     """Evaluate a standalone deletion. Deleting nothing does not create a revision."""
-    draft = WriteTxn(store)
-    before = tally.operations
-    body = yield from _delete_body(draft, request, tally)
-    tally.end(before)
-    return body, draft.delta()
+    txn = WriteTxn(store)
+    before = counters.operations
+    body = yield from _delete_body(txn, request, counters)
+    counters.end(before)
+    return body, txn.delta()
 
 
 def evaluate_txn(
-    store: Store, request: rpc.TxnRequest, leases: Container[int], tally: Counters, *, writes: bool = True
+    store: Store, request: rpc.TxnRequest, leases: Container[int], counters: Counters, *, writes: bool = True
 ) -> Steps[tuple[list[bytes], Delta]]:
     """Evaluate a transaction. A read-only one produces an empty delta.
 
@@ -97,24 +97,24 @@ def evaluate_txn(
         RpcError: An operation is invalid (KEY_NOT_FOUND, LEASE_NOT_FOUND, COMPACTED, FUTURE_REVISION). The
             transaction has no effect.
     """
-    before = tally.operations
-    draft = WriteTxn(store)
+    before = counters.operations
+    txn = WriteTxn(store)
     pinned = store.compacted
     store.pin(pinned)
     try:
         path: list[bool] = []
-        yield from branches(draft, request, tally, path)
+        yield from select_branches(txn, request, counters, path)
         chosen = list(_chosen_operations(request, iter(path)))
-        _check_puts(chosen, draft, leases, tally)
-        _check_ranges(chosen, draft)
+        _check_puts(chosen, txn, leases, counters)
+        _check_ranges(chosen, txn)
         if writes:
-            tally.end(before)
-            before = tally.operations
-        body = yield from _txn_body(draft, request, iter(path), tally)
+            counters.end(before)
+            before = counters.operations
+        body = yield from _txn_body(txn, request, iter(path), counters)
     finally:
         store.unpin(pinned)
-        tally.end(before)
-    return body, draft.delta()
+        counters.end(before)
+    return body, txn.delta()
 
 
 def is_read_only(request: rpc.TxnRequest) -> bool:
@@ -133,7 +133,7 @@ def _previous_field(data: bytes) -> bytes:
     return b"".join((b"\x12", encode_varint(len(data)), data))
 
 
-def _kept(view: Readable, previous: Record | None, request: rpc.PutRequest) -> tuple[bytes, int]:
+def _resolve_ignored(view: Readable, previous: Record | None, request: rpc.PutRequest) -> tuple[bytes, int]:
     """Return the value and lease for a put with ignore_value or ignore_lease."""
     if previous is None:
         raise rpc_errors.KEY_NOT_FOUND.with_traceback(None)
@@ -153,13 +153,13 @@ def _chosen_operations(request: rpc.TxnRequest, path: Iterator[bool]) -> Iterato
             yield kind, operation
 
 
-def _check_puts(chosen: list[_Chosen], view: Readable, leases: Container[int], tally: Counters) -> None:
+def _check_puts(chosen: list[_Chosen], view: Readable, leases: Container[int], counters: Counters) -> None:
     for kind, operation in chosen:
         if kind != "request_put":
             continue
         put = operation.request_put
         if put.ignore_value or put.ignore_lease:
-            tally.ranges += 1
+            counters.ranges += 1
             if view.latest(put.key) is None:
                 raise rpc_errors.KEY_NOT_FOUND.with_traceback(None)
         if put.lease and put.lease not in leases:
@@ -187,82 +187,82 @@ def _revision_header(revision: int) -> bytes:
 
 
 def _txn_body(
-    draft: WriteTxn, request: rpc.TxnRequest, path: Iterator[bool], tally: Counters
+    txn: WriteTxn, request: rpc.TxnRequest, path: Iterator[bool], counters: Counters
 ) -> Steps[list[bytes]]:
     """Build a ``TxnResponse`` in parts, yielding after each large write or response."""
     succeeded = next(path)
     parts = [b"\x10\x01"] if succeeded else []
-    written = draft.size
+    written = txn.size
     for operation in request.success if succeeded else request.failure:
         if operation.WhichOneof("request") == "request_put":
-            answer = _put_answer(draft, operation.request_put, tally)
-            parts += (b"\x1a", encode_varint(len(answer)), answer)
+            response = _put_response(txn, operation.request_put, counters)
+            parts += (b"\x1a", encode_varint(len(response)), response)
             continue
-        long_answer = yield from _long_answer(draft, operation, path, tally)
-        size = sum(map(len, long_answer))
-        parts += (b"\x1a", encode_varint(size), *long_answer)
-        if size > _STEP_BYTES or draft.size - written > PAGE_KEYS:
-            written = draft.size
+        response_parts = yield from _op_response(txn, operation, path, counters)
+        size = sum(map(len, response_parts))
+        parts += (b"\x1a", encode_varint(size), *response_parts)
+        if size > _STEP_BYTES or txn.size - written > PAGE_KEYS:
+            written = txn.size
             yield
     return parts
 
 
-def _long_answer(
-    draft: WriteTxn, operation: rpc.RequestOp, path: Iterator[bool], tally: Counters
+def _op_response(
+    txn: WriteTxn, operation: rpc.RequestOp, path: Iterator[bool], counters: Counters
 ) -> Steps[list[bytes]]:
     """Execute an operation other than a put, and return its serialized ``ResponseOp`` in parts."""
     match operation.WhichOneof("request"):
         case "request_range":
-            tally.ranges += 1
+            counters.ranges += 1
             request = operation.request_range
-            if range_is_long(draft, request):
-                body = yield from answer_in_pages(draft, request)
+            if range_is_long(txn, request):
+                body = yield from serve_range_in_pages(txn, request)
             else:
-                body = [answer_range(draft, request)]
+                body = [serve_range(txn, request)]
             tag = b"\x0a"
         case "request_delete_range":
-            body = yield from _delete_body(draft, operation.request_delete_range, tally)
+            body = yield from _delete_body(txn, operation.request_delete_range, counters)
             tag = b"\x1a"
         case "request_txn":
-            body = yield from _txn_body(draft, operation.request_txn, path, tally)
+            body = yield from _txn_body(txn, operation.request_txn, path, counters)
             return [b"\x22" + encode_varint(2 + sum(map(len, body))) + b"\n\x00", *body]
         case _:
             return []
-    header = _revision_header(draft.revision)
+    header = _revision_header(txn.revision)
     return [tag + encode_varint(len(header) + sum(map(len, body))) + header, *body]
 
 
-def _put_answer(draft: WriteTxn, request: rpc.PutRequest, tally: Counters) -> bytes:
+def _put_response(txn: WriteTxn, request: rpc.PutRequest, counters: Counters) -> bytes:
     """Execute a put and return its serialized ``ResponseOp``."""
-    body = _put_body(draft, request, tally)
-    answer = _revision_header(draft.revision) + body
-    return b"".join((b"\x12", encode_varint(len(answer)), answer))
+    body = _put_body(txn, request, counters)
+    response = _revision_header(txn.revision) + body
+    return b"".join((b"\x12", encode_varint(len(response)), response))
 
 
-def _put_body(draft: WriteTxn, request: rpc.PutRequest, tally: Counters) -> bytes:
+def _put_body(txn: WriteTxn, request: rpc.PutRequest, counters: Counters) -> bytes:
     value, lease = request.value, request.lease
     kept = request.ignore_value or request.ignore_lease
-    tally.ranges += kept or request.prev_kv
+    counters.ranges += kept or request.prev_kv
     if kept:
-        value, lease = _kept(draft, draft.latest(request.key), request)
-    tally.puts += 1
-    previous = draft.put(request.key, value, lease)
+        value, lease = _resolve_ignored(txn, txn.latest(request.key), request)
+    counters.puts += 1
+    previous = txn.put(request.key, value, lease)
     if request.prev_kv and previous is not None:
-        return _previous_field(draft.data_of(previous))
+        return _previous_field(txn.data_of(previous))
     return b""
 
 
-def _delete_body(draft: WriteTxn, request: rpc.DeleteRangeRequest, tally: Counters) -> Steps[list[bytes]]:
+def _delete_body(txn: WriteTxn, request: rpc.DeleteRangeRequest, counters: Counters) -> Steps[list[bytes]]:
     """Execute a deletion and return its ``DeleteRangeResponse`` in parts."""
-    tally.deletes += 1
-    tally.ranges += request.prev_kv
-    gone = yield from draft.delete_range(request.key, range_end_of(request.key, request.range_end))
-    if not gone:
+    counters.deletes += 1
+    counters.ranges += request.prev_kv
+    deleted = yield from txn.delete_range(request.key, range_end_of(request.key, request.range_end))
+    if not deleted:
         return []
-    parts = [b"\x10" + encode_varint(len(gone))]
+    parts = [b"\x10" + encode_varint(len(deleted))]
     if request.prev_kv:
-        for number, (_, forms) in enumerate(wire_forms_in_pages(draft, gone)):
+        for number, (_, values) in enumerate(encoded_values_in_pages(txn, deleted)):
             if number:
                 yield
-            parts.append(b"".join([b"\x1a" + encode_varint(len(form)) + form for form in forms]))
+            parts.append(b"".join([b"\x1a" + encode_varint(len(encoded)) + encoded for encoded in values]))
     return parts

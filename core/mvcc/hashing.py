@@ -22,14 +22,14 @@ import google_crc32c
 
 from ..wire.varint import encode_varint
 from .incremental import PAGE_KEYS, Steps, finish
-from .pagination import wire_forms_in_pages
+from .pagination import encoded_values_in_pages
 from .record import Record
 from .store import Store
 
 __all__ = ["hash_history", "hash_in_pages", "hash_is_long"]
 
-_PLACE = Layout(">qcq")
-_by_place = attrgetter("mod_revision", "sub")
+_POSITION = Layout(">qcq")
+_by_position = attrgetter("mod_revision", "sub")
 
 
 def hash_history(store: Store, revision: int) -> int:
@@ -56,12 +56,12 @@ def hash_in_pages(store: Store, revision: int) -> Steps[int]:
     store.pin(compacted)
     try:
         runs = yield from _kept_by_compaction(store, compacted, revision)
-        kept = merge(*runs, key=_by_place)
+        kept = merge(*runs, key=_by_position)
         while page := list(islice(kept, PAGE_KEYS)):
             total = yield from _extend(store, total, page)
-        place = max(compacted, 1) + 1  # revision 1 is the empty store
-        while place <= revision:
-            page, place = store.changes(place, PAGE_KEYS, revision)
+        next_revision = max(compacted, 1) + 1  # revision 1 is the empty store
+        while next_revision <= revision:
+            page, next_revision = store.changes(next_revision, PAGE_KEYS, revision)
             total = yield from _extend(store, total, page)
         return total
     finally:
@@ -79,7 +79,7 @@ def _kept_by_compaction(store: Store, compacted: int, revision: int) -> Steps[li
         now = {record.key: record for record in store.of_keys(keys, revision)}
         page = store.of_keys(keys, compacted) if compacted > 0 else []
         exists = exists or bool(now)
-        page.sort(key=_by_place)
+        page.sort(key=_by_position)
         every.append(page)
         newest.append([record for record in page if now.get(record.key) is record])
         yield
@@ -89,14 +89,14 @@ def _kept_by_compaction(store: Store, compacted: int, revision: int) -> Steps[li
 
 
 def _extend(store: Store, total: int, records: list[Record]) -> Steps[int]:
-    for found, forms in wire_forms_in_pages(store, records):
+    for found, values in encoded_values_in_pages(store, records):
         parts: list[bytes] = []
-        for record, data in zip(found, forms, strict=True):
+        for record, data in zip(found, values, strict=True):
             if record.version:
-                parts += (_PLACE.pack(record.mod_revision, b"_", record.sub), data)
+                parts += (_POSITION.pack(record.mod_revision, b"_", record.sub), data)
             else:
                 key = b"".join((b"\n", encode_varint(len(record.key)), record.key))
-                parts += (_PLACE.pack(record.mod_revision, b"_", record.sub), b"t", key)
+                parts += (_POSITION.pack(record.mod_revision, b"_", record.sub), b"t", key)
         total = google_crc32c.extend(total, b"".join(parts))
         yield
     return total

@@ -22,7 +22,7 @@ __all__ = [
     "event_at",
     "extended",
     "first_kept",
-    "place_of_record",
+    "index_of_record",
     "record_at",
     "without_first",
 ]
@@ -58,27 +58,27 @@ def record_at(history: History, revision: int) -> Record | None:
     """Return the key's record as of ``revision``, or None if the key did not exist then."""
     record = history[-1]
     if record.mod_revision > revision:
-        place = bisect_right(history, revision, key=_by_revision)
-        if not place:
+        index = bisect_right(history, revision, key=_by_revision)
+        if not index:
             return None
-        record = history[place - 1]
+        record = history[index - 1]
     return record if record.version else None
 
 
-def place_of_record(history: History, mod_revision: int, sub: int) -> int:
+def index_of_record(history: History, mod_revision: int, sub: int) -> int:
     """Return the index of a record in the history, or -1 if it is absent."""
-    place = bisect_left(history, mod_revision, key=_by_revision)
-    while place < len(history) and history[place].mod_revision == mod_revision:
-        if history[place].sub == sub:
-            return place
-        place += 1
+    index = bisect_left(history, mod_revision, key=_by_revision)
+    while index < len(history) and history[index].mod_revision == mod_revision:
+        if history[index].sub == sub:
+            return index
+        index += 1
     return -1
 
 
-def event_at(history: History, place: int) -> Event:
-    """Return the event for the record at index ``place``."""
-    before = history[place - 1] if place else None
-    return Event(history[place], before if before is not None and before.version else None)
+def event_at(history: History, index: int) -> Event:
+    """Return the event for the record at index ``index``."""
+    before = history[index - 1] if index else None
+    return Event(history[index], before if before is not None and before.version else None)
 
 
 def first_kept(history: History, compacted: int) -> int:
@@ -87,9 +87,9 @@ def first_kept(history: History, compacted: int) -> int:
     All records of the compacted revision survive, including tombstones, because a watch may start there. If
     there are none, the newest earlier record survives unless it is a tombstone.
     """
-    place = bisect_right(history, compacted, key=_by_revision) - 1
-    if place < 0:
+    index = bisect_right(history, compacted, key=_by_revision) - 1
+    if index < 0:
         return 0
-    if history[place].mod_revision == compacted:
+    if history[index].mod_revision == compacted:
         return bisect_left(history, compacted, key=_by_revision)
-    return place if history[place].version else place + 1
+    return index if history[index].version else index + 1

@@ -2,7 +2,7 @@
 
 An operation on a million keys takes seconds. A member that blocks for that long misses ticks and loses its
 leadership. Any operation that may visit many keys is therefore a generator that visits at most one page per
-step. Most finish in their first step, which ``begun`` detects.
+step. Most finish in their first step, which ``run_first_step`` detects.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ __all__ = [
     "PAGE_BYTES",
     "PAGE_KEYS",
     "Steps",
-    "begun",
     "finish",
     "next_batch",
+    "run_first_step",
     "sorted_in_pages",
 ]
 
@@ -46,7 +46,7 @@ def finish(steps: Steps[T]) -> T:
             return result
 
 
-def begun(steps: Steps[T]) -> T | Steps[T]:
+def run_first_step(steps: Steps[T]) -> T | Steps[T]:
     """Run the first step. Return the result if it was the last, otherwise the generator."""
     try:
         next(steps)
@@ -56,9 +56,9 @@ def begun(steps: Steps[T]) -> T | Steps[T]:
     return steps
 
 
-def next_batch(records: int, size: int, room: int = PAGE_BYTES) -> int:
-    """Estimate how many records fit in ``room`` bytes, given that ``records`` took ``size`` bytes."""
-    return max(1, min(PAGE_KEYS, records * room // max(1, size)))
+def next_batch(records: int, size: int, budget: int = PAGE_BYTES) -> int:
+    """Estimate how many records fit in ``budget`` bytes, given that ``records`` took ``size`` bytes."""
+    return max(1, min(PAGE_KEYS, records * budget // max(1, size)))
 
 
 def sorted_in_pages(keys: Iterable[bytes]) -> Steps[Iterator[bytes]]:

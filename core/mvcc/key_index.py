@@ -16,7 +16,7 @@ from sortedcontainers import SortedList
 __all__ = ["KeyIndex"]
 
 #: The number of keys sorted in one call while loading.
-_SORTED_AT_ONCE: Final = 20_000
+_SORT_BATCH: Final = 20_000
 
 
 class KeyIndex:
@@ -92,7 +92,7 @@ def _span(keys: SortedList[bytes], start: bytes, end: bytes | None) -> tuple[int
 
 def _sorted_list(keys: list[bytes]) -> SortedList[bytes]:
     """Sort keys with a sample sort, so that no single call takes long."""
-    parts = len(keys) // _SORTED_AT_ONCE
+    parts = len(keys) // _SORT_BATCH
     if parts < 2:
         return SortedList(keys)
     sample = sorted(keys[:: len(keys) // (parts * 16)])

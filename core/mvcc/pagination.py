@@ -21,10 +21,10 @@ from .ranges import (
     SORT_KEYS,
     Readable,
     has_bounds,
+    kvs_field,
+    kvs_prefix,
     range_end_of,
     read_revision,
-    shown_field,
-    shown_head,
     tail,
     within_bounds,
 )
@@ -32,11 +32,11 @@ from .record import Record, value_of, without_value
 
 __all__ = [
     "Pageable",
-    "answer_in_pages",
-    "answer_in_slices",
+    "encoded_values_in_pages",
     "range_is_long",
     "select_in_pages",
-    "wire_forms_in_pages",
+    "serve_range_in_pages",
+    "serve_range_in_slices",
 ]
 
 _HEAD_BYTES: Final = 64
@@ -66,14 +66,14 @@ def range_is_long(view: Pageable, request: rpc.RangeRequest) -> bool:
     """
     if not request.range_end:
         return False
-    most = PAGE_KEYS if request.count_only or request.keys_only else FIRST_BATCH
-    if view.span(request.key, range_end_of(request.key, request.range_end)) <= most:
+    threshold = PAGE_KEYS if request.count_only or request.keys_only else FIRST_BATCH
+    if view.span(request.key, range_end_of(request.key, request.range_end)) <= threshold:
         return False
     if 0 < request.revision < view.revision or not view.settled:
         return True  # counting visits every key
     if request.count_only:
         return False
-    return bool(request.sort_order) or has_bounds(request) or not 0 < request.limit <= most
+    return bool(request.sort_order) or has_bounds(request) or not 0 < request.limit <= threshold
 
 
 def select_in_pages(
@@ -94,30 +94,30 @@ def select_in_pages(
         start = keys[-1] + b"\0"
 
 
-def wire_forms_in_pages(
+def encoded_values_in_pages(
     view: Readable, records: Iterable[Record]
 ) -> Iterator[tuple[list[Record], list[bytes]]]:
     """Yield records and their encoded values, about ``PAGE_BYTES`` at a time."""
     rest = iter(records)
-    batch, room = FIRST_BATCH, PAGE_BYTES
-    shown: list[Record] = []
-    forms: list[bytes] = []
+    batch, budget = FIRST_BATCH, PAGE_BYTES
+    page_records: list[Record] = []
+    values: list[bytes] = []
     while found := list(islice(rest, batch)):
         read = view.data_of_all(found)
         size = sum(map(len, read))
-        shown += found
-        forms += read
-        room -= size
-        if room <= 0 or len(shown) >= PAGE_KEYS:
-            yield shown, forms
-            shown, forms, room = [], [], PAGE_BYTES
-        batch = min(next_batch(len(found), size, room), PAGE_KEYS - len(shown))
-    if shown:
-        yield shown, forms
+        page_records += found
+        values += read
+        budget -= size
+        if budget <= 0 or len(page_records) >= PAGE_KEYS:
+            yield page_records, values
+            page_records, values, budget = [], [], PAGE_BYTES
+        batch = min(next_batch(len(found), size, budget), PAGE_KEYS - len(page_records))
+    if page_records:
+        yield page_records, values
 
 
-def answer_in_pages(view: Pageable, request: rpc.RangeRequest) -> Steps[list[bytes]]:
-    """Like ``ranges.answer_range``, but in steps. Return the body in parts, to be joined or streamed.
+def serve_range_in_pages(view: Pageable, request: rpc.RangeRequest) -> Steps[list[bytes]]:
+    """Like ``ranges.serve_range``, but in steps. Return the body in parts, to be joined or streamed.
 
     Raises:
         RpcError: FUTURE_REVISION or COMPACTED, at the first step.
@@ -125,19 +125,19 @@ def answer_in_pages(view: Pageable, request: rpc.RangeRequest) -> Steps[list[byt
     revision = read_revision(view, request.revision)
     view.pin(revision)
     try:
-        reading = _Reading(view, request, revision)
+        reading = _RangeRead(view, request, revision)
         yield from reading.steps()
         return reading.parts
     finally:
         view.unpin(revision)
 
 
-def answer_in_slices(view: Pageable, request: rpc.RangeRequest) -> Generator[list[bytes], None, None]:
-    """Like ``answer_in_pages``, but yield each step's parts as they are produced."""
+def serve_range_in_slices(view: Pageable, request: rpc.RangeRequest) -> Generator[list[bytes], None, None]:
+    """Like ``serve_range_in_pages``, but yield each step's parts as they are produced."""
     revision = read_revision(view, request.revision)
     view.pin(revision)
     try:
-        reading = _Reading(view, request, revision)
+        reading = _RangeRead(view, request, revision)
         for _ in reading.steps():
             yield reading.take()
         yield reading.take()
@@ -150,18 +150,18 @@ class _Value:
 
     __slots__ = ("_head", "_record", "_view")
 
-    def __init__(self, view: Readable, record: Record, form: bytes) -> None:
+    def __init__(self, view: Readable, record: Record, encoded: bytes) -> None:
         self._view = view
         self._record = record
-        self._head = value_of(form)[:_HEAD_BYTES]
+        self._head = value_of(encoded)[:_HEAD_BYTES]
 
     def _pair(self, other: _Value) -> tuple[bytes, bytes]:
         """Return the bytes to compare: the prefixes, or the full values if the prefixes are equal."""
         if self._head != other._head or len(self._head) < _HEAD_BYTES:
             return self._head, other._head
-        return self._whole(), other._whole()
+        return self._full_value(), other._full_value()
 
-    def _whole(self) -> bytes:
+    def _full_value(self) -> bytes:
         return value_of(self._view.data_of(self._record, keep=False))
 
     def __lt__(self, other: _Value) -> bool:
@@ -177,7 +177,7 @@ class _Value:
     __hash__ = None  # type: ignore[assignment]
 
 
-class _Reading:
+class _RangeRead:
     """One range request at one revision. ``parts`` is complete when ``steps`` is exhausted."""
 
     def __init__(self, view: Pageable, request: rpc.RangeRequest, revision: int) -> None:
@@ -189,7 +189,7 @@ class _Reading:
         # Without a sort order or revision bounds, the limit applies before a sort target does.
         self._limit_first = bool(self._limit) and not request.sort_order and not has_bounds(request)
         self._count = 0
-        self._room = self._limit
+        self._remaining = self._limit
         self._values: dict[tuple[int, int], _Value] = {}  # by revision and sub, when sorting by value
         self.parts: list[bytes] = []
 
@@ -219,7 +219,7 @@ class _Reading:
             if counted and seen >= enough:
                 return
 
-    def _wanted(self, records: list[Record]) -> list[Record]:
+    def _filter(self, records: list[Record]) -> list[Record]:
         request = self._request
         if request.count_only:
             return []
@@ -233,12 +233,12 @@ class _Reading:
         for number, page in enumerate(self._pages()):
             if number:
                 yield
-            records = self._wanted(page)
+            records = self._filter(page)
             if self._limit:
-                more = more or len(records) > self._room
-                records = records[: self._room]
-                self._room -= len(records)
-            yield from self._show(iter(records))
+                more = more or len(records) > self._remaining
+                records = records[: self._remaining]
+                self._remaining -= len(records)
+            yield from self._emit(iter(records))
         return more
 
     def _sorted(self) -> Steps[bool]:
@@ -250,14 +250,14 @@ class _Reading:
         for number, page in enumerate(self._pages()):
             if number:
                 yield
-            records = self._wanted(page)
+            records = self._filter(page)
             if self._limit_first:
                 records = records[: max(0, self._limit + 1 - total)]
             total += len(records)
             key = yield from self._sort_key(records)
             runs.append(sorted(records, key=key, reverse=descending))
         merged = merge(*runs, key=key, reverse=descending)
-        yield from self._show(islice(merged, self._limit) if self._limit else merged)
+        yield from self._emit(islice(merged, self._limit) if self._limit else merged)
         return bool(self._limit) and total > self._limit
 
     def _sort_key(self, records: list[Record]) -> Steps[Callable[[Record], Any]]:
@@ -266,29 +266,29 @@ class _Reading:
         if target != rpc.RangeRequest.VALUE:
             return SORT_KEYS.get(target, SORT_KEYS[0])
         places = self._values
-        for number, (found, forms) in enumerate(wire_forms_in_pages(self._view, records)):
+        for number, (found, values) in enumerate(encoded_values_in_pages(self._view, records)):
             if number:
                 yield
-            for record, form in zip(found, forms, strict=True):
-                places[record.mod_revision, record.sub] = _Value(self._view, record, form)
+            for record, encoded in zip(found, values, strict=True):
+                places[record.mod_revision, record.sub] = _Value(self._view, record, encoded)
         return lambda record: places[record.mod_revision, record.sub]
 
-    def _show(self, records: Iterator[Record]) -> Steps[None]:
+    def _emit(self, records: Iterator[Record]) -> Steps[None]:
         """Append records to the response, about ``PAGE_BYTES`` per step."""
-        begun = False
+        started = False
         if self._request.keys_only:
             while page := list(islice(records, PAGE_KEYS)):
-                if begun:
+                if started:
                     yield
-                begun = True
-                self.parts.append(shown_field(map(without_value, page)))
+                started = True
+                self.parts.append(kvs_field(map(without_value, page)))
             return
-        for _, forms in wire_forms_in_pages(self._view, records):
-            if begun:
+        for _, values in encoded_values_in_pages(self._view, records):
+            if started:
                 yield
-            begun = True
-            if len(forms) > FIRST_BATCH:
-                self.parts.append(shown_field(forms))
+            started = True
+            if len(values) > FIRST_BATCH:
+                self.parts.append(kvs_field(values))
             else:  # avoid copying large values
-                for form in forms:
-                    self.parts += (shown_head(len(form)), form)
+                for encoded in values:
+                    self.parts += (kvs_prefix(len(encoded)), encoded)

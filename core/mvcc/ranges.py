@@ -19,18 +19,18 @@ from .record import Record, value_of, without_value
 __all__ = [
     "SORT_KEYS",
     "Readable",
-    "answer_range",
     "has_bounds",
+    "kvs_field",
+    "kvs_prefix",
     "range_end_of",
     "read_revision",
-    "shown_field",
-    "shown_head",
+    "serve_range",
     "sort_records",
     "tail",
     "within_bounds",
 ]
 
-_PLENTY = 1 << 30  # more records than can exist; a larger limit could overflow an index
+_LIMIT_MAX = 1 << 30  # more records than can exist; a larger limit could overflow an index
 
 
 class Readable(Protocol):
@@ -68,22 +68,22 @@ def range_end_of(key: bytes, range_end: bytes) -> bytes | None:
     return None if range_end == b"\0" else range_end
 
 
-def read_revision(view: Readable, asked: int) -> int:
+def read_revision(view: Readable, requested: int) -> int:
     """Resolve a request's revision. 0 or less means the current revision.
 
     Raises:
         RpcError: FUTURE_REVISION or COMPACTED.
     """
-    if asked > view.revision:
+    if requested > view.revision:
         raise rpc_errors.FUTURE_REVISION.with_traceback(None)
-    if asked <= 0:
+    if requested <= 0:
         return view.revision
-    if asked < view.compacted:
+    if requested < view.compacted:
         raise rpc_errors.COMPACTED.with_traceback(None)
-    return asked
+    return requested
 
 
-def answer_range(view: Readable, request: rpc.RangeRequest) -> bytes:
+def serve_range(view: Readable, request: rpc.RangeRequest) -> bytes:
     """Return the ``RangeResponse`` body for a validated request (``validate.check_range``).
 
     Raises:
@@ -104,9 +104,9 @@ def answer_range(view: Readable, request: rpc.RangeRequest) -> bytes:
     more = False
     records: list[Record] = []
     if not request.count_only:
-        more, records = _chosen(view, request, end, revision)
-    shown = [without_value(record) for record in records] if request.keys_only else view.data_of_all(records)
-    return shown_field(shown) + tail(count, more=more)
+        more, records = _select(view, request, end, revision)
+    values = [without_value(record) for record in records] if request.keys_only else view.data_of_all(records)
+    return kvs_field(values) + tail(count, more=more)
 
 
 def _is_special(request: rpc.RangeRequest) -> bool:
@@ -123,13 +123,13 @@ def has_bounds(request: rpc.RangeRequest) -> bool:
     )
 
 
-def _chosen(
+def _select(
     view: Readable, request: rpc.RangeRequest, end: bytes | None, revision: int
 ) -> tuple[bool, list[Record]]:
     """Return whether the limit truncated the result, and the selected records."""
     limit = max(0, request.limit)
     order = request.sort_order
-    fetch = 0 if order or has_bounds(request) or not limit else min(limit, _PLENTY) + 1
+    fetch = 0 if order or has_bounds(request) or not limit else min(limit, _LIMIT_MAX) + 1
     records = view.select(request.key, end, revision, fetch)
     if has_bounds(request):
         records = [record for record in records if within_bounds(record, request)]
@@ -161,16 +161,16 @@ def within_bounds(record: Record, request: rpc.RangeRequest) -> bool:
     )
 
 
-def shown_field(shown: Iterable[bytes]) -> bytes:
+def kvs_field(values: Iterable[bytes]) -> bytes:
     """Build the ``kvs`` field of a ``RangeResponse`` from encoded values."""
     parts: list[bytes] = []
-    for data in shown:
-        parts += (shown_head(len(data)), data)
+    for data in values:
+        parts += (kvs_prefix(len(data)), data)
     return b"".join(parts)
 
 
 @lru_cache(4096)
-def shown_head(size: int) -> bytes:
+def kvs_prefix(size: int) -> bytes:
     return b"\x12" + encode_varint(size)
 
 

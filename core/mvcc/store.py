@@ -8,8 +8,8 @@ modifying the store (``mvcc.evaluate``). There are three structures:
 - ``_keys``: the live keys and the deleted keys that still have history, both sorted (``mvcc.key_index``).
 - ``_changes``: the keys that each revision changed (``mvcc.changelog``). Watchers catch up from it.
 
-Record metadata stays in memory, but encoded values may be evicted (``resident``). New and dropped records are
-queued for the backend committer (``take_fresh``).
+Record metadata stays in memory, but encoded values may be evicted (``value_cache``). New and dropped records
+are queued for the backend committer (``take_fresh``).
 
 Compaction at revision C removes what no read at or after C can see. It takes effect logically at once
 (``compacted``) and physically in steps (``scrub``). These walk the change log from the previous compaction to
@@ -37,7 +37,7 @@ from .history import (
     event_at,
     extended,
     first_kept,
-    place_of_record,
+    index_of_record,
     record_at,
     without_first,
 )
@@ -71,14 +71,14 @@ class Store:
         "compacted",
         "dropped",
         "fresh",
-        "resident",
         "revision",
+        "value_cache",
     )
 
     def __init__(self) -> None:
         self.revision = 1
         self.compacted = -1
-        self.resident = ValueCache()
+        self.value_cache = ValueCache()
         #: The next revision is partly applied (``advance_in_pages``) and must stay invisible.
         self.advancing = False
         self.fresh: list[Record] = []
@@ -140,7 +140,7 @@ class Store:
     def holds(self, key: bytes, mod_revision: int, sub: int) -> bool:
         """Return whether a record is still in its key's history."""
         history = self._histories.get(key)
-        return history is not None and place_of_record(history, mod_revision, sub) >= 0
+        return history is not None and index_of_record(history, mod_revision, sub) >= 0
 
     def data_of(self, record: Record, *, keep: bool = True) -> bytes:
         """Return a record's encoded value, from memory or from disk.
@@ -151,7 +151,7 @@ class Store:
         Raises:
             Corruption: The value is missing. This also happens for a compacted record (see ``may_lack``).
         """
-        return self.resident.data_of(record, keep=keep)
+        return self.value_cache.data_of(record, keep=keep)
 
     def may_lack(self, record: Record) -> bool:
         """Return whether compaction may have removed the value of a record that the caller retained.
@@ -162,11 +162,11 @@ class Store:
 
     def data_of_all(self, records: Sequence[Record]) -> list[bytes]:
         """Return the encoded values of ``records``. Values read from disk are not cached."""
-        return self.resident.data_of_all(records)
+        return self.value_cache.data_of_all(records)
 
-    def recall(self, records: Sequence[Record], limit: int) -> None:
+    def prefetch(self, records: Sequence[Record], limit: int) -> None:
         """Load the values of the first ``records`` into the cache, up to about ``limit`` bytes."""
-        self.resident.recall(records, limit)
+        self.value_cache.prefetch(records, limit)
 
     # ---- incremental reads
 
@@ -179,7 +179,7 @@ class Store:
         """Whether no revision is partly applied, so current reads can use the fast path."""
         return not self.advancing
 
-    def knows(self, key: bytes) -> bool:
+    def has_history(self, key: bytes) -> bool:
         """Return whether the key has any history."""
         return key in self._histories
 
@@ -195,10 +195,10 @@ class Store:
             history = histories[key]
             record = history[-1]
             if record.mod_revision > revision:
-                place = bisect_right(history, revision, key=_by_revision)
-                if not place:
+                index = bisect_right(history, revision, key=_by_revision)
+                if not index:
                     continue
-                record = history[place - 1]
+                record = history[index - 1]
             if record.version:
                 found.append(record)
         return found
@@ -219,7 +219,7 @@ class Store:
                 history = histories[key]
                 record = history[-1]
                 if record.mod_revision != revision or record.sub != sub:
-                    record = history[place_of_record(history, revision, sub)]
+                    record = history[index_of_record(history, revision, sub)]
                 found.append(record)
             revision += 1
         return found, revision
@@ -237,7 +237,7 @@ class Store:
         self._pins.remove(revision)
 
     @property
-    def is_held_back(self) -> bool:
+    def compaction_blocked(self) -> bool:
         """Whether a pin blocks ``scrub``."""
         return any(revision < self.compacted for revision in self._pins)
 
@@ -294,24 +294,24 @@ class Store:
                     yield
                 if start <= key and (end is None or key < end):
                     history = histories[key]
-                    place = place_of_record(history, revision, sub)
-                    assert place >= 0, (key, revision, sub)
-                    found.append(event_at(history, place))
+                    index = index_of_record(history, revision, sub)
+                    assert index >= 0, (key, revision, sub)
+                    found.append(event_at(history, index))
             revision += 1
         return found, revision
 
     def _events_of_key(self, revision: int, key: bytes, limit: int) -> tuple[list[Event], int]:
         """Like ``events_since`` for one key. Uses its history, so the change log's length is irrelevant."""
         history = self._histories.get(key, ())
-        place = bisect_left(history, revision, key=_by_revision)
-        end = bisect_right(history, self.revision, lo=place, key=_by_revision)
+        index = bisect_left(history, revision, key=_by_revision)
+        end = bisect_right(history, self.revision, lo=index, key=_by_revision)
         found: list[Event] = []
-        while place < end:
-            record = history[place]
+        while index < end:
+            record = history[index]
             if len(found) >= limit and record.mod_revision != found[-1].record.mod_revision:
                 return found, record.mod_revision
-            found.append(event_at(history, place))
-            place += 1
+            found.append(event_at(history, index))
+            index += 1
         return found, self.revision + 1
 
     # ---- writing
@@ -327,13 +327,13 @@ class Store:
                 key = record.key
                 self._histories[key] = extended(self._histories[key], record)
             else:
-                self._enter((record,))
+                self._add_records((record,))
             self.fresh.append(record)
             self._changes.append(record.key)
             self.revision += 1
         elif delta:
             records = [event.record for event in delta]
-            self._enter(records)
+            self._add_records(records)
             self._finish_revision(records, [record.key for record in records])
 
     def advance_in_pages(self, delta: Delta) -> Steps[None]:
@@ -346,7 +346,7 @@ class Store:
         self.advancing = True
         for first in range(0, len(delta), PAGE_KEYS):
             page = [event.record for event in delta[first : first + PAGE_KEYS]]
-            self._enter(page)
+            self._add_records(page)
             records += page
             keys += [record.key for record in page]
             yield
@@ -354,7 +354,7 @@ class Store:
         if delta:
             self._finish_revision(records, keys)
 
-    def _enter(self, records: Iterable[Record]) -> None:
+    def _add_records(self, records: Iterable[Record]) -> None:
         """Append records to their histories, and update the index for created and deleted keys."""
         histories = self._histories
         for record in records:
@@ -393,20 +393,20 @@ class Store:
         horizon = min(self.compacted, *self._pins) if self._pins else self.compacted
         if horizon != self._scrubbed[0]:
             self._scrubbed = (horizon, 0)
-        seen, place = 0, self._scrubbed[1]
+        seen, index = 0, self._scrubbed[1]
         while changes.first <= horizon:
             keys = changes.keys_at(changes.first)
-            while place < len(keys) and seen < limit:
-                seen += 1 + self._trim(keys[place], horizon)
-                place += 1
-            if place < len(keys) or changes.first == horizon:  # keep the horizon: a watch may start there
+            while index < len(keys) and seen < limit:
+                seen += 1 + self._trim(keys[index], horizon)
+                index += 1
+            if index < len(keys) or changes.first == horizon:  # keep the horizon: a watch may start there
                 break
             changes.forget(changes.first)
-            place = 0
-        self._scrubbed = (horizon, place)
+            index = 0
+        self._scrubbed = (horizon, index)
         if seen >= limit:
             return False
-        changes.give_back()
+        changes.reclaim()
         return horizon == self.compacted
 
     def _trim(self, key: bytes, horizon: int) -> int:
@@ -414,15 +414,15 @@ class Store:
         history = self._histories.get(key)
         if history is None:
             return 0
-        place = min(first_kept(history, horizon), _TRIM_RECORDS)
-        if place:
-            self.dropped += history[:place]
-            if place < len(history):
-                self._histories[key] = without_first(history, place)
+        index = min(first_kept(history, horizon), _TRIM_RECORDS)
+        if index:
+            self.dropped += history[:index]
+            if index < len(history):
+                self._histories[key] = without_first(history, index)
             else:
                 del self._histories[key]
                 self._keys.forget(key)
-        return place
+        return index
 
     # ---- persistence
 
@@ -432,9 +432,9 @@ class Store:
         self.fresh, self.dropped = [], []
         return fresh, dropped
 
-    def settle(self, records: Iterable[Record]) -> None:
+    def mark_persisted(self, records: Iterable[Record]) -> None:
         """Mark records from ``take_fresh`` as persisted, so that their values can be evicted."""
-        self.resident.settle(records)
+        self.value_cache.mark_persisted(records)
 
     # ---- loading
 

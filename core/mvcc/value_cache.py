@@ -1,8 +1,8 @@
 """The cache of encoded values.
 
-A record's encoded value stays in memory until the record is persisted (``settle``). After that, the newest
-values are cached up to a size limit and older ones are read from disk on demand. Without a backend, nothing
-is evicted.
+A record's encoded value stays in memory until the record is persisted (``mark_persisted``). After that, the
+newest values are cached up to a size limit and older ones are read from disk on demand. Without a backend,
+nothing is evicted.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from ..errors import Corruption
 from .incremental import FIRST_BATCH, next_batch
 from .record import Record, drop_data, restore_data
 
-__all__ = ["RESIDENT_BYTES", "Fetch", "FetchAll", "ValueCache"]
+__all__ = ["VALUE_CACHE_BYTES", "Fetch", "FetchAll", "ValueCache"]
 
 #: The default cache size in bytes. Only persisted values count toward it.
-RESIDENT_BYTES = 64 << 20
+VALUE_CACHE_BYTES = 64 << 20
 
 #: Reads from disk the encoded value of the record with this ``mod_revision`` and ``sub``.
 Fetch: TypeAlias = Callable[[int, int], bytes]
@@ -43,7 +43,7 @@ class ValueCache:
     def __init__(self) -> None:
         self.fetch: Fetch = _no_disk
         self.fetch_all: FetchAll = _none_on_disk
-        self.limit = RESIDENT_BYTES
+        self.limit = VALUE_CACHE_BYTES
         self._records: deque[Record] = deque()  # persisted and cached, oldest first
         self._bytes = 0
 
@@ -54,7 +54,7 @@ class ValueCache:
             data = self.fetch(record.mod_revision, record.sub)
             if keep:
                 restore_data(record, data)
-                self.settle((record,))
+                self.mark_persisted((record,))
         return data
 
     def data_of_all(self, records: Sequence[Record]) -> list[bytes]:
@@ -69,32 +69,32 @@ class ValueCache:
             return [next(rest) if data is None else data for data in found]
         return found  # type: ignore[return-value]  # no None in it
 
-    def recall(self, records: Sequence[Record], limit: int) -> None:
+    def prefetch(self, records: Sequence[Record], limit: int) -> None:
         """Load the values of the first ``records`` into the cache, up to about ``limit`` bytes."""
-        size = place = 0
+        size = position = 0
         batch = FIRST_BATCH
-        while place < len(records) and size < limit:
-            part = records[place : place + batch]
-            place += len(part)
-            forms = self.data_of_all(part)
+        while position < len(records) and size < limit:
+            part = records[position : position + batch]
+            position += len(part)
+            values = self.data_of_all(part)
             absent = [record for record in part if record.data is None]
-            for record, data in zip(part, forms, strict=True):
+            for record, data in zip(part, values, strict=True):
                 if record.data is None:
                     restore_data(record, data)
-            self.settle(absent)
-            read = sum(map(len, forms))
+            self.mark_persisted(absent)
+            read = sum(map(len, values))
             size += read
             batch = next_batch(len(part), read)
 
-    def settle(self, records: Iterable[Record]) -> None:
+    def mark_persisted(self, records: Iterable[Record]) -> None:
         """Add persisted records to the cache, and evict the oldest values beyond the limit."""
-        resident, size = self._records, self._bytes
+        cached, size = self._records, self._bytes
         for record in records:
-            resident.append(record)
+            cached.append(record)
             size += len(record.data or b"")
         limit = self.limit
         while size > limit:
-            record = resident.popleft()
+            record = cached.popleft()
             size -= len(record.data or b"")
             drop_data(record)
         self._bytes = size

@@ -22,7 +22,7 @@ __all__ = ["WriteTxn"]
 class WriteTxn:
     """A view of the store with pending writes. It implements the read methods that requests need."""
 
-    __slots__ = ("_base", "_changed", "_events", "_unknown", "compacted", "store")
+    __slots__ = ("_base", "_changed", "_events", "_new_keys_cache", "compacted", "store")
 
     def __init__(self, store: Store) -> None:
         self.store = store
@@ -30,7 +30,9 @@ class WriteTxn:
         self.compacted = store.compacted
         self._events: list[Event] = []
         self._changed: dict[bytes, Record] = {}
-        self._unknown: list[bytes] | None = None  # written keys without history in the store; None: recompute
+        self._new_keys_cache: list[bytes] | None = (
+            None  # written keys without history in the store; None: recompute
+        )
 
     @property
     def revision(self) -> int:
@@ -87,20 +89,20 @@ class WriteTxn:
 
     def span(self, start: bytes, end: bytes | None) -> int:
         """Like ``Store.span``, including pending writes. May overestimate slightly."""
-        return self.store.span(start, end) + len(self._keys_unknown())
+        return self.store.span(start, end) + len(self._new_keys())
 
     def keys_from(self, start: bytes, end: bytes | None, limit: int) -> list[bytes]:
         """Like ``Store.keys_from``, including pending writes."""
         keys = self.store.keys_from(start, end, limit)
-        mine = [key for key in self._keys_unknown() if start <= key and (end is None or key < end)]
-        return list(islice(merge(keys, mine), limit)) if mine else keys
+        new_keys = [key for key in self._new_keys() if start <= key and (end is None or key < end)]
+        return list(islice(merge(keys, new_keys), limit)) if new_keys else keys
 
     def of_keys(self, keys: Iterable[bytes], revision: int) -> list[Record]:
         """Like ``Store.of_keys``. The newest revision includes pending writes."""
         if not self._events:
             return self.store.of_keys(keys, revision)
         if revision < self.revision:
-            return self.store.of_keys(filter(self.store.knows, keys), revision)
+            return self.store.of_keys(filter(self.store.has_history, keys), revision)
         changed, at, base = self._changed, self.store.at, self._base
         found = (changed.get(key) or at(key, base) for key in keys)
         return [record for record in found if record is not None and record.version]
@@ -111,11 +113,11 @@ class WriteTxn:
     def unpin(self, revision: int) -> None:
         """Do nothing; see ``pin``."""
 
-    def _keys_unknown(self) -> list[bytes]:
-        if self._unknown is None:
-            knows = self.store.knows
-            self._unknown = sorted(key for key in self._changed if not knows(key))
-        return self._unknown
+    def _new_keys(self) -> list[bytes]:
+        if self._new_keys_cache is None:
+            has_history = self.store.has_history
+            self._new_keys_cache = sorted(key for key in self._changed if not has_history(key))
+        return self._new_keys_cache
 
     # ---- writing
 
@@ -124,7 +126,7 @@ class WriteTxn:
         previous = self.latest(key)
         revision = self._base + 1
         if previous is None:
-            self._unknown = None
+            self._new_keys_cache = None
             record = make_record(key, revision, revision, len(self._events), 1, value, lease)
         else:
             record = make_record(
@@ -142,17 +144,17 @@ class WriteTxn:
     def delete_range(self, start: bytes, end: bytes | None) -> Steps[list[Record]]:
         """Delete every key in [start, end) and return the deleted records, sorted by key."""
         if self.span(start, end) <= PAGE_KEYS:
-            gone = self.select(start, end, self.revision)
-            self._delete_all(gone)
-            return gone
-        gone = []
+            deleted = self.select(start, end, self.revision)
+            self._delete_all(deleted)
+            return deleted
+        deleted = []
         while True:
             keys = self.keys_from(start, end, PAGE_KEYS)
             page = self.of_keys(keys, self.revision)
             self._delete_all(page)
-            gone += page
+            deleted += page
             if len(keys) < PAGE_KEYS:
-                return gone
+                return deleted
             start = keys[-1] + b"\0"
             yield
 

@@ -20,10 +20,10 @@ from .progress import Progress
 from .state import EffectsBuilder, Leadership, RaftState
 from .types import Applied, Entry
 
-__all__ = ["applied", "joined"]
+__all__ = ["new_member_progress", "on_applied"]
 
 
-def applied(state: RaftState, event: Applied, duty: EffectsBuilder) -> RaftState:
+def on_applied(state: RaftState, event: Applied, out: EffectsBuilder) -> RaftState:
     """Advance lastApplied and activate the configuration changes among the newly applied entries."""
     if event.index <= state.applied_index or state.installing is not None:
         return state
@@ -34,48 +34,53 @@ def applied(state: RaftState, event: Applied, duty: EffectsBuilder) -> RaftState
         return state
     for entry in state.log.changes(first, event.index):
         if entry.index in event.refused:
-            duty.refuse("conf/refused", f"entry {entry.index}")
+            out.reject("conf/refused", f"entry {entry.index}")
         else:
-            state = _take_effect(state, entry, duty)
-    return proposals.leave_if_due(state, duty)
+            state = _apply_change(state, entry, out)
+    return proposals.maybe_leave_joint(state, out)
 
 
-def _take_effect(state: RaftState, entry: Entry, duty: EffectsBuilder) -> RaftState:
+def _apply_change(state: RaftState, entry: Entry, out: EffectsBuilder) -> RaftState:
     try:
-        configuration = membership.changed(state.configuration, membership.decoded(entry.data))
+        configuration = membership.apply_change(state.configuration, membership.decode_change(entry.data))
     except membership.ImpossibleChange as error:
-        duty.refuse(error.rule, f"entry {entry.index}: {error.detail}")
+        out.reject(error.rule, f"entry {entry.index}: {error.detail}")
         return state
     if configuration == state.configuration:
         return state
-    duty.configuration = membership.meta_of(configuration, entry.index, entry.term)
+    out.configuration = membership.meta_of(configuration, entry.index, entry.term)
     state = replace(state, configuration=configuration)
     if state.leadership is None:
         return state
     node_id = state.config.node_id
     if node_id not in configuration.voters and node_id not in configuration.outgoing:
-        duty.refuse("conf/leader-removed", f"entry {entry.index}")
-        return election.become_follower(state, state.current_term, 0, duty)
-    return _led_on(state, state.leadership, entry.index, duty)
+        out.reject("conf/leader-removed", f"entry {entry.index}")
+        return election.become_follower(state, state.current_term, 0, out)
+    return _reconfigure_leader(state, state.leadership, entry.index, out)
 
 
-def _led_on(state: RaftState, leadership: Leadership, index: int, duty: EffectsBuilder) -> RaftState:
+def _reconfigure_leader(
+    state: RaftState, leadership: Leadership, index: int, out: EffectsBuilder
+) -> RaftState:
     """Update the leader's progress tracking and quorums for the new configuration."""
     known = {peer.node_id: peer for peer in leadership.progress}
     next_index = max(state.log.last_index, state.log.base_index + 1)
     progress = tuple(
-        [known.get(member) or joined(member, next_index, index) for member in state.configuration.members]
+        [
+            known.get(member) or new_member_progress(member, next_index, index)
+            for member in state.configuration.members
+        ]
     )
     leadership = leader_lease.ended(replace(leadership, progress=progress))
     target = leadership.transfer_target
     if target and target not in state.configuration.voters:
-        duty.refuse("transfer/not-a-voter", f"to {target}")
+        out.reject("transfer/not-a-voter", f"to {target}")
         leadership = replace(leadership, transfer_target=0, transfer_elapsed=0)
-    state = replication.recount(replace(state, leadership=leadership), duty)
-    return _with_reads(state, duty)
+    state = replication.recount(replace(state, leadership=leadership), out)
+    return _confirm_pending_reads(state, out)
 
 
-def joined(member: int, next_index: int, session: int) -> Progress:
+def new_member_progress(member: int, next_index: int, session: int) -> Progress:
     """Return the initial progress of a member that the entry at index ``session`` added under this leader.
 
     The member starts as active, which gives it one CheckQuorum interval to respond. The session lets the
@@ -84,6 +89,6 @@ def joined(member: int, next_index: int, session: int) -> Progress:
     return Progress(member, 0, next_index, session=session, active=True)
 
 
-def _with_reads(state: RaftState, duty: EffectsBuilder) -> RaftState:
+def _confirm_pending_reads(state: RaftState, out: EffectsBuilder) -> RaftState:
     assert state.leadership is not None
-    return read_index.confirm(state, duty) if state.leadership.reads else state
+    return read_index.confirm(state, out) if state.leadership.reads else state

@@ -23,11 +23,10 @@ from .state import EffectsBuilder, Leadership, Lease, RaftState, election_timeou
 from .types import Role, Tick, TimeoutNow, VoteReply, VoteRequest
 
 __all__ = [
-    "answer_vote",
     "become_follower",
     "become_leader",
     "campaign",
-    "hear_commit",
+    "learn_commit_from_vote",
     "log_up_to_date",
     "may_campaign",
     "may_vote",
@@ -35,72 +34,73 @@ __all__ = [
     "on_vote_reply",
     "on_vote_request",
     "protects_leader",
-    "refuse_vote",
+    "reject_vote",
+    "send_vote",
     "tick",
-    "vote_refusal",
+    "vote_rejection",
 ]
 
 
-def tick(state: RaftState, event: Tick, duty: EffectsBuilder) -> RaftState:
+def tick(state: RaftState, event: Tick, out: EffectsBuilder) -> RaftState:
     """Advance time by one tick: the heartbeat timer of a leader, otherwise the election timer (5.2)."""
     if state.lease_guard:
         state = replace(state, lease_guard=state.lease_guard - 1)
     if state.leadership is not None:
-        return _leader_tick(state, state.leadership, duty)
+        return _leader_tick(state, state.leadership, out)
     elapsed = state.election_elapsed + 1
     if elapsed >= state.election_timeout:
-        return campaign(state, duty)
+        return campaign(state, out)
     return replace(state, election_elapsed=elapsed)
 
 
-def _leader_tick(state: RaftState, leadership: Leadership, duty: EffectsBuilder) -> RaftState:
+def _leader_tick(state: RaftState, leadership: Leadership, out: EffectsBuilder) -> RaftState:
     elapsed = state.election_elapsed + 1
     if elapsed >= state.config.election_ticks:
         elapsed = 0
         if state.config.check_quorum:
-            if not _quorum_heard(state, leadership, duty):
-                return become_follower(state, state.current_term, 0, duty)
+            if not _quorum_active(state, leadership, out):
+                return become_follower(state, state.current_term, 0, out)
             progress = tuple([replace(peer, active=False) for peer in leadership.progress])
             leadership = replace(leadership, progress=progress)
     if leadership.transfer_target:
-        leadership = transfer.tick(state, leadership, duty)
+        leadership = transfer.tick(state, leadership, out)
         if not leadership.transfer_target:
-            state = proposals.leave_if_due(replace(state, leadership=leadership), duty)
+            state = proposals.maybe_leave_joint(replace(state, leadership=leadership), out)
             assert state.leadership is not None
             leadership = state.leadership
     if leadership.lease is not None:
         leadership = leader_lease.ticked(leadership, leadership.lease)
-    beats = leadership.heartbeat_elapsed + 1
-    if beats < state.config.heartbeat_ticks:
-        leadership = replace(leadership, heartbeat_elapsed=beats)
+    heartbeat_elapsed = leadership.heartbeat_elapsed + 1
+    if heartbeat_elapsed < state.config.heartbeat_ticks:
+        leadership = replace(leadership, heartbeat_elapsed=heartbeat_elapsed)
         return replace(state, election_elapsed=elapsed, leadership=leadership)
     if leadership.lease is not None:
         leadership = leader_lease.with_round(leadership, leadership.lease)
     else:
         leadership = read_index.with_new_round(leadership)
     leadership = replace(leadership, heartbeat_elapsed=0)
-    leadership = replication.heartbeat(state, leadership, duty)
+    leadership = replication.heartbeat(state, leadership, out)
     return replace(state, election_elapsed=elapsed, leadership=leadership)
 
 
-def _quorum_heard(state: RaftState, leadership: Leadership, duty: EffectsBuilder) -> bool:
+def _quorum_active(state: RaftState, leadership: Leadership, out: EffectsBuilder) -> bool:
     """Return whether a quorum has responded since the last check (CheckQuorum, thesis 6.2)."""
     node_id = state.config.node_id
     heard = [peer.node_id for peer in leadership.progress if peer.active or peer.node_id == node_id]
     if quorum.vote_result(state.configuration, heard) == VoteResult.WON:
         return True
-    duty.refuse("election/no-quorum-heard", f"heard {heard}")
+    out.reject("election/no-quorum-heard", f"heard {heard}")
     return False
 
 
-def become_follower(state: RaftState, term: int, leader_id: int, duty: EffectsBuilder) -> RaftState:
+def become_follower(state: RaftState, term: int, leader_id: int, out: EffectsBuilder) -> RaftState:
     """Become a follower of ``leader_id`` (0 if unknown) in ``term`` (>= currentTerm; 5.1).
 
     Leader state is dropped. The election timer is reset only if a leader is known or this node steps down, so
     a candidate that cannot win does not prevent others from campaigning.
     """
     if state.leadership is not None:
-        read_index.drop(state, state.leadership, duty)
+        read_index.drop(state, state.leadership, out)
     fresh_timer = leader_id != 0 or state.leadership is not None
     return replace(
         state,
@@ -133,12 +133,12 @@ def may_campaign(state: RaftState) -> str:
     return ""
 
 
-def on_timeout_now(state: RaftState, message: TimeoutNow, duty: EffectsBuilder) -> RaftState:
+def on_timeout_now(state: RaftState, message: TimeoutNow, out: EffectsBuilder) -> RaftState:
     """Handle a leadership transfer: campaign immediately, without PreVote (thesis 3.10)."""
-    return campaign(state, duty, forced=True)
+    return campaign(state, out, forced=True)
 
 
-def campaign(state: RaftState, duty: EffectsBuilder, *, forced: bool = False) -> RaftState:
+def campaign(state: RaftState, out: EffectsBuilder, *, forced: bool = False) -> RaftState:
     """Start an election: with PreVote (thesis 9.6) if it is enabled, otherwise with RequestVote (5.2).
 
     Args:
@@ -147,7 +147,7 @@ def campaign(state: RaftState, duty: EffectsBuilder, *, forced: bool = False) ->
     node_id = state.config.node_id
     rule = may_campaign(state)
     if rule:
-        duty.refuse(rule)
+        out.reject(rule)
         if forced:  # the current leader stays in place, so keep leader_id
             return state
         return replace(state, election_elapsed=0, leader_id=0)
@@ -162,17 +162,17 @@ def campaign(state: RaftState, duty: EffectsBuilder, *, forced: bool = False) ->
         granted=(node_id,),
         refused=(),
     )
-    if forced or not state.config.pre_vote or _won_alone(state):
-        return _stand(state, duty, forced=forced)
-    duty.send += _vote_requests(state, state.current_term + 1, pre_vote=True)
+    if forced or not state.config.pre_vote or _is_sole_voter(state):
+        return _become_candidate(state, out, forced=forced)
+    out.send += _vote_requests(state, state.current_term + 1, pre_vote=True)
     return state
 
 
-def _won_alone(state: RaftState) -> bool:
+def _is_sole_voter(state: RaftState) -> bool:
     return quorum.vote_result(state.configuration, (state.config.node_id,)) == VoteResult.WON
 
 
-def _stand(state: RaftState, duty: EffectsBuilder, *, forced: bool = False) -> RaftState:
+def _become_candidate(state: RaftState, out: EffectsBuilder, *, forced: bool = False) -> RaftState:
     """Increment currentTerm, vote for self, and send RequestVote to the other voters (5.2)."""
     node_id = state.config.node_id
     term = state.current_term + 1
@@ -187,9 +187,9 @@ def _stand(state: RaftState, duty: EffectsBuilder, *, forced: bool = False) -> R
         granted=(node_id,),
         refused=(),
     )
-    if _won_alone(state):
-        return become_leader(state, duty)
-    duty.send_after_persist += _vote_requests(state, term, pre_vote=False, forced=forced)
+    if _is_sole_voter(state):
+        return become_leader(state, out)
+    out.send_after_persist += _vote_requests(state, term, pre_vote=False, forced=forced)
     return state
 
 
@@ -218,7 +218,7 @@ def _vote_requests(
 def protects_leader(state: RaftState) -> bool:
     """Return whether this node must reject votes because it recently heard from a leader (thesis 4.2.3)."""
     heard = state.leader_id != 0 and state.election_elapsed < state.config.election_ticks
-    return (state.config.check_quorum and heard) or leader_lease.promises_kept(state)
+    return (state.config.check_quorum and heard) or leader_lease.guard_active(state)
 
 
 def log_up_to_date(log: Log, last_log_index: int, last_log_term: int) -> bool:
@@ -237,12 +237,12 @@ def may_vote(state: RaftState, request: VoteRequest) -> bool:
     return state.voted_for == 0 and state.leader_id == 0
 
 
-def answer_vote(duty: EffectsBuilder, reply: VoteReply) -> None:
+def send_vote(out: EffectsBuilder, reply: VoteReply) -> None:
     """Send a granted vote once currentTerm and votedFor are durable (figure 2, "Persistent state")."""
-    duty.send_after_persist += (reply,)
+    out.send_after_persist += (reply,)
 
 
-def vote_refusal(state: RaftState, request: VoteRequest, rule: str) -> VoteReply:
+def vote_rejection(state: RaftState, request: VoteRequest, rule: str) -> VoteReply:
     """Build a vote rejection that carries currentTerm and commitIndex."""
     return VoteReply(
         sender=state.config.node_id,
@@ -256,13 +256,15 @@ def vote_refusal(state: RaftState, request: VoteRequest, rule: str) -> VoteReply
     )
 
 
-def refuse_vote(state: RaftState, request: VoteRequest, rule: str, duty: EffectsBuilder) -> None:
+def reject_vote(state: RaftState, request: VoteRequest, rule: str, out: EffectsBuilder) -> None:
     """Reject a vote immediately. A rejection promises nothing, so it need not wait for fsync."""
-    duty.refuse(rule, f"candidate {request.sender} in term {request.term}")
-    duty.send += (vote_refusal(state, request, rule),)
+    out.reject(rule, f"candidate {request.sender} in term {request.term}")
+    out.send += (vote_rejection(state, request, rule),)
 
 
-def hear_commit(state: RaftState, message: VoteRequest | VoteReply, duty: EffectsBuilder) -> RaftState:
+def learn_commit_from_vote(
+    state: RaftState, message: VoteRequest | VoteReply, out: EffectsBuilder
+) -> RaftState:
     """Learn commitIndex from a RequestVote or its rejection. This is safe regardless of the terms.
 
     A configuration takes effect at apply time, so the node that must cast or receive the deciding vote may
@@ -277,21 +279,21 @@ def hear_commit(state: RaftState, message: VoteRequest | VoteReply, duty: Effect
         return state
     state = follower.learn_commit(state, message.commit_index, message.commit_term)
     if state.role and may_campaign(state) == "election/change-unapplied":
-        duty.refuse("election/change-unapplied")
-        return become_follower(state, state.current_term, 0, duty)
+        out.reject("election/change-unapplied")
+        return become_follower(state, state.current_term, 0, out)
     return state
 
 
-def on_vote_request(state: RaftState, request: VoteRequest, duty: EffectsBuilder) -> RaftState:
+def on_vote_request(state: RaftState, request: VoteRequest, out: EffectsBuilder) -> RaftState:
     """Grant or reject a vote or pre-vote (figure 2, RequestVote). The request's term is >= currentTerm."""
-    if leader_lease.promises_kept(state) and not request.forced:  # thesis 6.4.1
-        refuse_vote(state, request, "vote/leader-alive", duty)
+    if leader_lease.guard_active(state) and not request.forced:  # thesis 6.4.1
+        reject_vote(state, request, "vote/leader-alive", out)
         return state
     if not may_vote(state, request):  # 5.2
-        refuse_vote(state, request, "vote/already-voted", duty)
+        reject_vote(state, request, "vote/already-voted", out)
         return state
     if not log_up_to_date(state.log, request.last_log_index, request.last_log_term):  # 5.4.1
-        refuse_vote(state, request, "vote/log-not-up-to-date", duty)
+        reject_vote(state, request, "vote/log-not-up-to-date", out)
         return state
     reply = VoteReply(
         sender=state.config.node_id,
@@ -301,23 +303,23 @@ def on_vote_request(state: RaftState, request: VoteRequest, duty: EffectsBuilder
         pre_vote=request.pre_vote,
     )
     if request.pre_vote:
-        duty.send += (reply,)
+        out.send += (reply,)
         return state
-    answer_vote(duty, reply)
+    send_vote(out, reply)
     return replace(state, voted_for=request.sender, election_elapsed=0)
 
 
-def on_vote_reply(state: RaftState, reply: VoteReply, duty: EffectsBuilder) -> RaftState:
+def on_vote_reply(state: RaftState, reply: VoteReply, out: EffectsBuilder) -> RaftState:
     """Count a vote. With a quorum, a pre-candidate becomes a candidate and a candidate a leader (5.2)."""
-    asked = Role.PRE_CANDIDATE if reply.pre_vote else Role.CANDIDATE
-    if state.role != asked:
-        duty.refuse("message/late-reply", f"vote of {reply.sender} in term {reply.term}")
+    expected_role = Role.PRE_CANDIDATE if reply.pre_vote else Role.CANDIDATE
+    if state.role != expected_role:
+        out.reject("message/late-reply", f"vote of {reply.sender} in term {reply.term}")
         return state
     if reply.sender in state.granted or reply.sender in state.refused:
-        duty.refuse("vote/counted-already", f"of {reply.sender} in term {reply.term}")
+        out.reject("vote/counted-already", f"of {reply.sender} in term {reply.term}")
         return state
     if reply.sender not in state.configuration.voters and reply.sender not in state.configuration.outgoing:
-        duty.refuse("message/stranger", f"vote of {reply.sender}")
+        out.reject("message/stranger", f"vote of {reply.sender}")
         return state
     if reply.vote_granted:
         state = replace(state, granted=(*state.granted, reply.sender))
@@ -325,13 +327,13 @@ def on_vote_reply(state: RaftState, reply: VoteReply, duty: EffectsBuilder) -> R
         state = replace(state, refused=(*state.refused, reply.sender))
     result = quorum.vote_result(state.configuration, state.granted, state.refused)
     if result == VoteResult.WON:
-        return _stand(state, duty) if reply.pre_vote else become_leader(state, duty)
+        return _become_candidate(state, out) if reply.pre_vote else become_leader(state, out)
     if result == VoteResult.LOST:
-        return become_follower(state, state.current_term, 0, duty)
+        return become_follower(state, state.current_term, 0, out)
     return state
 
 
-def become_leader(state: RaftState, duty: EffectsBuilder) -> RaftState:
+def become_leader(state: RaftState, out: EffectsBuilder) -> RaftState:
     """Become leader of the current term, initialize nextIndex and matchIndex, and append a no-op entry.
 
     The no-op lets the leader commit in its own term (5.4.2), and therefore serve reads (thesis 6.4), without
@@ -359,4 +361,4 @@ def become_leader(state: RaftState, duty: EffectsBuilder) -> RaftState:
             lease=Lease() if state.config.read_only_lease else None,
         ),
     )
-    return replication.append(state, (b"",), duty)
+    return replication.append(state, (b"",), out)

@@ -19,7 +19,7 @@ from .types import AppendReply, AppendRequest, Entry, HeartbeatReply, HeartbeatR
 __all__ = [
     "acknowledge",
     "acknowledged_index",
-    "commit_told",
+    "committable_index",
     "learn_commit",
     "on_append_request",
     "on_heartbeat_request",
@@ -43,8 +43,8 @@ def reconcile(log: Log, request: AppendRequest) -> tuple[Log, tuple[Entry, ...]]
         return log.append(entries), entries
     for position, entry in enumerate(entries):
         if log.term_at(entry.index) != entry.term:
-            fresh = entries[position:]
-            return log.truncated(entry.index - 1).append(fresh), fresh
+            new_entries = entries[position:]
+            return log.truncated(entry.index - 1).append(new_entries), new_entries
     return log, ()
 
 
@@ -53,38 +53,38 @@ def acknowledged_index(request: AppendRequest, log: Log) -> int:
     return request.prev_log_index + len(request.entries)
 
 
-def commit_told(request: AppendRequest) -> int:
+def committable_index(request: AppendRequest) -> int:
     """Return min(leaderCommit, index of the last new entry), as in figure 2."""
     return min(request.leader_commit, request.prev_log_index + len(request.entries))
 
 
-def acknowledge(duty: EffectsBuilder, reply: AppendReply) -> None:
+def acknowledge(out: EffectsBuilder, reply: AppendReply) -> None:
     """Send the acknowledgment once the entries are durable (figure 2)."""
-    duty.send_after_persist += (reply,)
+    out.send_after_persist += (reply,)
 
 
-def on_append_request(state: RaftState, request: AppendRequest, duty: EffectsBuilder) -> RaftState:
+def on_append_request(state: RaftState, request: AppendRequest, out: EffectsBuilder) -> RaftState:
     """Handle AppendEntries: accept it if prevLogIndex matches, otherwise reject it with a hint (5.3)."""
     log = state.log
     prev = request.prev_log_index
     if state.installing is not None:
-        duty.refuse("append/installing", f"entry {prev + 1}")
+        out.reject("append/installing", f"entry {prev + 1}")
         return replace(state, election_elapsed=0)
     if log.term_at(prev) != request.prev_log_term:  # figure 2, AppendEntries, step 2
         if prev < log.base_index:
-            duty.refuse("append/compacted", f"entry {prev} of term {request.prev_log_term}")
-            _acknowledge_committed(state, request, duty)
+            out.reject("append/compacted", f"entry {prev} of term {request.prev_log_term}")
+            _acknowledge_committed(state, request, out)
         else:
-            _refuse_append(state, request, duty)
+            _reject_append(state, request, out)
         return replace(state, election_elapsed=0)
-    new_log, fresh = reconcile(log, request)  # steps 3 and 4
-    commit = commit_told(request)  # step 5
+    new_log, new_entries = reconcile(log, request)  # steps 3 and 4
+    commit = committable_index(request)  # step 5
     if commit < state.commit_index:
         commit = state.commit_index
     persisted_index = state.persisted_index
     conflict_term = state.conflict_term
-    if fresh:
-        first = fresh[0].index
+    if new_entries:
+        first = new_entries[0].index
         if first <= state.commit_index:
             raise Corruption(
                 f"leader {request.sender:x} of term {request.term} tried to replace entry {first}, but "
@@ -93,9 +93,9 @@ def on_append_request(state: RaftState, request: AppendRequest, duty: EffectsBui
         if first <= log.last_index:
             conflict_term = state.current_term
             persisted_index = min(persisted_index, first - 1)
-        duty.entries += fresh
+        out.entries += new_entries
     acknowledge(
-        duty,
+        out,
         AppendReply(
             sender=state.config.node_id,
             to=request.sender,
@@ -126,10 +126,10 @@ def learn_commit(state: RaftState, index: int, term: int) -> RaftState:
     return replace(state, commit_index=index)
 
 
-def _acknowledge_committed(state: RaftState, request: AppendRequest, duty: EffectsBuilder) -> None:
+def _acknowledge_committed(state: RaftState, request: AppendRequest, out: EffectsBuilder) -> None:
     """Acknowledge commitIndex. Compacted entries are committed, so the leader has them too (figure 3)."""
     acknowledge(
-        duty,
+        out,
         AppendReply(
             sender=state.config.node_id,
             to=request.sender,
@@ -141,11 +141,11 @@ def _acknowledge_committed(state: RaftState, request: AppendRequest, duty: Effec
     )
 
 
-def _refuse_append(state: RaftState, request: AppendRequest, duty: EffectsBuilder) -> None:
+def _reject_append(state: RaftState, request: AppendRequest, out: EffectsBuilder) -> None:
     hint = state.log.last_not_after_term(request.prev_log_index, request.prev_log_term)
     detail = f"entry {request.prev_log_index} of term {request.prev_log_term}"
-    duty.refuse("append/no-match", detail)
-    duty.send_after_persist += (
+    out.reject("append/no-match", detail)
+    out.send_after_persist += (
         AppendReply(
             sender=state.config.node_id,
             to=request.sender,
@@ -160,7 +160,7 @@ def _refuse_append(state: RaftState, request: AppendRequest, duty: EffectsBuilde
     )
 
 
-def on_heartbeat_request(state: RaftState, request: HeartbeatRequest, duty: EffectsBuilder) -> RaftState:
+def on_heartbeat_request(state: RaftState, request: HeartbeatRequest, out: EffectsBuilder) -> RaftState:
     """Handle a heartbeat, whose leaderCommit is an entry that this member has acknowledged.
 
     If the log has that exact entry, commit up to it (figure 3, Log Matching). Otherwise either the disk lost
@@ -173,11 +173,12 @@ def on_heartbeat_request(state: RaftState, request: HeartbeatRequest, duty: Effe
     if lacks and request.lost and state.asked == (request.session, commit):
         raise Corruption(
             f"this node acknowledged entry {commit} of term {request.commit_term} to leader "
-            f"{request.sender:x} of term {request.term}, but {_instead(state.log, commit)}: durable "
+            f"{request.sender:x} of term {request.term}, but "
+            f"{_describe_mismatch(state.log, commit)}: durable "
             "entries were lost (an old copy of the data was restored, or the disk lost synced writes)"
         )
     if lacks or not request.quiet:
-        duty.send += (
+        out.send += (
             HeartbeatReply(
                 sender=state.config.node_id,
                 to=request.sender,
@@ -188,12 +189,12 @@ def on_heartbeat_request(state: RaftState, request: HeartbeatRequest, duty: Effe
             ),
         )
     if lacks:
-        duty.refuse("heartbeat/not-held", f"commit index {commit} of term {request.commit_term}")
+        out.reject("heartbeat/not-held", f"commit index {commit} of term {request.commit_term}")
         return replace(state, election_elapsed=0, asked=(request.session, commit))
     return learn_commit(replace(state, election_elapsed=0), commit, request.commit_term)
 
 
-def _instead(log: Log, index: int) -> str:
+def _describe_mismatch(log: Log, index: int) -> str:
     """Describe what the log has at ``index`` instead of the expected entry."""
     if index > log.last_index:
         return f"its log ends at {log.last_index}"

@@ -18,8 +18,8 @@ __all__ = ["heartbeat_to", "known_commit"]
 
 def known_commit(state: RaftState, peer: Progress) -> int:
     """Return min(commitIndex, matchIndex) for ``peer``, or 0 if that entry has been compacted."""
-    told = peer.match_index if peer.match_index < state.commit_index else state.commit_index
-    return told if told >= state.log.base_index else 0
+    commit = peer.match_index if peer.match_index < state.commit_index else state.commit_index
+    return commit if commit >= state.log.base_index else 0
 
 
 def heartbeat_to(

@@ -100,7 +100,7 @@ def _with_changes(configuration: Configuration, log: Log, first: int, last: int)
     """Apply the changes in the entries ``first + 1 .. last`` to ``configuration``."""
     for entry in log.changes(max(first, log.base_index) + 1, last):
         try:
-            configuration = membership.changed(configuration, membership.decoded(entry.data))
+            configuration = membership.apply_change(configuration, membership.decode_change(entry.data))
         except membership.ImpossibleChange:
             continue  # it was also rejected when it was first applied
     return configuration

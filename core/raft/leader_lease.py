@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from . import quorum
 from .state import Config, Leadership, Lease, RaftState
 
-__all__ = ["broken", "confirmed", "ended", "lease_ticks", "promises_kept", "ticked", "valid", "with_round"]
+__all__ = ["broken", "confirmed", "ended", "guard_active", "lease_ticks", "ticked", "valid", "with_round"]
 
 
 def lease_ticks(config: Config) -> int:
@@ -40,7 +40,7 @@ def valid(state: RaftState) -> bool:
     return lease.now - lease.start < lease_ticks(state.config)
 
 
-def promises_kept(state: RaftState) -> bool:
+def guard_active(state: RaftState) -> bool:
     """Return whether a leader's lease may still depend on this node rejecting votes."""
     return state.lease_guard > 0
 
@@ -62,8 +62,8 @@ def confirmed(state: RaftState, leadership: Leadership, lease: Lease) -> RaftSta
     node_id = state.config.node_id
     newest = leadership.read_round
     rounds = [newest if peer.node_id == node_id else peer.acked_round for peer in leadership.progress]
-    answered = quorum.reached(state.configuration, rounds)
-    done = [sent_at for number, sent_at in lease.rounds if number <= answered]
+    acked_round = quorum.reached(state.configuration, rounds)
+    done = [sent_at for number, sent_at in lease.rounds if number <= acked_round]
     if not done:
         return state
     lease = replace(lease, start=done[-1], rounds=lease.rounds[len(done) :])

@@ -20,13 +20,13 @@ from .types import Change, ChangeKind, ConfChange, SnapshotMeta, TransitionKind,
 
 __all__ = [
     "ImpossibleChange",
-    "changed",
+    "apply_change",
+    "apply_simple_change",
     "configuration_in",
-    "decoded",
-    "entered",
-    "left",
+    "decode_change",
+    "enter_joint",
+    "leave_joint",
     "meta_of",
-    "simply_changed",
     "voters_changed",
 ]
 
@@ -40,7 +40,7 @@ class ImpossibleChange(ValueError):
         self.detail = detail
 
 
-def decoded(data: bytes) -> ConfChange:
+def decode_change(data: bytes) -> ConfChange:
     """Decode the change in an entry's ``data``. Raises ``ImpossibleChange`` if it is malformed."""
     try:
         return decode_conf_change(data)
@@ -48,21 +48,21 @@ def decoded(data: bytes) -> ConfChange:
         raise ImpossibleChange("conf/malformed", str(error)) from error
 
 
-def changed(configuration: Configuration, change: ConfChange) -> Configuration:
+def apply_change(configuration: Configuration, change: ConfChange) -> Configuration:
     """Return the configuration after ``change``.
 
     Raises:
         ImpossibleChange: The change is invalid in this configuration.
     """
     if not change.changes:
-        return left(configuration)
+        return leave_joint(configuration)
     if change.transition == TransitionKind.AUTO:
-        simple = simply_changed(configuration, change.changes)
+        simple = apply_simple_change(configuration, change.changes)
         # No decision can precede the first configuration, so it is created in one step.
         if not configuration.voters or voters_changed(configuration, simple) <= 1:
             return simple
     # The leader leaves the joint configuration automatically, unless the transition is EXPLICIT.
-    return entered(configuration, change.changes, auto_leave=change.transition != TransitionKind.EXPLICIT)
+    return enter_joint(configuration, change.changes, auto_leave=change.transition != TransitionKind.EXPLICIT)
 
 
 def voters_changed(before: Configuration, after: Configuration) -> int:
@@ -70,7 +70,7 @@ def voters_changed(before: Configuration, after: Configuration) -> int:
     return len(frozenset(before.voters) ^ frozenset(after.voters))
 
 
-def simply_changed(configuration: Configuration, changes: tuple[Change, ...]) -> Configuration:
+def apply_simple_change(configuration: Configuration, changes: tuple[Change, ...]) -> Configuration:
     """Apply all ``changes`` in one step. This is safe only if at most one voter changes (thesis 4.1).
 
     Raises:
@@ -78,10 +78,12 @@ def simply_changed(configuration: Configuration, changes: tuple[Change, ...]) ->
     """
     if configuration.outgoing:
         raise ImpossibleChange("conf/joint", f"old voters {configuration.outgoing}")
-    return _made(configuration.voters, (), configuration.learners, changes, auto_leave=False)
+    return _apply_changes(configuration.voters, (), configuration.learners, changes, auto_leave=False)
 
 
-def entered(configuration: Configuration, changes: tuple[Change, ...], *, auto_leave: bool) -> Configuration:
+def enter_joint(
+    configuration: Configuration, changes: tuple[Change, ...], *, auto_leave: bool
+) -> Configuration:
     """Return the joint configuration with ``changes`` applied to the incoming voters (section 6).
 
     Raises:
@@ -92,10 +94,10 @@ def entered(configuration: Configuration, changes: tuple[Change, ...], *, auto_l
     if not configuration.voters:
         raise ImpossibleChange("conf/no-voters", "before the change")
     voters = configuration.voters
-    return _made(voters, voters, configuration.learners, changes, auto_leave=auto_leave)
+    return _apply_changes(voters, voters, configuration.learners, changes, auto_leave=auto_leave)
 
 
-def left(configuration: Configuration) -> Configuration:
+def leave_joint(configuration: Configuration) -> Configuration:
     """Leave the joint configuration: drop the old voters and make demoted ones learners (section 6).
 
     Raises:
@@ -107,7 +109,7 @@ def left(configuration: Configuration) -> Configuration:
     return configuration_of(configuration.voters, (), learners)
 
 
-def _made(
+def _apply_changes(
     voters: tuple[int, ...],
     outgoing: tuple[int, ...],
     learners: tuple[int, ...],

@@ -24,7 +24,7 @@ __all__ = [
     "ProgressState",
     "acknowledged",
     "awaiting_snapshot",
-    "refused",
+    "rejected",
     "rewound",
     "sent",
     "snapshot_ended",
@@ -84,10 +84,10 @@ def acknowledged(progress: Progress, match_index: int) -> Progress:
     """Advance matchIndex to ``match_index``, free the window up to there, and switch to REPLICATE."""
     inflight, inflight_bytes = progress.inflight, progress.inflight_bytes
     if inflight:
-        answered = bisect_right(inflight, match_index)
-        inflight = inflight[answered:]
+        acked_count = bisect_right(inflight, match_index)
+        inflight = inflight[acked_count:]
         if inflight_bytes:
-            inflight_bytes = inflight_bytes[answered:]
+            inflight_bytes = inflight_bytes[acked_count:]
     next_index = progress.next_index
     return Progress(
         progress.node_id,
@@ -143,7 +143,7 @@ def snapshot_ended(progress: Progress, index: int, *, ok: bool) -> Progress:
     return replace(rewound(progress, next_index), probe_wait=1)
 
 
-def refused(progress: Progress, reply: AppendReply, log: Log) -> Progress | None:
+def rejected(progress: Progress, reply: AppendReply, log: Log) -> Progress | None:
     """Return the progress after a rejected AppendEntries, or None if the rejection is stale.
 
     The hint skips, in one round trip, all of the leader's entries whose terms cannot match the follower's

@@ -37,18 +37,18 @@ __all__ = [
 ]
 
 
-def propose(state: RaftState, event: Propose, duty: EffectsBuilder) -> RaftState:
+def propose(state: RaftState, event: Propose, out: EffectsBuilder) -> RaftState:
     """Append the proposals if leader, otherwise forward them, or drop them if there is no leader."""
     leadership = state.leadership
     if leadership is not None:
         if leadership.transfer_target or state.config.max_uncommitted_bytes:
-            return _append(state, leadership, event.entries, duty)
-        return replication.append(state, event.entries, duty)
+            return _append(state, leadership, event.entries, out)
+        return replication.append(state, event.entries, out)
     if state.leader_id == 0:
-        duty.dropped += event.entries
-        duty.refuse("propose/no-leader", f"{len(event.entries)} entries")
+        out.dropped += event.entries
+        out.reject("propose/no-leader", f"{len(event.entries)} entries")
         return state
-    duty.send += (
+    out.send += (
         ProposeRequest(
             sender=state.config.node_id, to=state.leader_id, term=state.current_term, entries=event.entries
         ),
@@ -56,16 +56,16 @@ def propose(state: RaftState, event: Propose, duty: EffectsBuilder) -> RaftState
     return state
 
 
-def propose_conf_change(state: RaftState, event: ProposeConfChange, duty: EffectsBuilder) -> RaftState:
+def propose_conf_change(state: RaftState, event: ProposeConfChange, out: EffectsBuilder) -> RaftState:
     """Like ``propose``, for a configuration change."""
     change = event.change
     if state.leadership is not None:
-        return _append_conf_change(state, state.leadership, change, duty)
+        return _append_conf_change(state, state.leadership, change, out)
     if state.leader_id == 0:
-        duty.dropped_conf_changes += (change,)
-        duty.refuse("propose/no-leader", "a configuration change")
+        out.dropped_conf_changes += (change,)
+        out.reject("propose/no-leader", "a configuration change")
         return state
-    duty.send += (
+    out.send += (
         ProposeRequest(
             sender=state.config.node_id,
             to=state.leader_id,
@@ -77,35 +77,35 @@ def propose_conf_change(state: RaftState, event: ProposeConfChange, duty: Effect
     return state
 
 
-def on_propose_request(state: RaftState, message: ProposeRequest, duty: EffectsBuilder) -> RaftState:
+def on_propose_request(state: RaftState, message: ProposeRequest, out: EffectsBuilder) -> RaftState:
     """Handle forwarded proposals: append them, forward them again, or reject them."""
     if state.leadership is None:
-        return _not_leader(state, message, duty)
-    state = _append(state, state.leadership, message.entries, duty)
+        return _not_leader(state, message, out)
+    state = _append(state, state.leadership, message.entries, out)
     for data in message.conf_changes:
         assert state.leadership is not None
         try:
-            change = membership.decoded(data)
+            change = membership.decode_change(data)
         except membership.ImpossibleChange as error:
-            duty.refuse(error.rule, f"of {message.sender}: {error.detail}")
+            out.reject(error.rule, f"of {message.sender}: {error.detail}")
             continue
-        state = _append_conf_change(state, state.leadership, change, duty)
+        state = _append_conf_change(state, state.leadership, change, out)
     return state
 
 
-def _not_leader(state: RaftState, message: ProposeRequest, duty: EffectsBuilder) -> RaftState:
+def _not_leader(state: RaftState, message: ProposeRequest, out: EffectsBuilder) -> RaftState:
     # Forward again only with a newer term than the sender's, so that two nodes cannot form a loop.
     if message.term < state.current_term and state.leader_id not in (0, message.sender):
-        duty.send += (
+        out.send += (
             replace(message, sender=state.config.node_id, to=state.leader_id, term=state.current_term),
         )
         return state
     count = len(message.entries) + len(message.conf_changes)
-    duty.refuse("propose/not-leader", f"{count} entries of {message.sender}")
+    out.reject("propose/not-leader", f"{count} entries of {message.sender}")
     if not state.leader_id:
         # No leader is known and the sender keeps no copy, so the driver may hold them for the next leader.
-        duty.dropped += message.entries
-        duty.dropped_conf_changes += _decodable(message.conf_changes)
+        out.dropped += message.entries
+        out.dropped_conf_changes += _decodable(message.conf_changes)
     return state
 
 
@@ -113,29 +113,29 @@ def _decodable(changes: tuple[bytes, ...]) -> tuple[ConfChange, ...]:
     found = []
     for data in changes:
         try:
-            found.append(membership.decoded(data))
+            found.append(membership.decode_change(data))
         except membership.ImpossibleChange:
             continue
     return tuple(found)
 
 
 def _append(
-    state: RaftState, leadership: Leadership, entries: tuple[bytes, ...], duty: EffectsBuilder
+    state: RaftState, leadership: Leadership, entries: tuple[bytes, ...], out: EffectsBuilder
 ) -> RaftState:
     if leadership.transfer_target:
-        duty.dropped += entries
-        duty.refuse("propose/transferring", f"{len(entries)} entries, to {leadership.transfer_target}")
+        out.dropped += entries
+        out.reject("propose/transferring", f"{len(entries)} entries, to {leadership.transfer_target}")
         return state
     limit = state.config.max_uncommitted_bytes
     if limit:
         size = sum(map(len, entries))
         waiting = leadership.uncommitted_bytes
         if waiting and waiting + size > limit:
-            duty.dropped += entries
-            duty.refuse("propose/uncommitted-limit", f"{size} bytes, {waiting} are waiting")
+            out.dropped += entries
+            out.reject("propose/uncommitted-limit", f"{size} bytes, {waiting} are waiting")
             return state
         state = replace(state, leadership=replace(leadership, uncommitted_bytes=waiting + size))
-    return replication.append(state, entries, duty)
+    return replication.append(state, entries, out)
 
 
 def may_change(state: RaftState) -> bool:
@@ -149,7 +149,7 @@ def change_pending(state: RaftState, leadership: Leadership) -> bool:
 
 
 def _append_conf_change(
-    state: RaftState, leadership: Leadership, change: ConfChange, duty: EffectsBuilder
+    state: RaftState, leadership: Leadership, change: ConfChange, out: EffectsBuilder
 ) -> RaftState:
     rule, detail = "", ""
     if leadership.transfer_target:
@@ -160,17 +160,17 @@ def _append_conf_change(
         rule, detail = "conf/pending", f"until {leadership.pending_conf_index} is applied"
     else:
         try:
-            membership.changed(state.configuration, change)
+            membership.apply_change(state.configuration, change)
         except membership.ImpossibleChange as error:
             rule, detail = error.rule, error.detail
     if rule:
-        duty.dropped_conf_changes += (change,)
-        duty.refuse(rule, detail)
+        out.dropped_conf_changes += (change,)
+        out.reject(rule, detail)
         return state
-    return append_conf_change(state, change, duty)
+    return append_conf_change(state, change, out)
 
 
-def leave_if_due(state: RaftState, duty: EffectsBuilder) -> RaftState:
+def maybe_leave_joint(state: RaftState, out: EffectsBuilder) -> RaftState:
     """As leader, propose leaving an auto-leave joint configuration once no change is pending.
 
     This is deferred during a leadership transfer, because the target would lack the entry and lose the
@@ -181,12 +181,12 @@ def leave_if_due(state: RaftState, duty: EffectsBuilder) -> RaftState:
         return state
     if change_pending(state, leadership):
         return state
-    return append_conf_change(state, ConfChange(), duty)
+    return append_conf_change(state, ConfChange(), out)
 
 
-def append_conf_change(state: RaftState, change: ConfChange, duty: EffectsBuilder) -> RaftState:
+def append_conf_change(state: RaftState, change: ConfChange, out: EffectsBuilder) -> RaftState:
     """Append a validated change. Further changes are rejected until it is applied."""
-    state = replication.append(state, (encode_conf_change(change),), duty, EntryKind.CONF_CHANGE)
+    state = replication.append(state, (encode_conf_change(change),), out, EntryKind.CONF_CHANGE)
     assert state.leadership is not None
     leadership = replace(state.leadership, pending_conf_index=state.log.last_index)
     return replace(state, leadership=leadership)

@@ -88,21 +88,21 @@ def reached(configuration: Configuration, values: Sequence[int]) -> int:
     return min(incoming, quorum_value([by_id[voter] for voter in configuration.outgoing]))
 
 
-def _group_result(group: Sequence[int], granted: Collection[int], refused: Collection[int]) -> VoteResult:
+def _group_result(group: Sequence[int], granted: Collection[int], rejected: Collection[int]) -> VoteResult:
     need = len(group) // 2 + 1
     if not group or sum(voter in granted for voter in group) >= need:
         return VoteResult.WON
-    if sum(voter in refused for voter in group) > len(group) - need:
+    if sum(voter in rejected for voter in group) > len(group) - need:
         return VoteResult.LOST
     return VoteResult.PENDING
 
 
 def vote_result(
-    configuration: Configuration, granted: Collection[int], refused: Collection[int] = ()
+    configuration: Configuration, granted: Collection[int], rejected: Collection[int] = ()
 ) -> VoteResult:
     """Count votes (5.2, 6): WON with a majority in every group, LOST once any group cannot reach one."""
-    incoming = _group_result(configuration.voters, granted, refused)
-    outgoing = _group_result(configuration.outgoing, granted, refused)
+    incoming = _group_result(configuration.voters, granted, rejected)
+    outgoing = _group_result(configuration.outgoing, granted, rejected)
     if VoteResult.LOST in (incoming, outgoing):
         return VoteResult.LOST
     return VoteResult.WON if incoming == outgoing == VoteResult.WON else VoteResult.PENDING

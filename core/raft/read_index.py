@@ -42,15 +42,15 @@ def leader_is_ready(state: RaftState) -> bool:
     return state.log.term_at(state.commit_index) == state.current_term
 
 
-def read_index(state: RaftState, event: ReadIndex, duty: EffectsBuilder) -> RaftState:
+def read_index(state: RaftState, event: ReadIndex, out: EffectsBuilder) -> RaftState:
     """Handle a local read: queue it if leader, otherwise forward it, or drop it if there is no leader."""
     if state.leadership is not None:
-        return _enter(state, state.config.node_id, event.context, duty)
+        return _add_read(state, state.config.node_id, event.context, out)
     if state.leader_id == 0:
-        duty.dropped_reads += (event.context,)
-        duty.refuse("read/no-leader", f"context {event.context}")
+        out.dropped_reads += (event.context,)
+        out.reject("read/no-leader", f"context {event.context}")
         return state
-    duty.send += (
+    out.send += (
         ReadIndexRequest(
             sender=state.config.node_id, to=state.leader_id, term=state.current_term, context=event.context
         ),
@@ -58,50 +58,50 @@ def read_index(state: RaftState, event: ReadIndex, duty: EffectsBuilder) -> Raft
     return state
 
 
-def on_read_index_request(state: RaftState, message: ReadIndexRequest, duty: EffectsBuilder) -> RaftState:
+def on_read_index_request(state: RaftState, message: ReadIndexRequest, out: EffectsBuilder) -> RaftState:
     """Handle a forwarded read. A node that is not the leader ignores it."""
     if state.leadership is None:
-        duty.refuse("read/not-leader", f"context {message.context} of {message.sender}")
+        out.reject("read/not-leader", f"context {message.context} of {message.sender}")
         return state
-    return _enter(state, message.sender, message.context, duty)
+    return _add_read(state, message.sender, message.context, out)
 
 
-def on_read_index_reply(state: RaftState, message: ReadIndexReply, duty: EffectsBuilder) -> RaftState:
+def on_read_index_reply(state: RaftState, message: ReadIndexReply, out: EffectsBuilder) -> RaftState:
     """Deliver the leader's read index. It is valid in any term: it was confirmed after the read began."""
-    duty.reads += (ReadState(message.context, message.read_index),)
+    out.reads += (ReadState(message.context, message.read_index),)
     return state
 
 
-def _enter(state: RaftState, asker: int, context: int, duty: EffectsBuilder) -> RaftState:
+def _add_read(state: RaftState, requester: int, context: int, out: EffectsBuilder) -> RaftState:
     """Register a read at the leader (thesis 6.4, from step 1)."""
     leadership = state.leadership
     assert leadership is not None
     pending = leadership.reads
     if not leader_is_ready(state):
-        leadership = replace(leadership, reads=(*pending, PendingRead(asker, context, 0, 0)))
+        leadership = replace(leadership, reads=(*pending, PendingRead(requester, context, 0, 0)))
         return replace(state, leadership=leadership)
     if leader_lease.valid(state):
-        _answer(state, PendingRead(asker, context, state.commit_index, 0), duty)
+        _respond(state, PendingRead(requester, context, state.commit_index, 0), out)
         return state
-    under_way = bool(pending) and pending[0].round <= leadership.read_round
-    read = PendingRead(asker, context, state.commit_index, leadership.read_round + 1)
+    in_flight = bool(pending) and pending[0].round <= leadership.read_round
+    read = PendingRead(requester, context, state.commit_index, leadership.read_round + 1)
     leadership = replace(leadership, reads=(*pending, read))
-    if under_way:
+    if in_flight:
         return replace(state, leadership=leadership)
-    return _start_round(replace(state, leadership=leadership), duty)
+    return _start_round(replace(state, leadership=leadership), out)
 
 
-def start_waiting(state: RaftState, duty: EffectsBuilder) -> RaftState:
+def start_waiting(state: RaftState, out: EffectsBuilder) -> RaftState:
     """Start a round for the reads that waited for the first commit of this term."""
     leadership = state.leadership
     assert leadership is not None
     if not leadership.reads:
         return state
-    following = leadership.read_round + 1
+    next_round = leadership.read_round + 1
     pending = tuple(
-        replace(read, read_index=state.commit_index, round=following) for read in leadership.reads
+        replace(read, read_index=state.commit_index, round=next_round) for read in leadership.reads
     )
-    return _start_round(replace(state, leadership=replace(leadership, reads=pending)), duty)
+    return _start_round(replace(state, leadership=replace(leadership, reads=pending)), out)
 
 
 def with_new_round(leadership: Leadership) -> Leadership:
@@ -112,7 +112,7 @@ def with_new_round(leadership: Leadership) -> Leadership:
     return leadership
 
 
-def _start_round(state: RaftState, duty: EffectsBuilder) -> RaftState:
+def _start_round(state: RaftState, out: EffectsBuilder) -> RaftState:
     leadership = state.leadership
     assert leadership is not None
     leadership = with_new_round(leadership)
@@ -120,11 +120,11 @@ def _start_round(state: RaftState, duty: EffectsBuilder) -> RaftState:
     for peer in leadership.progress:
         if peer.node_id != node_id:
             commit = known_commit(state, peer)
-            duty.send += (heartbeat_to(state, peer, commit, context=leadership.read_round),)
-    return confirm(replace(state, leadership=leadership), duty)
+            out.send += (heartbeat_to(state, peer, commit, context=leadership.read_round),)
+    return confirm(replace(state, leadership=leadership), out)
 
 
-def confirm(state: RaftState, duty: EffectsBuilder) -> RaftState:
+def confirm(state: RaftState, out: EffectsBuilder) -> RaftState:
     """Release the reads whose round a quorum confirmed (thesis 6.4), and start the next round if needed."""
     leadership = state.leadership
     assert leadership is not None
@@ -133,23 +133,23 @@ def confirm(state: RaftState, duty: EffectsBuilder) -> RaftState:
     rounds = [newest if peer.node_id == node_id else peer.acked_round for peer in leadership.progress]
     confirmed = quorum.reached(state.configuration, rounds)
     pending = leadership.reads
-    answered = 0
-    while answered < len(pending) and 0 < pending[answered].round <= confirmed:
-        _answer(state, pending[answered], duty)
-        answered += 1
-    if not answered:
+    released = 0
+    while released < len(pending) and 0 < pending[released].round <= confirmed:
+        _respond(state, pending[released], out)
+        released += 1
+    if not released:
         return state
-    state = replace(state, leadership=replace(leadership, reads=pending[answered:]))
-    if answered < len(pending) and pending[answered].round > leadership.read_round:
-        return _start_round(state, duty)
+    state = replace(state, leadership=replace(leadership, reads=pending[released:]))
+    if released < len(pending) and pending[released].round > leadership.read_round:
+        return _start_round(state, out)
     return state
 
 
-def _answer(state: RaftState, read: PendingRead, duty: EffectsBuilder) -> None:
+def _respond(state: RaftState, read: PendingRead, out: EffectsBuilder) -> None:
     if read.asker == state.config.node_id:
-        duty.reads += (ReadState(read.context, read.read_index),)
+        out.reads += (ReadState(read.context, read.read_index),)
         return
-    duty.send += (
+    out.send += (
         ReadIndexReply(
             sender=state.config.node_id,
             to=read.asker,
@@ -160,9 +160,9 @@ def _answer(state: RaftState, read: PendingRead, duty: EffectsBuilder) -> None:
     )
 
 
-def drop(state: RaftState, leadership: Leadership, duty: EffectsBuilder) -> None:
+def drop(state: RaftState, leadership: Leadership, out: EffectsBuilder) -> None:
     """Drop unconfirmed reads on stepping down. Local ones are reported; other members retry their own."""
     if leadership.reads:
         own = [read.context for read in leadership.reads if read.asker == state.config.node_id]
-        duty.dropped_reads += tuple(own)
-        duty.refuse("read/leader-changed", f"{len(leadership.reads)} reads")
+        out.dropped_reads += tuple(own)
+        out.reject("read/leader-changed", f"{len(leadership.reads)} reads")

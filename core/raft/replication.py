@@ -47,7 +47,7 @@ _SNAPSHOT = int(ProgressState.SNAPSHOT)
 # --- appending and sending
 
 
-def append(state: RaftState, data: tuple[bytes, ...], duty: EffectsBuilder, kind: int = 0) -> RaftState:
+def append(state: RaftState, data: tuple[bytes, ...], out: EffectsBuilder, kind: int = 0) -> RaftState:
     """Append entries in the current term and send them to each follower whose window allows it."""
     leadership = state.leadership
     assert leadership is not None
@@ -58,7 +58,7 @@ def append(state: RaftState, data: tuple[bytes, ...], duty: EffectsBuilder, kind
     first = before.last_index + 1
     entries = tuple([Entry(term, index, each, kind) for index, each in enumerate(data, first)])
     log = before.append(entries, plain=not kind)
-    duty.entries += entries
+    out.entries += entries
     config = state.config
     size = sum(map(len, data))
     fits = len(entries) <= config.max_append_entries and size <= config.max_append_bytes
@@ -69,7 +69,7 @@ def append(state: RaftState, data: tuple[bytes, ...], duty: EffectsBuilder, kind
             progress.append(peer)
         elif fits and peer.next_index == first and peer.state == _REPLICATE and _has_room(config, peer):
             # Fast path: the follower needs exactly these entries, so all such followers share one tuple.
-            duty.send += (
+            out.send += (
                 AppendRequest(
                     sender=node_id,
                     to=peer.node_id,
@@ -84,7 +84,7 @@ def append(state: RaftState, data: tuple[bytes, ...], duty: EffectsBuilder, kind
             in_bytes = (*peer.inflight_bytes, size) if config.max_inflight_bytes else ()
             progress.append(peers.sent(peer, log.last_index, state.commit_index, in_bytes))
         else:
-            progress.append(_send_append(state, log, peer, duty))
+            progress.append(_send_append(state, log, peer, out))
     return replace(state, log=log, leadership=replace(leadership, progress=tuple(progress)))
 
 
@@ -95,7 +95,7 @@ def _has_room(config: Config, peer: Progress) -> bool:
     return not config.max_inflight_bytes or sum(peer.inflight_bytes) < config.max_inflight_bytes
 
 
-def _send_append(state: RaftState, log: Log, peer: Progress, duty: EffectsBuilder) -> Progress:
+def _send_append(state: RaftState, log: Log, peer: Progress, out: EffectsBuilder) -> Progress:
     """Send ``peer`` its missing entries as the window allows, or an empty request if it is up to date."""
     config = state.config
     if not _vote_is_durable(state):
@@ -106,9 +106,9 @@ def _send_append(state: RaftState, log: Log, peer: Progress, duty: EffectsBuilde
         if not _has_room(config, peer) if pipelined else peer.probe_wait:
             return peer
         if next_index <= log.base_index:
-            return snapshot.send(state, peer, duty)
+            return snapshot.send(state, peer, out)
         entries = log.batch(next_index, config.max_append_entries, config.max_append_bytes)
-        duty.send += (
+        out.send += (
             AppendRequest(
                 sender=config.node_id,
                 to=peer.node_id,
@@ -143,7 +143,7 @@ def _vote_is_durable(state: RaftState) -> bool:
     return quorum.vote_result(state.configuration, (state.config.node_id,)) != quorum.VoteResult.WON
 
 
-def heartbeat(state: RaftState, leadership: Leadership, duty: EffectsBuilder) -> Leadership:
+def heartbeat(state: RaftState, leadership: Leadership, out: EffectsBuilder) -> Leadership:
     """Send a heartbeat to every follower, and probe those whose pipeline stalled for a whole interval."""
     if not _vote_is_durable(state):
         return leadership
@@ -154,10 +154,10 @@ def heartbeat(state: RaftState, leadership: Leadership, duty: EffectsBuilder) ->
         if peer.node_id == node_id:
             progress.append(peer)
             continue
-        duty.send += (heartbeat_to(state, peer, known_commit(state, peer), context=context),)
+        out.send += (heartbeat_to(state, peer, known_commit(state, peer), context=context),)
         if peer.state == _REPLICATE:
             if peer.match_index < peer.next_index - 1 and peer.tick_match == peer.match_index:
-                peer = _ask(state, peer, duty)
+                peer = _probe_pipeline(state, peer, out)
             if peer.tick_match != peer.match_index:
                 peer = replace(peer, tick_match=peer.match_index)
         elif peer.probe_wait == 1:
@@ -166,12 +166,12 @@ def heartbeat(state: RaftState, leadership: Leadership, duty: EffectsBuilder) ->
     return replace(leadership, progress=tuple(progress))
 
 
-def _ask(state: RaftState, peer: Progress, duty: EffectsBuilder) -> Progress:
+def _probe_pipeline(state: RaftState, peer: Progress, out: EffectsBuilder) -> Progress:
     """Send an empty AppendEntries after the in-flight ones. Its response shows whether any was lost."""
     previous = peer.next_index - 1
     if previous < state.log.base_index:
-        return snapshot.send(state, peer, duty)
-    duty.send += (
+        return snapshot.send(state, peer, out)
+    out.send += (
         AppendRequest(
             sender=state.config.node_id,
             to=peer.node_id,
@@ -189,12 +189,12 @@ def _ask(state: RaftState, peer: Progress, duty: EffectsBuilder) -> Progress:
 # --- handling responses
 
 
-def persisted(state: RaftState, event: Persisted, duty: EffectsBuilder) -> RaftState:
+def persisted(state: RaftState, event: Persisted, out: EffectsBuilder) -> RaftState:
     """Record that the log is durable up to an entry, unless it has since been replaced (thesis 10.2.1)."""
     index = event.index
     replaced = state.log.term_at(index) != event.term or 0 < event.under < state.conflict_term
     if replaced or state.installing is not None:
-        duty.refuse("persisted/replaced", f"entry {index} of term {event.term}")
+        out.reject("persisted/replaced", f"entry {index} of term {event.term}")
         return state
     if index <= state.persisted_index:
         return state
@@ -202,52 +202,52 @@ def persisted(state: RaftState, event: Persisted, duty: EffectsBuilder) -> RaftS
     state = replace(state, persisted_index=index)
     if leadership is None:
         return state
-    position = _member(state, state.config.node_id)
-    return state if position < 0 else _hold(state, leadership, position, index, duty)
+    position = _position_of(state, state.config.node_id)
+    return state if position < 0 else _advance_match(state, leadership, position, index, out)
 
 
-def _member(state: RaftState, node_id: int) -> int:
+def _position_of(state: RaftState, node_id: int) -> int:
     """Return the member's position in ``progress``, or -1 if it is unknown."""
     members = state.configuration.members
     return members.index(node_id) if node_id in members else -1
 
 
-def on_append_reply(state: RaftState, reply: AppendReply, duty: EffectsBuilder) -> RaftState:
+def on_append_reply(state: RaftState, reply: AppendReply, out: EffectsBuilder) -> RaftState:
     """Handle an AppendEntries response: advance matchIndex, or decrease nextIndex and retry (5.3)."""
     leadership = state.leadership
     if leadership is None:
-        duty.refuse("message/late-reply", f"append reply of {reply.sender}")
+        out.reject("message/late-reply", f"append reply of {reply.sender}")
         return state
-    position = _member(state, reply.sender)
+    position = _position_of(state, reply.sender)
     if position < 0:
-        duty.refuse("message/stranger", f"append reply of {reply.sender}")
+        out.reject("message/stranger", f"append reply of {reply.sender}")
         return state
     peer = leadership.progress[position]
     if reply.session != peer.session:
-        duty.refuse("append/other-session", f"of {reply.sender}: {reply.session} instead of {peer.session}")
+        out.reject("append/other-session", f"of {reply.sender}: {reply.session} instead of {peer.session}")
         return state
     if not reply.success:
-        retry = peers.refused(peer, reply, state.log)
+        retry = peers.rejected(peer, reply, state.log)
         if retry is None:
-            duty.refuse("append/stale-refusal", f"of {reply.sender} at {reply.prev_log_index}")
+            out.reject("append/stale-refusal", f"of {reply.sender} at {reply.prev_log_index}")
             return _with_peer(state, leadership, position, replace(peer, active=True))
-        retry = _send_append(state, state.log, replace(retry, active=True), duty)
+        retry = _send_append(state, state.log, replace(retry, active=True), out)
         return _with_peer(state, leadership, position, retry)
     if reply.match_index > state.log.last_index:
-        duty.refuse("append/ack-beyond-log", f"of {reply.sender} at {reply.match_index}")
+        out.reject("append/ack-beyond-log", f"of {reply.sender} at {reply.match_index}")
         return state
     if peer.state == _SNAPSHOT and reply.match_index < state.log.base_index:
         peer = replace(peer, match_index=max(reply.match_index, peer.match_index), active=True)
         return _with_peer(state, leadership, position, peer)
     if reply.match_index > peer.match_index or peer.state == _PROBE:
-        state = _hold(state, leadership, position, max(reply.match_index, peer.match_index), duty)
+        state = _advance_match(state, leadership, position, max(reply.match_index, peer.match_index), out)
     else:
         if reply.match_index < peer.match_index:
-            duty.refuse("append/old-ack", f"of {reply.sender} at {reply.match_index}")
+            out.reject("append/old-ack", f"of {reply.sender} at {reply.match_index}")
         if not peer.active:
             state = _with_peer(state, leadership, position, replace(peer, active=True))
     if leadership.transfer_target == reply.sender:
-        transfer.hand_over(state, duty)
+        transfer.maybe_send_timeout_now(state, out)
     return state
 
 
@@ -264,24 +264,24 @@ def may_commit(log: Log, index: int, current_term: int) -> bool:
     return log.term_at(index) == current_term
 
 
-def _hold(
-    state: RaftState, leadership: Leadership, position: int, match_index: int, duty: EffectsBuilder
+def _advance_match(
+    state: RaftState, leadership: Leadership, position: int, match_index: int, out: EffectsBuilder
 ) -> RaftState:
     """Advance a member's matchIndex, commit what a quorum has stored (5.3), and send pending entries."""
     progress = list(leadership.progress)
     peer = progress[position] = peers.acknowledged(progress[position], match_index)
     commit = state.commit_index
     if match_index > commit:
-        held = quorum.reached(state.configuration, [each.match_index for each in progress])
-        if held > commit and may_commit(state.log, held, state.current_term):
-            return _commit(state, leadership, progress, held, duty)
+        quorum_index = quorum.reached(state.configuration, [each.match_index for each in progress])
+        if quorum_index > commit and may_commit(state.log, quorum_index, state.current_term):
+            return _commit(state, leadership, progress, quorum_index, out)
     if peer.node_id != state.config.node_id:
-        progress[position] = _send_due(state, peer, duty)
+        progress[position] = _send_pending(state, peer, out)
     return replace(state, leadership=replace(leadership, progress=tuple(progress)))
 
 
 def _commit(
-    state: RaftState, leadership: Leadership, progress: list[Progress], commit: int, duty: EffectsBuilder
+    state: RaftState, leadership: Leadership, progress: list[Progress], commit: int, out: EffectsBuilder
 ) -> RaftState:
     """Advance commitIndex to ``commit`` (5.3, 5.4.2), update the uncommitted size, and notify followers."""
     reads_wait = bool(leadership.reads) and not read_index.leader_is_ready(state)
@@ -294,85 +294,85 @@ def _commit(
     node_id = state.config.node_id
     for position, peer in enumerate(progress):
         if peer.node_id != node_id:
-            progress[position] = _send_due(state, peer, duty)
+            progress[position] = _send_pending(state, peer, out)
     state = replace(state, leadership=replace(leadership, progress=tuple(progress)))
-    return read_index.start_waiting(state, duty) if reads_wait else state
+    return read_index.start_waiting(state, out) if reads_wait else state
 
 
-def _send_due(state: RaftState, peer: Progress, duty: EffectsBuilder) -> Progress:
+def _send_pending(state: RaftState, peer: Progress, out: EffectsBuilder) -> Progress:
     """Send the peer its missing entries, and a commit notification if its commit index is behind."""
     if peer.next_index <= state.log.last_index:
-        peer = _send_append(state, state.log, peer, duty)
-    told = known_commit(state, peer)
-    if told <= peer.told_commit:
+        peer = _send_append(state, state.log, peer, out)
+    commit = known_commit(state, peer)
+    if commit <= peer.told_commit:
         return peer
-    duty.send += (heartbeat_to(state, peer, told, quiet=True),)
-    return replace(peer, told_commit=told)
+    out.send += (heartbeat_to(state, peer, commit, quiet=True),)
+    return replace(peer, told_commit=commit)
 
 
-def recount(state: RaftState, duty: EffectsBuilder) -> RaftState:
+def recount(state: RaftState, out: EffectsBuilder) -> RaftState:
     """Recompute commitIndex after a configuration change, and send pending entries to every follower."""
     leadership = state.leadership
     assert leadership is not None
     progress = list(leadership.progress)
-    held = quorum.reached(state.configuration, [peer.match_index for peer in progress])
-    if held > state.commit_index and may_commit(state.log, held, state.current_term):
-        return _commit(state, leadership, progress, held, duty)
+    quorum_index = quorum.reached(state.configuration, [peer.match_index for peer in progress])
+    if quorum_index > state.commit_index and may_commit(state.log, quorum_index, state.current_term):
+        return _commit(state, leadership, progress, quorum_index, out)
     node_id = state.config.node_id
     for position, peer in enumerate(progress):
         if peer.node_id != node_id:
-            progress[position] = _send_due(state, peer, duty)
+            progress[position] = _send_pending(state, peer, out)
     return replace(state, leadership=replace(leadership, progress=tuple(progress)))
 
 
-def unreachable(state: RaftState, event: Unreachable, duty: EffectsBuilder) -> RaftState:
+def unreachable(state: RaftState, event: Unreachable, out: EffectsBuilder) -> RaftState:
     """Handle a lost connection: switch the member to PROBE."""
     leadership = state.leadership
-    position = _member(state, event.member)
+    position = _position_of(state, event.member)
     if leadership is None or position < 0:
         return state
     return _with_peer(state, leadership, position, peers.unreachable(leadership.progress[position]))
 
 
-def on_heartbeat_reply(state: RaftState, reply: HeartbeatReply, duty: EffectsBuilder) -> RaftState:
+def on_heartbeat_reply(state: RaftState, reply: HeartbeatReply, out: EffectsBuilder) -> RaftState:
     """Mark the member active, confirm ReadIndex rounds, and resend a probe that may have been lost."""
     leadership = state.leadership
     if leadership is None:
-        duty.refuse("message/late-reply", f"heartbeat reply of {reply.sender}")
+        out.reject("message/late-reply", f"heartbeat reply of {reply.sender}")
         return state
-    position = _member(state, reply.sender)
+    position = _position_of(state, reply.sender)
     if position < 0:
-        duty.refuse("message/stranger", f"heartbeat reply of {reply.sender}")
+        out.reject("message/stranger", f"heartbeat reply of {reply.sender}")
         return state
     peer = leadership.progress[position]
     if reply.lacks:
-        _tell_what_is_lost(state, peer, reply, duty)
+        _report_lost_entry(state, peer, reply, out)
     if leadership.reads and reply.context < leadership.read_round:
-        duty.refuse("read/old-round", f"answer of {reply.sender} to round {reply.context}")
+        out.reject("read/old-round", f"answer of {reply.sender} to round {reply.context}")
     if reply.context > leadership.read_round:
-        duty.refuse("read/no-such-round", f"answer of {reply.sender} to round {reply.context}")
+        out.reject("read/no-such-round", f"answer of {reply.sender} to round {reply.context}")
         return state
     newer = reply.context > peer.acked_round
     if newer or not peer.active:
         peer = replace(peer, active=True, acked_round=max(peer.acked_round, reply.context))
     if peer.state == _PROBE and peer.probe_wait == 2:
-        peer = _send_append(state, state.log, replace(peer, probe_wait=0), duty)
+        peer = _send_append(state, state.log, replace(peer, probe_wait=0), out)
     state = _with_peer(state, leadership, position, peer)
     if not newer:
         return state
     after = state.leadership
     if after is not None and after.lease is not None:
         state = leader_lease.confirmed(state, after, after.lease)
-    return read_index.confirm(state, duty) if leadership.reads else state
+    return read_index.confirm(state, out) if leadership.reads else state
 
 
-def _tell_what_is_lost(state: RaftState, peer: Progress, reply: HeartbeatReply, duty: EffectsBuilder) -> None:
+def _report_lost_entry(state: RaftState, peer: Progress, reply: HeartbeatReply, out: EffectsBuilder) -> None:
     """Handle a follower that lacks a heartbeat's leaderCommit: tell it if its disk lost the entry.
 
     The loss is certain if the follower acknowledged the entry and later reported it missing within one
     session. If the leader has compacted the entry, it sends a snapshot instead.
     """
     if reply.session != peer.session or reply.lacks > min(peer.match_index, state.commit_index):
-        duty.refuse("append/other-session", f"of {reply.sender}: {reply.session} instead of {peer.session}")
+        out.reject("append/other-session", f"of {reply.sender}: {reply.session} instead of {peer.session}")
     elif reply.lacks >= state.log.base_index:
-        duty.send += (heartbeat_to(state, peer, reply.lacks, quiet=True, lost=True),)
+        out.send += (heartbeat_to(state, peer, reply.lacks, quiet=True, lost=True),)

@@ -31,12 +31,12 @@ def snapshot_meta(state: RaftState) -> SnapshotMeta:
     return membership.meta_of(state.configuration, index, state.log.term_at(index))
 
 
-def ready(state: RaftState, event: SnapshotReady, duty: EffectsBuilder) -> RaftState:
+def ready(state: RaftState, event: SnapshotReady, out: EffectsBuilder) -> RaftState:
     """Record a durable snapshot and compact the log up to ``event.release``."""
     meta, log = event.meta, state.log
     newest = log.base_index if state.snapshot is None else state.snapshot.index
     if state.installing is not None or meta.index < newest:
-        duty.refuse("snapshot/stale", f"at {meta.index}")
+        out.reject("snapshot/stale", f"at {meta.index}")
         return state
     assert event.release <= meta.index <= state.applied_index, (event.release, meta, state.applied_index)
     assert log.term_at(meta.index) == meta.term, (log.term_at(meta.index), meta)
@@ -48,13 +48,13 @@ def ready(state: RaftState, event: SnapshotReady, duty: EffectsBuilder) -> RaftS
 # --- leader
 
 
-def send(state: RaftState, peer: Progress, duty: EffectsBuilder) -> Progress:
+def send(state: RaftState, peer: Progress, out: EffectsBuilder) -> Progress:
     """Request a snapshot for a follower whose next entry is compacted. An inactive one must respond first."""
     if not peer.active:
         return replace(peers.rewound(peer, peer.match_index + 1), probe_wait=1)
     meta = state.snapshot
     assert meta is not None and meta.index >= state.log.base_index, (meta, state.log.base_index)
-    duty.send += (
+    out.send += (
         SnapshotRequest(
             sender=state.config.node_id,
             to=peer.node_id,
@@ -66,7 +66,7 @@ def send(state: RaftState, peer: Progress, duty: EffectsBuilder) -> Progress:
     return peers.awaiting_snapshot(peer, meta.index)
 
 
-def sent(state: RaftState, event: SnapshotSent, duty: EffectsBuilder) -> RaftState:
+def sent(state: RaftState, event: SnapshotSent, out: EffectsBuilder) -> RaftState:
     """Handle the end of a snapshot transfer. Do nothing if the follower has already acknowledged it."""
     leadership = state.leadership
     if leadership is None:
@@ -85,28 +85,28 @@ def sent(state: RaftState, event: SnapshotSent, duty: EffectsBuilder) -> RaftSta
 # --- follower
 
 
-def on_snapshot_request(state: RaftState, request: SnapshotRequest, duty: EffectsBuilder) -> RaftState:
+def on_snapshot_request(state: RaftState, request: SnapshotRequest, out: EffectsBuilder) -> RaftState:
     """Handle InstallSnapshot, unless the log already has its last entry (figure 13, steps 5 to 8)."""
     meta = request.meta
     state = replace(state, election_elapsed=0)
     if state.installing is not None:
-        duty.refuse("snapshot/installing", f"at {meta.index}")
+        out.reject("snapshot/installing", f"at {meta.index}")
         return state
     if meta.index <= state.commit_index:
-        duty.refuse("snapshot/stale", f"at {meta.index}")
-        _acknowledge(state, request, state.commit_index, duty)
+        out.reject("snapshot/stale", f"at {meta.index}")
+        _acknowledge(state, request, state.commit_index, out)
         return state
     if state.log.term_at(meta.index) == meta.term:
         # By Log Matching, the log is identical up to this entry, which is committed.
-        duty.refuse("snapshot/not-needed", f"at {meta.index}")
-        _acknowledge(state, request, meta.index, duty)
+        out.reject("snapshot/not-needed", f"at {meta.index}")
+        _acknowledge(state, request, meta.index, out)
         return replace(state, commit_index=meta.index)
     try:
         configuration = membership.configuration_in(meta)
     except ValueError as error:
-        duty.refuse("snapshot/malformed", str(error))
+        out.reject("snapshot/malformed", str(error))
         return state
-    duty.install = duty.configuration = meta
+    out.install = out.configuration = meta
     return replace(
         state,
         configuration=configuration,
@@ -118,15 +118,15 @@ def on_snapshot_request(state: RaftState, request: SnapshotRequest, duty: Effect
     )
 
 
-def installed(state: RaftState, event: SnapshotInstalled, duty: EffectsBuilder) -> RaftState:
+def installed(state: RaftState, event: SnapshotInstalled, out: EffectsBuilder) -> RaftState:
     """Acknowledge the snapshot now that it is durable and loaded (section 7; figure 2)."""
     request = state.installing
     if request is None or event.index != request.meta.index:
-        duty.refuse("snapshot/stale", f"at {event.index}")
+        out.reject("snapshot/stale", f"at {event.index}")
         return state
     index = event.index
     if request.sender == state.leader_id and request.term == state.current_term:
-        _acknowledge(state, request, index, duty)
+        _acknowledge(state, request, index, out)
     return replace(
         state,
         installing=None,
@@ -137,8 +137,8 @@ def installed(state: RaftState, event: SnapshotInstalled, duty: EffectsBuilder) 
     )
 
 
-def _acknowledge(state: RaftState, request: SnapshotRequest, index: int, duty: EffectsBuilder) -> None:
-    duty.send_after_persist += (
+def _acknowledge(state: RaftState, request: SnapshotRequest, index: int, out: EffectsBuilder) -> None:
+    out.send_after_persist += (
         AppendReply(
             sender=state.config.node_id,
             to=request.sender,

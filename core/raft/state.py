@@ -177,7 +177,7 @@ class EffectsBuilder(msgspec.Struct):
     dropped_conf_changes: tuple[ConfChange, ...] = ()
     configuration: SnapshotMeta | None = None
 
-    def refuse(self, rule: str, detail: str = "") -> None:
+    def reject(self, rule: str, detail: str = "") -> None:
         """Record a rejection. ``rule`` is a key of ``rejections.RULES``."""
         self.refusals += (Rejection(rule, detail),)
 
@@ -185,8 +185,8 @@ class EffectsBuilder(msgspec.Struct):
 def election_timeout(config: Config, term: int, campaigns: int) -> int:
     """Return a pseudorandom timeout in [election_ticks, 2 * election_ticks). A hash needs no RNG state."""
     key = f"{config.seed}/{config.node_id}/{term}/{campaigns}".encode()
-    draw = int.from_bytes(blake2b(key, digest_size=8).digest(), "big")
-    return config.election_ticks + draw % config.election_ticks
+    value = int.from_bytes(blake2b(key, digest_size=8).digest(), "big")
+    return config.election_ticks + value % config.election_ticks
 
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -53,7 +53,7 @@ from .types import (
 __all__ = ["NO_EFFECTS", "step"]
 
 NO_EFFECTS = Effects()
-_NO_DUTY = EffectsBuilder()
+_EMPTY_BUILDER = EffectsBuilder()
 _new = tuple.__new__  # twice as fast as the named tuple's constructor
 
 
@@ -67,21 +67,21 @@ def step(state: RaftState, event: Event) -> Transition:
         Corruption: A message proves that durable entries were lost, or would replace a committed entry. The
             state is unchanged and the node must stop.
     """
-    duty = EffectsBuilder()
-    after: RaftState = _EVENTS[type(event)](state, event, duty)
+    out = EffectsBuilder()
+    after: RaftState = _EVENTS[type(event)](state, event, out)
     # Release entries once they are both committed and durable locally.
     if after.released_index < after.commit_index and after.released_index < after.persisted_index:
         after = replace(after, released_index=min(after.commit_index, after.persisted_index))
-    if after is state and duty == _NO_DUTY:
+    if after is state and out == _EMPTY_BUILDER:
         return _new(Transition, (state, NO_EFFECTS))
-    return _new(Transition, (after, _effects(state, after, duty)))
+    return _new(Transition, (after, _effects(state, after, out)))
 
 
-def _effects(before: RaftState, after: RaftState, duty: EffectsBuilder) -> Effects:
+def _effects(before: RaftState, after: RaftState, out: EffectsBuilder) -> Effects:
     """Combine the collected effects with those derived from the old and new state."""
     hard_state = soft_state = None
     term = after.current_term
-    if duty.entries or term != before.current_term or after.voted_for != before.voted_for:
+    if out.entries or term != before.current_term or after.voted_for != before.voted_for:
         # Persist a commit index only for entries that are already durable. Otherwise a torn write could
         # restart this node with a commit index that covers older, conflicting entries.
         hard_state = HardState(term, after.voted_for, after.released_index)
@@ -92,42 +92,42 @@ def _effects(before: RaftState, after: RaftState, duty: EffectsBuilder) -> Effec
         if first < after.log.base_index:  # the snapshot covers the earlier entries
             first = after.log.base_index
         committed = after.log.entries(first + 1, after.released_index)
-    elif hard_state is None and soft_state is None and duty == _NO_DUTY:
+    elif hard_state is None and soft_state is None and out == _EMPTY_BUILDER:
         return NO_EFFECTS
     else:
         committed = ()
     return Effects(
         hard_state,
-        duty.entries,
-        duty.send,
-        duty.send_after_persist,
+        out.entries,
+        out.send,
+        out.send_after_persist,
         committed,
-        duty.reads,
-        duty.dropped_reads,
-        duty.dropped,
+        out.reads,
+        out.dropped_reads,
+        out.dropped,
         soft_state,
-        duty.refusals,
-        duty.install,
-        duty.dropped_conf_changes,
-        duty.configuration,
+        out.refusals,
+        out.install,
+        out.dropped_conf_changes,
+        out.configuration,
     )
 
 
-def _receive(state: RaftState, event: Receive, duty: EffectsBuilder) -> RaftState:
+def _receive(state: RaftState, event: Receive, out: EffectsBuilder) -> RaftState:
     message = event.message
     if message.to != state.config.node_id:
-        duty.refuse("message/stranger", f"for {message.to}")
+        out.reject("message/stranger", f"for {message.to}")
         return state
     kind = type(message)
     if kind in _VOTES:
-        state = election.hear_commit(state, message, duty)  # type: ignore[arg-type]  # one of the two
+        state = election.learn_commit_from_vote(state, message, out)  # type: ignore[arg-type]  # one of the two
     if message.term > state.current_term:  # 5.1, and figure 2, "All Servers"
-        newer = _newer_term(state, message, duty)
+        newer = _newer_term(state, message, out)
         if newer is None:
             return state
         state = newer
     elif message.term < state.current_term and kind not in _ANY_TERM:
-        _older_term(state, message, duty)
+        _older_term(state, message, out)
         return state
     if kind in _FROM_LEADER:
         if state.leader_id != message.sender or state.role:  # a follower's role is 0
@@ -135,14 +135,14 @@ def _receive(state: RaftState, event: Receive, duty: EffectsBuilder) -> RaftStat
                 raise Corruption(
                     f"node {message.sender:x} and this node are both leader of term {state.current_term}"
                 )
-            state = election.become_follower(state, state.current_term, message.sender, duty)
+            state = election.become_follower(state, state.current_term, message.sender, out)
         if state.config.read_only_lease:
             state = replace(state, lease_guard=state.config.election_ticks)
-    after: RaftState = _MESSAGES[kind](state, message, duty)
+    after: RaftState = _MESSAGES[kind](state, message, out)
     return after
 
 
-def _newer_term(state: RaftState, message: Message, duty: EffectsBuilder) -> RaftState | None:
+def _newer_term(state: RaftState, message: Message, out: EffectsBuilder) -> RaftState | None:
     """Step down for a message with a higher term (5.1). Return None if the message must be dropped.
 
     The term is not adopted from a RequestVote that would disrupt a live leader (thesis 4.2.3), nor from a
@@ -150,26 +150,26 @@ def _newer_term(state: RaftState, message: Message, duty: EffectsBuilder) -> Raf
     """
     if type(message) is VoteRequest:
         if not message.forced and election.protects_leader(state):
-            election.refuse_vote(state, message, "vote/leader-alive", duty)
+            election.reject_vote(state, message, "vote/leader-alive", out)
             return None
         if message.pre_vote:
             return state
     elif type(message) is VoteReply and message.pre_vote and message.vote_granted:
         if message.term == state.current_term + 1:
             return state
-        duty.refuse("message/late-reply", f"pre-vote of {message.sender} for term {message.term}")
+        out.reject("message/late-reply", f"pre-vote of {message.sender} for term {message.term}")
         return None
     leader_id = message.sender if type(message) in _FROM_LEADER else 0
-    return election.become_follower(state, message.term, leader_id, duty)
+    return election.become_follower(state, message.term, leader_id, out)
 
 
-def _older_term(state: RaftState, message: Message, duty: EffectsBuilder) -> None:
+def _older_term(state: RaftState, message: Message, out: EffectsBuilder) -> None:
     """Reject a message with a stale term (5.1), and send currentTerm back to a leader or candidate."""
-    duty.refuse("term/stale", f"{type(message).__name__} of {message.sender} in term {message.term}")
+    out.reject("term/stale", f"{type(message).__name__} of {message.sender} in term {message.term}")
     if type(message) is VoteRequest:
-        duty.send_after_persist += (election.vote_refusal(state, message, "term/stale"),)
+        out.send_after_persist += (election.vote_rejection(state, message, "term/stale"),)
     elif type(message) in _FROM_LEADER and type(message) is not TimeoutNow:
-        duty.send_after_persist += (
+        out.send_after_persist += (
             AppendReply(
                 sender=state.config.node_id,
                 to=message.sender,
@@ -190,7 +190,7 @@ _EVENTS: dict[type, _Handler] = {
     ProposeConfChange: proposals.propose_conf_change,
     ReadIndex: read_index.read_index,
     Persisted: replication.persisted,
-    Applied: confchange.applied,
+    Applied: confchange.on_applied,
     TransferLeader: transfer.transfer_leader,
     SnapshotReady: snapshot.ready,
     SnapshotInstalled: snapshot.installed,

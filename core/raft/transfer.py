@@ -16,17 +16,17 @@ from . import leader_lease
 from .state import EffectsBuilder, Leadership, RaftState
 from .types import TimeoutNow, TransferLeader, TransferRequest
 
-__all__ = ["hand_over", "on_transfer_request", "tick", "transfer_leader"]
+__all__ = ["maybe_send_timeout_now", "on_transfer_request", "tick", "transfer_leader"]
 
 
-def transfer_leader(state: RaftState, event: TransferLeader, duty: EffectsBuilder) -> RaftState:
+def transfer_leader(state: RaftState, event: TransferLeader, out: EffectsBuilder) -> RaftState:
     """Start a transfer if leader, otherwise forward the request to the leader."""
     if state.leadership is not None:
-        return _start(state, state.leadership, event.target, duty)
+        return _start(state, state.leadership, event.target, out)
     if state.leader_id == 0:
-        duty.refuse("transfer/no-leader", f"to {event.target}")
+        out.reject("transfer/no-leader", f"to {event.target}")
         return state
-    duty.send += (
+    out.send += (
         TransferRequest(
             sender=state.config.node_id, to=state.leader_id, term=state.current_term, target=event.target
         ),
@@ -34,15 +34,15 @@ def transfer_leader(state: RaftState, event: TransferLeader, duty: EffectsBuilde
     return state
 
 
-def on_transfer_request(state: RaftState, message: TransferRequest, duty: EffectsBuilder) -> RaftState:
+def on_transfer_request(state: RaftState, message: TransferRequest, out: EffectsBuilder) -> RaftState:
     """Handle a forwarded transfer request. A node that is not the leader ignores it."""
     if state.leadership is None:
-        duty.refuse("transfer/not-leader", f"to {message.target}")
+        out.reject("transfer/not-leader", f"to {message.target}")
         return state
-    return _start(state, state.leadership, message.target, duty)
+    return _start(state, state.leadership, message.target, out)
 
 
-def _start(state: RaftState, leadership: Leadership, target: int, duty: EffectsBuilder) -> RaftState:
+def _start(state: RaftState, leadership: Leadership, target: int, out: EffectsBuilder) -> RaftState:
     target = target or _most_up_to_date(state, leadership)
     rule = ""
     if target == state.config.node_id:  # thesis 3.10, here and below
@@ -52,13 +52,13 @@ def _start(state: RaftState, leadership: Leadership, target: int, duty: EffectsB
     elif target == leadership.transfer_target:
         rule = "transfer/under-way"
     if rule:
-        duty.refuse(rule, f"to {target}")
+        out.reject(rule, f"to {target}")
         return state
     if leadership.transfer_target:
-        duty.refuse("transfer/replaced", f"to {leadership.transfer_target}")
+        out.reject("transfer/replaced", f"to {leadership.transfer_target}")
     leadership = replace(leadership, transfer_target=target, transfer_elapsed=0)
     state = replace(state, leadership=leader_lease.broken(leadership))
-    hand_over(state, duty)
+    maybe_send_timeout_now(state, out)
     return state
 
 
@@ -73,20 +73,20 @@ def _most_up_to_date(state: RaftState, leadership: Leadership) -> int:
     return 0 if best is None else best.node_id
 
 
-def hand_over(state: RaftState, duty: EffectsBuilder) -> None:
+def maybe_send_timeout_now(state: RaftState, out: EffectsBuilder) -> None:
     """Send TimeoutNow if the target is up to date. Called again on each of its responses (3.10)."""
     leadership = state.leadership
     assert leadership is not None
     target = leadership.transfer_target
     for peer in leadership.progress:
         if peer.node_id == target and peer.match_index == state.log.last_index:
-            duty.send += (TimeoutNow(sender=state.config.node_id, to=target, term=state.current_term),)
+            out.send += (TimeoutNow(sender=state.config.node_id, to=target, term=state.current_term),)
 
 
-def tick(state: RaftState, leadership: Leadership, duty: EffectsBuilder) -> Leadership:
+def tick(state: RaftState, leadership: Leadership, out: EffectsBuilder) -> Leadership:
     """Advance the transfer timer, and abort the transfer after an election timeout."""
     elapsed = leadership.transfer_elapsed + 1
     if elapsed < state.config.election_ticks:
         return replace(leadership, transfer_elapsed=elapsed)
-    duty.refuse("transfer/timed-out", f"to {leadership.transfer_target}")
+    out.reject("transfer/timed-out", f"to {leadership.transfer_target}")
     return replace(leadership, transfer_target=0, transfer_elapsed=0)

@@ -177,7 +177,7 @@ class VoteRequest(_Message, frozen=True, array_like=True, tag="VoteRequest", kw_
 
 
 class VoteReply(_Message, frozen=True, array_like=True, tag="VoteReply", kw_only=True):
-    """The response to RequestVote. A rejection carries commitIndex (``election.hear_commit``)."""
+    """The response to RequestVote. A rejection carries commitIndex (``election.learn_commit_from_vote``)."""
 
     vote_granted: bool
     pre_vote: bool = False

@@ -12,16 +12,16 @@ from typing import Final
 
 from ..wire.proto import machines_pb2 as rpc
 
-__all__ = ["CALLS_MAX", "TOGETHER", "calls_in"]
+__all__ = ["BATCH", "CALLS_MAX", "calls_in"]
 
-TOGETHER: Final = "**"
+BATCH: Final = "**"
 #: Maximum number of calls per entry. An entry is applied without yielding.
 CALLS_MAX: Final = 1024
 
 
 def calls_in(request: rpc.CallRequest) -> Sequence[rpc.Calls]:
     """Return the calls of a logged request, which holds either one call or a batch."""
-    if request.machine == TOGETHER:
+    if request.machine == BATCH:
         return request.together.calls
     machine, method = request.machine, request.method
     return [rpc.Calls(machine=machine, method=method, version=request.version, arguments=[request.arguments])]

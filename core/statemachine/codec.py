@@ -14,7 +14,7 @@ from msgspec import inspect as types
 
 from .sets import with_sorted_sets
 
-__all__ = ["Codec", "classes_in", "is_frozen", "json_writer", "refuse_keys", "sorting_sets", "type_parts"]
+__all__ = ["Codec", "check_json_keys", "classes_in", "is_frozen", "json_writer", "sorting_sets", "type_parts"]
 
 _PLAIN: Final = (
     types.NoneType, types.BoolType, types.IntType, types.FloatType, types.StrType, types.BytesType,
@@ -51,7 +51,7 @@ class Codec:
         return data
 
 
-def refuse_keys(kind: Any) -> None:
+def check_json_keys(kind: Any) -> None:
     """Raise ``TypeError`` if the type contains a dict whose keys JSON cannot represent."""
     for one in type_parts(kind):
         if isinstance(one, types.DictType) and isinstance(one.key_type, _NO_JSON_KEYS):
@@ -59,8 +59,8 @@ def refuse_keys(kind: Any) -> None:
 
 
 def json_writer(kind: Any) -> Callable[[Any], bytes]:
-    """Return a JSON encoder for results of this type. Raises ``TypeError`` like ``refuse_keys``."""
-    refuse_keys(kind)
+    """Return a JSON encoder for results of this type. Raises ``TypeError`` like ``check_json_keys``."""
+    check_json_keys(kind)
     return lambda value: _JSON.encode(with_sorted_sets(value))
 
 

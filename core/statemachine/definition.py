@@ -13,11 +13,11 @@ from msgspec.structs import asdict, astuple
 
 from ..rpc_errors import RpcRejected, Status
 from .call_graph import CallGraph
-from .codec import Codec, classes_in, json_writer, refuse_keys, sorting_sets
+from .codec import Codec, check_json_keys, classes_in, json_writer, sorting_sets
 from .declare import Field, Method, StateMachine
 from .depth import limit_depth
-from .fingerprint import codes_of
-from .purity_lint import refuse_outside, reject_varying_defaults
+from .fingerprint import fingerprints_of
+from .purity_lint import reject_impure_calls, reject_varying_defaults
 from .source_lint import lint_source
 
 __all__ = ["Definition", "Function", "Scalar", "definition_of"]
@@ -59,8 +59,8 @@ class Function:
         given = [one for _, kind, *_ in fields for one in classes_in(kind)]
         self.graph = CallGraph(machine, function, [*records, *given])
         self.run = limit_depth(self.graph)
-        shown = ", ".join(str(one.replace(annotation=_Shown(hints.get(one.name, Any)))) for one in names)
-        self.signature = f"({shown})" + (f" -> {_Shown(self.result)!r}" if "return" in hints else "")
+        shown = ", ".join(str(one.replace(annotation=_TypeRepr(hints.get(one.name, Any)))) for one in names)
+        self.signature = f"({shown})" + (f" -> {_TypeRepr(self.result)!r}" if "return" in hints else "")
 
     def call(self, machine: StateMachine, arguments: str) -> bytes:
         """Call the method and return its result as JSON. Propagates its exceptions and those of ``read``."""
@@ -78,12 +78,12 @@ class Function:
         try:
             found: msgspec.Struct = (self._by_name if by_name else self._in_order)(arguments or "[]")
         except msgspec.DecodeError as problem:
-            wrong = str(problem) if by_name else self._named(arguments or "[]") or problem
+            wrong = str(problem) if by_name else self._describe_error(arguments or "[]") or problem
             text = f"{self.function.__qualname__}{self.signature}: {wrong}"
             raise RpcRejected(Status.INVALID_ARGUMENT, text) from None
         return found
 
-    def _named(self, arguments: str) -> str:
+    def _describe_error(self, arguments: str) -> str:
         """Describe the error in an argument list by parameter name; return "" if it is not a list."""
         try:
             given = msgspec.json.decode(arguments, type=list[msgspec.Raw])
@@ -112,7 +112,7 @@ class Definition:
         self.machine = machine
         self.name = machine.machine_name
         self.version = machine.machine_version
-        self.codes = codes_of(machine)
+        self.fingerprints = fingerprints_of(machine)
         self.description = cleandoc(machine.__doc__ or "")
         self.fields: dict[str, Scalar] = {}
         self.plain: dict[str, type] = {}  # fields of primitive types
@@ -140,7 +140,7 @@ class Definition:
                 graphs.append((self.function(name, version).graph, not method.is_query))
         for graph, replicated in graphs:
             for function in graph.functions:
-                refuse_outside(function)
+                reject_impure_calls(function)
                 reject_varying_defaults(function)
             for kind in graph.classes:
                 reject_varying_defaults(kind)
@@ -217,7 +217,7 @@ def _hints(owner: Any, name: str) -> dict[str, Any]:
 def _reader(function: Callable[..., Any], fields: list[Any], *, array_like: bool) -> Callable[[str], Any]:
     try:
         for _, kind, *_ in fields:
-            refuse_keys(kind)
+            check_json_keys(kind)
         arguments = msgspec.defstruct(
             "Arguments", fields, array_like=array_like, forbid_unknown_fields=True, kw_only=True
         )
@@ -233,7 +233,7 @@ def _writer(function: Callable[..., Any], kind: Any) -> Callable[[Any], bytes]:
         raise TypeError(f"{function.__qualname__}: its result cannot be sent as JSON: {problem}") from None
 
 
-class _Shown:
+class _TypeRepr:
     """Formats a type as it is written in source code."""
 
     def __init__(self, kind: Any) -> None:

@@ -1,8 +1,8 @@
 """Fingerprints of state machine commands, which detect a code change without a version bump.
 
 Members that apply a command with different code diverge silently and permanently. Each member therefore
-announces its fingerprints along with its methods (``Machines.having``). A member with a different fingerprint
-for the same version stops before it applies anything.
+announces its fingerprints along with its methods (``Machines.local_support``). A member with a different
+fingerprint for the same version stops before it applies anything.
 
 A fingerprint covers the syntax tree of a command and of everything that it uses from its class and module. It
 ignores comments, formatting, docstrings, and code that only queries use. It is computed from the source
@@ -22,16 +22,16 @@ from typing import Any, Final
 
 from .declare import Method, StateMachine
 
-__all__ = ["codes_of", "contradicts", "is_code"]
+__all__ = ["conflicts", "fingerprints_of", "is_fingerprint"]
 
 #: Only fingerprints with the same scheme are compared, because the syntax tree differs between Python minor
 #: versions. Increment the last number when this algorithm changes, or Tercet releases will reject each other.
-_READING: Final = f"{sys.version_info.major}.{sys.version_info.minor}-1"
+_SCHEME: Final = f"{sys.version_info.major}.{sys.version_info.minor}-1"
 _PLAIN: Final = (bool, int, float, str, bytes, type(None))
 _LEVELS_MAX: Final = 4  # nesting limit for constants, which may be cyclic
 
 
-def codes_of(machine: type[StateMachine]) -> list[str]:
+def fingerprints_of(machine: type[StateMachine]) -> list[str]:
     """Return a fingerprint for each command and for ``upgrade``, such as ``counter.add#1/3.11-1=0f3a...``.
 
     The parts are the name, version, scheme and digest. The list is empty if the source is unavailable, as for
@@ -45,18 +45,18 @@ def codes_of(machine: type[StateMachine]) -> list[str]:
         value = getattr(machine, name)
         if name == "upgrade" or (isinstance(value, Method) and not value.is_query):
             digest = blake2b("\n".join(_Walk(classes).attribute(name)).encode(), digest_size=8).hexdigest()
-            found.append(f"{machine.machine_name}.{name}#{machine.machine_version}/{_READING}={digest}")
+            found.append(f"{machine.machine_name}.{name}#{machine.machine_version}/{_SCHEME}={digest}")
     return found
 
 
-def is_code(name: str) -> bool:
+def is_fingerprint(name: str) -> bool:
     """Return whether an announced name is a fingerprint rather than a state machine or method."""
     return "#" in name
 
 
-def contradicts(one: str, other: str) -> bool:
+def conflicts(one: str, other: str) -> bool:
     """Return whether the two are different fingerprints of the same command and version."""
-    return one != other and is_code(one) and one.partition("=")[0] == other.partition("=")[0]
+    return one != other and is_fingerprint(one) and one.partition("=")[0] == other.partition("=")[0]
 
 
 class _Walk:
@@ -92,7 +92,7 @@ class _Walk:
             return
         value = names[name]
         if not isinstance(value, type | FunctionType):
-            yield f"{name} is {_written(value)}"
+            yield f"{name} is {_stable_repr(value)}"
         elif value.__module__ == module:
             for part in _definition(value):
                 yield from self._part(part, module)
@@ -130,13 +130,13 @@ def _definition(value: type | FunctionType) -> list[_Part]:
     return [_Part(one) for one in (tree.body if isinstance(tree, ast.ClassDef) else [tree])]
 
 
-def _written(value: Any, levels: int = _LEVELS_MAX) -> str:
+def _stable_repr(value: Any, levels: int = _LEVELS_MAX) -> str:
     """Return a process-independent repr: sets are sorted, and non-primitive values reduce to their type."""
     if isinstance(value, _PLAIN):
         return repr(value)
     if not levels or not isinstance(value, tuple | list | frozenset | set | dict):
         return type(value).__name__
-    parts = [_written(one, levels - 1) for one in (value.items() if isinstance(value, dict) else value)]
+    parts = [_stable_repr(one, levels - 1) for one in (value.items() if isinstance(value, dict) else value)]
     if isinstance(value, frozenset | set):
         parts.sort()
     return f"{type(value).__name__}({', '.join(parts)})"

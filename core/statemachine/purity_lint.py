@@ -16,24 +16,27 @@ from inspect import getsourcefile, getsourcelines
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
 
-__all__ = ["parse_definition", "refuse_outside", "reject_varying_defaults"]
+__all__ = ["parse_definition", "reject_impure_calls", "reject_varying_defaults"]
 
-_ANSWER: Final = "the result would differ between members. Pass it in as an argument"
-_DEEP: Final = "the available stack depth differs between members. Count the depth explicitly"
-_WAIT: Final = "it would block every member and all clients. Do it in the client and pass the result in"
+_NONDETERMINISTIC: Final = "the result would differ between members. Pass it in as an argument"
+_STACK_DEPENDENT: Final = "the available stack depth differs between members. Count the depth explicitly"
+_BLOCKING: Final = "it would block every member and all clients. Do it in the client and pass the result in"
 #: Patterns of qualified names and the reason to reject them ("": allowed). The first match wins.
 _RULES: Final = (
     (r"random\.Random|os\.path\..*|uuid\.(UUID|uuid3|uuid5)|urllib\.parse\..*", ""),
-    (r"time\.(time|monotonic|perf_counter|process_time)(_ns)?|time\.(localtime|gmtime|ctime)", _ANSWER),
-    (r"datetime\.(datetime|date)\.(now|today|utcnow)|(random|secrets|uuid)\..*", _ANSWER),
-    (r"os\.(urandom|getpid|environ.*|getenv)|builtins\.(id|hash)", _ANSWER),
-    (r"builtins\.RecursionError|sys\.(get|set)recursionlimit", _DEEP),
-    (r"time\.sleep|builtins\.input|_?io\.open|(os|socket|subprocess|threading|sqlite3)\..*", _WAIT),
-    (r"(asyncio|trio|http|httpx|requests|urllib)\..*", _WAIT),
+    (
+        r"time\.(time|monotonic|perf_counter|process_time)(_ns)?|time\.(localtime|gmtime|ctime)",
+        _NONDETERMINISTIC,
+    ),
+    (r"datetime\.(datetime|date)\.(now|today|utcnow)|(random|secrets|uuid)\..*", _NONDETERMINISTIC),
+    (r"os\.(urandom|getpid|environ.*|getenv)|builtins\.(id|hash)", _NONDETERMINISTIC),
+    (r"builtins\.RecursionError|sys\.(get|set)recursionlimit", _STACK_DEPENDENT),
+    (r"time\.sleep|builtins\.input|_?io\.open|(os|socket|subprocess|threading|sqlite3)\..*", _BLOCKING),
+    (r"(asyncio|trio|http|httpx|requests|urllib)\..*", _BLOCKING),
 )
 
 
-def refuse_outside(function: Callable[..., Any]) -> None:
+def reject_impure_calls(function: Callable[..., Any]) -> None:
     """Raise ``TypeError`` if a function uses a nondeterministic or blocking call."""
     _reject_calls(function.__qualname__, function.__code__, {**_builtins(function), **function.__globals__})
 
@@ -80,11 +83,11 @@ def _parse(owner: Any, name: str, file: str) -> ast.ClassDef | ast.FunctionDef |
 
 def _reject_calls(subject: str, code: CodeType, names: dict[str, Any]) -> None:
     for name, line in _calls(code, names):
-        why = next((text for pattern, text in _RULES if re.fullmatch(pattern, name)), "")
-        if why:
-            place = f"{code.co_filename.rpartition('/')[2]}, line {line}"
+        reason = next((text for pattern, text in _RULES if re.fullmatch(pattern, name)), "")
+        if reason:
+            location = f"{code.co_filename.rpartition('/')[2]}, line {line}"
             name = re.sub(r"^(builtins|_?io)\.", "", name)
-            raise TypeError(f"{subject} uses {name} ({place}): {why}")
+            raise TypeError(f"{subject} uses {name} ({location}): {reason}")
 
 
 def _builtins(function: Callable[..., Any]) -> dict[str, Any]:

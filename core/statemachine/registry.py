@@ -22,17 +22,17 @@ from ..mvcc.record import Delta
 from ..rpc_errors import MACHINE_CHANGED, RpcError, RpcRejected, Status
 from ..wire.proto import machines_pb2 as rpc
 from ..wire.varint import encode_varint
-from .batch import CALLS_MAX, TOGETHER, calls_in
+from .batch import BATCH, CALLS_MAX, calls_in
 from .definition import Definition, Function
-from .fingerprint import contradicts, is_code
+from .fingerprint import conflicts, is_fingerprint
 from .state import State
-from .table import older_than_the_log
+from .table import pre_log_suffix
 
 __all__ = ["Machines", "UnsupportedByMembers", "renumbered_rows", "restored_rows", "saved_rows"]
 
 _ROWS: Final = "machine"  # machine NUL row
 _VERSIONS: Final = "machine_version"  # machine -> active version
-_HAD: Final = "machines_of_member"  # member -> its machines and methods
+_ANNOUNCEMENTS: Final = "machines_of_member"  # member -> its machines and methods
 
 _RESULT: Final = b"\x12"  # the field ``result`` of a ``CallResponse``
 
@@ -79,36 +79,38 @@ class Machines:
         self.definitions = {one.name: one for one in definitions}
         #: The active version of each state machine, and 1 for each ``machine.method`` that all members
         #: announced.
-        self.in_force: dict[str, int] = {}
+        self.active_versions: dict[str, int] = {}
         self.problems: dict[str, str] = {}  # why an upgrade failed, by state machine
         #: The number of calls applied from batches. One batch entry can be as much work as about 1,000
         #: others.
-        self.done_together = 0
+        self.batched_calls = 0
         #: The mean result size of the latest calls, as an estimate for the next ones.
-        self.answer_bytes = 0
+        self.result_bytes = 0
         self._members = members
         self._change = change
         self._log_index = log_index
         self._rows: dict[str, dict[bytes, bytes]] = {}
         self._states: dict[str, State] = {}
-        self._had: dict[int, dict[str, int]] = {}
+        self._announced: dict[int, dict[str, int]] = {}
         self._ready: dict[tuple[str, str, int], tuple[State, Function]] = {}
 
     # ---- reads
 
-    def lacking(self, name: str, version: int = 1) -> list[MemberView]:
+    def members_without(self, name: str, version: int = 1) -> list[MemberView]:
         """Return the members that have not announced a state machine or a method (``machine.method``)."""
-        return [one for one in self._members.all() if self._had.get(one.id, {}).get(name, 0) < version]
+        return [one for one in self._members.all() if self._announced.get(one.id, {}).get(name, 0) < version]
 
-    def having(self) -> dict[str, int]:
+    def local_support(self) -> dict[str, int]:
         """Return this member's announcement: state machines with their versions, methods and fingerprints
         with 1.
         """
         found = {one.name: one.version for one in self.definitions.values()}
         if found:
-            found[TOGETHER] = 1
+            found[BATCH] = 1
         for one in self.definitions.values():
-            found.update(dict.fromkeys((*one.codes, *(f"{one.name}.{method}" for method in one.methods)), 1))
+            found.update(
+                dict.fromkeys((*one.fingerprints, *(f"{one.name}.{method}" for method in one.methods)), 1)
+            )
         return dict(sorted(found.items()))
 
     def version_for(self, request: rpc.CallRequest) -> int:
@@ -118,45 +120,45 @@ class Machines:
             UnsupportedByMembers: some member has not announced the state machine or the method.
             RpcError: the method is unknown, or the arguments are invalid.
         """
-        version = self._version_in_force(request.machine, request.method)
+        version = self._active_version(request.machine, request.method)
         function = self.definitions[request.machine].function(request.method, version)
         function.read(request.arguments)
         return version
 
-    def _version_in_force(self, name: str, method: str) -> int:
+    def _active_version(self, name: str, method: str) -> int:
         definition = self.definitions.get(name)
         if definition is None or method not in definition.methods:
             raise _unknown(name, method, definition, self.definitions)
-        version = self.in_force.get(name, 0)
-        if not version or f"{name}.{method}" not in self.in_force:
-            raise UnsupportedByMembers(f"{name}.{method}", self.lacking(f"{name}.{method}"))
+        version = self.active_versions.get(name, 0)
+        if not version or f"{name}.{method}" not in self.active_versions:
+            raise UnsupportedByMembers(f"{name}.{method}", self.members_without(f"{name}.{method}"))
         return version
 
-    def together(self, request: rpc.CallManyRequest) -> rpc.CallRequest:
+    def batch_request(self, request: rpc.CallManyRequest) -> rpc.CallRequest:
         """Return the log request for a batch of commands. Arguments are validated when it is applied.
 
         Raises:
             RpcError: the calls cannot be batched into one entry.
         """
-        if TOGETHER not in self.in_force:
+        if BATCH not in self.active_versions:
             raise RpcRejected(Status.UNIMPLEMENTED, "not all members support batched calls yet")
         count = sum(len(calls.arguments) for calls in request.calls)
         if not 0 < count <= CALLS_MAX:
             text = f"a batch must have 1 to {CALLS_MAX} calls, got {count}"
             raise RpcRejected(Status.INVALID_ARGUMENT, text)
         for calls in request.calls:
-            calls.version = self._version_in_force(calls.machine, calls.method)
+            calls.version = self._active_version(calls.machine, calls.method)
             if self.definitions[calls.machine].methods[calls.method].is_query:
                 text = f"{calls.machine}.{calls.method} is a query and cannot be batched"
                 raise RpcRejected(Status.INVALID_ARGUMENT, text)
-        return rpc.CallRequest(machine=TOGETHER, version=1, together=request)
+        return rpc.CallRequest(machine=BATCH, version=1, together=request)
 
     def describe(self) -> list[rpc.MachineInfo]:
         """Describe the state machines and methods that this member offers."""
         return [
             rpc.MachineInfo(
-                name=one.name, version=one.version, in_force=self.in_force.get(one.name, 0),
-                lacking=[member.id for member in self.lacking(one.name, one.version)],
+                name=one.name, version=one.version, in_force=self.active_versions.get(one.name, 0),
+                lacking=[member.id for member in self.members_without(one.name, one.version)],
                 description=one.description, problem=self.problems.get(one.name, ""),
                 methods=[
                     rpc.MethodInfo(
@@ -169,23 +171,24 @@ class Machines:
             for one in self.definitions.values()
         ]  # fmt: skip
 
-    def is_due(self) -> bool:
+    def can_activate(self) -> bool:
         """Return whether a member removal has unblocked a version. Any announcement will activate it."""
         return any(
-            self.in_force.get(name, 0) < version
+            self.active_versions.get(name, 0) < version
             and name not in self.problems
-            and not is_code(name)
-            and not self.lacking(name, self.in_force.get(name, 0) + 1)
-            for name, version in self.having().items()
+            and not is_fingerprint(name)
+            and not self.members_without(name, self.active_versions.get(name, 0) + 1)
+            for name, version in self.local_support().items()
         )
 
-    def had_by(self, member_id: int) -> Mapping[str, int] | None:
+    def announced_by(self, member_id: int) -> Mapping[str, int] | None:
         """Return a member's announcement, or None if it has made none."""
-        return self._had.get(member_id)
+        return self._announced.get(member_id)
 
     def announcements(self) -> Iterable[tuple[int, Mapping[str, int]]]:
-        """Return ``had_by`` for each member ID. Later entries replace the mappings and never change them."""
-        return self._had.items()
+        """Return ``announced_by`` for each member ID. Later entries replace the mappings and never change
+        them."""
+        return self._announced.items()
 
     def rows_of(self, name: str) -> Mapping[bytes, bytes]:
         """Return a live view of the rows of one state machine; it is empty if the name is unknown."""
@@ -194,23 +197,23 @@ class Machines:
     def query(self, request: rpc.CallRequest) -> bytes:
         """Run a query on an active state machine and return the body of a ``CallResponse``."""
         state = self._state(request.machine)
-        function = state.definition.function(request.method, self.in_force[request.machine])
+        function = state.definition.function(request.method, self.active_versions[request.machine])
         return _body(state.query(function, request.arguments))
 
     # ---- entries
 
     def handlers(self) -> dict[int, Callable[[bytes], tuple[bytes, Delta]]]:
         """Return the apply handler for each command type."""
-        return {Command.MACHINE_CALL: self._call, Command.MACHINES_OF_MEMBER: self._take_announcement}
+        return {Command.MACHINE_CALL: self._call, Command.MACHINES_OF_MEMBER: self._apply_announcement}
 
     def _call(self, payload: bytes) -> tuple[bytes, Delta]:
         request = rpc.CallRequest.FromString(payload)
-        if request.machine == TOGETHER:
+        if request.machine == BATCH:
             return self._call_together(calls_in(request)), ()
         key = request.machine, request.method, request.version
         state, function = self._ready.get(key) or self._prepare(*key)
         result = state.command(function, request.arguments, self._log_index())
-        self.answer_bytes = len(result)
+        self.result_bytes = len(result)
         return _body(result), ()
 
     def _call_together(self, several: Sequence[rpc.Calls]) -> bytes:
@@ -225,16 +228,16 @@ class Machines:
             count += len(calls.arguments)
             results, refused = state.commands(function, list(calls.arguments), log_index)
             response.answers.add(
-                results=map(bytes.decode, results), refusals=starmap(_refused, refused.items())
+                results=map(bytes.decode, results), refusals=starmap(_batch_error, refused.items())
             )
         body = response.SerializeToString()
-        self.done_together += count
-        self.answer_bytes = len(body) // max(1, count)
+        self.batched_calls += count
+        self.result_bytes = len(body) // max(1, count)
         return body
 
     def _prepare(self, name: str, method: str, version: int) -> tuple[State, Function]:
         """Resolve a call to its state and function, and cache them until the active version changes."""
-        if not version or self.in_force.get(name) != version:
+        if not version or self.active_versions.get(name) != version:
             raise MACHINE_CHANGED.with_traceback(None)
         definition = self.definitions.get(name)
         if definition is None or definition.version < version or method not in definition.methods:
@@ -245,31 +248,39 @@ class Machines:
         found = self._ready[name, method, version] = self._state(name), definition.function(method, version)
         return found
 
-    def _take_announcement(self, payload: bytes) -> tuple[bytes, Delta]:
+    def _apply_announcement(self, payload: bytes) -> tuple[bytes, Delta]:
         """Record a member's announcement and activate the versions that all members now have."""
-        said = rpc.MachinesOfMember.FromString(payload)
-        self._had[said.member_id] = {
-            name: version for name, version in sorted(said.versions.items()) if not self._contradicted(name)
+        announcement = rpc.MachinesOfMember.FromString(payload)
+        self._announced[announcement.member_id] = {
+            name: version
+            for name, version in sorted(announcement.versions.items())
+            if not self._conflicts_with_announced(name)
         }
-        self._refuse_changed_code()
-        self._change(_HAD, _member(said.member_id), msgspec.msgpack.encode(self._had[said.member_id]))
-        for gone in [one for one in self._had if self._members.get(one) is None]:
-            del self._had[gone]
-            self._change(_HAD, _member(gone), None)
-        names = {name for had in self._had.values() for name in had if not is_code(name)}
+        self._check_fingerprints()
+        self._change(
+            _ANNOUNCEMENTS,
+            _member(announcement.member_id),
+            msgspec.msgpack.encode(self._announced[announcement.member_id]),
+        )
+        for gone in [one for one in self._announced if self._members.get(one) is None]:
+            del self._announced[gone]
+            self._change(_ANNOUNCEMENTS, _member(gone), None)
+        names = {name for had in self._announced.values() for name in had if not is_fingerprint(name)}
         for name in sorted(names):
-            common = min((self._had.get(one.id, {}).get(name, 0) for one in self._members.all()), default=0)
+            common = min(
+                (self._announced.get(one.id, {}).get(name, 0) for one in self._members.all()), default=0
+            )
             self._raise_version(name, common)
         return b"", ()
 
-    def _contradicted(self, code: str) -> bool:
+    def _conflicts_with_announced(self, code: str) -> bool:
         """Return whether a member has announced a different fingerprint for this command and version."""
-        return any(contradicts(code, name) for had in self._had.values() for name in had)
+        return any(conflicts(code, name) for had in self._announced.values() for name in had)
 
-    def _refuse_changed_code(self) -> None:
+    def _check_fingerprints(self) -> None:
         """Raise ``CannotApply`` if a command's code differs from what other members announced."""
         for one in self.definitions.values():
-            for code in filter(self._contradicted, one.codes):
+            for code in filter(self._conflicts_with_announced, one.fingerprints):
                 name, version = one.machine.__name__, one.version
                 method = code.partition("#")[0].removeprefix(f"{one.name}.")
                 raise CannotApply(
@@ -281,8 +292,8 @@ class Machines:
 
     def _raise_version(self, name: str, common: int) -> None:
         """Upgrade one version at a time to the highest version that all members have."""
-        for version in range(self.in_force.get(name, 0) + 1, common + 1):
-            if self.having().get(name, 0) < version:
+        for version in range(self.active_versions.get(name, 0) + 1, common + 1):
+            if self.local_support().get(name, 0) < version:
                 raise CannotApply(
                     f"version {version} of the state machine {name} becomes active at entry "
                     f"{self._log_index()}, but this member does not have it: start it with --machine "
@@ -295,7 +306,7 @@ class Machines:
                 self.problems[name] = refused.message
                 return
             self.problems.pop(name, None)
-            self.in_force[name] = version
+            self.active_versions[name] = version
             self._ready.clear()
             self._change(_VERSIONS, name.encode(), msgspec.msgpack.encode(version))
 
@@ -315,17 +326,17 @@ class Machines:
 
     def loaders(self) -> dict[str, Callable[[bytes, bytes], None]]:
         """Return the row loader of each bucket."""
-        return {_ROWS: self._load_row, _VERSIONS: self._load_version, _HAD: self._load_announcement}
+        return {_ROWS: self._load_row, _VERSIONS: self._load_version, _ANNOUNCEMENTS: self._load_announcement}
 
     def _load_row(self, key: bytes, value: bytes) -> None:
         name, _, row = key.partition(b"\0")
         self._rows.setdefault(name.decode(), {})[row] = value
 
     def _load_version(self, key: bytes, value: bytes) -> None:
-        self.in_force[key.decode()] = msgspec.msgpack.decode(value, type=int)
+        self.active_versions[key.decode()] = msgspec.msgpack.decode(value, type=int)
 
     def _load_announcement(self, key: bytes, value: bytes) -> None:
-        self._had[int.from_bytes(key, "big")] = msgspec.msgpack.decode(value, type=dict[str, int])
+        self._announced[int.from_bytes(key, "big")] = msgspec.msgpack.decode(value, type=dict[str, int])
 
     def loaded(self) -> None:
         """Finish loading. Builds the states now, because this is slow and no request is waiting yet.
@@ -333,7 +344,7 @@ class Machines:
         Raises:
             CannotApply: a command has changed without a version bump.
         """
-        self._refuse_changed_code()
+        self._check_fingerprints()
         for name in self._rows:
             if name in self.definitions:
                 self._state(name)
@@ -344,8 +355,14 @@ class Machines:
 
     def rows(self) -> list[Row]:
         """Return all current rows, sorted."""
-        found = [(_VERSIONS, key.encode(), msgspec.msgpack.encode(one)) for key, one in self.in_force.items()]
-        found += [(_HAD, _member(key), msgspec.msgpack.encode(had)) for key, had in self._had.items()]
+        found = [
+            (_VERSIONS, key.encode(), msgspec.msgpack.encode(one))
+            for key, one in self.active_versions.items()
+        ]
+        found += [
+            (_ANNOUNCEMENTS, _member(key), msgspec.msgpack.encode(had))
+            for key, had in self._announced.items()
+        ]
         for name, rows in self._rows.items():
             found += [(_ROWS, name.encode() + b"\0" + row, data) for row, data in rows.items()]
         return sorted(found)
@@ -378,7 +395,7 @@ def renumbered_rows(entries: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[by
         if is_entry:
             table = name + b"\0" + field + b"\0"
             last, number = table, number + 1 if table == last else 0
-            key = table + older_than_the_log(number)
+            key = table + pre_log_suffix(number)
         yield key, value
 
 
@@ -399,7 +416,7 @@ def _body(result: bytes) -> bytes:
     return _RESULT + encode_varint(len(result)) + result
 
 
-def _refused(place: int, error: RpcError) -> rpc.Refusal:
+def _batch_error(place: int, error: RpcError) -> rpc.Refusal:
     """Encode the error of one failed call in a batch."""
     text = error.message.encode(errors="replace").decode()  # user text may contain surrogates
     return rpc.Refusal(place=place, code=error.code, message=text)

@@ -26,7 +26,7 @@ from .table import Table
 __all__ = ["State", "running_call"]
 
 #: The exceptions that may be the result of a call. Others, such as ``KeyboardInterrupt``, propagate.
-_ITS_OWN: Final = (Exception, SystemExit, GeneratorExit)
+_RESULT_ERRORS: Final = (Exception, SystemExit, GeneratorExit)
 #: Errors that one member may get and another not.
 _HOST_ERRORS: Final = (MemoryError, RecursionError, ImportError, SystemError, KeyboardInterrupt)
 
@@ -73,12 +73,12 @@ class State:
             CannotApply: it failed because of this host; the member must stop.
         """
         try:
-            answer = function.call(self._machine, arguments)
+            result = function.call(self._machine, arguments)
             changes = self._changes(log_index)
-        except _ITS_OWN as problem:
+        except _RESULT_ERRORS as problem:
             raise self._roll_back(function.function, problem, log_index) from None
-        self._keep(changes, log_index)
-        return answer
+        self._commit(changes, log_index)
+        return result
 
     def commands(
         self, function: Function, calls: Sequence[str], log_index: int
@@ -89,26 +89,26 @@ class State:
         the instance between calls and are written after the last one.
         """
         machine = self._machine.__dict__
-        answers: list[bytes] = []
+        results: list[bytes] = []
         errors: dict[int, RpcError] = {}
         changed: dict[bytes, bytes | None] = {}
         for arguments in calls:
             try:
-                answer = function.call(self._machine, arguments)
+                result = function.call(self._machine, arguments)
                 if self._tables or not self._is_plain():
                     changed |= self._write(log_index)
                 else:
                     self._plain |= machine
-            except _ITS_OWN as problem:
-                errors[len(answers)] = self._roll_back(function.function, problem, log_index)
-                answer = b""
-            answers.append(answer)
+            except _RESULT_ERRORS as problem:
+                errors[len(results)] = self._roll_back(function.function, problem, log_index)
+                result = b""
+            results.append(result)
         if self._plain:
             changed |= self._write(log_index)
         machine.clear()
         for row, data in changed.items():
             self._change(row, data)
-        return answers, errors
+        return results, errors
 
     def _is_plain(self) -> bool:
         """Return whether the last call touched only primitive values, whose write can be deferred.
@@ -128,7 +128,7 @@ class State:
         for name, value in self._plain.items():
             machine.setdefault(name, value)
         changes = self._changes(log_index)
-        self._take(changes, log_index)
+        self._apply_changes(changes, log_index)
         self._plain = {}
         for name in [name for name, value in machine.items() if type(value) is not plain.get(name)]:
             del machine[name]
@@ -139,45 +139,46 @@ class State:
         try:
             self.definition.upgrade(self._machine, version)
             changes = self._changes(log_index)
-        except _ITS_OWN as problem:
+        except _RESULT_ERRORS as problem:
             raise self._roll_back(type(self._machine).upgrade, problem, log_index) from None
-        self._keep(changes, log_index)
+        self._commit(changes, log_index)
 
     def query(self, function: Function, arguments: str) -> bytes:
         """Run a query and return its result as JSON. Raises ``RpcError``."""
         try:
-            answer = function.call(self._machine, arguments)
+            result = function.call(self._machine, arguments)
             if self._changes(0):
                 raise TypeError("a query must not change the state: make it a command")
-            return answer
-        except _ITS_OWN as problem:
+            return result
+        except _RESULT_ERRORS as problem:
             if _is_from_signal_handler(problem):
                 raise
-            raise _refusal(function.function, problem) from None
+            raise _to_rpc_error(function.function, problem) from None
         finally:
-            self.forget()
+            self.discard_changes()
 
     def _roll_back(self, function: Callable[..., Any], problem: BaseException, log_index: int) -> RpcError:
         """Undo a failed command and return its error; raise if other members may not get that error."""
-        self.forget()
+        self.discard_changes()
         cause = _host_error(problem)
         if cause is None:
-            return _refusal(function, problem)
+            return _to_rpc_error(function, problem)
         if not isinstance(cause, Exception):
             raise cause  # the process must exit
         raise CannotApply(
             f"entry {log_index}: {function.__qualname__} of the state machine {self.definition.name} failed"
-            f" with {cause!r}{_place(function, cause)}. Other members may not get this error, so this member"
+            f" with {cause!r}{_location(function, cause)}. "
+            "Other members may not get this error, so this member"
             ' stops and applies the entry again when it restarts. See "A command that does not finish" in'
             " docs/state-machines.md"
         ) from cause
 
-    def forget(self) -> None:
+    def discard_changes(self) -> None:
         """Discard the uncommitted changes of the last call."""
         self._machine.__dict__.clear()
         self._machine.__dict__.update(self._plain)
         for table in self._tables.values():
-            table.forget()
+            table.discard_changes()
 
     def _changes(self, log_index: int) -> dict[bytes, bytes | None]:
         """Return the rows that the current call changes; None means deleted."""
@@ -203,13 +204,13 @@ class State:
                 found.update(table.changes(log_index))
         return found
 
-    def _keep(self, changes: dict[bytes, bytes | None], log_index: int) -> None:
-        self._take(changes, log_index)
+    def _commit(self, changes: dict[bytes, bytes | None], log_index: int) -> None:
+        self._apply_changes(changes, log_index)
         self._machine.__dict__.clear()
         for name, data in changes.items():
             self._change(name, data)
 
-    def _take(self, changes: dict[bytes, bytes | None], log_index: int) -> None:
+    def _apply_changes(self, changes: dict[bytes, bytes | None], log_index: int) -> None:
         """Commit the changes to the rows and table indexes."""
         rows = self._rows
         for name, data in changes.items():
@@ -219,7 +220,7 @@ class State:
                 rows[name] = data
         for table in self._tables.values():
             if table.touched:
-                table.keep(log_index)
+                table.commit(log_index)
 
 
 _ENTRY_POINTS: Final = [one.__code__ for one in (State.command, State.commands, State.upgrade, State.query)]
@@ -266,23 +267,23 @@ def _is_from_signal_handler(problem: BaseException) -> bool:
     return False
 
 
-def _refusal(function: Callable[..., Any], problem: BaseException) -> RpcError:
+def _to_rpc_error(function: Callable[..., Any], problem: BaseException) -> RpcError:
     """Convert the exception of a failed call to its RPC error. A ``Rejected`` keeps its own message."""
     if isinstance(problem, RpcError):
         return problem.with_traceback(None)
     text = str(problem) or type(problem).__name__
     if isinstance(problem, Rejected):
         return RpcRejected(Status.FAILED_PRECONDITION, text)
-    text = f"{function.__qualname__}: {type(problem).__name__}: {text}{_place(function, problem)}"
+    text = f"{function.__qualname__}: {type(problem).__name__}: {text}{_location(function, problem)}"
     return RpcRejected(Status.FAILED_PRECONDITION, text)
 
 
-def _place(function: Callable[..., Any], problem: BaseException) -> str:
+def _location(function: Callable[..., Any], problem: BaseException) -> str:
     """Format the innermost traceback location in the function's own file."""
-    trace, place = problem.__traceback__, ""
+    trace, location = problem.__traceback__, ""
     own = function.__code__.co_filename
     while trace is not None:
         if trace.tb_frame.f_code.co_filename == own:
-            place = f" ({own.rpartition('/')[2]}, line {trace.tb_lineno})"
+            location = f" ({own.rpartition('/')[2]}, line {trace.tb_lineno})"
         trace = trace.tb_next
-    return place
+    return location

@@ -1,7 +1,7 @@
 """A dict field of a state machine. Each entry is a separate row that is decoded on access.
 
-Writes are buffered during a call: ``changes`` returns the changed rows, and ``forget`` discards the buffer.
-Values are decoded from their rows for each call, so no member holds state that is not on disk.
+Writes are buffered during a call: ``changes`` returns the changed rows, and ``discard_changes`` discards the
+buffer. Values are decoded from their rows for each call, so no member holds state that is not on disk.
 
 A row is keyed by the log index that inserted it and a sequence number. Entries therefore keep insertion
 order, as in any dict, on every member and after a restart.
@@ -15,17 +15,17 @@ from typing import Any, Final, TypeVar
 
 from .codec import Codec
 
-__all__ = ["Table", "older_than_the_log"]
+__all__ = ["Table", "pre_log_suffix"]
 
 K = TypeVar("K")
 V = TypeVar("V")
 
-_PLACE: Final = Layout(">QI")
+_ROW_SUFFIX: Final = Layout(">QI")
 
 
-def older_than_the_log(number: int) -> bytes:
+def pre_log_suffix(number: int) -> bytes:
     """Return the key suffix for a row that precedes the first log entry."""
-    return _PLACE.pack(0, number)
+    return _ROW_SUFFIX.pack(0, number)
 
 
 class Table(MutableMapping[K, V]):
@@ -44,39 +44,39 @@ class Table(MutableMapping[K, V]):
         self._index: dict[K, bytes] = {
             codec.decode(rows[name])[0]: name for name in sorted(rows) if name.startswith(prefix)
         }
-        self._draft: dict[K, V] = {}  # values that were written, or may have been mutated in place
-        self._gone: dict[K, None] = {}  # deleted keys that are still in the index
+        self._buffer: dict[K, V] = {}  # values that were written, or may have been mutated in place
+        self._deleted: dict[K, None] = {}  # deleted keys that are still in the index
         self._new: dict[K, None] = {}  # inserted keys, in order
         self._stored: list[K] = []  # the keys of ``_new`` as they are decoded; set by ``changes``
-        self._placed = (0, 0)  # the last log index that inserted rows, and how many
+        self._last_insert = (0, 0)  # the last log index that inserted rows, and how many
         self.written = False
 
     # ---- dict interface
 
     def __getitem__(self, key: K) -> V:
-        if key in self._draft:
-            return self._draft[key]
-        if key not in self._index or key in self._gone:
+        if key in self._buffer:
+            return self._buffer[key]
+        if key not in self._index or key in self._deleted:
             raise KeyError(key)
         value: V = self._codec.decode(self._rows[self._index[key]])[1]
         if not self._codec.frozen:
-            self._draft[key] = value
+            self._buffer[key] = value
         return value
 
     def __setitem__(self, key: K, value: V) -> None:
         if key not in self:
             self._new[key] = None
-        self._draft[key] = value
+        self._buffer[key] = value
         self.written = True
 
     def __delitem__(self, key: K) -> None:
         if key in self._new:
             del self._new[key]
         elif key in self:
-            self._gone[key] = None
+            self._deleted[key] = None
         else:
             raise KeyError(key)
-        self._draft.pop(key, None)
+        self._buffer.pop(key, None)
         self.written = True
 
     def __iter__(self) -> Iterator[K]:
@@ -85,18 +85,18 @@ class Table(MutableMapping[K, V]):
             for key in keys:
                 if len(self) != size:
                     raise RuntimeError("dictionary changed size during iteration")
-                if keys is self._new or key not in self._gone:
+                if keys is self._new or key not in self._deleted:
                     yield key
 
     def __reversed__(self) -> Iterator[K]:
         yield from reversed(self._new)
-        yield from (key for key in reversed(self._index) if key not in self._gone)
+        yield from (key for key in reversed(self._index) if key not in self._deleted)
 
     def __len__(self) -> int:
-        return len(self._index) - len(self._gone) + len(self._new)
+        return len(self._index) - len(self._deleted) + len(self._new)
 
     def __contains__(self, key: object) -> bool:
-        return key in self._new or (key in self._index and key not in self._gone)
+        return key in self._new or (key in self._index and key not in self._deleted)
 
     def __repr__(self) -> str:
         return repr(dict(self))
@@ -123,9 +123,9 @@ class Table(MutableMapping[K, V]):
 
     def clear(self) -> None:
         """Remove all entries."""
-        self._gone = dict.fromkeys(self._index)
+        self._deleted = dict.fromkeys(self._index)
         self._new.clear()
-        self._draft.clear()
+        self._buffer.clear()
         self.written = True
 
     def replace(self, entries: dict[K, V]) -> None:
@@ -138,7 +138,7 @@ class Table(MutableMapping[K, V]):
     @property
     def touched(self) -> bool:
         """Whether the current call may have changed the table."""
-        return self.written or bool(self._draft)
+        return self.written or bool(self._buffer)
 
     def changes(self, log_index: int) -> dict[bytes, bytes | None]:
         """Return the rows that the current call changes, by key; None means deleted.
@@ -149,8 +149,8 @@ class Table(MutableMapping[K, V]):
         Raises:
             TypeError: a new key would be another key after a restart, such as a UUID in ``dict[str, V]``.
         """
-        found: dict[bytes, bytes | None] = {self._index[key]: None for key in self._gone}
-        for key, value in self._draft.items():
+        found: dict[bytes, bytes | None] = {self._index[key]: None for key in self._deleted}
+        for key, value in self._buffer.items():
             if key not in self._new:
                 name, data = self._index[key], self._codec.encode((key, value))
                 if self._rows[name] != data and type(key) is not str:  # 1 == 1.0: keep the row's own key
@@ -158,9 +158,9 @@ class Table(MutableMapping[K, V]):
                 if self._rows[name] != data:
                     found[name] = data
         self._stored = []
-        for number, key in enumerate(self._new, self._first(log_index)):
-            name = self._prefix + _PLACE.pack(log_index, number)
-            data = found[name] = self._codec.encode((key, self._draft[key]))
+        for number, key in enumerate(self._new, self._next_sequence(log_index)):
+            name = self._prefix + _ROW_SUFFIX.pack(log_index, number)
+            data = found[name] = self._codec.encode((key, self._buffer[key]))
             stored: K = self._codec.decode(data)[0]
             if stored != key or stored.__hash__ is None:
                 raise TypeError(
@@ -170,29 +170,29 @@ class Table(MutableMapping[K, V]):
             self._stored.append(stored)
         return found
 
-    def _first(self, log_index: int) -> int:
+    def _next_sequence(self, log_index: int) -> int:
         """Return the first free sequence number at a log index; one entry may run several calls or
         upgrades.
         """
-        return self._placed[1] if self._placed[0] == log_index else 0
+        return self._last_insert[1] if self._last_insert[0] == log_index else 0
 
-    def keep(self, log_index: int) -> None:
+    def commit(self, log_index: int) -> None:
         """Commit the buffered writes after ``changes``; the caller updates the rows.
 
         The index gets the decoded keys, so that it equals the index that a restarted member builds.
         """
-        for key in self._gone:
+        for key in self._deleted:
             del self._index[key]
-        first = self._first(log_index)
+        first = self._next_sequence(log_index)
         for number, key in enumerate(self._stored, first):
-            self._index[key] = self._prefix + _PLACE.pack(log_index, number)
-        self._placed = log_index, first + len(self._new)
-        self.forget()
+            self._index[key] = self._prefix + _ROW_SUFFIX.pack(log_index, number)
+        self._last_insert = log_index, first + len(self._new)
+        self.discard_changes()
 
-    def forget(self) -> None:
+    def discard_changes(self) -> None:
         """Discard the buffered writes."""
-        self._draft.clear()
-        self._gone.clear()
+        self._buffer.clear()
+        self._deleted.clear()
         self._new.clear()
         self._stored.clear()
         self.written = False

@@ -130,15 +130,15 @@ def _names(tree: Tree, directory: str) -> list[str]:
     return sorted(path[len(directory) + 1 :] for path in tree.children.get(directory, ()))
 
 
-def merged_user(old: User, asked: User, password: str) -> User:
+def merged_user(old: User, request: User, password: str) -> User:
     """Return the user with the requested changes. Raises ``PermissionDenied``.
 
     ``password`` is the new hash, or "" to keep the old one.
     """
     roles = _merged(
-        old.roles, asked.grant or (), asked.revoke or (),
-        lambda role: PermissionDenied(409, f"Granting duplicate role {role} for user {asked.user}"),
-        lambda role: PermissionDenied(409, f"Revoking ungranted role {role} for user {asked.user}"),
+        old.roles, request.grant or (), request.revoke or (),
+        lambda role: PermissionDenied(409, f"Granting duplicate role {role} for user {request.user}"),
+        lambda role: PermissionDenied(409, f"Revoking ungranted role {role} for user {request.user}"),
     )  # fmt: skip
     merged = User(old.user, password or old.password, roles)
     if (merged.password, merged.roles) == (old.password, old.roles):
@@ -146,9 +146,9 @@ def merged_user(old: User, asked: User, password: str) -> User:
     return merged
 
 
-def merged_role(old: Role, asked: Role) -> Role:
+def merged_role(old: Role, request: Role) -> Role:
     """Return the role with the requested permission changes. Raises ``PermissionDenied``."""
-    grant, revoke = (asked.grant or Permissions()).kv, (asked.revoke or Permissions()).kv
+    grant, revoke = (request.grant or Permissions()).kv, (request.revoke or Permissions()).kv
 
     def duplicate(kind: str) -> Callable[[str], PermissionDenied]:
         return lambda key: PermissionDenied(409, f"Granting duplicate {kind} permission {key}")

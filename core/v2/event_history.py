@@ -15,9 +15,9 @@ import msgspec
 from ..errors import Corruption
 from .values import Event, Node
 
-__all__ = ["PAST_BUCKET", "EventRows"]
+__all__ = ["HISTORY_BUCKET", "EventRows"]
 
-PAST_BUCKET: Final = "v2_past"
+HISTORY_BUCKET: Final = "v2_past"
 #: A row is full at this many characters of keys and values; a single event may exceed it.
 ROW_SIZE: Final = 32 << 10
 
@@ -33,7 +33,7 @@ class EventRows:
 
     def add(self, events: Iterable[Event]) -> tuple[list[bytes], list[list[Event]]]:
         """Return the keys and rows for new events."""
-        rows = list(_cut(events))
+        rows = list(_split_into_rows(events))
         keys = [row[-1].node.modified.to_bytes(8, "big") for row in rows]
         self._rows += ((row[-1].node.modified, key) for key, row in zip(keys, rows, strict=True))
         return keys, rows
@@ -45,24 +45,24 @@ class EventRows:
 
     def loaders(self) -> dict[str, Callable[[bytes, bytes], None]]:
         """See ``V2Store.loaders``."""
-        return {PAST_BUCKET: self._load}
+        return {HISTORY_BUCKET: self._load}
 
     def _load(self, key: bytes, value: bytes) -> None:
         try:
             row = _events.decode(value)
             self._rows.append((row[-1].node.modified, key))
         except (msgspec.MsgspecError, IndexError) as error:
-            raise Corruption(f"bucket {PAST_BUCKET}, key {key!r}: {error}") from error
+            raise Corruption(f"bucket {HISTORY_BUCKET}, key {key!r}: {error}") from error
         self._loaded += row
 
-    def settle(self) -> list[Event]:
+    def finish_loading(self) -> list[Event]:
         """Finish loading and return the loaded events in order."""
         self._rows = deque(sorted(self._rows))
         loaded, self._loaded = self._loaded, []
         return sorted(loaded, key=lambda event: event.node.modified)
 
 
-def _cut(events: Iterable[Event]) -> Iterator[list[Event]]:
+def _split_into_rows(events: Iterable[Event]) -> Iterator[list[Event]]:
     row: list[Event] = []
     size = 0
     for event in events:

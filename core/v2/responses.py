@@ -24,13 +24,13 @@ _BACKSLASH, _LESS, _GREATER, _AND = b"\\<>&"
 _encode: Final = msgspec.json.Encoder().encode
 
 
-class _Answer(msgspec.Struct, omit_defaults=True):
+class _EventBody(msgspec.Struct, omit_defaults=True):
     action: str
     node: Node | None = None
     previous: Node | None = msgspec.field(name="prevNode", default=None)
 
 
-class _Refusal(msgspec.Struct):
+class _ErrorBody(msgspec.Struct):
     reason: int = msgspec.field(name="errorCode")
     message: str
     cause: str
@@ -48,9 +48,9 @@ def go_json(value: Any) -> bytes:
 
 def event_json(event: Event) -> bytes:
     """Encode the response to a successful read or write."""
-    return go_json(_Answer(event.action, event.node, event.previous)) + b"\n"
+    return go_json(_EventBody(event.action, event.node, event.previous)) + b"\n"
 
 
 def error_json(error: V2Error) -> bytes:
     """Encode an error response."""
-    return go_json(_Refusal(error.reason, error.message, error.cause, error.index)) + b"\n"
+    return go_json(_ErrorBody(error.reason, error.message, error.cause, error.index)) + b"\n"

@@ -19,7 +19,7 @@ from .. import rpc_errors
 from ..errors import Corruption
 from ..row_key import row_key
 from .errors import Reason, V2Error
-from .event_history import PAST_BUCKET, EventRows
+from .event_history import HISTORY_BUCKET, EventRows
 from .tree import Tree
 from .values import Event, Expiry, Node, Write
 from .write import remove, rule_for
@@ -29,7 +29,7 @@ __all__ = ["EVENTS_KEPT", "INDEX_KEY", "Dump", "V2Store"]
 #: The number of past indexes from which a watch can start.
 EVENTS_KEPT: Final = 1000
 #: Maximum number of unpublished events. The node drains them after each batch of entries.
-_UNTOLD_MAX: Final = 4096
+_UNPUBLISHED_MAX: Final = 4096
 
 _BUCKET: Final = "v2"
 _SECRETS_BUCKET: Final = "v2_secrets"
@@ -62,13 +62,13 @@ class V2Store:
         #: The latest events, including all those of the last ``EVENTS_KEPT`` indexes.
         self.events: deque[Event] = deque(maxlen=EVENTS_KEPT)
         self.known_from = 1  # this store never had events before this index
-        self.newest = Event("", Node())  # the result of the last write, for its proposer
+        self.last_event = Event("", Node())  # the result of the last write, for its proposer
         #: Events not yet published to watchers.
-        self.untold: deque[Event] = deque(maxlen=_UNTOLD_MAX)
+        self.unpublished: deque[Event] = deque(maxlen=_UNPUBLISHED_MAX)
         #: This member's local counters, under etcd's names.
         self.tally: defaultdict[str, int] = defaultdict(int)  # 3 times faster than a Counter
         self._saved_index = 0  # the index at the last ``take_rows``
-        self._past = EventRows()
+        self._history = EventRows()
 
     # ---- writes, called by the state machine
 
@@ -93,16 +93,16 @@ class V2Store:
             if request.path == "/" and request.method != "POST":
                 raise V2Error(Reason.ROOT_READ_ONLY, "/")
             event = rule(tree, request, self.index + 1)
-        except V2Error as refusal:
-            refusal.index = self.index
+        except V2Error as error:
+            error.index = self.index
             self.tally[f"{name}Fail"] += 1
             raise
         self.tally[f"{name}Success"] += 1
-        self.newest = event
+        self.last_event = event
         if request.secret:
             self.index = event.node.modified
         else:
-            self._happened(event)
+            self._record_event(event)
 
     def expire(self, payload: bytes) -> None:
         """Apply an ``Expiry``. Nodes whose TTL has changed since it was proposed are kept."""
@@ -112,18 +112,18 @@ class V2Store:
             raise rpc_errors.undecodable("a v2 expiry") from None
         tree = self.tree
         for path, end in expiry.nodes:
-            if tree.ends.get(path) == end:
+            if tree.expirations.get(path) == end:
                 now = max(expiry.now, end)
-                self._happened(remove(tree, tree.nodes[path], now, self.index + 1, "expire"))
+                self._record_event(remove(tree, tree.nodes[path], now, self.index + 1, "expire"))
                 self.tally["expireCount"] += 1
 
-    def _happened(self, event: Event) -> None:
+    def _record_event(self, event: Event) -> None:
         self.events.append(event)
-        self.untold.append(event)
+        self.unpublished.append(event)
         self.index = event.node.modified
 
     @property
-    def remembered_from(self) -> int:
+    def oldest_watchable_index(self) -> int:
         """The oldest index at which a watch can start."""
         return max(self.known_from, self.index - EVENTS_KEPT + 1)
 
@@ -135,7 +135,7 @@ class V2Store:
         Raises:
             V2Error: EVENT_INDEX_CLEARED if some of them are no longer in the history.
         """
-        first = self.remembered_from
+        first = self.oldest_watchable_index
         if index < first > 1:
             cause = f"the requested history has been cleared [{first}/{index}]"
             raise V2Error(Reason.EVENT_INDEX_CLEARED, cause, self.index)
@@ -148,15 +148,17 @@ class V2Store:
         found: list[tuple[str, Iterable[bytes | str], Iterable[Any]]] = []
         for bucket, tree in ((_BUCKET, self.tree), (_SECRETS_BUCKET, self.secrets)):
             touched, tree.touched = tree.touched, {}
-            found += ((bucket, paths, repeat(None, len(paths))) for paths in tree.gone)
-            tree.gone = []  # recreated nodes are in ``touched`` and follow the deletions
+            found += ((bucket, paths, repeat(None, len(paths))) for paths in tree.deleted)
+            tree.deleted = []  # recreated nodes are in ``touched`` and follow the deletions
             found.append((bucket, touched, list(map(tree.nodes.get, touched))))
         saved, self._saved_index = self._saved_index, self.index
         if self.index != saved:
             found.append((_BUCKET, (INDEX_KEY,), (self._index_row,)))
             events = list(takewhile(lambda event: event.node.modified > saved, reversed(self.events)))
-            found.append((PAST_BUCKET, *self._past.add(reversed(events))))
-            found += ((PAST_BUCKET, (key,), (None,)) for key in self._past.drop(self.remembered_from))
+            found.append((HISTORY_BUCKET, *self._history.add(reversed(events))))
+            found += (
+                (HISTORY_BUCKET, (key,), (None,)) for key in self._history.drop(self.oldest_watchable_index)
+            )
         return _encoded(found)
 
     @property
@@ -172,14 +174,14 @@ class V2Store:
         yield from sorted(rows.items())
 
     def loaders(self) -> dict[str, Callable[[bytes, bytes], None]]:
-        """Return the row loader of each bucket. Call ``settle`` after the last row.
+        """Return the row loader of each bucket. Call ``finish_loading`` after the last row.
 
         A loader raises ``Corruption`` if it cannot decode a row.
         """
         return {
             _BUCKET: partial(self._load, self.tree),
             _SECRETS_BUCKET: partial(self._load, self.secrets),
-            **self._past.loaders(),
+            **self._history.loaders(),
         }
 
     def _load(self, tree: Tree, key: bytes, value: bytes) -> None:
@@ -191,14 +193,14 @@ class V2Store:
         except (msgspec.MsgspecError, ValueError) as error:
             raise Corruption(f"v2 node with key {key!r}: {error}") from error
 
-    def settle(self) -> None:
+    def finish_loading(self) -> None:
         """Finish loading after the last row."""
-        self.events.extend(self._past.settle())
+        self.events.extend(self._history.finish_loading())
         self._saved_index = self.index
 
     def dump(self) -> Dump:
         """Return the replicated state. Equal states give equal dumps."""
-        events = list(self.events_from(self.remembered_from))
+        events = list(self.events_from(self.oldest_watchable_index))
         return Dump(self.index, self.known_from, self.tree.dump(), events, self.secrets.dump())
 
     def restore(self, dump: Dump) -> None:
@@ -209,7 +211,7 @@ class V2Store:
             self.tree.load(node)
         for node in dump.secrets:
             self.secrets.load(node)
-        self.settle()
+        self.finish_loading()
 
 
 def _encoded(found: Iterable[tuple[str, Iterable[bytes | str], Iterable[Any]]]) -> Iterator[Row]:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-__all__ = ["SECOND", "moment_from_text", "moment_text"]
+__all__ = ["SECOND", "format_timestamp", "parse_timestamp"]
 
 #: One second in nanoseconds.
 SECOND: Final = 1_000_000_000
@@ -21,17 +21,17 @@ _TEXT: Final = re.compile(
 )
 
 
-def moment_text(moment: int) -> str:
+def format_timestamp(timestamp: int) -> str:
     """Format a timestamp, for example as 2026-12-18T01:27:26.06338913Z."""
-    seconds, fraction = divmod(moment, SECOND)
+    seconds, fraction = divmod(timestamp, SECOND)
     days, seconds = divmod(seconds, _DAY)
     year, month, day = _date(days)
-    behind = f".{fraction:09d}".rstrip("0") if fraction else ""
+    decimals = f".{fraction:09d}".rstrip("0") if fraction else ""
     hours, seconds = divmod(seconds, 3600)
-    return f"{year:04d}-{month:02d}-{day:02d}T{hours:02d}:{seconds // 60:02d}:{seconds % 60:02d}{behind}Z"
+    return f"{year:04d}-{month:02d}-{day:02d}T{hours:02d}:{seconds // 60:02d}:{seconds % 60:02d}{decimals}Z"
 
 
-def moment_from_text(text: str) -> int:
+def parse_timestamp(text: str) -> int:
     """Parse an RFC 3339 timestamp. Raises ``ValueError`` if it is malformed."""
     found = _TEXT.fullmatch(text)
     if found is None:

@@ -13,7 +13,7 @@ from itertools import islice, repeat
 import msgspec
 
 from .errors import Reason, V2Error
-from .timestamps import moment_from_text, moment_text
+from .timestamps import format_timestamp, parse_timestamp
 from .values import Node, seconds_left
 
 __all__ = ["Tree", "is_hidden", "parent_of"]
@@ -35,28 +35,28 @@ class Tree:
     def __init__(self) -> None:
         self.nodes: dict[str, Node] = {"/": Node(dir=True)}
         self.children: dict[str, dict[str, None]] = {"/": {}}  # per directory, oldest first
-        self.ends: dict[str, int] = {}  # expiration time of each node that has a TTL
+        self.expirations: dict[str, int] = {}  # expiration time of each node that has a TTL
         #: Paths written since the last flush; excludes paths that were only deleted.
         self.touched: dict[str, None] = {}
         #: Paths deleted since the last flush, grouped by deletion.
-        self.gone: list[list[str]] = []
+        self.deleted: list[list[str]] = []
 
     def find(self, path: str) -> Node:
         """Return a node. Raises ``V2Error``: KEY_NOT_FOUND with the first missing component, or NOT_DIR."""
         node = self.nodes.get(path)
         if node is None:
-            raise self._why_missing(path)
+            raise self._missing_error(path)
         return node
 
-    def _why_missing(self, path: str) -> V2Error:
-        at = path.find("/", 1)
-        while at > 0:
-            node = self.nodes.get(path[:at])
+    def _missing_error(self, path: str) -> V2Error:
+        with_ttl = path.find("/", 1)
+        while with_ttl > 0:
+            node = self.nodes.get(path[:with_ttl])
             if node is None:
-                return V2Error(Reason.KEY_NOT_FOUND, path[:at])
+                return V2Error(Reason.KEY_NOT_FOUND, path[:with_ttl])
             if not node.dir:
-                return V2Error(Reason.NOT_DIR, path[:at])
-            at = path.find("/", at + 1)
+                return V2Error(Reason.NOT_DIR, path[:with_ttl])
+            with_ttl = path.find("/", with_ttl + 1)
         return V2Error(Reason.KEY_NOT_FOUND, path)
 
     def put(self, node: Node, end: int) -> Node:
@@ -70,10 +70,10 @@ class Tree:
         """
         path = node.key
         if end:
-            node = msgspec.structs.replace(node, expiration=moment_text(end))
-            self.ends[path] = end
-        elif self.ends:
-            self.ends.pop(path, None)
+            node = msgspec.structs.replace(node, expiration=format_timestamp(end))
+            self.expirations[path] = end
+        elif self.expirations:
+            self.expirations.pop(path, None)
         if path not in self.nodes:
             self.children[parent_of(path)][path] = None
         if node.dir and path not in self.children:
@@ -82,7 +82,7 @@ class Tree:
         self.touched[path] = None
         return node
 
-    def make_way(self, path: str, index: int) -> None:
+    def make_parents(self, path: str, index: int) -> None:
         """Create the missing parent directories of ``path``. Raises ``V2Error`` (NOT_DIR)."""
         parent = parent_of(path)
         if parent in self.children:
@@ -99,21 +99,21 @@ class Tree:
     def remove(self, path: str) -> None:
         """Remove a node and its subtree."""
         del self.children[parent_of(path)][path]
-        gone, directories = [path], [path]
+        deleted, directories = [path], [path]
         while directories:
             inside = self.children.pop(directories.pop(), {})
-            gone += inside
+            deleted += inside
             if len(inside) < len(self.children):
                 directories += [child for child in inside if child in self.children]
             else:
                 directories += [child for child in self.children if child in inside]
         # There may be a million paths, so avoid a Python-level loop.
-        deque(map(self.nodes.pop, gone), 0)
-        if self.ends:
-            deque(map(self.ends.pop, gone, repeat(None)), 0)
-        self.gone.append(gone)
+        deque(map(self.nodes.pop, deleted), 0)
+        if self.expirations:
+            deque(map(self.expirations.pop, deleted, repeat(None)), 0)
+        self.deleted.append(deleted)
 
-    def below(self, path: str) -> Iterator[str]:
+    def descendants(self, path: str) -> Iterator[str]:
         """Yield the paths of all descendants of a directory, parents before children."""
         waiting = [self.children.get(path, {})]
         while waiting:
@@ -122,19 +122,19 @@ class Tree:
                 if child in self.children:
                     waiting.append(self.children[child])
 
-    def holds_more(self, path: str, most: int, *, recursive: bool) -> bool:
-        """Return whether a listing of ``path`` has more than ``most`` nodes below it."""
+    def has_more_than(self, path: str, limit: int, *, recursive: bool) -> bool:
+        """Return whether a listing of ``path`` has more than ``limit`` nodes below it."""
         if not recursive:
-            return len(self.children.get(path, ())) > most
-        return len(self.nodes) > most and next(islice(self.below(path), most, None), None) is not None
+            return len(self.children.get(path, ())) > limit
+        return len(self.nodes) > limit and next(islice(self.descendants(path), limit, None), None) is not None
 
     def copy(self) -> Tree:
-        """Return a fast copy of the nodes. Call ``link`` on it before any other method."""
+        """Return a fast copy of the nodes. Call ``rebuild_children`` on it before any other method."""
         found = Tree()
-        found.nodes, found.ends = self.nodes.copy(), self.ends.copy()
+        found.nodes, found.expirations = self.nodes.copy(), self.expirations.copy()
         return found
 
-    def link(self, top: str) -> None:
+    def rebuild_children(self, top: str) -> None:
         """Rebuild the child index of the subtree at ``top``."""
         inside = f"{top.rstrip('/')}/"
         self.children = {top: {}}
@@ -153,7 +153,7 @@ class Tree:
         if node.dir:
             self.children.setdefault(path, {})
         if node.expiration is not None:
-            self.ends[path] = moment_from_text(node.expiration)
+            self.expirations[path] = parse_timestamp(node.expiration)
         self.children.setdefault(parent_of(path), {})[path] = None
 
     def dump(self) -> list[Node]:
@@ -162,15 +162,15 @@ class Tree:
 
     # ---- client views
 
-    def at(self, node: Node, now: int) -> Node:
+    def with_ttl(self, node: Node, now: int) -> Node:
         """Return the node with its remaining TTL at ``now``, without children."""
         if node.expiration is None:
             return node
-        return msgspec.structs.replace(node, ttl=seconds_left(self.ends[node.key], now))
+        return msgspec.structs.replace(node, ttl=seconds_left(self.expirations[node.key], now))
 
     def listing(self, path: str, now: int, *, recursive: bool, in_order: bool) -> Node:
         """Return a node and, for a directory, its non-hidden children. Raises like ``find``."""
-        node = self.at(self.find(path), now)
+        node = self.with_ttl(self.find(path), now)
         if not node.dir:
             return node
         return self._listed(node, path, now, recursive=recursive, in_order=in_order)
@@ -179,7 +179,7 @@ class Tree:
         shown = [child for child in self.children[path] if not is_hidden(child)]
         if in_order:
             shown.sort()
-        nodes = [self.at(self.nodes[child], now) for child in shown]
+        nodes = [self.with_ttl(self.nodes[child], now) for child in shown]
         if recursive:
             nodes = [
                 self._listed(child, child.key, now, recursive=True, in_order=in_order) if child.dir else child

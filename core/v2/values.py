@@ -15,7 +15,7 @@ from .timestamps import SECOND
 __all__ = ["Event", "Expiry", "Node", "Write", "seconds_left"]
 
 
-_LAST_MOMENT: Final = 1 << 63
+_TIMESTAMP_LIMIT: Final = 1 << 63
 
 
 class Node(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -40,7 +40,7 @@ class Event(msgspec.Struct, frozen=True, array_like=True, gc=False):
     silent: bool = False  # a TTL refresh: takes an index, but does not notify watchers
 
     @property
-    def made_node(self) -> bool:
+    def created_node(self) -> bool:
         """Whether the write created the node."""
         return self.previous is None
 
@@ -65,7 +65,7 @@ class Write(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def expiration(self) -> int:
         """The node's expiration time; 0 if there is none or it is more than 200 years away."""
         end = 0 if self.ttl is None else self.now + self.ttl * SECOND
-        return end if end < _LAST_MOMENT else 0
+        return end if end < _TIMESTAMP_LIMIT else 0
 
 
 class Expiry(msgspec.Struct, frozen=True, array_like=True):

@@ -47,8 +47,8 @@ def _set(tree: Tree, request: Write, index: int) -> Event:
     if before.dir:
         raise V2Error(Reason.NOT_FILE, path)
     value = None if request.dir else before.value if request.refresh else request.value
-    made = Node(key=path, value=value, dir=request.dir, modified=index, created=index)
-    return _put(tree, made, request, "set", tree.at(before, request.now))
+    new_node = Node(key=path, value=value, dir=request.dir, modified=index, created=index)
+    return _put(tree, new_node, request, "set", tree.with_ttl(before, request.now))
 
 
 def _create(tree: Tree, request: Write, index: int) -> Event:
@@ -66,10 +66,10 @@ def _add_in_order(tree: Tree, request: Write, index: int) -> Event:
 
 
 def _new(tree: Tree, request: Write, path: str, index: int, action: str) -> Event:
-    tree.make_way(path, index)
+    tree.make_parents(path, index)
     value = None if request.dir else request.value
-    made = Node(key=path, value=value, dir=request.dir, modified=index, created=index)
-    return _put(tree, made, request, action, None)
+    new_node = Node(key=path, value=value, dir=request.dir, modified=index, created=index)
+    return _put(tree, new_node, request, action, None)
 
 
 def _update(tree: Tree, request: Write, index: int) -> Event:
@@ -79,26 +79,26 @@ def _update(tree: Tree, request: Write, index: int) -> Event:
     if request.value:
         raise V2Error(Reason.NOT_FILE, request.path)
     # Update a directory's TTL. The response has the new index, but the stored directory keeps its own.
-    previous = tree.at(before, request.now)
-    kept = tree.put(msgspec.structs.replace(before, expiration=None), request.expiration)
-    shown = msgspec.structs.replace(tree.at(kept, request.now), modified=index)
+    previous = tree.with_ttl(before, request.now)
+    stored = tree.put(msgspec.structs.replace(before, expiration=None), request.expiration)
+    shown = msgspec.structs.replace(tree.with_ttl(stored, request.now), modified=index)
     return Event("update", shown, previous, request.refresh)
 
 
 def _swap(tree: Tree, request: Write, index: int) -> Event:
-    return _replace(tree, _as_expected(tree, request), request, index, "compareAndSwap")
+    return _replace(tree, _find_matching(tree, request), request, index, "compareAndSwap")
 
 
 def _replace(tree: Tree, before: Node, request: Write, index: int, action: str) -> Event:
     """Change the value of a file, keeping its created index."""
     value = before.value if request.refresh else request.value
-    made = Node(key=before.key, value=value, modified=index, created=before.created)
-    return _put(tree, made, request, action, tree.at(before, request.now))
+    new_node = Node(key=before.key, value=value, modified=index, created=before.created)
+    return _put(tree, new_node, request, action, tree.with_ttl(before, request.now))
 
 
-def _put(tree: Tree, made: Node, request: Write, action: str, previous: Node | None) -> Event:
-    kept = tree.put(made, request.expiration)
-    return Event(action, tree.at(kept, request.now), previous, request.refresh)
+def _put(tree: Tree, new_node: Node, request: Write, action: str, previous: Node | None) -> Event:
+    stored = tree.put(new_node, request.expiration)
+    return Event(action, tree.with_ttl(stored, request.now), previous, request.refresh)
 
 
 def _delete(tree: Tree, request: Write, index: int) -> Event:
@@ -112,17 +112,17 @@ def _delete(tree: Tree, request: Write, index: int) -> Event:
 
 
 def _delete_compared(tree: Tree, request: Write, index: int) -> Event:
-    return remove(tree, _as_expected(tree, request), request.now, index, "compareAndDelete")
+    return remove(tree, _find_matching(tree, request), request.now, index, "compareAndDelete")
 
 
 def remove(tree: Tree, node: Node, now: int, index: int, action: str) -> Event:
     """Remove a node and its subtree, producing one event."""
-    previous = tree.at(node, now)
+    previous = tree.with_ttl(node, now)
     tree.remove(node.key)
     return Event(action, Node(key=node.key, dir=node.dir, modified=index, created=node.created), previous)
 
 
-def _as_expected(tree: Tree, request: Write) -> Node:
+def _find_matching(tree: Tree, request: Write) -> Node:
     """Return the file if its value and index match the request's preconditions."""
     node = tree.find(request.path)
     if node.dir:

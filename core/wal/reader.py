@@ -87,23 +87,23 @@ class Recovery:
         position = Position(header.seed, HEADER_BYTES, header.previous_crc)
         self.highest.append(0)
         torn: Torn | None = None
-        begun = position.offset
+        record_start = position.offset
         while True:
             record = read_record(name, data, position)
             if record is None:
-                torn = _end(name, data, position, last=last)
+                torn = _classify_end(name, data, position, last=last)
                 break
-            begun = position.offset
-            self._take(name, begun, record[0])
+            record_start = position.offset
+            self._merge(name, record_start, record[0])
             position = record[1]
-        self.tail = Tail(name, header, position, torn, data[begun : position.offset])
+        self.tail = Tail(name, header, position, torn, data[record_start : position.offset])
 
     def _check_header(self, name: str, header: SegmentHeader, size: int) -> None:
-        owner, mine = header.identity, self._identity
-        if mine is not None and owner != mine:
+        owner, expected_owner = header.identity, self._identity
+        if expected_owner is not None and owner != expected_owner:
             raise WrongDirectory(
                 f"the data directory belongs to member {owner.member_id:x} of cluster {owner.cluster_id:x}; "
-                f"this is member {mine.member_id:x} of cluster {mine.cluster_id:x}"
+                f"this is member {expected_owner.member_id:x} of cluster {expected_owner.cluster_id:x}"
             )
         if self.tail is not None:
             sequence = self.tail.header.sequence + 1
@@ -114,7 +114,7 @@ class Recovery:
         if size < header.capacity:
             raise corrupt(name, size, f"the file was truncated from {header.capacity} to {size} bytes")
 
-    def _take(self, name: str, offset: int, record: Record) -> None:
+    def _merge(self, name: str, offset: int, record: Record) -> None:
         """Merge one record. Its entries replace existing ones from their first index on."""
         self.records += 1
         if record.hard_state is not None:
@@ -177,7 +177,7 @@ def read_record(name: str, data: bytes, position: Position) -> tuple[Record, Pos
     return record, Position(position.seed, offset + record_bytes(frame.length), frame.crc)
 
 
-def _end(name: str, data: bytes, position: Position, *, last: bool) -> Torn | None:
+def _classify_end(name: str, data: bytes, position: Position, *, last: bool) -> Torn | None:
     """Classify a position without a valid record: end of log, torn write or corruption (see above)."""
     offset = position.offset
     end = _last_nonzero(data, offset) + 1
@@ -187,7 +187,7 @@ def _end(name: str, data: bytes, position: Position, *, last: bool) -> Torn | No
         raise corrupt(name, offset, "invalid record in a segment that is not the last")
     sector_end = offset - offset % SECTOR + SECTOR
     if not any(data[offset:sector_end]):
-        later = _good_record_after(data, sector_end, end, position.seed)
+        later = _valid_record_after(data, sector_end, end, position.seed)
         if later is not None:
             raise corrupt(name, offset, f"a record is missing, but a valid one follows at offset {later}")
         return Torn(offset, end)
@@ -224,7 +224,7 @@ def _has_blank_sector(data: bytes, start: int, end: int) -> bool:
     return False
 
 
-def _good_record_after(data: bytes, start: int, end: int, seed: int) -> int | None:
+def _valid_record_after(data: bytes, start: int, end: int, seed: int) -> int | None:
     """Return the first offset in ``[start, end)`` of a record with a valid checksum, or None."""
     for offset in range(start, end, 8):
         frame = frame_at(data, offset)

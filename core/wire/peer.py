@@ -207,7 +207,7 @@ def encode(frame: Frame) -> bytes:
     return _PREFIX.pack(len(payload), google_crc32c.value(payload)) + payload
 
 
-def _weight(message: Message) -> int:
+def _estimate_size(message: Message) -> int:
     """Estimate the size of a message in bytes from its entries."""
     entries = getattr(message, "entries", None)
     if not entries:
@@ -226,7 +226,7 @@ def encode_batches(messages: list[Message]) -> bytes:
     batch: list[Message] = []
     weight = 0
     for message in messages:
-        size = _weight(message)
+        size = _estimate_size(message)
         if batch and weight + size > BATCH_BYTES:
             frames.append(encode(Batch(tuple(batch))))
             batch, weight = [], 0

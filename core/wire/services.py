@@ -34,7 +34,7 @@ _FILES = (
     reflection_pb2.DESCRIPTOR, machines_pb2.DESCRIPTOR,
 )  # fmt: skip
 #: Services whose paths differ from their file's package (see ``health.proto``).
-_KNOWN_AS = {
+_SERVICE_ALIASES = {
     "tercetpb.health.Health": ("grpc.health.v1.Health",),
     "tercetpb.reflection.ServerReflection": (
         "grpc.reflection.v1.ServerReflection", "grpc.reflection.v1alpha.ServerReflection",
@@ -45,7 +45,7 @@ _KNOWN_AS = {
 def _read_methods() -> dict[str, Method]:
     found: dict[str, Method] = {}
     for service in (service for file in _FILES for service in file.services_by_name.values()):
-        for name in _KNOWN_AS.get(service.full_name, (service.full_name,)):
+        for name in _SERVICE_ALIASES.get(service.full_name, (service.full_name,)):
             for method in service.methods:
                 path = f"/{name}/{method.name}"
                 found[path] = Method(

@@ -94,7 +94,7 @@ def bench(
     status is 2 if a required program is missing or a server fails.
     """
     if own:
-        _measure_ourselves(histories if histories.is_dir() else None, as_json)
+        _measure_harness(histories if histories.is_dir() else None, as_json)
         return
     if machines:
         _measure_machines(loads, seconds, rounds, as_json)
@@ -123,14 +123,14 @@ def bench(
         _show(_table(rows))
 
 
-def _measure_ourselves(histories: Path | None, as_json: bool) -> None:
-    from .harness_speed import own_speeds  # imports the simulator, so it is loaded lazily
+def _measure_harness(histories: Path | None, as_json: bool) -> None:
+    from .harness_speed import harness_speeds  # imports the simulator, so it is loaded lazily
 
     table = Table(title="speed of the test harness, in CPU time of one process")
     for name in ("what", "measured", "unit", "budget", ""):
         table.add_column(name, justify="right" if name == "measured" else "left")
     with Console(stderr=True).status("measuring"):
-        for speed in own_speeds(histories):
+        for speed in harness_speeds(histories):
             if as_json:
                 click.echo(json.dumps(speed.as_json()))
                 continue

@@ -124,11 +124,19 @@ def compare(
         for number in range(rounds):
             for load in loads:
                 order = names if number % 2 == 0 else names[::-1]
-                _round(order, count, load, operations, seconds, samples, partial(_tell, progress, number + 1))
+                _round(
+                    order,
+                    count,
+                    load,
+                    operations,
+                    seconds,
+                    samples,
+                    partial(_report_round, progress, number + 1),
+                )
         yield from _rows(names, count, loads, operations, samples)
 
 
-def _tell(progress: Callable[[str], None], number: int, text: str) -> None:
+def _report_round(progress: Callable[[str], None], number: int, text: str) -> None:
     progress(f"round {number}: {text}")
 
 
@@ -142,9 +150,11 @@ def _round(
     progress: Callable[[str], None],
 ) -> None:
     """Start a fresh cluster for every target, and run every operation on each of them."""
-    with tempfile.TemporaryDirectory(prefix="tercet-bench-", dir=".") as folder, ExitStack() as stack:
+    with tempfile.TemporaryDirectory(prefix="tercet-bench-", dir=".") as directory, ExitStack() as stack:
         flags = ("--enable-v2",) if operations is V2_OPERATIONS else ()
-        targets = [stack.enter_context(Target(name, count, Path(folder).resolve(), flags)) for name in names]
+        targets = [
+            stack.enter_context(Target(name, count, Path(directory).resolve(), flags)) for name in names
+        ]
         for target in targets:
             _seed(target, operations)
         requests = {o.name: _requests(seconds, load, o, _GUESS.get(load, 20_000.0)) for o in operations}

@@ -22,7 +22,7 @@ _ROUNDS = 5
 
 
 def connection_figures(
-    name: str, connections: int, folder: Path, progress: Callable[[str], None]
+    name: str, connections: int, directory: Path, progress: Callable[[str], None]
 ) -> Iterator[Figure]:
     """Open ``connections`` HTTP/2 connections to one member concurrently, in several rounds.
 
@@ -30,32 +30,32 @@ def connection_figures(
         TargetFailed: The server died or closed a connection.
     """
     raise_open_files_limit()
-    with Target(name, 1, folder) as target:
+    with Target(name, 1, directory) as target:
         progress(f"{name}: {connections:,} connections")
         cpu = target.cpu_seconds()
-        seconds = sorted(trio.run(_come, target, connections) for _ in range(_ROUNDS))
+        seconds = sorted(trio.run(_connect_all, target, connections) for _ in range(_ROUNDS))
         what = f"{connections:,} simultaneous connections"
         yield f"{what}: time to accept all, median", "ms", seconds[_ROUNDS // 2] * 1e3
         yield f"{what}: CPU per connection", "µs", (target.cpu_seconds() - cpu) / _ROUNDS / connections * 1e6
 
 
-async def _come(target: Target, connections: int) -> float:
+async def _connect_all(target: Target, connections: int) -> float:
     world = real_world("crowd", log_level="fatal", environment={})
-    greeting = PREFACE + settings_frame(())
+    preface = PREFACE + settings_frame(())
 
-    async def greet() -> None:
+    async def handshake() -> None:
         connection = await world.net.connect("127.0.0.1", target.leader_port)
-        open_ones.append(connection)
-        await connection.send_all(greeting)
+        opened.append(connection)
+        await connection.send_all(preface)
         if not await connection.receive(1000):
             raise TargetFailed(f"{target.name} closed a new connection")
 
-    open_ones: list[Connection] = []
+    opened: list[Connection] = []
     began = time.monotonic()
     async with trio.open_nursery() as nursery:
         for _ in range(connections):
-            nursery.start_soon(greet)
+            nursery.start_soon(handshake)
     took = time.monotonic() - began
-    for connection in open_ones:
+    for connection in opened:
         connection.close()
     return took

@@ -24,7 +24,7 @@ __all__ = ["main"]
 STEADY_SECONDS = 1.0
 
 
-async def _until_it_leads(db: Client) -> None:
+async def _wait_until_leader(db: Client) -> None:
     """Wait until this member has been the leader for ``STEADY_SECONDS``. On followers this never returns."""
     since = time.monotonic()
     while time.monotonic() - since < STEADY_SECONDS:
@@ -36,13 +36,13 @@ async def _until_it_leads(db: Client) -> None:
 
 async def _drive(db: Client, in_flight: int, seconds: float) -> None:
     """Keep ``in_flight`` calls running for ``seconds``."""
-    answered, before = 0, await db.call(Counter.read)
+    completed, before = 0, await db.call(Counter.read)
 
     async def call() -> None:
-        nonlocal answered
+        nonlocal completed
         while True:
             await db.call(Counter.add, 1)
-            answered += 1
+            completed += 1
 
     print(0.0, flush=True)  # signals the start
     began = time.perf_counter()
@@ -52,28 +52,30 @@ async def _drive(db: Client, in_flight: int, seconds: float) -> None:
                 callers.start_soon(call)
     took = time.perf_counter() - began
     counted = await db.call(Counter.read) - before
-    is_right = answered <= counted <= answered + in_flight  # the last calls were cancelled
+    is_consistent = completed <= counted <= completed + in_flight  # the last calls were cancelled
     print(
-        answered / took if is_right else f"{answered} calls completed, but the counter advanced by {counted}",
+        completed / took
+        if is_consistent
+        else f"{completed} calls completed, but the counter advanced by {counted}",
         flush=True,
     )
 
 
-async def _run(number: int, ports: list[str], in_flight: int, seconds: float, folder: str) -> None:
+async def _run(number: int, ports: list[str], in_flight: int, seconds: float, directory: str) -> None:
     cluster = [f"m{one}=http://127.0.0.1:{port}" for one, port in enumerate(ports)]
     async with tercet.member(
-        f"m{number}", data_dir=f"{folder}/m{number}", machines=[Counter], initial_cluster=cluster,
-        listen_client_urls=f"unix://{folder}/m{number}.sock",
+        f"m{number}", data_dir=f"{directory}/m{number}", machines=[Counter], initial_cluster=cluster,
+        listen_client_urls=f"unix://{directory}/m{number}.sock",
     ) as db:  # fmt: skip
-        await _until_it_leads(db)
+        await _wait_until_leader(db)
         await _drive(db, in_flight, seconds)
         await trio.sleep_forever()
 
 
 def main() -> None:
     """Run a member until the process is killed."""
-    number, ports, in_flight, seconds, folder = sys.argv[1:]
-    trio.run(_run, int(number), ports.split(","), int(in_flight), float(seconds), folder)
+    number, ports, in_flight, seconds, directory = sys.argv[1:]
+    trio.run(_run, int(number), ports.split(","), int(in_flight), float(seconds), directory)
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ from ..checkers.dispatch import check_history
 from ..history.readers import read_history
 from ..history.synthetic import etcd_history
 
-__all__ = ["Speed", "own_speeds"]
+__all__ = ["Speed", "harness_speeds"]
 
 #: With pauses of up to this many ms, 5 clients make the 100 operations per second that the budget assumes.
 _PAUSE_MS = 80
@@ -47,7 +47,7 @@ def _at_most(what: str, measured: float, unit: str, most: float) -> Speed:
     return Speed(what, round(measured, 3), unit, f"<= {most:g}", measured <= most)
 
 
-def own_speeds(histories: Path | None) -> Iterator[Speed]:
+def harness_speeds(histories: Path | None) -> Iterator[Speed]:
     """Measure each component in turn.
 
     Args:
@@ -100,8 +100,8 @@ def _guided() -> Speed:
     return _at_most("revision-guided check, 100,000 operations", spent, "CPU s", 0.5)
 
 
-def _recorded(folder: Path) -> Speed:
-    logs = [path.read_bytes() for path in sorted(folder.glob("jepsen-etcd/*.log"))]
+def _recorded(directory: Path) -> Speed:
+    logs = [path.read_bytes() for path in sorted(directory.glob("jepsen-etcd/*.log"))]
     began = time.process_time()
     for data in logs:
         check_history(read_history(data), core=False)

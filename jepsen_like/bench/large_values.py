@@ -16,7 +16,7 @@ from tercet.net.client.rpc.connection import GrpcConnection
 from tercet.net.dial import Dialer
 from tercet.net.real.world import real_world
 
-from .stalls import beside, large_request, scale_client
+from .stalls import large_request, scale_client, slowest_put_during
 from .targets import Target
 from .watch_lease_scale import Figure
 
@@ -32,25 +32,25 @@ _UNREAD_SECONDS = 5.0
 
 
 def large_value_figures(
-    name: str, values: int, folder: Path, progress: Callable[[str], None]
+    name: str, values: int, directory: Path, progress: Callable[[str], None]
 ) -> Iterator[Figure]:
     """Measure a fresh cluster of 3 members that holds ``values`` values of 500 kB.
 
     Raises:
         TargetFailed, LoadFailed: A server died, or a request failed.
     """
-    with Target(name, 3, folder) as target:
+    with Target(name, 3, directory) as target:
         progress(f"{name}: {values:,} values of 500 kB")
         trio.run(_fill, target.url(""), values)
         what = f"{values:,} values of 500 kB"
         term = target.term()
         read = large_request(target.url("/etcdserverpb.KV/Range"), _EVERYTHING.SerializeToString())
         began = time.monotonic()
-        stalled = trio.run(beside, target.url(""), lambda: [read() for _ in range(_READS)])
+        stalled = trio.run(slowest_put_during, target.url(""), lambda: [read() for _ in range(_READS)])
         yield f"{what}: read {_READS} times", "s", time.monotonic() - began
         yield f"{what}: slowest concurrent put", "ms", stalled * 1e3
         progress(f"{name}: {_UNREAD} unread responses")
-        stalled = trio.run(beside, target.url(""), lambda: trio.run(_never_read, target.url("")))
+        stalled = trio.run(slowest_put_during, target.url(""), lambda: trio.run(_never_read, target.url("")))
         what = f"{_UNREAD} unread responses of {_UNREAD_KEYS * _VALUE_BYTES // 1_000_000} MB"
         yield f"slowest put with {what}", "ms", stalled * 1e3
         yield f"memory with {what}", "MB", target.memory_bytes() / 1e6

@@ -46,15 +46,15 @@ def _drive(counter: Counter, in_flight: int, seconds: float) -> None:
     """Keep ``in_flight`` calls running for ``seconds``."""
     done = threading.Event()
     errors: list[int] = []
-    answered = 0
+    completed = 0
 
     def finished(result: object, error: int) -> None:
-        nonlocal answered
+        nonlocal completed
         if error:  # an exception here would be lost in PySyncObj's thread
             errors.append(error)
             done.set()
         elif not done.is_set():
-            answered += 1
+            completed += 1
             counter.add(1, callback=finished)
 
     print(0.0, flush=True)  # signals the start
@@ -64,7 +64,7 @@ def _drive(counter: Counter, in_flight: int, seconds: float) -> None:
     done.wait(seconds)
     done.set()
     took = time.perf_counter() - began
-    print(f"a call failed with reason {errors[0]}" if errors else answered / took, flush=True)
+    print(f"a call failed with reason {errors[0]}" if errors else completed / took, flush=True)
 
 
 def main() -> None:

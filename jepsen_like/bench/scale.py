@@ -26,9 +26,9 @@ from .connections import connection_figures
 from .h2load import Load, run_h2load
 from .large_values import large_value_figures
 from .payloads import VALUE_BYTES, grpc_frame
-from .stalls import deletion_figures, fill, large_request, longest_put, reading_figures, scale_client
+from .stalls import deletion_figures, fill, large_request, reading_figures, scale_client, slowest_put
 from .targets import Target
-from .v2_watchers import waiter_figures
+from .v2_watchers import v2_watcher_figures
 from .watch_lease_scale import Figure, lease_figures, watcher_figures
 
 __all__ = ["PARTS", "ScaleRow", "measure_scale"]
@@ -37,7 +37,7 @@ _PREFIX = b"/scale/"
 _LEASED = 100_000  # keys on one lease
 _STALL_SECONDS = 15.0  # how long the client keeps writing after the compaction request
 _RESTART_SECONDS = 120.0
-_PATIENCE_SECONDS = 1_800.0  # allows for a busy host
+_TIMEOUT_SECONDS = 1_800.0  # allows for a busy host
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,14 +71,16 @@ def measure_scale(
         count = counts.get(part, 0)
         columns = []
         for name in targets:
-            with tempfile.TemporaryDirectory(prefix="tercet-scale-", dir=".") as folder:
-                columns.append(list(measure(name, count, Path(folder).resolve(), progress)) if count else [])
+            with tempfile.TemporaryDirectory(prefix="tercet-scale-", dir=".") as directory:
+                columns.append(
+                    list(measure(name, count, Path(directory).resolve(), progress)) if count else []
+                )
         for rows in zip(*columns, strict=True):
             yield ScaleRow(rows[0][0], rows[0][1], tuple(round(row[2], 3) for row in rows))
 
 
-def _figures(name: str, keys: int, folder: Path, progress: Callable[[str], None]) -> Iterator[Figure]:
-    with Target(name, 1, folder) as target:
+def _figures(name: str, keys: int, directory: Path, progress: Callable[[str], None]) -> Iterator[Figure]:
+    with Target(name, 1, directory) as target:
         progress(f"{name}: filling {keys:,} keys")
         what = f"filling {keys:,} keys of {VALUE_BYTES} bytes"
         yield from _timed(target, what, lambda: trio.run(fill, target.url(""), _PREFIX, keys))
@@ -99,10 +101,10 @@ def _figures(name: str, keys: int, folder: Path, progress: Callable[[str], None]
         progress(f"{name}: putting {keys:,} revisions")
         put = grpc_frame(rpc.PutRequest(key=_PREFIX + b"hot", value=b"v" * VALUE_BYTES).SerializeToString())
         path = target.url("/etcdserverpb.KV/Put")
-        run_h2load(path, put, Load(16, 16), keys, timeout_seconds=_PATIENCE_SECONDS)
+        run_h2load(path, put, Load(16, 16), keys, timeout_seconds=_TIMEOUT_SECONDS)
         progress(f"{name}: compacting")
-        quiet, stalled = trio.run(_compact, target.url(""))
-        yield "slowest put before the compaction", "ms", quiet * 1e3
+        baseline, stalled = trio.run(_compact, target.url(""))
+        yield "slowest put before the compaction", "ms", baseline * 1e3
         yield f"slowest put while {keys:,} revisions are compacted", "ms", stalled * 1e3
         yield "memory after the compaction", "MB", target.memory_bytes() / 1e6
         progress(f"{name}: deleting")
@@ -120,10 +122,10 @@ def _timed(target: Target, what: str, work: Callable[[], object]) -> Iterator[Fi
 async def _compact(endpoint: str) -> tuple[float, float]:
     """Return the slowest put before and during a full compaction, in seconds."""
     async with scale_client(endpoint) as client:
-        before = await longest_put(client, 5.0)
+        before = await slowest_put(client, 5.0)
         revision = (await client.get(_PREFIX + b"hot")).header.revision
         await client.compact(revision, timeout=60.0)
-        after = await longest_put(client, _STALL_SECONDS)
+        after = await slowest_put(client, _STALL_SECONDS)
     return before, after
 
 
@@ -134,5 +136,5 @@ PARTS: Final[Mapping[str, Callable[[str, int, Path, Callable[[str], None]], Iter
     "leases": lease_figures,
     "connections": connection_figures,
     "large_values": large_value_figures,
-    "v2_watchers": waiter_figures,
+    "v2_watchers": v2_watcher_figures,
 }

@@ -28,22 +28,22 @@ from .targets import Target
 from .watch_lease_scale import Figure
 
 __all__ = [
-    "beside",
     "deletion_figures",
     "fill",
     "large_request",
-    "longest_put",
     "reading_figures",
     "scale_client",
+    "slowest_put",
+    "slowest_put_during",
 ]
 
-_BESIDE = b"/beside"
+_PROBE_KEY = b"/beside"
 _VALUE = b"v" * VALUE_BYTES
-_IN_ONE = 100  # puts per transaction while filling
+_PUTS_PER_TXN = 100  # puts per transaction while filling
 _FILLERS = 8
 _WINDOW_BITS = 30  # HTTP/2 window of the client that reads everything
 _LEASE_ID = 4711
-_PATIENCE_SECONDS = 1_800.0
+_TIMEOUT_SECONDS = 1_800.0
 
 
 def scale_client(endpoint: str) -> RpcClient:
@@ -56,8 +56,8 @@ async def fill(endpoint: str, prefix: bytes, keys: int, lease: int = 0) -> None:
     """Write ``keys`` keys, 100 per transaction, from several concurrent tasks."""
 
     async def part(client: RpcClient, first: int) -> None:
-        for start in range(first * _IN_ONE, keys, _FILLERS * _IN_ONE):
-            numbers = range(start, min(start + _IN_ONE, keys))
+        for start in range(first * _PUTS_PER_TXN, keys, _FILLERS * _PUTS_PER_TXN):
+            numbers = range(start, min(start + _PUTS_PER_TXN, keys))
             await client.txn(success=[Put(prefix + b"%09d" % number, _VALUE, lease) for number in numbers])
 
     async with scale_client(endpoint) as client, trio.open_nursery() as nursery:
@@ -65,22 +65,22 @@ async def fill(endpoint: str, prefix: bytes, keys: int, lease: int = 0) -> None:
             nursery.start_soon(part, client, first)
 
 
-async def longest_put(client: RpcClient, seconds: float) -> float:
+async def slowest_put(client: RpcClient, seconds: float) -> float:
     """Write sequentially for ``seconds``, and return the latency of the slowest put in seconds."""
     longest, end = 0.0, trio.current_time() + seconds
     while trio.current_time() < end:
         began = trio.current_time()
         with suppress(OutcomeUnknown):  # a server timeout counts with the time that it took
-            await client.put(_BESIDE, _VALUE)
+            await client.put(_PROBE_KEY, _VALUE)
         longest = max(longest, trio.current_time() - began)
     return longest
 
 
-async def beside(endpoint: str, work: Callable[[], object]) -> float:
+async def slowest_put_during(endpoint: str, work: Callable[[], object]) -> float:
     """Return the latency of the slowest put, in seconds, while ``work`` runs in a thread."""
     longest = 0.0
     async with scale_client(endpoint) as client, trio.open_nursery() as nursery:
-        await client.put(_BESIDE, b"")  # establishes the connection
+        await client.put(_PROBE_KEY, b"")  # establishes the connection
         done = trio.Event()
 
         async def run() -> None:
@@ -89,7 +89,7 @@ async def beside(endpoint: str, work: Callable[[], object]) -> float:
 
         nursery.start_soon(run)
         while not done.is_set():
-            longest = max(longest, await longest_put(client, 0.05))
+            longest = max(longest, await slowest_put(client, 0.05))
     return longest
 
 
@@ -105,13 +105,15 @@ def reading_figures(target: Target, prefix: bytes) -> Iterator[Figure]:
     }
     for what, (method, message) in requests.items():
         began = time.monotonic()
-        stalled = trio.run(beside, target.url(""), large_request(target.url(f"/{method}"), message))
+        stalled = trio.run(
+            slowest_put_during, target.url(""), large_request(target.url(f"/{method}"), message)
+        )
         yield f"all keys {what}, with concurrent puts", "s", time.monotonic() - began
         yield f"slowest put while all keys are {what}", "ms", stalled * 1e3
-    stalled = trio.run(beside, target.url(""), lambda: _read_json(target, everything))
+    stalled = trio.run(slowest_put_during, target.url(""), lambda: _read_json(target, everything))
     yield "slowest put while all keys are read as JSON", "ms", stalled * 1e3
     path = target.url("/etcdserverpb.Maintenance/Defragment")
-    stalled = trio.run(beside, target.url(""), large_request(path, b""))
+    stalled = trio.run(slowest_put_during, target.url(""), large_request(path, b""))
     yield "slowest put while the file is defragmented", "ms", stalled * 1e3
 
 
@@ -122,11 +124,11 @@ def deletion_figures(target: Target, prefix: bytes, leased: int) -> Iterator[Fig
     trio.run(fill, target.url(""), b"/leased/", leased, _LEASE_ID)
     revoke = rpc.LeaseRevokeRequest(ID=_LEASE_ID).SerializeToString()
     path = target.url("/etcdserverpb.Lease/LeaseRevoke")
-    stalled = trio.run(beside, target.url(""), large_request(path, revoke))
+    stalled = trio.run(slowest_put_during, target.url(""), large_request(path, revoke))
     yield f"slowest put while a lease with {leased:,} keys is revoked", "ms", stalled * 1e3
     delete = rpc.DeleteRangeRequest(key=prefix, range_end=prefix[:-1] + b"0").SerializeToString()
     path = target.url("/etcdserverpb.KV/DeleteRange")
-    stalled = trio.run(beside, target.url(""), large_request(path, delete))
+    stalled = trio.run(slowest_put_during, target.url(""), large_request(path, delete))
     yield "slowest put while all keys are deleted", "ms", stalled * 1e3
 
 
@@ -134,7 +136,7 @@ def large_request(path: str, message: bytes) -> Callable[[], object]:
     """Return a function that sends one request whose response may be large."""
     body = grpc_frame(message)
     return lambda: run_h2load(
-        path, body, Load(1, 1), 1, timeout_seconds=_PATIENCE_SECONDS, window_bits=_WINDOW_BITS
+        path, body, Load(1, 1), 1, timeout_seconds=_TIMEOUT_SECONDS, window_bits=_WINDOW_BITS
     )
 
 

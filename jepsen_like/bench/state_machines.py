@@ -35,12 +35,12 @@ from .targets import Target, TargetFailed, cpu_seconds
 __all__ = ["MachineRow", "measure_machines"]
 
 _MEMBERS: Final = 3
-_CALLS_A_SECOND: Final = 15_000.0  # estimated throughput, used to size the runs
-_CALLS_OF_ONE: Final = 1_000.0  # the same estimate per in-flight call
-_PATIENCE: Final = 60.0
-_CALLS_PATIENCE: Final = 300.0  # for all calls of the Python client
+_CALLS_PER_SECOND: Final = 15_000.0  # estimated throughput, used to size the runs
+_CALLS_PER_CALLER: Final = 1_000.0  # the same estimate per in-flight call
+_TIMEOUT_SECONDS: Final = 60.0
+_CALLS_TIMEOUT_SECONDS: Final = 300.0  # for all calls of the Python client
 _PATH: Final = "/tercetpb.Machines/Call"
-_PLACE: Final = "tercet.jepsen_like.bench.counter:Counter"
+_COUNTER_CLASS: Final = "tercet.jepsen_like.bench.counter:Counter"
 
 
 class MachineRow(NamedTuple):
@@ -72,22 +72,24 @@ def measure_machines(
         LoadFailed, TargetFailed: A process did not respond, or the counter has the wrong value.
     """
     in_flight = load.connections * load.streams
-    calls = max(4 * in_flight, int(seconds * min(_CALLS_A_SECOND, _CALLS_OF_ONE * in_flight)))
+    calls = max(4 * in_flight, int(seconds * min(_CALLS_PER_SECOND, _CALLS_PER_CALLER * in_flight)))
     found: dict[str, list[_Sample]] = {}
     for number in range(1, rounds + 1):
-        with tempfile.TemporaryDirectory(prefix="tercet-bench-", dir=".") as folder:
+        with tempfile.TemporaryDirectory(prefix="tercet-bench-", dir=".") as directory:
             progress(f"round {number}: tercet")
-            with Target("tercet", _MEMBERS, Path(folder).resolve(), ("--machine", _PLACE)) as target:
-                for what, measure, times in _WAYS[:: 1 if number % 2 else -1]:
+            with Target(
+                "tercet", _MEMBERS, Path(directory).resolve(), ("--machine", _COUNTER_CLASS)
+            ) as target:
+                for what, measure, times in _VARIANTS[:: 1 if number % 2 else -1]:
                     before = target.cpu_seconds()
                     measured = measure(target, load, times * calls)
                     cpu_us = (target.cpu_seconds() - before) / (times * calls) * 1e6 + measured.cpu_us
                     found.setdefault(what, []).append(_Sample(measured.throughput, cpu_us))
             for what, program in _PROGRAMS.items():
                 progress(f"round {number}: {what}")
-                more = (str(in_flight), str(seconds), str(Path(folder).resolve()))
-                found.setdefault(what, []).append(_from_inside(program, more, seconds))
-    for what in (*(name for name, _, _ in _WAYS), *_PROGRAMS):
+                more = (str(in_flight), str(seconds), str(Path(directory).resolve()))
+                found.setdefault(what, []).append(_measure_embedded(program, more, seconds))
+    for what in (*(name for name, _, _ in _VARIANTS), *_PROGRAMS):
         pairs = zip(found[what], found["Put"], strict=True)
         yield MachineRow(
             what,
@@ -117,10 +119,10 @@ def _call_through_one(target: Target, load: Load, calls: int) -> _Sample:
 def _call(target: Target, load: Load, calls: int) -> _Sample:
     """Call from tasks that use ``tercet.connect`` and ``Client.call``, like an application."""
     endpoint = f"127.0.0.1:{target.leader_port}"
-    words = [sys.executable, "-m", "tercet.jepsen_like.bench.counter_clients", endpoint]
-    words += map(str, (load.connections, load.streams, calls))
+    argv = [sys.executable, "-m", "tercet.jepsen_like.bench.counter_clients", endpoint]
+    argv += map(str, (load.connections, load.streams, calls))
     with _counting(target, calls):
-        done = subprocess.run(words, capture_output=True, text=True, timeout=_CALLS_PATIENCE)
+        done = subprocess.run(argv, capture_output=True, text=True, timeout=_CALLS_TIMEOUT_SECONDS)
     if done.returncode:
         raise LoadFailed(f"the Python client failed: {done.stderr}")
     return _Sample(*map(float, done.stdout.split()))
@@ -137,7 +139,7 @@ def _counting(target: Target, calls: int) -> Iterator[None]:
 
 
 #: Each variant's name, function and call multiplier; faster variants need more calls for the same duration.
-_WAYS: Final = (
+_VARIANTS: Final = (
     ("Put", _put, 1),
     ("Counter.add", _add, 1),
     ("db.call(Counter.add)", _call, 3),
@@ -147,8 +149,8 @@ _WAYS: Final = (
 
 def _value(target: Target) -> int:
     endpoint = f"127.0.0.1:{target.leader_port}"
-    words = [sys.executable, "-m", "tercet.net.cli.ctl", "--endpoints", endpoint, "call", "counter.read"]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=_PATIENCE)
+    argv = [sys.executable, "-m", "tercet.net.cli.ctl", "--endpoints", endpoint, "call", "counter.read"]
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=_TIMEOUT_SECONDS)
     if done.returncode:
         raise TargetFailed(f"failed to read the counter: {done.stderr}")
     return int(json.loads(done.stdout))
@@ -162,14 +164,14 @@ if find_spec("pysyncobj") is not None:
     _PROGRAMS["PySyncObj"] = (str(Path(__file__).with_name("pysyncobj_counter.py")),)
 
 
-def _from_inside(program: Sequence[str], more: Sequence[str], seconds: float) -> _Sample:
+def _measure_embedded(program: Sequence[str], more: Sequence[str], seconds: float) -> _Sample:
     """Start 3 embedded members whose leader calls the counter for ``seconds``."""
     with ExitStack() as stack, selectors.DefaultSelector() as selector:
         ports = ",".join(map(str, held_ports(_MEMBERS, stack)))
         members = []
         for number in range(_MEMBERS):
-            words = [sys.executable, *program, str(number), ports, *more]
-            process = subprocess.Popen(words, stdout=subprocess.PIPE, text=True)
+            argv = [sys.executable, *program, str(number), ports, *more]
+            process = subprocess.Popen(argv, stdout=subprocess.PIPE, text=True)
             stack.callback(_kill, process)
             selector.register(process.stdout, selectors.EVENT_READ)  # type: ignore[arg-type]
             members.append(process)
@@ -182,9 +184,9 @@ def _from_inside(program: Sequence[str], more: Sequence[str], seconds: float) ->
 
 def _next_number(selector: selectors.BaseSelector) -> float:
     """Return the next number that the leader prints."""
-    ready = selector.select(_PATIENCE)
+    ready = selector.select(_TIMEOUT_SECONDS)
     if not ready:
-        raise TargetFailed(f"the members printed nothing for {_PATIENCE:.0f} s")
+        raise TargetFailed(f"the members printed nothing for {_TIMEOUT_SECONDS:.0f} s")
     line = ready[0][0].fileobj.readline().strip()  # type: ignore[union-attr]
     try:
         return float(line)

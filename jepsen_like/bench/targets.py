@@ -26,13 +26,13 @@ COMMANDS: dict[str, tuple[str, ...]] = {
     "etcd": ("etcd",),
 }
 
-_TICKS_A_SECOND = os.sysconf("SC_CLK_TCK")
+_TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 
 
 def cpu_seconds(pid: int) -> float:
     """Return the user and system CPU time that a process has used."""
     fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
-    return (int(fields[11]) + int(fields[12])) / _TICKS_A_SECOND
+    return (int(fields[11]) + int(fields[12])) / _TICKS_PER_SECOND
 
 
 class TargetFailed(RuntimeError):
@@ -42,12 +42,12 @@ class TargetFailed(RuntimeError):
 class Target:
     """A cluster of one server program. It is a context manager that stops its processes at exit."""
 
-    def __init__(self, name: str, members: int, folder: Path, flags: Sequence[str] = ()) -> None:
+    def __init__(self, name: str, members: int, directory: Path, flags: Sequence[str] = ()) -> None:
         self.name = name
         self.flags = flags  # extra flags for every member
         self.members = members
-        self.folder = folder / f"{name.replace('/', '_').replace(' ', '_')}-{members}"
-        self.folder.mkdir(parents=True)
+        self.directory = directory / f"{name.replace('/', '_').replace(' ', '_')}-{members}"
+        self.directory.mkdir(parents=True)
         self._held = ExitStack()
         ports = held_ports(2 * members, self._held)
         self.client_ports, self.peer_ports = ports[:members], ports[members:]
@@ -74,12 +74,12 @@ class Target:
         cluster = ",".join(f"m{i}=http://127.0.0.1:{port}" for i, port in enumerate(self.peer_ports))
         argv = [
             *COMMANDS.get(self.name, shlex.split(self.name)),
-            "--name", f"m{number}", "--data-dir", str(self.folder / f"m{number}"),
+            "--name", f"m{number}", "--data-dir", str(self.directory / f"m{number}"),
             "--listen-client-urls", client, "--advertise-client-urls", client,
             "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
             "--initial-cluster", cluster, "--initial-cluster-token", "bench", *self.flags,
         ]  # fmt: skip
-        with open(self.folder / f"m{number}.log", "ab") as log:
+        with open(self.directory / f"m{number}.log", "ab") as log:
             self.processes.append(subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log))
 
     def _wait_ready(self, seconds: float = 90.0) -> None:
@@ -92,7 +92,7 @@ class Target:
         self._find_leader()
 
     def _log_tail(self, number: int) -> str:
-        return "\n".join((self.folder / f"m{number}.log").read_text(errors="replace").splitlines()[-8:])
+        return "\n".join((self.directory / f"m{number}.log").read_text(errors="replace").splitlines()[-8:])
 
     def _find_leader(self) -> None:
         for port in self.client_ports:
@@ -116,8 +116,8 @@ class Target:
 
     def v2_index(self) -> int:
         """Return the index of the leader's v2 store."""
-        with urlopen(self.url("/v2/keys"), timeout=10) as answer:
-            return int(answer.headers["X-Etcd-Index"])
+        with urlopen(self.url("/v2/keys"), timeout=10) as response:
+            return int(response.headers["X-Etcd-Index"])
 
     def cpu_seconds(self) -> float:
         """Return the user and system CPU time of all members."""

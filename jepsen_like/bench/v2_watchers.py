@@ -20,10 +20,10 @@ from tercet.net.world import Connection
 from .targets import Target, TargetFailed
 from .watch_lease_scale import Figure
 
-__all__ = ["waiter_figures"]
+__all__ = ["v2_watcher_figures"]
 
 _EVENTS: Final = 10
-_PATIENCE_SECONDS: Final = 60.0
+_TIMEOUT_SECONDS: Final = 60.0
 _HEAD_END: Final = b"\r\n\r\n"
 _BODY_END: Final = b"\r\n0\r\n\r\n"
 _WAIT: Final = b"GET /v2/keys/awaited?wait=true HTTP/1.1\r\nHost: localhost\r\n\r\n"
@@ -33,8 +33,8 @@ _PUT: Final = (
 )
 
 
-def waiter_figures(
-    name: str, waiters: int, folder: Path, progress: Callable[[str], None]
+def v2_watcher_figures(
+    name: str, waiters: int, directory: Path, progress: Callable[[str], None]
 ) -> Iterator[Figure]:
     """Measure one member with ``waiters`` watchers.
 
@@ -42,7 +42,7 @@ def waiter_figures(
         TargetFailed: The server died or ended a response early.
     """
     raise_open_files_limit()
-    with Target(name, 1, folder, ("--enable-v2",)) as target:
+    with Target(name, 1, directory, ("--enable-v2",)) as target:
         progress(f"{name}: {waiters:,} v2 watchers")
         cpu = target.cpu_seconds()
         delays = trio.run(_wait_and_put, target, waiters)
@@ -58,12 +58,12 @@ async def _wait_and_put(target: Target, waiters: int) -> list[float]:
     delays = []
     connections = [await world.net.connect("127.0.0.1", target.leader_port) for _ in range(waiters + 1)]
     putting, *waiting = connections
-    with trio.fail_after(_PATIENCE_SECONDS):
+    with trio.fail_after(_TIMEOUT_SECONDS):
         for _ in range(_EVENTS):
-            await _everybody(waiting, _ask)
+            await _for_each(waiting, _start_watch)
             began = time.monotonic()
             await putting.send_all(_PUT)
-            await _everybody(waiting, _told)
+            await _for_each(waiting, _receive_event)
             delays.append(time.monotonic() - began)
             await putting.receive(65536)
     for connection in connections:
@@ -71,23 +71,23 @@ async def _wait_and_put(target: Target, waiters: int) -> list[float]:
     return delays
 
 
-async def _everybody(connections: list[Connection], act: Callable[[Connection], object]) -> None:
+async def _for_each(connections: list[Connection], act: Callable[[Connection], object]) -> None:
     async with trio.open_nursery() as nursery:
         for connection in connections:
             nursery.start_soon(act, connection)  # type: ignore[arg-type]
 
 
-async def _ask(connection: Connection) -> None:
+async def _start_watch(connection: Connection) -> None:
     """Start a long poll and wait for the response headers, which arrive immediately."""
     await connection.send_all(_WAIT)
-    await _until(connection, _HEAD_END)
+    await _read_until(connection, _HEAD_END)
 
 
-async def _told(connection: Connection) -> None:
-    await _until(connection, _BODY_END)
+async def _receive_event(connection: Connection) -> None:
+    await _read_until(connection, _BODY_END)
 
 
-async def _until(connection: Connection, end: bytes) -> None:
+async def _read_until(connection: Connection, end: bytes) -> None:
     data = b""
     while not data.endswith(end):
         more = await connection.receive(65536)

@@ -31,38 +31,38 @@ __all__ = ["Figure", "lease_figures", "watcher_figures"]
 Figure: TypeAlias = tuple[str, str, float]
 
 _PREFIX = b"/crowd/"
-_ON_A_STREAM = 200
+_WATCHERS_PER_STREAM = 200
 _EVENTS = 10
 _LEASE_SECONDS = 36_000
 _RESTART_SECONDS = 120.0
 
 
 def watcher_figures(
-    name: str, watchers: int, folder: Path, progress: Callable[[str], None]
+    name: str, watchers: int, directory: Path, progress: Callable[[str], None]
 ) -> Iterator[Figure]:
     """Measure a fresh member with ``watchers`` watchers on one prefix.
 
     Raises:
         TargetFailed: The server died.
     """
-    with Target(name, 1, folder) as target:
+    with Target(name, 1, directory) as target:
         progress(f"{name}: {watchers:,} watchers")
         before = target.memory_bytes()
-        crowd = _Crowd(watchers)
-        trio.run(crowd.watch, target)
+        watcher_set = _WatcherSet(watchers)
+        trio.run(watcher_set.watch, target)
         what = f"{watchers:,} watchers of one prefix"
-        yield f"{what}: all created", "s", crowd.created_seconds
-        yield f"{what}: memory", "MB", (crowd.memory - before) / 1e6
-        yield f"{what}: put to last delivery, median", "ms", statistics.median(crowd.delays) * 1e3
-        yield f"{what}: CPU per event", "µs", crowd.cpu_seconds / (_EVENTS * watchers) * 1e6
+        yield f"{what}: all created", "s", watcher_set.created_seconds
+        yield f"{what}: memory", "MB", (watcher_set.memory - before) / 1e6
+        yield f"{what}: put to last delivery, median", "ms", statistics.median(watcher_set.delays) * 1e3
+        yield f"{what}: CPU per event", "µs", watcher_set.cpu_seconds / (_EVENTS * watchers) * 1e6
 
 
-class _Crowd:
+class _WatcherSet:
     """The watchers and their measurements."""
 
     def __init__(self, watchers: int) -> None:
         self._watchers = watchers
-        self._answers = 0  # messages received so far
+        self._responses = 0  # messages received so far
         self._wanted = 0
         self._reached = trio.Event()
         self.created_seconds = self.cpu_seconds = 0.0
@@ -95,40 +95,42 @@ class _Crowd:
         request = rpc.WatchRequest(create_request=create).SerializeToString()
         self._expect(self._watchers)
         connection = await client.connection()
-        for first in range(0, self._watchers, _ON_A_STREAM):
+        for first in range(0, self._watchers, _WATCHERS_PER_STREAM):
             call = connection.start("/etcdserverpb.Watch/Watch")
             nursery.start_soon(self._count, call)
-            for _ in range(min(_ON_A_STREAM, self._watchers - first)):
+            for _ in range(min(_WATCHERS_PER_STREAM, self._watchers - first)):
                 call.send(request)
             await trio.lowlevel.checkpoint()
         await self._reached.wait()
 
-    def _expect(self, answers: int) -> None:
-        self._wanted = self._answers + answers
+    def _expect(self, responses: int) -> None:
+        self._wanted = self._responses + responses
         self._reached = trio.Event()
 
     async def _count(self, call: Call) -> None:
         while await call.receive() is not None:
-            self._answers += 1
-            if self._answers == self._wanted:
+            self._responses += 1
+            if self._responses == self._wanted:
                 self._reached.set()
 
 
-def lease_figures(name: str, leases: int, folder: Path, progress: Callable[[str], None]) -> Iterator[Figure]:
+def lease_figures(
+    name: str, leases: int, directory: Path, progress: Callable[[str], None]
+) -> Iterator[Figure]:
     """Measure a fresh member with ``leases`` leases.
 
     Raises:
         TargetFailed, LoadFailed: The server died, or a request failed.
     """
-    with Target(name, 1, folder) as target:
+    with Target(name, 1, directory) as target:
         progress(f"{name}: {leases:,} leases")
         before = target.memory_bytes()
         body = grpc_frame(rpc.LeaseGrantRequest(TTL=_LEASE_SECONDS).SerializeToString())
         granted = run_h2load(target.url("/etcdserverpb.Lease/LeaseGrant"), body, Load(16, 16), leases)
         yield f"{leases:,} leases: granted in", "s", granted.seconds
         yield f"{leases:,} leases: memory", "MB", (target.memory_bytes() - before) / 1e6
-        asked = run_h2load(target.url("/etcdserverpb.Lease/LeaseLeases"), grpc_frame(b""), Load(1, 1), 1)
-        yield f"{leases:,} leases: listed in", "ms", asked.seconds * 1e3
+        listed = run_h2load(target.url("/etcdserverpb.Lease/LeaseLeases"), grpc_frame(b""), Load(1, 1), 1)
+        yield f"{leases:,} leases: listed in", "ms", listed.seconds * 1e3
         progress(f"{name}: restarting with {leases:,} leases")
         began = time.monotonic()
         target.restart(_RESTART_SECONDS)

@@ -12,34 +12,42 @@ from typing import Any
 import click
 import msgspec
 
-from tercet.sim.commands import parse_seeds, tell_faults
-from tercet.sim.faults.catalog import describe_schedule, kinds_named
+from tercet.sim.commands import list_faults_callback, parse_seeds
+from tercet.sim.faults.catalog import describe_schedule, parse_kinds
 from tercet.sim.output_files import OutputFile
 
 from ..checkers.verdict import EXIT_CODES, Status
 from ..mutations.commands import zoo
 from ..real.commands import real
-from ..real.external_cluster import endpoints_named, require_observable, run_observing
+from ..real.external_cluster import parse_endpoints, require_observable, run_observing
 from ..real.processes import NeverStarted
-from ..real.runner import require_possible, run_against
-from ..real.shrink import TRIES, shrink_for_real
+from ..real.runner import require_supported, run_against
+from ..real.shrink import TRIES, shrink_on_processes
 from ..workloads.features.registry import FEATURES, features_named
-from ..workloads.kv import PROFILES
+from ..workloads.kv import WORKLOADS
 from ..workloads.user import load_workload
-from .dedupe import causes_of
+from .dedupe import group_by_cause
 from .guided import GuidedSearch
-from .line_coverage import LineTracer, write_unvisited
-from .plan import Plan, RunResult, mutation_named, run_plan, written_out
+from .line_coverage import LineTracer, write_uncovered
+from .plan import Plan, RunResult, mutation_named, resolve_plan, run_plan
 from .pool import NoWorkers
-from .progress import Bar, cause_lines, echo_json, reach_lines, show_failure, summary_lines, tell_valid
+from .progress import (
+    ProgressBar,
+    cause_lines,
+    coverage_lines,
+    echo_json,
+    show_failure,
+    summary_lines,
+    valid_line,
+)
 from .runner import Summary, can_shrink, run_campaign, shrink_run
 from .scenarios import scenarios_named
-from .store import load_outcomes, load_plan, load_run, save_run, story, unused
+from .store import describe_run, load_outcomes, load_plan, load_run, save_run, unused_path
 from .trust import NODES_MAX, require_trusted
 
 __all__ = ["campaign"]
 
-_FOLDER = click.Path(path_type=Path)
+_DIRECTORY = click.Path(path_type=Path)
 _TRUST = click.option(
     "--trust", "trusted", multiple=True, metavar="VALUE",
     help="Allow this command, Python file or endpoint of the plan; repeatable. Code runs as your user.",
@@ -61,7 +69,7 @@ campaign.add_command(real)
 campaign.add_command(zoo)
 
 
-class _Order(msgspec.Struct, frozen=True):
+class _RunOptions(msgspec.Struct, frozen=True):
     """The options of ``campaign run``."""
 
     seeds: str | None
@@ -85,7 +93,7 @@ class _Order(msgspec.Struct, frozen=True):
     folder: Path | None
     as_json: bool
 
-    def chosen(self) -> range:
+    def validated_seeds(self) -> range:
         """Validate the options and return the seeds.
 
         Raises:
@@ -103,12 +111,12 @@ class _Order(msgspec.Struct, frozen=True):
             if self.endpoints:
                 require_observable(next(self.plans(range(1))))
             elif self.against:
-                require_possible(next(self.plans(range(1))))
+                require_supported(next(self.plans(range(1))))
             if self.faults.startswith("scenarios"):
                 scenarios_named(self.faults)
             else:
-                kinds_named(self.faults)
-            return parse_seeds(self.seeds) if self.seeds else _drawn_seeds()
+                parse_kinds(self.faults)
+            return parse_seeds(self.seeds) if self.seeds else _random_seeds()
         except ValueError as error:
             raise click.UsageError(str(error)) from error
 
@@ -125,23 +133,23 @@ class _Order(msgspec.Struct, frozen=True):
                 features=features_named(self.features),
                 mutation=self.mutation,
                 against=self.against,
-                endpoints=endpoints_named(self.endpoints),
+                endpoints=parse_endpoints(self.endpoints),
                 ignore_progress=self.ignore_progress,
             )
 
-    def steered(self, seeds: range) -> Iterable[Plan]:
+    def guided_plans(self, seeds: range) -> Iterable[Plan]:
         """Return coverage-guided plans, or plain ones if the options fix the faults or use real processes."""
         if not self.steer or self.faults != "all" or self.against or self.endpoints:
             return self.plans(seeds)
         return GuidedSearch(self.plans(seeds), ("profile",) if self.workload else ())
 
-    def new_folder(self, seeds: range) -> Path:
+    def default_directory(self, seeds: range) -> Path:
         """Return an unused default directory for failing runs."""
         program = Path(shlex.split(self.against)[0]).name if self.against else ""
         name = self.mutation or program or ("observed" if self.endpoints else "simulated")
-        return unused(Path("runs", f"{name}-{seeds.start}-{seeds.stop - 1}"))
+        return unused_path(Path("runs", f"{name}-{seeds.start}-{seeds.stop - 1}"))
 
-    def is_over(self, outcome: RunResult, spent: float) -> bool:
+    def should_stop(self, outcome: RunResult, spent: float) -> bool:
         """Return whether the campaign should stop after this result."""
         late = self.minutes is not None and spent > self.minutes * 60
         return late or (self.first and outcome.verdict == "invalid")
@@ -149,7 +157,7 @@ class _Order(msgspec.Struct, frozen=True):
 
 def _require_workload(name: str) -> None:
     """Raise ``ValueError`` if the workload is unknown or its file is not a valid workload."""
-    written_out(Plan(seed=0, profile=name, schedule=()))
+    resolve_plan(Plan(seed=0, profile=name, schedule=()))
     if name.endswith(".py"):
         load_workload(name)
 
@@ -169,10 +177,10 @@ def _nodes(text: str) -> list[int]:
 @click.option("--nodes", default="3,5", show_default=True, help="Cluster sizes, used round-robin.")
 @click.option("--seconds", type=click.FloatRange(min=0.1), default=8.0, show_default=True,
               help="Duration of faults: virtual time, or wall time for real processes.")  # fmt: skip
-@click.option("--faults", default="all", show_default=True, callback=tell_faults,
+@click.option("--faults", default="all", show_default=True, callback=list_faults_callback,
               help="all, none, scenarios, scenarios:NAME, or kinds, families; '?' lists them.")  # fmt: skip
 @click.option("--workload", metavar="NAME|FILE.py",
-              help=f"{', '.join(PROFILES)}, or your own file. Default: chosen by the seed.")  # fmt: skip
+              help=f"{', '.join(WORKLOADS)}, or your own file. Default: chosen by the seed.")  # fmt: skip
 @click.option("--features", metavar="NAMES", default="",
               help=f"Feature workloads: {', '.join(FEATURES)}, all, none. Default: random.")  # fmt: skip
 @click.option("--mutation", default="", help="Plant a known bug, e.g. ack-before-fsync.")
@@ -199,7 +207,7 @@ def _nodes(text: str) -> list[int]:
               help="Do not check watch progress notifications (buggy in old etcd versions).")  # fmt: skip
 @click.option("--shrink", "shrink_first", type=click.IntRange(min=0), default=1, show_default=True,
               help="Number of failures to shrink, each with a different cause.")  # fmt: skip
-@click.option("--folder", type=_FOLDER, help="Directory for failing runs. [default: runs/NAME]")
+@click.option("--folder", type=_DIRECTORY, help="Directory for failing runs. [default: runs/NAME]")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line, the summary last.")
 def run(**options: Any) -> None:
     """Run seeds. Exit code 0: all valid; 1: at least one failed; 2: unknown or not run.
@@ -208,68 +216,75 @@ def run(**options: Any) -> None:
     history, the fault schedule, a trace and the replay command. The summary groups failures by cause. The
     simplest failure is shrunk to a short schedule, which is saved next to it.
     """
-    order = _Order(**options)
-    seeds = order.chosen()
-    folder = order.folder or order.new_folder(seeds)
+    run_options = _RunOptions(**options)
+    seeds = run_options.validated_seeds()
+    folder = run_options.folder or run_options.default_directory(seeds)
     click.echo(f"seeds {seeds.start}..{seeds.stop - 1}; failing runs are saved in {folder}", err=True)
-    bar, summary, failures, interrupted = Bar(len(seeds)), Summary(), list[RunResult](), False
+    bar, summary, failures, interrupted = ProgressBar(len(seeds)), Summary(), list[RunResult](), False
     try:
-        _carry_out(order, seeds, folder, summary, bar, failures)
+        _run_seeds(run_options, seeds, folder, summary, bar, failures)
     except* KeyboardInterrupt:
         interrupted = True
-    bar.wipe()
-    spent = bar.spent
+    bar.clear()
+    spent = bar.elapsed
     if interrupted:
         click.echo(f"interrupted after {summary.runs} of {len(seeds)} runs; see {folder}", err=True)
-    if not order.as_json:
-        _tell(order, folder, summary, failures, spent)
+    if not run_options.as_json:
+        _print_summary(run_options, folder, summary, failures, spent)
     try:
         if not interrupted:
-            _shrink_causes(order, folder, failures)
+            _shrink_causes(run_options, folder, failures)
     except* KeyboardInterrupt:
         interrupted = True
-    if order.as_json:
+    if run_options.as_json:
         echo_json({"summary": summary, "verdict": summary.verdict, "seconds": round(spent, 1)})
     sys.exit(_INTERRUPTED if interrupted else EXIT_CODES[summary.verdict])
 
 
-def _tell(order: _Order, folder: Path, summary: Summary, failures: list[RunResult], spent: float) -> None:
+def _print_summary(
+    run_options: _RunOptions, folder: Path, summary: Summary, failures: list[RunResult], spent: float
+) -> None:
     """Print the summary. Called before shrinking, which may take minutes."""
-    for line in (*summary_lines(summary), *cause_lines(failures, folder), *reach_lines(summary, folder)):
+    for line in (*summary_lines(summary), *cause_lines(failures, folder), *coverage_lines(summary, folder)):
         click.echo(line)
-    if order.lines:
-        for line in write_unvisited(load_outcomes(folder), folder / "lines.txt"):
+    if run_options.lines:
+        for line in write_uncovered(load_outcomes(folder), folder / "lines.txt"):
             click.echo(line)
     click.echo(f"{spent:.1f} s, {summary.runs / max(spent, 1e-9):.2f} runs/s")
 
 
-def _shrink_causes(order: _Order, folder: Path, failures: list[RunResult]) -> None:
-    for cause in causes_of(filter(can_shrink, failures))[: order.shrink_first]:
+def _shrink_causes(run_options: _RunOptions, folder: Path, failures: list[RunResult]) -> None:
+    for cause in group_by_cause(filter(can_shrink, failures))[: run_options.shrink_first]:
         outcome = cause.example
         target = folder / f"seed-{outcome.seed}" / "shrunk"
         if outcome.plan.against:
-            _shrink_processes(target, outcome, order.as_json)
+            _shrink_processes(target, outcome, run_options.as_json)
         else:
-            _shrink_into(target, outcome.plan, 100, order.as_json)
+            _shrink_into(target, outcome.plan, 100, run_options.as_json)
 
 
-def _carry_out(
-    order: _Order, seeds: range, folder: Path, summary: Summary, bar: Bar, failures: list[RunResult]
+def _run_seeds(
+    run_options: _RunOptions,
+    seeds: range,
+    folder: Path,
+    summary: Summary,
+    bar: ProgressBar,
+    failures: list[RunResult],
 ) -> None:
     """Run the seeds, count and print the results, and append those that are not valid to ``failures``."""
-    if order.endpoints:
-        outcomes = run_observing(_shown(order.plans(seeds), bar), folder)
-    elif order.against:
-        outcomes = run_against(_shown(order.plans(seeds), bar), folder, bar.follow)
+    if run_options.endpoints:
+        outcomes = run_observing(_with_progress(run_options.plans(seeds), bar), folder)
+    elif run_options.against:
+        outcomes = run_against(_with_progress(run_options.plans(seeds), bar), folder, bar.show_phase)
     else:
         outcomes = run_campaign(
-            order.steered(seeds),
-            jobs=order.jobs,
-            on=order.on,
+            run_options.guided_plans(seeds),
+            jobs=run_options.jobs,
+            dask_scheduler=run_options.on,
             folder=folder,
-            twice=order.twice,
-            lines=order.lines,
-            onlooker=bar,
+            check_determinism=run_options.twice,
+            lines=run_options.lines,
+            listener=bar,
         )
     try:
         for outcome in outcomes:
@@ -277,34 +292,34 @@ def _carry_out(
             bar.show(summary)
             if outcome.verdict != "valid":
                 failures.append(outcome)
-            if order.as_json:
+            if run_options.as_json:
                 echo_json(outcome)
             elif outcome.verdict != "valid":
-                bar.wipe()
+                bar.clear()
                 show_failure(outcome, folder)
             elif outcome.plan.is_real:
-                bar.hear(tell_valid(outcome))
+                bar.on_message(valid_line(outcome))
             if outcome.verdict != "valid":
-                _write_page(folder / f"seed-{outcome.seed}", as_json=order.as_json)
-            if order.is_over(outcome, bar.spent):
+                _write_report(folder / f"seed-{outcome.seed}", as_json=run_options.as_json)
+            if run_options.should_stop(outcome, bar.elapsed):
                 break
     except (NoWorkers, NeverStarted) as error:
-        if summary.runs and not order.as_json:
-            bar.wipe()
-            _tell(order, folder, summary, failures, bar.spent)
+        if summary.runs and not run_options.as_json:
+            bar.clear()
+            _print_summary(run_options, folder, summary, failures, bar.elapsed)
         raise click.UsageError(str(error)) from error
     finally:
         outcomes.close()
 
 
-def _shown(plans: Iterable[Plan], bar: Bar) -> Iterator[Plan]:
+def _with_progress(plans: Iterable[Plan], bar: ProgressBar) -> Iterator[Plan]:
     """Yield the plans and show each seed as its run starts, because real runs take a long time."""
     for plan in plans:
-        bar.see((plan.seed,), 1)
+        bar.on_running((plan.seed,), 1)
         yield plan
 
 
-def _write_page(run_folder: Path, *, as_json: bool) -> bool:
+def _write_report(run_folder: Path, *, as_json: bool) -> bool:
     """Write a stored run's ``report.html`` and print its path. Return False if there is no run or no writer.
 
     The writer is injected as the click context's ``obj``, because this layer does not import the reports.
@@ -317,13 +332,13 @@ def _write_page(run_folder: Path, *, as_json: bool) -> bool:
     return True
 
 
-def _drawn_seeds() -> range:
+def _random_seeds() -> range:
     start = SystemRandom().getrandbits(32)
     return range(start, start + 100)
 
 
 @campaign.command("replay", short_help="Replay a stored run and compare the digest.")
-@click.argument("run_folder", type=_FOLDER, metavar="RUN")
+@click.argument("run_folder", type=_DIRECTORY, metavar="RUN")
 @click.option("--trace", type=OutputFile(), help="Write a trace of all members to this file.")
 @_TRUST
 @click.option("--json", "as_json", is_flag=True)
@@ -338,7 +353,7 @@ def replay(run_folder: Path, trace: Path | None, trusted: tuple[str, ...], as_js
         if trace is not None:
             raise click.UsageError("--trace is supported only for simulated runs")
         try:
-            sys.exit(EXIT_CODES[_replay_for_real(plan, run_folder, as_json)])
+            sys.exit(EXIT_CODES[_replay_real(plan, run_folder, as_json)])
         except (NeverStarted, ValueError) as error:
             raise click.UsageError(str(error)) from error
     parts: list[bytes] = []
@@ -348,18 +363,18 @@ def replay(run_folder: Path, trace: Path | None, trusted: tuple[str, ...], as_js
     if as_json:
         echo_json(outcome)
     else:
-        for line in story(run_folder, outcome, record)[2:]:
+        for line in describe_run(run_folder, outcome, record)[2:]:
             click.echo(line)
-        click.echo(f"\n{_agreement(_folder_of(run_folder), outcome)}")
+        click.echo(f"\n{_compare_digest(_run_directory(run_folder), outcome)}")
     sys.exit(EXIT_CODES[outcome.verdict])
 
 
-def _replay_for_real(plan: Plan, run_folder: Path, as_json: bool) -> str:
+def _replay_real(plan: Plan, run_folder: Path, as_json: bool) -> str:
     """Repeat the faults on real processes until a run fails or the tries run out. Return the last verdict.
 
     A new failure is saved next to the original.
     """
-    folder = unused(_folder_of(run_folder) / "again")
+    folder = unused_path(_run_directory(run_folder) / "again")
     click.echo(
         f"repeating the faults ({plan.seconds:g} s per run) until a run fails, at most {TRIES} times; a "
         f"failure is saved in {folder}", err=True,
@@ -367,23 +382,23 @@ def _replay_for_real(plan: Plan, run_folder: Path, as_json: bool) -> str:
     for outcome in (run_observing if plan.endpoints else run_against)([plan] * TRIES, folder):
         if outcome.verdict != "valid":
             break
-        click.echo(tell_valid(outcome), err=True)
+        click.echo(valid_line(outcome), err=True)
     if as_json:
         echo_json(outcome)
     elif outcome.verdict == "valid":
         click.echo(f"valid: no failure in {TRIES} runs; the failure may depend on timing, so try again")
     else:
         show_failure(outcome, folder)
-        _write_page(folder / f"seed-{plan.seed}", as_json=as_json)
+        _write_report(folder / f"seed-{plan.seed}", as_json=as_json)
     return outcome.verdict
 
 
-def _folder_of(run: Path) -> Path:
+def _run_directory(run: Path) -> Path:
     """Return the directory of a stored run, given that directory or its plan.json."""
     return run if run.is_dir() else run.parent
 
 
-def _agreement(run_folder: Path, outcome: RunResult) -> str:
+def _compare_digest(run_folder: Path, outcome: RunResult) -> str:
     try:
         before = msgspec.json.decode((run_folder / "outcome.json").read_bytes(), type=RunResult)
     except (OSError, msgspec.MsgspecError):
@@ -407,16 +422,16 @@ def _load(folder: Path, trusted: tuple[str, ...]) -> Plan:
 
 
 @campaign.command("shrink", short_help="Minimize a failing fault schedule.")
-@click.argument("run_folder", type=_FOLDER, metavar="RUN")
+@click.argument("run_folder", type=_DIRECTORY, metavar="RUN")
 @click.option(
     "--runs", type=click.IntRange(min=1), default=200, show_default=True, help="Maximum number of runs."
 )
-@click.option("--folder", type=_FOLDER, help="Directory for the shrunk run. [default: RUN/shrunk]")
+@click.option("--folder", type=_DIRECTORY, help="Directory for the shrunk run. [default: RUN/shrunk]")
 @_TRUST
 @click.option("--json", "as_json", is_flag=True)
 def shrink(run_folder: Path, runs: int, folder: Path | None, trusted: tuple[str, ...], as_json: bool) -> None:
     """Minimize the fault schedule of a failing run and save the shrunk run."""
-    plan, run_folder = _load(run_folder, trusted), _folder_of(run_folder)
+    plan, run_folder = _load(run_folder, trusted), _run_directory(run_folder)
     target = folder or run_folder / "shrunk"
     try:
         if folder is None and target.is_symlink():
@@ -435,7 +450,7 @@ def shrink(run_folder: Path, runs: int, folder: Path | None, trusted: tuple[str,
 
 def _shrink_into(target: Path, plan: Plan, runs: int, as_json: bool) -> RunResult:
     """Shrink a failing plan, then save and print the result. Raise ``ValueError`` if the plan passes."""
-    shrunk, _ = shrink_run(plan, runs=runs, progress=_tell_smaller)
+    shrunk, _ = shrink_run(plan, runs=runs, progress=_print_shrink_progress)
     parts: list[bytes] = []
     outcome, record = run_plan(shrunk.plan, parts.append)
     save_run(target, outcome, record, b"".join(parts))
@@ -445,9 +460,9 @@ def _shrink_into(target: Path, plan: Plan, runs: int, as_json: bool) -> RunResul
         click.echo(
             f"{len(plan.schedule or ())} faults -> {len(shrunk.plan.schedule or ())} in {shrunk.runs} runs"
         )
-        for line in story(target, outcome, record):
+        for line in describe_run(target, outcome, record):
             click.echo(line)
-    _write_page(target, as_json=as_json)
+    _write_report(target, as_json=as_json)
     return outcome
 
 
@@ -457,35 +472,35 @@ def _shrink_processes(target: Path, found: RunResult, as_json: bool) -> Status:
         f"shrinking {len(found.plan.schedule or ())} faults for at most {_SHRINK_SECONDS / 60:g} minutes; "
         "press Ctrl-C to stop, or pass --shrink 0 to skip this step", err=True,
     )  # fmt: skip
-    short = shrink_for_real(found.plan, found, target, seconds=_SHRINK_SECONDS, tell=_tell_tried)
+    short = shrink_on_processes(found.plan, found, target, seconds=_SHRINK_SECONDS, progress=_print_attempt)
     if short is None:
         click.echo("the failure did not reproduce: nothing was shrunk", err=True)
         return "unknown"
     if as_json:
         echo_json(short.outcome)
     else:
-        for line in story(target, short.outcome, short.record):
+        for line in describe_run(target, short.outcome, short.record):
             click.echo(line)
-    _write_page(target, as_json=as_json)
+    _write_report(target, as_json=as_json)
     return short.outcome.verdict
 
 
-def _tell_tried(sentence: str) -> None:
-    click.echo(f"  {sentence}", err=True)
+def _print_attempt(message: str) -> None:
+    click.echo(f"  {message}", err=True)
 
 
-def _tell_smaller(plan: Plan) -> None:
+def _print_shrink_progress(plan: Plan) -> None:
     if sys.stderr.isatty():
         click.echo(f"shrinking: {len(plan.schedule or ())} faults in {plan.seconds:g} s", err=True)
 
 
 @campaign.command("report", short_help="Write a run's HTML report, or summarize a campaign.")
-@click.argument("folder", type=_FOLDER, metavar="RUN|CAMPAIGN")
+@click.argument("folder", type=_DIRECTORY, metavar="RUN|CAMPAIGN")
 @click.option("--json", "as_json", is_flag=True)
 def report(folder: Path, as_json: bool) -> None:
     """Regenerate a stored run's report.html, or print a campaign's summary and each failure's schedule."""
     try:
-        if _write_page(folder, as_json=as_json):
+        if _write_report(folder, as_json=as_json):
             return
         outcomes = load_outcomes(folder)
     except ValueError as error:
@@ -496,7 +511,7 @@ def report(folder: Path, as_json: bool) -> None:
     if as_json:
         echo_json({"summary": summary, "verdict": summary.verdict})
         sys.exit(EXIT_CODES[summary.verdict])
-    for line in (*summary_lines(summary), *reach_lines(summary)):
+    for line in (*summary_lines(summary), *coverage_lines(summary)):
         click.echo(line)
     for outcome in outcomes:
         if outcome.verdict != "valid":
@@ -509,7 +524,7 @@ def report(folder: Path, as_json: bool) -> None:
 
 
 @campaign.command("list", short_help="List the campaigns in a directory.")
-@click.argument("folder", type=_FOLDER, default=Path("runs"), metavar="[FOLDER]")
+@click.argument("folder", type=_DIRECTORY, default=Path("runs"), metavar="[FOLDER]")
 @click.option("--json", "as_json", is_flag=True)
 def list_(folder: Path, as_json: bool) -> None:
     """List the campaigns stored in a directory."""

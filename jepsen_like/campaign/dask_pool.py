@@ -18,14 +18,14 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from .pool import NoWorkers
-from .worker import Job, JobResult, broken, sources_digest
+from .worker import Job, JobResult, harness_failure, sources_digest
 
 if TYPE_CHECKING:
     import distributed
 
 __all__ = ["DaskPool"]
 
-_PATIENCE_SECONDS: Final = 30.0  # for connecting to the scheduler
+_CONNECT_SECONDS: Final = 30.0  # for connecting to the scheduler
 _NO_WORKER_SECONDS: Final = 300.0  # the campaign ends after this long without workers
 
 
@@ -36,7 +36,7 @@ def _task() -> Callable[[bytes, int], tuple[str, bytes | str]]:
     (Tercet is missing or has another version) would kill the worker.
     """
 
-    def there(question: bytes, hash_seed: int) -> tuple[str, bytes | str]:
+    def run_on_worker(request: bytes, hash_seed: int) -> tuple[str, bytes | str]:
         from distributed import get_worker
 
         name = get_worker().address
@@ -44,9 +44,9 @@ def _task() -> Callable[[bytes, int], tuple[str, bytes | str]]:
             from tercet.jepsen_like.campaign.pool import serve
         except ImportError as error:
             return name, f"has no compatible Tercet ({error}): install the version that this host uses"
-        return name, serve(question, hash_seed)
+        return name, serve(request, hash_seed)
 
-    return there
+    return run_on_worker
 
 
 class DaskPool:
@@ -58,19 +58,19 @@ class DaskPool:
         NoWorkers: ``distributed`` is not installed, or the scheduler is unreachable.
     """
 
-    def __init__(self, address: str, hash_seed: int = 0, tell: Callable[[str], None] = print) -> None:
+    def __init__(self, address: str, hash_seed: int = 0, warn: Callable[[str], None] = print) -> None:
         try:
             import distributed
         except ImportError as error:
             raise NoWorkers("--dask-scheduler needs Dask: pip install 'tercet[dask]'") from error
         try:
-            self._client = distributed.Client(address, timeout=_PATIENCE_SECONDS, set_as_default=False)
+            self._client = distributed.Client(address, timeout=_CONNECT_SECONDS, set_as_default=False)
         except (OSError, ValueError) as error:
             raise NoWorkers(f"cannot reach a Dask scheduler at {address}: {error}") from error
-        self._address, self._hash_seed, self._tell = address, hash_seed, tell
-        self._under_way: set[distributed.Future[tuple[str, bytes | str]]] = set()
-        self._refused: set[str] = set()  # unusable workers
-        self._seen = time.monotonic()  # last time that a usable worker existed
+        self._address, self._hash_seed, self._warn = address, hash_seed, warn
+        self._in_flight: set[distributed.Future[tuple[str, bytes | str]]] = set()
+        self._excluded: set[str] = set()  # unusable workers
+        self._last_worker_at = time.monotonic()  # last time that a usable worker existed
 
     def __enter__(self) -> DaskPool:
         return self
@@ -78,38 +78,38 @@ class DaskPool:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._client.cancel(list(self._under_way))
+        self._client.cancel(list(self._in_flight))
         self._client.close()
 
     @property
-    def places(self) -> int:
+    def capacity(self) -> int:
         """The number of jobs that can currently run concurrently.
 
         Raises:
             NoWorkers: There has been no worker for minutes, or all workers are unusable.
         """
         workers = self._client.nthreads()
-        usable = {worker: threads for worker, threads in workers.items() if worker not in self._refused}
+        usable = {worker: threads for worker, threads in workers.items() if worker not in self._excluded}
         if workers and not usable:
             raise NoWorkers(f"no worker of {self._address} can be used")
         if usable:
-            self._seen = time.monotonic()
-        elif time.monotonic() - self._seen > _NO_WORKER_SECONDS:
+            self._last_worker_at = time.monotonic()
+        elif time.monotonic() - self._last_worker_at > _NO_WORKER_SECONDS:
             raise NoWorkers(f"{self._address} has no workers: start some with: dask worker {self._address}")
         return sum(usable.values())
 
     def submit(self, job: Job) -> Future[JobResult]:
         """Submit a job to any worker."""
-        answer = Future[JobResult]()
+        future = Future[JobResult]()
         own = Path(job.plan.profile)
         text = own.read_text(encoding="utf-8") if own.suffix == ".py" else None
-        self._send(msgspec.structs.replace(job, sources=sources_digest(), workload=text), answer)
-        return answer
+        self._send(msgspec.structs.replace(job, sources=sources_digest(), workload=text), future)
+        return future
 
-    def _send(self, job: Job, answer: Future[JobResult]) -> None:
+    def _send(self, job: Job, future: Future[JobResult]) -> None:
         usable = None
-        if self._refused:
-            usable = [worker for worker in self._client.nthreads() if worker not in self._refused]
+        if self._excluded:
+            usable = [worker for worker in self._client.nthreads() if worker not in self._excluded]
         task = self._client.submit(
             _task(),
             msgspec.json.encode(job),
@@ -118,16 +118,16 @@ class DaskPool:
             workers=usable or None,
             allow_other_workers=bool(usable),  # in case those workers are replaced
         )
-        self._under_way.add(task)  # Dask drops tasks that have no reference
-        task.add_done_callback(partial(self._arrived, job, answer))
+        self._in_flight.add(task)  # Dask drops tasks that have no reference
+        task.add_done_callback(partial(self._on_done, job, future))
 
-    def _arrived(
-        self, job: Job, answer: Future[JobResult], task: distributed.Future[tuple[str, bytes | str]]
+    def _on_done(
+        self, job: Job, future: Future[JobResult], task: distributed.Future[tuple[str, bytes | str]]
     ) -> None:
         """Deliver a job's result, or resubmit the job to another worker. Runs in a Dask client thread."""
         from distributed import KilledWorker
 
-        self._under_way.discard(task)
+        self._in_flight.discard(task)
         try:
             worker, found = task.result()
             done = (
@@ -136,16 +136,16 @@ class DaskPool:
                 else msgspec.json.decode(found, type=JobResult)
             )
             if done.refused:
-                self._refuse(worker, done.refused)
-                self._send(job, answer)
+                self._exclude(worker, done.refused)
+                self._send(job, future)
             else:
-                answer.set_result(done)
+                future.set_result(done)
         except KilledWorker as error:
-            answer.set_result(JobResult(broken(job.plan, str(error))))
+            future.set_result(JobResult(harness_failure(job.plan, str(error))))
         except BaseException as error:
-            answer.set_exception(error)
+            future.set_exception(error)
 
-    def _refuse(self, worker: str, reason: str) -> None:
-        if worker not in self._refused:
-            self._refused.add(worker)
-            self._tell(f"excluding {worker}: it {reason}")
+    def _exclude(self, worker: str, reason: str) -> None:
+        if worker not in self._excluded:
+            self._excluded.add(worker)
+            self._warn(f"excluding {worker}: it {reason}")

@@ -10,10 +10,10 @@ import msgspec
 
 from .plan import RunResult
 
-__all__ = ["Cause", "causes_of", "shape_of"]
+__all__ = ["Cause", "group_by_cause", "signature_of"]
 
 #: (pattern, placeholder) for the parts that differ between runs with the same bug; applied in order.
-_BLANKS: Final = (
+_MASKS: Final = (
     (re.compile(r": .*, should be .*"), ": …, should be …"),
     (re.compile(r"'(?:[^'\\]|\\.)*'|\"(?:[^\"\\]|\\.)*\""), "'…'"),
     (re.compile(r"\b(?=[0-9a-f]*\d)[0-9a-f]{6,}\b"), "…"),  # hashes and IDs
@@ -32,28 +32,28 @@ class Cause(msgspec.Struct, frozen=True):
     seeds: tuple[int, ...]
 
 
-def shape_of(reason: str) -> str:
+def signature_of(reason: str) -> str:
     """Return the reason with run-specific values masked and secondary problems (after "; ") removed."""
     lines = reason.strip().splitlines()  # the last line of a traceback names the error
     shape = lines[-1].partition("; ")[0] if lines else ""
-    for pattern, blank in _BLANKS:
+    for pattern, blank in _MASKS:
         shape = pattern.sub(blank, shape)
     return shape
 
 
-def causes_of(outcomes: Iterable[RunResult]) -> list[Cause]:
+def group_by_cause(outcomes: Iterable[RunResult]) -> list[Cause]:
     """Return the causes of the failed runs, most frequent first."""
     found: dict[tuple[str, str], list[RunResult]] = {}
     for outcome in outcomes:
         if outcome.verdict != "valid":
-            found.setdefault((outcome.checker, shape_of(outcome.reason)), []).append(outcome)
+            found.setdefault((outcome.checker, signature_of(outcome.reason)), []).append(outcome)
     causes = [
-        Cause(checker, shape, min(alike, key=_effort), tuple(one.seed for one in alike))
+        Cause(checker, shape, min(alike, key=_complexity), tuple(one.seed for one in alike))
         for (checker, shape), alike in found.items()
     ]
     return sorted(causes, key=lambda cause: -len(cause.seeds))
 
 
-def _effort(outcome: RunResult) -> tuple[int, int]:
+def _complexity(outcome: RunResult) -> tuple[int, int]:
     """Return a sort key that puts the simplest run first."""
     return len(outcome.plan.schedule or ()), outcome.operations

@@ -7,24 +7,24 @@ from importlib import resources
 
 from ..workloads.features.registry import FEATURES
 
-__all__ = ["meaning_of"]
+__all__ = ["explain_verdict"]
 
 
-def meaning_of(verdict: str, checker: str, reason: str) -> tuple[str, str]:
+def explain_verdict(verdict: str, checker: str, reason: str) -> tuple[str, str]:
     """Return a headline and a description of the guarantee that was checked."""
     if verdict == "valid":
         return "No anomalies found", "All responses, watches and members passed every check."
     if verdict == "unknown":
         return "Inconclusive result", "The checker reached its limits."
-    usual = "features" if checker in FEATURES else "linearizable"
-    key = next((start for start in _meanings() if " " in start and reason.startswith(start)), checker)
-    headline, promise, *others = _meanings().get(key) or _meanings()[usual]
-    words = next((line for line in others if line.partition(":")[0].lower() in reason), "")
-    return headline, f"{promise} {words}".strip()
+    fallback = "features" if checker in FEATURES else "linearizable"
+    key = next((start for start in _explanations() if " " in start and reason.startswith(start)), checker)
+    headline, guarantee, *others = _explanations().get(key) or _explanations()[fallback]
+    definition = next((line for line in others if line.partition(":")[0].lower() in reason), "")
+    return headline, f"{guarantee} {definition}".strip()
 
 
 @cache
-def _meanings() -> dict[str, list[str]]:
+def _explanations() -> dict[str, list[str]]:
     import yaml
 
     text = (resources.files(__package__) / "explanations.yaml").read_text(encoding="utf-8")

@@ -1,9 +1,9 @@
 """Coverage-guided plan generation: bias runs toward states that the campaign has rarely reached.
 
 Half of the runs depend only on their seeds. The others mutate a run that hit a rare coverage mark
-(``sim.checkers.coverage_marks.LANDMARKS``): they reuse its workload and knobs, shift its faults in time, add
-more faults, and cut the power at failpoints where few members have crashed so far. The result is written into
-the plan, so the plan alone replays the run.
+(``sim.checkers.coverage_marks.COVERAGE_MARKS``): they reuse its workload and knobs, shift its faults in
+time, add more faults, and cut the power at failpoints where few members have crashed so far. The result is
+written into the plan, so the plan alone replays the run.
 
 Runs are grouped in generations. A generation learns from all generations before the previous one, regardless
 of completion order. A campaign is therefore deterministic for any number of processes.
@@ -21,16 +21,16 @@ import msgspec
 from tercet.net.failpoint_names import POINTS
 from tercet.sim.cluster import member_names
 from tercet.sim.engine.seeds import stream
-from tercet.sim.faults.catalog import AT_POINT, LEADER, Fault, Schedule, draw_schedule
+from tercet.sim.faults.catalog import AT_POINT, LEADER, Fault, Schedule, generate_schedule
 
-from ..workloads.features.registry import faults_for, sizes_for
-from .plan import Plan, RunResult, written_out
+from ..workloads.features.registry import faults_for, knobs_for
+from .plan import Plan, RunResult, resolve_plan
 
 __all__ = ["GENERATION", "GuidedSearch"]
 
 #: Number of runs that learn from the same earlier runs.
 GENERATION: Final = 16
-_SHARE: Final = 0.5  # fraction of runs that are guided
+_GUIDED_FRACTION: Final = 0.5  # fraction of runs that are guided
 _EXAMPLES: Final = 4  # runs remembered per coverage mark
 _SHIFT_MS: Final = 700
 #: Failpoints that only a starting member reaches.
@@ -48,7 +48,7 @@ class GuidedSearch:
         self._chosen = frozenset(chosen)
         self._number = 0  # index of the next plan
         self._outcomes: dict[int, RunResult] = {}  # results that are not processed yet
-        self._learnt = 0  # number of processed generations
+        self._learned = 0  # number of processed generations
         self._runs: dict[str, int] = {}  # number of runs per coverage mark or fired fault
         self._examples: dict[str, deque[Plan]] = {}
 
@@ -57,56 +57,56 @@ class GuidedSearch:
         self._outcomes[number] = outcome
 
     @property
-    def waits(self) -> bool:
+    def is_blocked(self) -> bool:
         """Whether the next plan depends on an unfinished run."""
-        needed = range(self._learnt * GENERATION, (self._number // GENERATION - 1) * GENERATION)
+        needed = range(self._learned * GENERATION, (self._number // GENERATION - 1) * GENERATION)
         return any(number not in self._outcomes for number in needed)
 
     def __iter__(self) -> Iterator[Plan]:
         return self
 
     def __next__(self) -> Plan:
-        """Return the next plan. Call only while ``waits`` is false."""
+        """Return the next plan. Call only while ``is_blocked`` is false."""
         plan = next(self._plans)
-        while self._learnt < self._number // GENERATION - 1:
-            for number in range(self._learnt * GENERATION, (self._learnt + 1) * GENERATION):
+        while self._learned < self._number // GENERATION - 1:
+            for number in range(self._learned * GENERATION, (self._learned + 1) * GENERATION):
                 self._learn(self._outcomes.pop(number))
-            self._learnt += 1
+            self._learned += 1
         self._number += 1
         rng = stream(plan.seed, "steering")
-        return self._steered(plan, rng) if self._runs and rng.random() < _SHARE else plan
+        return self._guided(plan, rng) if self._runs and rng.random() < _GUIDED_FRACTION else plan
 
     def _learn(self, outcome: RunResult) -> None:
         for name in (*outcome.points, *outcome.faults_fired):
             self._runs[name] = self._runs.get(name, 0) + 1
             self._examples.setdefault(name, deque(maxlen=_EXAMPLES)).append(outcome.plan)
 
-    def _steered(self, plan: Plan, rng: random.Random) -> Plan:
+    def _guided(self, plan: Plan, rng: random.Random) -> Plan:
         """Return a mutation of a plan that hit a rare mark, possibly with a crash at a rarely used
         failpoint.
         """
-        plan = written_out(plan)
-        landmark = _rare(self._runs, rng)
-        example = rng.choice(self._examples[landmark])
+        plan = resolve_plan(plan)
+        mark = _pick_rare(self._runs, rng)
+        example = rng.choice(self._examples[mark])
         nodes = member_names(example.nodes)
         schedule = list(_shifted(example.schedule or (), plan, rng))
-        more = draw_schedule(rng.getrandbits(32), nodes, plan.seconds)
+        more = generate_schedule(rng.getrandbits(32), nodes, plan.seconds)
         schedule += rng.sample(more, min(len(more), rng.randrange(3)))
-        falls = {point: self._runs.get(f"{AT_POINT}:{point}", 0) for point in POINTS if point in self._runs}
-        if falls and rng.random() < 0.5:
-            schedule += _fall(_rare(falls, rng), nodes, plan, rng)
+        crashes = {point: self._runs.get(f"{AT_POINT}:{point}", 0) for point in POINTS if point in self._runs}
+        if crashes and rng.random() < 0.5:
+            schedule += _crash_at(_pick_rare(crashes, rng), nodes, plan, rng)
         taken = {
             name: getattr(example, name)
             for name in ("nodes", "profile", "clients", "pause_ms", "sizes")
             if name not in self._chosen
         }
         if "sizes" in taken:
-            taken["sizes"] = sizes_for(plan.features or (), taken["sizes"] or {}, plan.seed)
+            taken["sizes"] = knobs_for(plan.features or (), taken["sizes"] or {}, plan.seed)
         needed = faults_for(plan.features or (), tuple(schedule), plan.seconds)
         return msgspec.structs.replace(plan, schedule=needed, **taken)
 
 
-def _rare(counts: dict[str, int], rng: random.Random) -> str:
+def _pick_rare(counts: dict[str, int], rng: random.Random) -> str:
     """Pick a name at random, favoring low counts."""
     names = sorted(counts)
     return rng.choices(names, [1 / (1 + counts[name]) ** 2 for name in names])[0]
@@ -121,7 +121,7 @@ def _shifted(schedule: Schedule, plan: Plan, rng: random.Random) -> Iterator[Fau
             yield msgspec.structs.replace(fault, at=at, duration=min(fault.duration, end + 1 - at))
 
 
-def _fall(point: str, nodes: tuple[str, ...], plan: Plan, rng: random.Random) -> Iterator[Fault]:
+def _crash_at(point: str, nodes: tuple[str, ...], plan: Plan, rng: random.Random) -> Iterator[Fault]:
     """Yield a power cut at a failpoint, preceded by a restart if only startup reaches that failpoint."""
     at = rng.randrange(int(plan.seconds * 600) + 1)
     target = (rng.choice((*nodes, LEADER)),)

@@ -9,12 +9,12 @@ import msgspec
 
 from .plan import RunResult
 
-__all__ = ["KNOWN", "KnownFault", "known_fault"]
+__all__ = ["KNOWN_ISSUES", "KnownIssue", "known_issue"]
 
 _Version = tuple[int, int, int]
 
 
-class KnownFault(msgspec.Struct, frozen=True, kw_only=True):
+class KnownIssue(msgspec.Struct, frozen=True, kw_only=True):
     """A bug in certain etcd versions."""
 
     checker: str
@@ -24,39 +24,39 @@ class KnownFault(msgspec.Struct, frozen=True, kw_only=True):
     remedy: str = ""  # how to skip this bug and look for others
 
 
-KNOWN: Final = (
-    KnownFault(
+KNOWN_ISSUES: Final = (
+    KnownIssue(
         checker="watch", words="after a progress notification",
         series=(((3, 4, 0), (3, 4, 25)), ((3, 5, 0), (3, 5, 8))),
         about="https://github.com/etcd-io/etcd/issues/15220",
         remedy="--ignore-progress skips this check",
     ),
-    KnownFault(
+    KnownIssue(
         checker="watch", words="progress regressed to",
         series=(((3, 4, 0), (3, 4, 38)), ((3, 5, 0), (3, 5, 22)), ((3, 6, 0), (3, 6, 2))),
         about="https://github.com/etcd-io/etcd/issues/20221",
         remedy="--ignore-progress skips this check",
     ),
-    KnownFault(  # occurs after that revision is compacted
+    KnownIssue(  # occurs after that revision is compacted
         checker="watch", words=", its start revision, is missing",
         series=(((3, 4, 0), (3, 4, 34)), ((3, 5, 0), (3, 5, 16))),
         about="https://github.com/etcd-io/etcd/issues/18089",
     ),
-    KnownFault(
+    KnownIssue(
         checker="members", words="data differ", series=(((3, 5, 0), (3, 5, 3)),),
         about="https://github.com/etcd-io/etcd/issues/13766",
     ),
 )  # fmt: skip
 
 
-def known_fault(outcome: RunResult) -> str:
+def known_issue(outcome: RunResult) -> str:
     """Return a note if the failure is a known bug of the server's version, otherwise ""."""
     version = tuple(int(number) for number in re.findall(r"\d+", outcome.version)[:3])
-    for one in KNOWN:
+    for one in KNOWN_ISSUES:
         if one.checker == outcome.checker and one.words in outcome.reason:
-            for since, repaired in one.series:
-                if since <= version < repaired:
-                    good = ".".join(map(str, repaired))
+            for since, fixed in one.series:
+                if since <= version < fixed:
+                    good = ".".join(map(str, fixed))
                     remedy = f"; {one.remedy}" if one.remedy else ""
                     return f"known etcd bug, fixed in {good}: {one.about}{remedy}"
     return ""

@@ -2,7 +2,7 @@
 
 Each worker traces its runs with coverage.py, and each result carries the lines that were new to that worker.
 The report covers only lines inside functions, because the others run at import. It omits directories that
-simulated members do not use (``OUTSIDE``).
+simulated members do not use (``EXCLUDED``).
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ import tercet
 if TYPE_CHECKING:
     import coverage
 
-__all__ = ["OUTSIDE", "LineTracer", "Uncovered", "as_text", "find_unvisited", "write_unvisited"]
+__all__ = ["EXCLUDED", "LineTracer", "Uncovered", "as_text", "find_uncovered", "write_uncovered"]
 
-OUTSIDE: Final = (
+EXCLUDED: Final = (
     "core/etcd/", "core/wire/proto/", "net/cli/ctl/", "net/cli/server/", "net/cli/cluster/", "net/process.py",
     "net/proxies/", "net/real/", "net/tls/",
 )  # fmt: skip
@@ -48,7 +48,7 @@ class LineTracer:
         self._root = _root()
         include = [f"{self._root / part}/*" for part in ("core", "net")]
         self._coverage: coverage.Coverage = coverage.Coverage(data_file=None, include=include)
-        self._told: dict[str, set[int]] = {}
+        self._reported: dict[str, set[int]] = {}
 
     def __enter__(self) -> LineTracer:
         self._coverage.start()
@@ -59,15 +59,15 @@ class LineTracer:
     ) -> None:
         self._coverage.stop()
 
-    def news(self) -> dict[str, list[int]]:
+    def new_lines(self) -> dict[str, list[int]]:
         """Return the lines that no earlier call returned, keyed by path, such as ``core/machine.py``."""
         data, found = self._coverage.get_data(), {}
         for path in sorted(data.measured_files()):
             name = Path(path).relative_to(self._root).as_posix()
-            told = self._told.setdefault(name, set())
-            new = set(data.lines(path) or ()) - told
+            reported = self._reported.setdefault(name, set())
+            new = set(data.lines(path) or ()) - reported
             if new:
-                told |= new
+                reported |= new
                 found[name] = sorted(new)
         return found
 
@@ -88,12 +88,12 @@ class Uncovered(NamedTuple):
     total: int  # lines inside the file's functions
 
 
-def find_unvisited(seen: Mapping[str, Iterable[int]]) -> list[Uncovered]:
+def find_uncovered(seen: Mapping[str, Iterable[int]]) -> list[Uncovered]:
     """Return the uncovered code per file, sorted by the number of functions never entered, descending."""
     root, found = _root(), []
     for path in sorted([*(root / "core").rglob("*.py"), *(root / "net").rglob("*.py")]):
         name = path.relative_to(root).as_posix()
-        if name.startswith(OUTSIDE):
+        if name.startswith(EXCLUDED):
             continue
         known = set(seen.get(name, ()))
         row = Uncovered(name, [], [], 0)
@@ -116,7 +116,7 @@ def _functions(code: CodeType, prefix: str) -> Iterator[tuple[str, int, set[int]
             continue
         name = prefix + inner.co_name
         lines = _lines(inner)
-        if inner.co_flags & _OPTIMIZED and lines and not _is_blank(inner, lines):
+        if inner.co_flags & _OPTIMIZED and lines and not _is_stub(inner, lines):
             yield name, inner.co_firstlineno, lines
         yield from _functions(inner, f"{name}.")
 
@@ -130,20 +130,20 @@ def _lines(code: CodeType) -> set[int]:
     return lines
 
 
-def _is_blank(code: CodeType, lines: set[int]) -> bool:
+def _is_stub(code: CodeType, lines: set[int]) -> bool:
     """Return whether the body is only a docstring or an ellipsis, as in a protocol."""
     return len(lines) == 1 and not code.co_names and all(
         constant is None or isinstance(constant, str) for constant in code.co_consts
     )  # fmt: skip
 
 
-def write_unvisited(outcomes: Iterable[HasCoverage], path: Path) -> list[str]:
+def write_uncovered(outcomes: Iterable[HasCoverage], path: Path) -> list[str]:
     """Write the full report to ``path`` and return the summary lines."""
     seen: dict[str, set[int]] = {}
     for outcome in outcomes:
         for name, lines in outcome.lines.items():
             seen.setdefault(name, set()).update(lines)
-    rows = find_unvisited(seen)
+    rows = find_uncovered(seen)
     path.write_text(as_text(rows))
     return _as_table(rows, path)
 

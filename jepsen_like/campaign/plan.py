@@ -13,43 +13,43 @@ from contextlib import AbstractContextManager, nullcontext
 
 import msgspec
 
-from tercet.core.suggest import no_such
+from tercet.core.suggest import unknown_name_message
 from tercet.core.trace import TraceEncoder
 from tercet.sim.cluster import member_names
 from tercet.sim.engine.seeds import stream
-from tercet.sim.faults.catalog import Schedule, draw_schedule, kinds_named
-from tercet.sim.faults.client_faults import draw_client_faults, hits_members
-from tercet.sim.faults.knobs import draw_knobs
+from tercet.sim.faults.catalog import Schedule, generate_schedule, parse_kinds
+from tercet.sim.faults.client_faults import generate_client_faults, hits_members
+from tercet.sim.faults.knobs import generate_knobs
 from tercet.sim.run import Result, run_simulation
 
 from ..checkers.dispatch import check_history
-from ..checkers.kubernetes import as_etcd_tells
+from ..checkers.kubernetes import normalize_to_etcd
 from ..checkers.verdict import Limits, Status, Verdict
 from ..checkers.watch import without_progress
 from ..history.format import History
 from ..mutations import resolve_mutation
-from ..workloads.features.registry import FEATURES, draw_features, faults_for, sizes_for
-from ..workloads.kv import PROFILES, Workload, is_limited
-from ..workloads.user import UserWorkload, own_faults
-from .scenarios import draw_in_turn, draw_scenarios, draw_suited, scenarios_named
+from ..workloads.features.registry import FEATURES, draw_features, faults_for, knobs_for
+from ..workloads.kv import WORKLOADS, Workload, is_limited
+from ..workloads.user import UserWorkload, user_faults
+from .scenarios import draw_preferred, draw_round_robin, draw_scenarios, scenarios_named
 
 __all__ = [
     "Plan",
     "Record",
     "RunResult",
-    "conclude",
+    "check_run",
     "mutation_named",
+    "resolve_plan",
     "run_plan",
     "workload_for",
-    "written_out",
 ]  # fmt: skip
 
 _CHECK_SECONDS = 30.0
 _CORRUPT_CHECK_SECONDS = 1.3  # several corruption checks per run, so that false alarms show
-_DRILLS = 0.25  # fraction of runs that end with ``sim.faults.divergence.alarm_drill``
-_OLD_API = 0.08  # fraction of runs that use the v2 API
-_CALM = 0.25  # fraction of runs that have only the round-robin faults
-_WRONG_DATES = ("clock-skew", "clock-jump", "clock-strobe")
+_DRILL_FRACTION = 0.25  # fraction of runs that end with ``sim.faults.divergence.alarm_drill``
+_V2_FRACTION = 0.08  # fraction of runs that use the v2 API
+_CALM_FRACTION = 0.25  # fraction of runs that have only the round-robin faults
+_WALL_CLOCK_FAULTS = ("clock-skew", "clock-jump", "clock-strobe")
 _GENTLE = ("move-leader", "compact", "defragment", "tcp-split")
 #: The most that a leader change may extend a lease: the time since the last checkpoint (one interval, one
 #: sweep, one commit), rounded up to seconds, plus an election timeout.
@@ -99,7 +99,7 @@ class RunResult(msgspec.Struct, kw_only=True):
     cpu_seconds: float
     check_seconds: float
     faults_fired: dict[str, int]
-    points: dict[str, int] = {}  # hit count for each of ``sim.checkers.coverage_marks.LANDMARKS``
+    points: dict[str, int] = {}  # hit count for each of ``sim.checkers.coverage_marks.COVERAGE_MARKS``
     lines: dict[str, list[int]] = {}  # with line coverage: lines that were new to the worker process
     operations: int
     unknown_operations: int
@@ -133,7 +133,7 @@ def run_plan(plan: Plan, trace: Callable[[bytes], None] | None = None) -> tuple[
     ``trace`` receives the bytes of a trace of all members as they are produced, followed by the verdict of a
     failing run. Tracing does not affect the run.
     """
-    plan = written_out(plan)
+    plan = resolve_plan(plan)
     workload = workload_for(plan)
     with mutation_named(plan.mutation)():
         result = run_simulation(
@@ -147,29 +147,29 @@ def run_plan(plan: Plan, trace: Callable[[bytes], None] | None = None) -> tuple[
             options={"corrupt_check_time": _CORRUPT_CHECK_SECONDS, **workload.options},
             upgrade=workload.upgrade,
             sizes=plan.sizes,
-            drill=stream(plan.seed, "campaign/drill").random() < _DRILLS,
+            drill=stream(plan.seed, "campaign/drill").random() < _DRILL_FRACTION,
         )
-    outcome, record = conclude(plan, workload, result)
+    outcome, record = check_run(plan, workload, result)
     if trace is not None and outcome.verdict != "valid":
         end = round(result.virtual_seconds * 1e9)
         trace(TraceEncoder().note(end, "verdict", f"{outcome.verdict} ({outcome.checker}): {outcome.reason}"))
     return outcome, record
 
 
-def conclude(plan: Plan, workload: Workload | UserWorkload, result: Result) -> tuple[RunResult, Record]:
+def check_run(plan: Plan, workload: Workload | UserWorkload, result: Result) -> tuple[RunResult, Record]:
     """Check a finished run, simulated or real, and return its result and record."""
-    workload.recorder.compacting(result.compactions)
+    workload.recorder.add_compactions(result.compactions)
     if workload.options.get("enable_lease_checkpoint") and _is_gentle(plan.schedule or ()):
-        workload.recorder.led(result.offices, _HANDOVER_SECONDS)
+        workload.recorder.add_leader_changes(result.offices, _HANDOVER_SECONDS)
     history = workload.history()
     if is_limited(plan.profile):
-        history = as_etcd_tells(history)
+        history = normalize_to_etcd(history)
     if plan.ignore_progress:
         history = without_progress(history)
     started = time.process_time()
     verdict = check_history(history, limits=Limits(seconds=_CHECK_SECONDS, clock=time.process_time))
     spent = time.process_time() - started
-    status, checker, reason = _judge(verdict, result)
+    status, checker, reason = _combine_verdicts(verdict, result)
     outcome = RunResult(
         seed=plan.seed,
         digest=result.digest,
@@ -193,24 +193,24 @@ def workload_for(plan: Plan) -> Workload | UserWorkload:
     """Return the workload of a resolved plan."""
     if plan.profile.endswith(".py"):
         return UserWorkload(plan.seed, plan.profile, plan.pause_ms)
-    profile = msgspec.structs.replace(PROFILES[plan.profile], pause_ms=plan.pause_ms)
+    profile = msgspec.structs.replace(WORKLOADS[plan.profile], pause_ms=plan.pause_ms)
     dated = profile.v2 or any(FEATURES[name].dated for name in plan.features or ())
     fast_clocks = _fast_clocks(plan.schedule or (), dated=dated)
     return Workload(plan.seed, profile, fast_clocks=fast_clocks, features=plan.features or ())
 
 
-def written_out(plan: Plan) -> Plan:
+def resolve_plan(plan: Plan) -> Plan:
     """Return the plan with all random choices resolved, so that each part can be changed independently."""
-    if plan.profile and plan.profile not in PROFILES and not plan.profile.endswith(".py"):
-        raise ValueError(no_such("workload", plan.profile, (*PROFILES, "your own FILE.py")))
-    draw = stream(plan.seed, "campaign")
-    special = [name for name, one in PROFILES.items() if one.machine or one.v2 or one.limited]
-    usual = [name for name in PROFILES if name not in special]  # keeps old seeds stable
-    profile = draw.choice(usual)
-    if stream(plan.seed, "campaign/api").random() < _OLD_API:
+    if plan.profile and plan.profile not in WORKLOADS and not plan.profile.endswith(".py"):
+        raise ValueError(unknown_name_message("workload", plan.profile, (*WORKLOADS, "your own FILE.py")))
+    rng = stream(plan.seed, "campaign")
+    special = [name for name, one in WORKLOADS.items() if one.machine or one.v2 or one.limited]
+    usual = [name for name in WORKLOADS if name not in special]  # keeps old seeds stable
+    profile = rng.choice(usual)
+    if stream(plan.seed, "campaign/api").random() < _V2_FRACTION:
         profile = "v2"
-    clients = draw.randrange(3, 8)
-    pause_ms = draw.choice((500, 1000, 2000))
+    clients = rng.randrange(3, 8)
+    pause_ms = rng.choice((500, 1000, 2000))
     features = plan.features
     if features is None:
         features = () if plan.profile else draw_features(stream(plan.seed, "campaign/features"))
@@ -219,22 +219,22 @@ def written_out(plan: Plan) -> Plan:
         nodes = member_names(plan.nodes)
         if plan.faults.startswith("scenarios"):
             schedule = draw_scenarios(plan.seed, nodes, plan.seconds, scenarios_named(plan.faults))
-        elif plan.faults == "all" and draw.random() < 0.4:
+        elif plan.faults == "all" and rng.random() < 0.4:
             schedule = draw_scenarios(plan.seed, nodes, plan.seconds)
         else:
-            schedule = draw_schedule(plan.seed, nodes, plan.seconds, kinds_named(plan.faults))
+            schedule = generate_schedule(plan.seed, nodes, plan.seconds, parse_kinds(plan.faults))
         if plan.faults == "all":
-            scenarios = PROFILES[plan.profile or profile].scenarios if plan.profile[-3:] != ".py" else ()
-            suited = draw_suited(plan.seed, nodes, plan.seconds, scenarios)
-            if suited or stream(plan.seed, "campaign/calm").random() < _CALM:
+            scenarios = WORKLOADS[plan.profile or profile].scenarios if plan.profile[-3:] != ".py" else ()
+            suited = draw_preferred(plan.seed, nodes, plan.seconds, scenarios)
+            if suited or stream(plan.seed, "campaign/calm").random() < _CALM_FRACTION:
                 schedule = suited  # long scenarios complete only if few other faults interfere
             more = (
-                *draw_in_turn(plan.seed, nodes, plan.seconds),
-                *draw_client_faults(plan.seed, plan.clients or clients, plan.seconds),
+                *draw_round_robin(plan.seed, nodes, plan.seconds),
+                *generate_client_faults(plan.seed, plan.clients or clients, plan.seconds),
             )
             schedule = faults_for(features, tuple(sorted((*schedule, *more))), plan.seconds)
         if plan.profile.endswith(".py") and plan.faults != "none":
-            own = own_faults(plan.profile, plan.seed, member_names(plan.nodes))
+            own = user_faults(plan.profile, plan.seed, member_names(plan.nodes))
             schedule = tuple(sorted((*schedule, *own)))
     return msgspec.structs.replace(
         plan,
@@ -243,7 +243,7 @@ def written_out(plan: Plan) -> Plan:
         clients=plan.clients or clients,
         pause_ms=plan.pause_ms or pause_ms,
         schedule=schedule,
-        sizes=sizes_for(features, draw_knobs(plan.seed), plan.seed) if plan.sizes is None else plan.sizes,
+        sizes=knobs_for(features, generate_knobs(plan.seed), plan.seed) if plan.sizes is None else plan.sizes,
     )
 
 
@@ -253,7 +253,7 @@ def _fast_clocks(schedule: Schedule, *, dated: bool) -> float:
     With ``dated``, wall-clock faults count too: after a restart or a snapshot, v2 keys expire by wall time.
     """
     own = [fault for fault in schedule if hits_members(fault)]
-    leaps = ("clock-leap", *(_WRONG_DATES if dated else ()))
+    leaps = ("clock-leap", *(_WALL_CLOCK_FAULTS if dated else ()))
     if any(fault.kind in leaps for fault in own):
         return 1.0
     rates = [fault.amount for fault in own if fault.kind == "clock-rate"]
@@ -265,18 +265,18 @@ def _is_gentle(schedule: Schedule) -> bool:
     return all(fault.kind in _GENTLE for fault in schedule)
 
 
-def _judge(verdict: Verdict, result: Result) -> tuple[Status, str, str]:
+def _combine_verdicts(verdict: Verdict, result: Result) -> tuple[Status, str, str]:
     """Combine the verdicts. An invalid history takes precedence over problems detected during the run."""
     if verdict.verdict == "invalid":
         return "invalid", verdict.checker, "; ".join([verdict.reason, *result.problems])
     if result.problems:
-        return "invalid", _family(result.problems[0]), "; ".join(result.problems)
+        return "invalid", _checker_of(result.problems[0]), "; ".join(result.problems)
     if verdict.verdict == "unknown":
         return "unknown", verdict.checker, verdict.reason
     return "valid", "", ""
 
 
-def _family(problem: str) -> str:
+def _checker_of(problem: str) -> str:
     """Return the checker that a problem belongs to. Shrinking preserves it, to stay on the same bug."""
     if problem.startswith(("safety violation on", "liveness violation on")):
         return "invariants"

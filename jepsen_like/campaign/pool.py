@@ -13,12 +13,12 @@ from typing import Final
 
 import msgspec
 
-from .worker import Job, JobResult, broken
+from .worker import Job, JobResult, harness_failure
 
 __all__ = ["NoWorkers", "Pool", "Process", "serve"]
 
-_LIVES: Final = 3  # processes that may die on one job before it is reported as failed
-_here = threading.local()
+_MAX_ATTEMPTS: Final = 3  # processes that may die on one job before it is reported as failed
+_thread_state = threading.local()
 _COMMAND: Final = (sys.executable, "-c", "from tercet.jepsen_like.campaign.worker import main; main()")
 
 
@@ -34,20 +34,23 @@ class Process:
         self._running: subprocess.Popen[bytes] | None = None
         self._closed = False
 
-    def do(self, job: Job) -> JobResult:
+    def run(self, job: Job) -> JobResult:
         """Run a job. Start a new process if the current one crashes or has exited after being idle."""
-        question, status = msgspec.json.encode(job) + b"\n", 0
-        for _ in range(_LIVES):
+        request, status = msgspec.json.encode(job) + b"\n", 0
+        for _ in range(_MAX_ATTEMPTS):
             if self._closed:
                 raise RuntimeError("the process is closed")
-            if answer := self._ask(question):
-                return msgspec.json.decode(answer, type=JobResult)
-            status = self._leave()
+            if response := self._request(request):
+                return msgspec.json.decode(response, type=JobResult)
+            status = self._stop()
         return JobResult(
-            broken(job.plan, f"{_LIVES} worker processes died during this run, the last with status {status}")
+            harness_failure(
+                job.plan,
+                f"{_MAX_ATTEMPTS} worker processes died during this run, the last with status {status}",
+            )
         )
 
-    def _ask(self, question: bytes) -> bytes:
+    def _request(self, request: bytes) -> bytes:
         """Send a request and return the response line, or b"" if the process has exited."""
         if self._running is None:
             self._running = subprocess.Popen(
@@ -56,14 +59,14 @@ class Process:
             )  # fmt: skip
         assert self._running.stdin is not None and self._running.stdout is not None
         try:
-            self._running.stdin.write(question)
+            self._running.stdin.write(request)
             self._running.stdin.flush()
-            answer = self._running.stdout.readline()
+            response = self._running.stdout.readline()
         except OSError:
             return b""
-        return answer if answer.endswith(b"\n") else b""
+        return response if response.endswith(b"\n") else b""
 
-    def _leave(self) -> int:
+    def _stop(self) -> int:
         """Close the pipes, wait for the process and return its exit status."""
         if self._running is None:
             return 0
@@ -83,22 +86,22 @@ class Process:
     def close(self) -> None:
         """Stop the process gracefully. No job may be in flight."""
         self._closed = True
-        self._leave()
+        self._stop()
 
 
-def serve(question: bytes, hash_seed: int) -> bytes:
+def serve(request: bytes, hash_seed: int) -> bytes:
     """Run an encoded ``Job`` for a remote host in this thread's process; return the encoded ``JobResult``."""
-    processes: dict[int, Process] = _here.__dict__.setdefault("processes", {})
+    processes: dict[int, Process] = _thread_state.__dict__.setdefault("processes", {})
     process = processes.setdefault(hash_seed, Process(hash_seed))
-    return msgspec.json.encode(process.do(msgspec.json.decode(question, type=Job)))
+    return msgspec.json.encode(process.run(msgspec.json.decode(request, type=Job)))
 
 
 class Pool:
-    """A pool of ``places`` worker processes with the same hash seed."""
+    """A pool of ``capacity`` worker processes with the same hash seed."""
 
-    def __init__(self, places: int, hash_seed: int = 0) -> None:
-        self.places = places  # number of concurrent jobs
-        self._threads = ThreadPoolExecutor(places, thread_name_prefix="campaign")
+    def __init__(self, capacity: int, hash_seed: int = 0) -> None:
+        self.capacity = capacity  # number of concurrent jobs
+        self._threads = ThreadPoolExecutor(capacity, thread_name_prefix="campaign")
         self._local = threading.local()
         self._hash_seed = hash_seed
         self._processes: list[Process] = []
@@ -118,11 +121,11 @@ class Pool:
 
     def submit(self, job: Job) -> Future[JobResult]:
         """Submit a job to a worker process."""
-        return self._threads.submit(self._do, job)
+        return self._threads.submit(self._run, job)
 
-    def _do(self, job: Job) -> JobResult:
+    def _run(self, job: Job) -> JobResult:
         process: Process | None = getattr(self._local, "process", None)
         if process is None:
             process = self._local.process = Process(self._hash_seed)
             self._processes.append(process)
-        return process.do(job)
+        return process.run(job)

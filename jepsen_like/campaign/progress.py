@@ -12,19 +12,27 @@ import click
 import msgspec
 
 from tercet.net.command_hints import command
-from tercet.sim.checkers.coverage_marks import LANDMARKS
+from tercet.sim.checkers.coverage_marks import COVERAGE_MARKS
 
-from .dedupe import causes_of
-from .explanations import meaning_of
-from .known_issues import known_fault
+from .dedupe import group_by_cause
+from .explanations import explain_verdict
+from .known_issues import known_issue
 from .plan import RunResult
 from .runner import CampaignListener, Summary, can_shrink
 from .trust import trust_options
 
-__all__ = ["Bar", "cause_lines", "echo_json", "reach_lines", "show_failure", "summary_lines", "tell_valid"]
+__all__ = [
+    "ProgressBar",
+    "cause_lines",
+    "coverage_lines",
+    "echo_json",
+    "show_failure",
+    "summary_lines",
+    "valid_line",
+]
 
 _WIDTH = 100
-_LONGEST = 400  # maximum characters of a reason
+_MAX_REASON = 400  # maximum characters of a reason
 _RAREST = 5  # coverage marks shown in the short table
 
 
@@ -33,48 +41,48 @@ def echo_json(value: object) -> None:
     click.echo(msgspec.json.encode(value).decode())
 
 
-class Bar(CampaignListener):
+class ProgressBar(CampaignListener):
     """A progress bar for a campaign of ``total`` runs, shown only on a terminal."""
 
     def __init__(self, total: int) -> None:
         self._total = total
         self._shown = sys.stderr.isatty()
         self._started = time.monotonic()
-        self._come_to = ""  # the progress text
+        self._progress = ""  # the progress text
         self._running = ""
 
     @property
-    def spent(self) -> float:
+    def elapsed(self) -> float:
         """Seconds since the start."""
         return time.monotonic() - self._started
 
     def show(self, summary: Summary) -> None:
         """Redraw the bar. ``summary`` must contain at least one run."""
         share = summary.runs / self._total
-        left = max(0.0, self.spent / share - self.spent)
+        left = max(0.0, self.elapsed / share - self.elapsed)
         filled = "#" * int(share * 20)
-        self._come_to = (
+        self._progress = (
             f"[{filled:<20}] {summary.runs}/{self._total}  {summary.invalid} failed  "
-            f"{summary.runs / self.spent:.1f}/s  {left:.0f} s left"
+            f"{summary.runs / self.elapsed:.1f}/s  {left:.0f} s left"
         )
-        self._draw(self._come_to + self._running)
+        self._draw(self._progress + self._running)
 
-    def see(self, running: Sequence[int], places: int) -> None:
+    def on_running(self, running: Sequence[int], capacity: int) -> None:
         """Show the running seeds."""
         seeds = ", ".join(map(str, running)) or "nothing"
-        self._running = f"  {places} in parallel: {seeds}" if places else "  waiting for a worker"
-        self._draw((self._come_to or f"0/{self._total}  {self.spent:.0f} s") + self._running)
+        self._running = f"  {capacity} in parallel: {seeds}" if capacity else "  waiting for a worker"
+        self._draw((self._progress or f"0/{self._total}  {self.elapsed:.0f} s") + self._running)
 
-    def follow(self, doing: str) -> None:
+    def show_phase(self, phase: str) -> None:
         """Show the current phase of the only running seed."""
-        self._draw(f"{self._come_to or f'0/{self._total}  {self.spent:.0f} s'}{self._running}, {doing}")
+        self._draw(f"{self._progress or f'0/{self._total}  {self.elapsed:.0f} s'}{self._running}, {phase}")
 
-    def hear(self, sentence: str) -> None:
+    def on_message(self, message: str) -> None:
         """Print a message above the bar."""
-        self.wipe()
-        click.echo(sentence, err=True)
+        self.clear()
+        click.echo(message, err=True)
 
-    def wipe(self) -> None:
+    def clear(self) -> None:
         """Erase the bar so that other lines can be printed."""
         self._draw("")
 
@@ -84,7 +92,7 @@ class Bar(CampaignListener):
             click.echo(f"\r{short:<{_WIDTH}}\r", nl=False, err=True)
 
 
-def tell_valid(outcome: RunResult) -> str:
+def valid_line(outcome: RunResult) -> str:
     """Return a status line for a valid run. Used for real processes, whose runs are slow."""
     faults = ", ".join(f"{kind} {count}" for kind, count in outcome.faults_fired.items())
     return (
@@ -97,7 +105,7 @@ def show_failure(outcome: RunResult, folder: Path) -> None:
     """Print a run's failure and the commands that replay and shrink it."""
     click.echo(f"seed {outcome.seed}: {click.style(outcome.verdict, fg='red')} ({outcome.checker})")
     reason = outcome.reason.strip().splitlines()[-1] if outcome.reason else ""
-    click.echo(f"  {reason if len(reason) <= _LONGEST else reason[:_LONGEST] + ' ...'}")
+    click.echo(f"  {reason if len(reason) <= _MAX_REASON else reason[:_MAX_REASON] + ' ...'}")
     kept = [str(folder / f"seed-{outcome.seed}"), *trust_options(outcome.plan)]
     click.echo(f"  replay: {command('tercet', 'campaign', 'replay', *kept)}")
     if can_shrink(outcome):
@@ -126,17 +134,17 @@ def summary_lines(summary: Summary) -> list[str]:
 def cause_lines(outcomes: Iterable[RunResult], folder: Path) -> list[str]:
     """Return, for each cause of failure, an explanation and the simplest run that shows it."""
     lines = []
-    for cause in causes_of(outcomes):
+    for cause in group_by_cause(outcomes):
         runs = "1 run" if len(cause.seeds) == 1 else f"{len(cause.seeds)} runs"
         one = cause.example
         lines += wrap(f"{runs} ({cause.checker}): {cause.shape}", _WIDTH, subsequent_indent="  ")
-        for text in (". ".join(meaning_of(one.verdict, one.checker, one.reason)), known_fault(one)):
+        for text in (". ".join(explain_verdict(one.verdict, one.checker, one.reason)), known_issue(one)):
             lines += wrap(text, _WIDTH, initial_indent="  ", subsequent_indent="  ", break_on_hyphens=False)
         lines.append(f"  simplest run: {folder / f'seed-{one.seed}'}")
     return lines
 
 
-def reach_lines(summary: Summary, folder: Path | None = None) -> list[str]:
+def coverage_lines(summary: Summary, folder: Path | None = None) -> list[str]:
     """Return the table of coverage marks, rarest first.
 
     Args:
@@ -146,14 +154,14 @@ def reach_lines(summary: Summary, folder: Path | None = None) -> list[str]:
     reached = sorted(summary.reached.items(), key=lambda row: (row[1], row[0]))
     if not reached:
         return []  # real processes do not report coverage marks
-    never = [name for name in LANDMARKS if name not in summary.reached]
+    never = [name for name in COVERAGE_MARKS if name not in summary.reached]
     rows = reached if folder is None else reached[:_RAREST]
     rest = "" if folder is None else command("tercet", "campaign", "report", str(folder))
     missed = f"never hit: {', '.join(never) or 'none'}"
     return [
-        f"coverage: {len(reached)}/{len(LANDMARKS)} marks hit; "
+        f"coverage: {len(reached)}/{len(COVERAGE_MARKS)} marks hit; "
         + (f"rarest ({rest} shows all):" if rest else "rarest first:"),
         f"{'runs':>7}{'times':>9}",
-        *(f"{runs:>7}{times:>9}  {name:<27} {LANDMARKS.get(name, '')}" for name, (runs, times) in rows),
+        *(f"{runs:>7}{times:>9}  {name:<27} {COVERAGE_MARKS.get(name, '')}" for name, (runs, times) in rows),
         *(wrap(missed, _WIDTH, subsequent_indent="  ", break_on_hyphens=False) if folder is None else ()),
     ]

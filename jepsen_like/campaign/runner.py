@@ -25,16 +25,16 @@ from .worker import Job, JobResult
 __all__ = ["CampaignListener", "Summary", "can_shrink", "confirm", "run_campaign", "shrink_run"]
 
 _OTHER_HASH_SEED: Final = 20_011
-_GLANCE_SECONDS: Final = 1.0  # maximum interval between listener updates
+_UPDATE_SECONDS: Final = 1.0  # maximum interval between listener updates
 
 
 class CampaignListener:
     """Receives the progress of a campaign. The base class ignores it."""
 
-    def see(self, running: Sequence[int], places: int) -> None:
+    def on_running(self, running: Sequence[int], capacity: int) -> None:
         """Report the seeds that are running or about to start, and the pool's capacity."""
 
-    def hear(self, sentence: str) -> None:
+    def on_message(self, message: str) -> None:
         """Report a message for the user. May be called from any thread."""
 
 
@@ -88,46 +88,46 @@ def run_campaign(
     plans: Iterable[Plan],
     *,
     jobs: int = 1,
-    on: str = "",
+    dask_scheduler: str = "",
     folder: Path | None = None,
-    twice: bool = False,
+    check_determinism: bool = False,
     lines: bool = False,
-    onlooker: CampaignListener | None = None,
+    listener: CampaignListener | None = None,
 ) -> Generator[RunResult, None, None]:
     """Run plans in ``jobs`` processes and yield the results in completion order.
 
     Args:
         plans: If this is a ``GuidedSearch``, it receives the results.
-        on: Address of a Dask scheduler whose workers run the plans, or "" for local processes.
+        dask_scheduler: Address of a Dask scheduler whose workers run the plans, or "" for local processes.
         folder: Directory for failing runs and one JSON line per result. None saves nothing.
-        twice: Also run each plan under a second hash seed and compare.
+        check_determinism: Also run each plan under a second hash seed and compare.
         lines: Include newly executed lines in each result. About 3 times slower.
-        onlooker: Receives progress updates.
+        listener: Receives progress updates.
 
     Raises:
         NoWorkers: The scheduler has no usable workers. Earlier results remain saved.
     """
-    onlooker, stack = onlooker or CampaignListener(), ExitStack()
+    listener, stack = listener or CampaignListener(), ExitStack()
 
-    def hire(hash_seed: int) -> _Pool:
-        if on:
-            return stack.enter_context(DaskPool(on, hash_seed, onlooker.hear))
+    def open_pool(hash_seed: int) -> _Pool:
+        if dask_scheduler:
+            return stack.enter_context(DaskPool(dask_scheduler, hash_seed, listener.on_message))
         return stack.enter_context(Pool(jobs, hash_seed))
 
     with stack:
-        pool = hire(0)
-        other = hire(_OTHER_HASH_SEED) if twice else None
-        kept = None
+        pool = open_pool(0)
+        other = open_pool(_OTHER_HASH_SEED) if check_determinism else None
+        results_file = None
         if folder is not None:
             folder.mkdir(parents=True, exist_ok=True)
-            kept = stack.enter_context((folder / "campaign.jsonl").open("wb"))
-        for first, second in _run_all(plans, pool, other, lines, onlooker):
+            results_file = stack.enter_context((folder / "campaign.jsonl").open("wb"))
+        for first, second in _run_all(plans, pool, other, lines, listener):
             outcome = first if second is None else _compared(first, second)
             if outcome.verdict != "valid" and outcome.checker not in ("determinism", "harness"):
                 outcome = confirm(outcome, pool, folder)
-            if kept is not None:
-                kept.write(msgspec.json.encode(outcome) + b"\n")
-                kept.flush()
+            if results_file is not None:
+                results_file.write(msgspec.json.encode(outcome) + b"\n")
+                results_file.flush()
             yield outcome
 
 
@@ -136,7 +136,7 @@ _Pending = dict["Future[JobResult]", tuple[int, int, int]]
 
 
 def _run_all(
-    plans: Iterable[Plan], pool: _Pool, other: _Pool | None, lines: bool, onlooker: CampaignListener
+    plans: Iterable[Plan], pool: _Pool, other: _Pool | None, lines: bool, listener: CampaignListener
 ) -> Iterator[tuple[RunResult, RunResult | None]]:
     """Keep the pools busy with a bounded number of queued plans."""
     source = iter(plans)
@@ -144,10 +144,10 @@ def _run_all(
     halves: dict[int, list[RunResult | None]] = {}
     number = 0
     exhausted = False
-    steering = plans if isinstance(plans, GuidedSearch) else None
+    guided = plans if isinstance(plans, GuidedSearch) else None
     while True:
-        places = pool.places
-        while not exhausted and len(pending) < 3 * max(1, places) and not (steering and steering.waits):
+        capacity = pool.capacity
+        while not exhausted and len(pending) < 3 * max(1, capacity) and not (guided and guided.is_blocked):
             plan = next(source, None)
             if plan is None:
                 exhausted = True
@@ -159,16 +159,16 @@ def _run_all(
             number += 1
         if not pending:
             return
-        onlooker.see([seed for _, half, seed in pending.values() if not half][:places], places)
-        done, _ = wait(pending, _GLANCE_SECONDS, return_when=FIRST_COMPLETED)
+        listener.on_running([seed for _, half, seed in pending.values() if not half][:capacity], capacity)
+        done, _ = wait(pending, _UPDATE_SECONDS, return_when=FIRST_COMPLETED)
         for future in sorted(done, key=pending.__getitem__):
             which, half, _ = pending.pop(future)
             halves[which][half] = _outcome(future)
             first, second = halves[which]
             if first is not None and (second is not None or other is None):
                 del halves[which]
-                if steering is not None:
-                    steering.done(which, first)
+                if guided is not None:
+                    guided.done(which, first)
                 yield first, second
 
 

@@ -46,7 +46,7 @@ class Shrunk(msgspec.Struct, Generic[P], frozen=True):
     runs: int
 
 
-class _Asker(Generic[P]):
+class _Oracle(Generic[P]):
     """A memoized failure predicate with a run budget."""
 
     def __init__(self, fails: Fails[P], limit: int) -> None:
@@ -75,7 +75,7 @@ def shrink_plan(
         runs: Maximum number of runs, >= 1.
         progress: Called with each smaller plan.
     """
-    return _shrink(plan, fails, (_usual_sizes, _shorter, _fewer_clients, _simpler), runs, progress)
+    return _shrink(plan, fails, (_default_knobs, _shorter, _fewer_clients, _simpler), runs, progress)
 
 
 def shrink_schedule(plan: P, fails: Fails[P], *, runs: int = 200) -> Shrunk[P]:
@@ -88,22 +88,24 @@ def _shrink(
 ) -> Shrunk[P]:
     if plan.schedule is None:
         raise ValueError("need a plan with a resolved schedule")
-    ask = _Asker(fails, runs)
+    oracle = _Oracle(fails, runs)
     while True:
-        smaller = _round(plan, ask, moves, progress)
-        if smaller == plan or ask.runs >= runs:
-            return Shrunk(smaller, ask.runs)
+        smaller = _round(plan, oracle, moves, progress)
+        if smaller == plan or oracle.runs >= runs:
+            return Shrunk(smaller, oracle.runs)
         plan = smaller
 
 
-def _round(plan: P, ask: _Asker[P], moves: tuple[Moves[P], ...], progress: Callable[[P], None] | None) -> P:
-    plan = _fewer(plan, ask, progress)
+def _round(
+    plan: P, oracle: _Oracle[P], moves: tuple[Moves[P], ...], progress: Callable[[P], None] | None
+) -> P:
+    plan = _fewer_faults(plan, oracle, progress)
     for candidates in moves:
         changed = True
         while changed:
             changed = False
             for candidate in candidates(plan):
-                if ask(candidate):
+                if oracle(candidate):
                     plan, changed = candidate, True
                     if progress is not None:
                         progress(plan)
@@ -115,9 +117,9 @@ def _faults(plan: HasSchedule) -> Schedule:
     return plan.schedule or ()
 
 
-def _fewer(plan: P, ask: _Asker[P], progress: Callable[[P], None] | None) -> P:
+def _fewer_faults(plan: P, oracle: _Oracle[P], progress: Callable[[P], None] | None) -> P:
     """Remove groups of faults, starting with halves."""
-    if ask(_with(plan, schedule=())):
+    if oracle(_with(plan, schedule=())):
         return _with(plan, schedule=())
     size = max(len(_faults(plan)) // 2, 1)
     while _faults(plan):
@@ -125,7 +127,7 @@ def _fewer(plan: P, ask: _Asker[P], progress: Callable[[P], None] | None) -> P:
         while position < len(_faults(plan)):
             faults = _faults(plan)
             candidate = _with(plan, schedule=faults[:position] + faults[position + size :])
-            if ask(candidate):
+            if oracle(candidate):
                 plan, changed = candidate, True
                 if progress is not None:
                     progress(plan)
@@ -146,7 +148,7 @@ def _shorter(plan: Plan) -> Iterator[Plan]:
             yield _with(plan, seconds=seconds)
 
 
-def _usual_sizes(plan: Plan) -> Iterator[Plan]:
+def _default_knobs(plan: Plan) -> Iterator[Plan]:
     """Reset knobs to their production values: all of them, then halves, down to one at a time."""
     names = list(plan.sizes or ())
     step = len(names)

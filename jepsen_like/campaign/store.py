@@ -29,7 +29,7 @@ from tercet.sim.faults.nemesis import FaultInterval
 from tercet.sim.world.host import LogLine
 
 from ..checkers.verdict import Verdict
-from ..file_hints import meant
+from ..file_hints import file_hint
 from ..history.format import History, decode, encode
 from ..history.timeline import draw
 from .plan import Plan, Record, RunResult
@@ -38,13 +38,13 @@ from .trust import trust_options
 __all__ = [
     "StoredLogLine",
     "StoredRun",
-    "files_of",
+    "describe_run",
     "load_outcomes",
     "load_plan",
     "load_run",
+    "run_files",
     "save_run",
-    "story",
-    "unused",
+    "unused_path",
     "write_files",
 ]  # fmt: skip
 
@@ -52,7 +52,7 @@ _encoder = msgspec.json.Encoder()
 
 
 def save_run(
-    folder: Path,
+    directory: Path,
     outcome: RunResult,
     record: Record,
     trace: bytes = b"",
@@ -60,46 +60,46 @@ def save_run(
     logs: Mapping[str, bytes] = MappingProxyType({}),
 ) -> None:
     """Write a run's directory, overwriting files of the same names."""
-    write_files(folder, files_of(str(folder), outcome, record, trace, logs=logs))
+    write_files(directory, run_files(str(directory), outcome, record, trace, logs=logs))
 
 
-def write_files(folder: Path, files: Mapping[str, bytes]) -> None:
+def write_files(directory: Path, files: Mapping[str, bytes]) -> None:
     """Write files into a directory, which need not exist. A symbolic link is replaced, not followed."""
-    folder.mkdir(parents=True, exist_ok=True)
+    directory.mkdir(parents=True, exist_ok=True)
     for name, data in files.items():
-        (folder / name).unlink(missing_ok=True)
-        (folder / name).write_bytes(data)
+        (directory / name).unlink(missing_ok=True)
+        (directory / name).write_bytes(data)
 
 
-def files_of(
-    folder: str,
+def run_files(
+    directory: str,
     outcome: RunResult,
     record: Record,
     trace: bytes = b"",
     *,
     logs: Mapping[str, bytes] = MappingProxyType({}),
 ) -> dict[str, bytes]:
-    """Return the files of a run's directory by name. ``folder`` is the path used in the replay command."""
+    """Return the files of a run's directory by name. ``directory`` is the path used in the replay command."""
     files = {
         "plan.json": msgspec.json.format(_encoder.encode(outcome.plan)) + b"\n",
         "outcome.json": msgspec.json.format(_encoder.encode(outcome)) + b"\n",
         "verdict.json": msgspec.json.format(_encoder.encode(record.verdict)) + b"\n",
         "schedule.json": _encoder.encode_lines(outcome.plan.schedule or ()),
         "bands.json": _encoder.encode_lines(record.result.bands),
-        "logs.jsonl": _encoder.encode_lines(_told(record.result.logs)),
+        "logs.jsonl": _encoder.encode_lines(_merged_logs(record.result.logs)),
         "history.cbor": encode(record.history),
         **({"run.trace": trace} if trace else {}),
         **{f"{name}.log": text for name, text in logs.items()},
     }
-    files["replay.txt"] = ("\n".join(story(Path(folder), outcome, record)) + "\n").encode()
+    files["replay.txt"] = ("\n".join(describe_run(Path(directory), outcome, record)) + "\n").encode()
     return files
 
 
-def story(folder: Path, outcome: RunResult, record: Record) -> list[str]:
+def describe_run(directory: Path, outcome: RunResult, record: Record) -> list[str]:
     """Return a text description of the run, starting with the replay command."""
     plan = outcome.plan
     lines = [
-        shlex.join(["tercet", "campaign", "replay", str(folder), *trust_options(plan)]),
+        shlex.join(["tercet", "campaign", "replay", str(directory), *trust_options(plan)]),
         "",
         f"verdict   {outcome.verdict}" + (f" ({outcome.checker})" if outcome.checker else ""),
         f"reason    {outcome.reason or 'none'}",
@@ -120,19 +120,19 @@ def story(folder: Path, outcome: RunResult, record: Record) -> list[str]:
     return lines
 
 
-def unused(folder: Path) -> Path:
+def unused_path(directory: Path) -> Path:
     """Return the path, with a numeric suffix if it exists, so that stored runs are never overwritten."""
-    numbered = (folder.with_name(f"{folder.name}-{number}") for number in count(2))
-    return next(one for one in chain((folder,), numbered) if not one.exists())
+    numbered = (directory.with_name(f"{directory.name}-{number}") for number in count(2))
+    return next(one for one in chain((directory,), numbered) if not one.exists())
 
 
-def load_plan(folder: Path) -> Plan:
+def load_plan(directory: Path) -> Plan:
     """Return the plan of a stored run. Raise ``ValueError`` if it is missing or unreadable."""
-    path = folder / "plan.json" if folder.is_dir() else folder
+    path = directory / "plan.json" if directory.is_dir() else directory
     try:
         return msgspec.json.decode(path.read_bytes(), type=Plan)
     except (OSError, msgspec.MsgspecError) as error:
-        raise ValueError(f"{path} is not a stored run: {_reason(error)}{meant(folder)}") from error
+        raise ValueError(f"{path} is not a stored run: {_reason(error)}{file_hint(directory)}") from error
 
 
 class StoredLogLine(msgspec.Struct, frozen=True, order=True):
@@ -145,7 +145,7 @@ class StoredLogLine(msgspec.Struct, frozen=True, order=True):
     details: str  # name=value, ...
 
 
-def _told(logs: Mapping[str, Iterable[LogLine]]) -> list[StoredLogLine]:
+def _merged_logs(logs: Mapping[str, Iterable[LogLine]]) -> list[StoredLogLine]:
     """Return the log lines of all members in time order."""
     return sorted(
         StoredLogLine(
@@ -167,31 +167,33 @@ class StoredRun(msgspec.Struct, frozen=True):
     logs: list[StoredLogLine] = []
 
 
-def load_run(folder: Path) -> StoredRun:
+def load_run(directory: Path) -> StoredRun:
     """Load a run's directory. Raise ``ValueError`` if it is not a run or is incomplete."""
-    trace, logs = folder / "run.trace", folder / "logs.jsonl"
+    trace, logs = directory / "run.trace", directory / "logs.jsonl"
     try:
         return StoredRun(
-            msgspec.json.decode((folder / "outcome.json").read_bytes(), type=RunResult),
-            msgspec.json.decode((folder / "verdict.json").read_bytes(), type=Verdict),
-            decode((folder / "history.cbor").read_bytes()),
-            msgspec.json.Decoder(FaultInterval).decode_lines((folder / "bands.json").read_bytes()),
+            msgspec.json.decode((directory / "outcome.json").read_bytes(), type=RunResult),
+            msgspec.json.decode((directory / "verdict.json").read_bytes(), type=Verdict),
+            decode((directory / "history.cbor").read_bytes()),
+            msgspec.json.Decoder(FaultInterval).decode_lines((directory / "bands.json").read_bytes()),
             trace.read_bytes() if trace.exists() else b"",
             msgspec.json.Decoder(StoredLogLine).decode_lines(logs.read_bytes()) if logs.exists() else [],
         )
     except (OSError, msgspec.MsgspecError) as error:
-        raise ValueError(f"{folder} is not a stored run: {_reason(error)}{meant(folder)}") from error
+        raise ValueError(
+            f"{directory} is not a stored run: {_reason(error)}{file_hint(directory)}"
+        ) from error
 
 
 def _reason(error: Exception) -> str:
     return (isinstance(error, OSError) and error.strerror) or str(error)
 
 
-def load_outcomes(folder: Path) -> list[RunResult]:
+def load_outcomes(directory: Path) -> list[RunResult]:
     """Return all results of a campaign in completion order."""
     try:
-        data = (folder / "campaign.jsonl").read_bytes()
+        data = (directory / "campaign.jsonl").read_bytes()
     except OSError as error:
-        raise ValueError(f"{folder} is not a campaign: {_reason(error)}{meant(folder)}") from error
+        raise ValueError(f"{directory} is not a campaign: {_reason(error)}{file_hint(directory)}") from error
     decoder = msgspec.json.Decoder(RunResult)
     return [decoder.decode(line) for line in data.splitlines() if line.strip()]

@@ -13,7 +13,7 @@ import shlex
 from collections.abc import Collection, Iterable
 from typing import Final
 
-from tercet.core.suggest import no_such
+from tercet.core.suggest import unknown_name_message
 from tercet.sim.faults.catalog import KINDS
 from tercet.sim.faults.knobs import KNOBS
 
@@ -71,4 +71,4 @@ def require_trusted(plan: Plan, trusted: Collection[str]) -> None:
 def _require_known(what: str, names: Iterable[str], known: Collection[str]) -> None:
     for name in names:
         if name not in known:
-            raise ValueError(no_such(what, name, known))
+            raise ValueError(unknown_name_message(what, name, known))

@@ -24,9 +24,9 @@ import tercet
 
 from .line_coverage import LineTracer
 from .plan import Plan, RunResult, run_plan
-from .store import files_of
+from .store import run_files
 
-__all__ = ["Job", "JobResult", "broken", "main", "sources_digest"]
+__all__ = ["Job", "JobResult", "harness_failure", "main", "sources_digest"]
 
 _IDLE_SECONDS: Final = 60.0
 
@@ -59,9 +59,9 @@ def sources_digest() -> str:
     return digest.hexdigest()
 
 
-def _python_files(folder: Path) -> Iterator[Path]:
+def _python_files(directory: Path) -> Iterator[Path]:
     """Yield all Python files, following symbolic links to directories, which a working copy has."""
-    for path in folder.iterdir():
+    for path in directory.iterdir():
         if path.is_dir():
             yield from _python_files(path)
         elif path.suffix == ".py":
@@ -73,7 +73,7 @@ def _tracer() -> LineTracer:
     return LineTracer()
 
 
-def do(job: Job) -> JobResult:
+def run_job(job: Job) -> JobResult:
     """Run one job. A harness error becomes an invalid result that contains the traceback."""
     if job.sources not in ("", sources_digest()):
         version = f"Tercet {tercet.__version__} with sources {sources_digest()}"
@@ -83,43 +83,43 @@ def do(job: Job) -> JobResult:
         )
     try:
         parts: list[bytes] = []
-        with _own_workload(job) as plan, _tracer() if job.lines else nullcontext():
+        with _local_workload(job) as plan, _tracer() if job.lines else nullcontext():
             outcome, record = run_plan(plan, parts.append if job.keep else None)
         outcome.plan = msgspec.structs.replace(outcome.plan, profile=job.plan.profile or outcome.plan.profile)
         if job.lines:
-            outcome.lines = _tracer().news()
-        return JobResult(outcome, files_of(job.keep, outcome, record, b"".join(parts)) if job.keep else {})
+            outcome.lines = _tracer().new_lines()
+        return JobResult(outcome, run_files(job.keep, outcome, record, b"".join(parts)) if job.keep else {})
     except Exception:  # report this seed and continue the campaign
-        return JobResult(broken(job.plan, traceback.format_exc()))
+        return JobResult(harness_failure(job.plan, traceback.format_exc()))
 
 
 @contextmanager
-def _own_workload(job: Job) -> Iterator[Plan]:
+def _local_workload(job: Job) -> Iterator[Plan]:
     """Yield the plan, with its user workload written to a local temporary file."""
     if job.workload is None:
         yield job.plan
         return
-    with tempfile.TemporaryDirectory(prefix="tercet-") as folder:
-        file = Path(folder) / Path(job.plan.profile).name
+    with tempfile.TemporaryDirectory(prefix="tercet-") as directory:
+        file = Path(directory) / Path(job.plan.profile).name
         file.write_text(job.workload, encoding="utf-8")
         yield msgspec.structs.replace(job.plan, profile=str(file))
 
 
-def broken(plan: Plan, story: str) -> RunResult:
-    """Return the result of a plan that could not be run. The last line of ``story`` gives the reason."""
+def harness_failure(plan: Plan, details: str) -> RunResult:
+    """Return the result of a plan that could not be run. The last line of ``details`` gives the reason."""
     return RunResult(
         seed=plan.seed,
         digest="",
         verdict="invalid",
         checker="harness",
-        reason=story,
+        reason=details,
         virtual_seconds=0.0,
         cpu_seconds=0.0,
         check_seconds=0.0,
         faults_fired={},
         operations=0,
         unknown_operations=0,
-        problems=[story.strip().splitlines()[-1]],
+        problems=[details.strip().splitlines()[-1]],
         plan=plan,
     )
 
@@ -129,11 +129,11 @@ def main() -> None:
     sources_digest()  # cache it now, in case other sources are installed later
     gc.freeze()  # exclude loaded modules from the collections between runs
     decoder, encoder = msgspec.json.Decoder(Job), msgspec.json.Encoder()
-    answers, sys.stdout = sys.stdout.buffer, sys.stderr
+    responses, sys.stdout = sys.stdout.buffer, sys.stderr
     # Requests are not pipelined, so no line can be waiting in the buffer while select blocks.
     while select.select([sys.stdin], [], [], _IDLE_SECONDS)[0]:
         line = sys.stdin.buffer.readline()
         if not line:
             break
-        answers.write(encoder.encode(do(decoder.decode(line))) + b"\n")
-        answers.flush()
+        responses.write(encoder.encode(run_job(decoder.decode(line))) + b"\n")
+        responses.flush()

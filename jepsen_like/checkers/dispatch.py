@@ -9,16 +9,16 @@ from __future__ import annotations
 import msgspec
 
 from ..history.format import Header, History, Operation
-from .auto_compaction import check_forgotten
-from .errors import check_refusals
+from .auto_compaction import check_retention
+from .errors import check_errors
 from .etcd import examine
 from .etcd_evidence import validate_etcd
 from .hash_kv import check_hashes
-from .inline import check_features, is_features
+from .inline import check_features, is_feature_operation
 from .lease import check_leases
 from .linearizable import check_linearizable
 from .models import MODELS, Register
-from .user import check_own
+from .user import check_user_workload
 from .v2 import check_v2, validate_v2
 from .verdict import Limits, Verdict
 from .watch import check_watches
@@ -31,7 +31,7 @@ MODEL_NAMES = ("etcd", "own", "v2", *sorted(MODELS))
 def validate_operation(model: str | None, header: Header, operation: Operation) -> None:
     """Raise ``ValueError`` unless the model understands the operation; None is the header's model."""
     name = _model_name(model, header)
-    if header.features and is_features(operation):
+    if header.features and is_feature_operation(operation):
         return
     if name == "etcd":
         validate_etcd(operation)
@@ -60,16 +60,16 @@ def check_history(
         ValueError: The model is unknown or does not support an operation.
     """
     if history.header.features:
-        visited, forgotten = check_features(history), check_forgotten(history)
-        if visited.verdict != "invalid" and forgotten.verdict == "invalid":
-            visited = forgotten
-        rest = tuple(operation for operation in history.operations if not is_features(operation))
-        alone = _check_alone(msgspec.structs.replace(history, operations=rest), model, limits, core=core)
-        return alone if alone.verdict == "invalid" or visited.verdict == "valid" else visited
-    return _check_alone(history, model, limits, core=core)
+        inline, retention = check_features(history), check_retention(history)
+        if inline.verdict != "invalid" and retention.verdict == "invalid":
+            inline = retention
+        rest = tuple(operation for operation in history.operations if not is_feature_operation(operation))
+        main = _check_main(msgspec.structs.replace(history, operations=rest), model, limits, core=core)
+        return main if main.verdict == "invalid" or inline.verdict == "valid" else inline
+    return _check_main(history, model, limits, core=core)
 
 
-def _check_alone(history: History, model: str | None, limits: Limits | None, *, core: bool) -> Verdict:
+def _check_main(history: History, model: str | None, limits: Limits | None, *, core: bool) -> Verdict:
     """Check the operations that do not belong to a feature workload."""
     name = _model_name(model, history.header)
     if name == "etcd":
@@ -77,7 +77,7 @@ def _check_alone(history: History, model: str | None, limits: Limits | None, *, 
     if name == "v2":
         return check_v2(history)
     if name == "own":
-        return check_own(history)
+        return check_user_workload(history)
     if history.watches:
         raise ValueError(f"the {name} model does not support watches")
     chosen = MODELS[name]
@@ -95,7 +95,7 @@ def _check_etcd(history: History, limits: Limits | None) -> Verdict:
         return found.verdict
     others = (
         check_watches(history, found),
-        check_refusals(history),
+        check_errors(history),
         check_hashes(history),
         *([check_leases(history)] if any(o.f == "grant" for o in history.operations) else ()),
     )

@@ -16,18 +16,18 @@ from typing import Final
 from tercet.core import rpc_errors
 
 from ..history.format import History, Operation, Request, Response
-from .auto_compaction import compactions_of, highest
+from .auto_compaction import compactions_of, highest_compacted
 from .etcd_model import request_of
 from .verdict import Verdict
 
-__all__ = ["KEY_REFUSALS", "check_refusals"]
+__all__ = ["KEY_ERRORS", "check_errors"]
 
 _COMPACTED: Final = rpc_errors.COMPACTED.message
 _FUTURE: Final = rpc_errors.FUTURE_REVISION.message
 _NO_KEY: Final = rpc_errors.KEY_NOT_FOUND.message
 _NO_LEASE: Final = rpc_errors.LEASE_NOT_FOUND.message
 #: Errors that depend on the keys or on the request itself.
-KEY_REFUSALS: Final = frozenset(
+KEY_ERRORS: Final = frozenset(
     error.message
     for error in (
         rpc_errors.COMPACTED, rpc_errors.FUTURE_REVISION, rpc_errors.KEY_NOT_FOUND,
@@ -39,37 +39,37 @@ KEY_REFUSALS: Final = frozenset(
 _KINDS: Final = frozenset({"put", "get", "delete", "txn"})
 
 
-def check_refusals(history: History) -> Verdict:
+def check_errors(history: History) -> Verdict:
     """Check that every error was justified and that no request succeeded that had to fail."""
-    judge = _Judge(history)
+    checker = _ErrorChecker(history)
     total = len(history.operations)
-    for place, operation in enumerate(history.operations):
-        if problem := judge.problem(operation):
+    for position, operation in enumerate(history.operations):
+        if problem := checker.problem(operation):
             return Verdict(
-                verdict="invalid", checker="refusals", core=(operation,), checked=place, total=total,
+                verdict="invalid", checker="refusals", core=(operation,), checked=position, total=total,
                 reason=f"the {operation.f} of process {operation.process} {problem}",
             )  # fmt: skip
     return Verdict(verdict="valid", checker="refusals", checked=total, total=total)
 
 
-class _Judge:
+class _ErrorChecker:
     def __init__(self, history: History) -> None:
-        answered = [
+        completed = [
             (o.returned, o.result.revision)
             for o in history.operations
             if o.returned is not None and isinstance(o.result, Response) and o.result.revision
         ]
-        answered.sort()
-        self.told_at = [time for time, _ in answered]
-        self.told = list(accumulate((revision for _, revision in answered), max))
+        completed.sort()
+        self.seen_at = [time for time, _ in completed]
+        self.seen = list(accumulate((revision for _, revision in completed), max))
         compactions = [o for o in history.operations if o.f == "compact"]
-        self.asked = compactions_of(history)
+        self.requested = compactions_of(history)
         self.done = sorted((o.returned, o.at) for o in compactions if o.outcome == "ok" and o.returned)
 
-    def low(self, time: int) -> int:
+    def highest_seen(self, time: int) -> int:
         """Return the highest revision that any client had seen before ``time``."""
-        place = bisect_left(self.told_at, time)
-        return self.told[place - 1] if place else 1
+        position = bisect_left(self.seen_at, time)
+        return self.seen[position - 1] if position else 1
 
     def problem(self, operation: Operation) -> str:
         """Return the anomaly in an operation's outcome as a predicate for its name, or "" if there is
@@ -78,66 +78,68 @@ class _Judge:
         if operation.returned is None:
             return ""
         if operation.f == "compact":
-            return self._compaction(operation)
+            return self._check_compaction(operation)
         if operation.f not in _KINDS:
             return ""
         if operation.outcome == "ok":
-            return self._answered(operation)
-        if operation.error in KEY_REFUSALS:
-            return self._refused(operation, tuple(_everything(request_of(operation))))
+            return self._check_success(operation)
+        if operation.error in KEY_ERRORS:
+            return self._check_error(operation, tuple(_flatten(request_of(operation))))
         return ""
 
-    def _answered(self, operation: Operation) -> str:
-        at, answer = operation.at, operation.result
-        if not at or not isinstance(answer, Response):
+    def _check_success(self, operation: Operation) -> str:
+        at, response = operation.at, operation.result
+        if not at or not isinstance(response, Response):
             return ""
-        if at > answer.revision:
-            return f"read future revision {at} at current revision {answer.revision}"
-        gone = highest(self.done, operation.invoke)
-        if at < gone and not operation.serializable:
-            return f"read revision {at}, but the store had been compacted at {gone}"
+        if at > response.revision:
+            return f"read future revision {at} at current revision {response.revision}"
+        compacted = highest_compacted(self.done, operation.invoke)
+        if at < compacted and not operation.serializable:
+            return f"read revision {at}, but the store had been compacted at {compacted}"
         return ""
 
-    def _refused(self, operation: Operation, asked: Sequence[Request]) -> str:
+    def _check_error(self, operation: Operation, requested: Sequence[Request]) -> str:
         assert operation.returned is not None
         error = operation.error
         if error == _COMPACTED:
-            gone = highest(self.asked, operation.returned)
-            if any(0 < one.at < gone for one in asked):
+            compacted = highest_compacted(self.requested, operation.returned)
+            if any(0 < one.at < compacted for one in requested):
                 return ""
         elif error == _FUTURE:
-            known = 1 if operation.serializable else self.low(operation.invoke)
-            if any(one.at > known for one in asked):
+            known = 1 if operation.serializable else self.highest_seen(operation.invoke)
+            if any(one.at > known for one in requested):
                 return ""
         elif error == _NO_KEY:
-            if any(one.keep for one in asked):
+            if any(one.keep for one in requested):
                 return ""
-        elif error == _NO_LEASE and any(one.lease for one in asked):
+        elif error == _NO_LEASE and any(one.lease for one in requested):
             return ""
         return f"was rejected without cause: {error}"
 
-    def _compaction(self, operation: Operation) -> str:
+    def _check_compaction(self, operation: Operation) -> str:
         at, returned = operation.at, operation.returned
         assert returned is not None
         earlier = [
-            (time, revision) for time, revision in self.asked if (time, revision) != (operation.invoke, at)
+            (time, revision)
+            for time, revision in self.requested
+            if (time, revision) != (operation.invoke, at)
         ]
         if operation.outcome == "ok":
             assert isinstance(operation.result, Response)
             if at > operation.result.revision:
                 return f"compacted future revision {at} at current revision {operation.result.revision}"
-            if at <= highest(self.done, operation.invoke):
+            if at <= highest_compacted(self.done, operation.invoke):
                 return f"succeeded at revision {at}, which was already compacted"
-        elif operation.error == _COMPACTED and at > highest(earlier, returned):
+        elif operation.error == _COMPACTED and at > highest_compacted(earlier, returned):
             return f"was rejected as already compacted at revision {at}, but no earlier compaction covers it"
-        elif operation.error == _FUTURE and at <= self.low(operation.invoke):
+        elif operation.error == _FUTURE and at <= self.highest_seen(operation.invoke):
             return f"was rejected as a future revision, but revision {at} existed"
         return ""
 
 
-def _everything(request: Request) -> Iterator[Request]:
+def _flatten(request: Request) -> Iterator[Request]:
     """Yield a request and, recursively, the steps of both of its branches."""
     yield request
     if request.txn is not None:
         for step in (*request.txn.then, *request.txn.otherwise):
-            yield from _everything(step)
+            yield from _flatten(step)

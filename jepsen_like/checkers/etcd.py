@@ -23,15 +23,15 @@ from operator import attrgetter
 import msgspec
 
 from ..history.format import History, Operation, Response, Watch
-from .etcd_evidence import ELSEWHERE, Contradiction, Evidence, collect, revision_of
+from .etcd_evidence import NON_KV_OPERATIONS, Contradiction, Evidence, collect, revision_of
 from .etcd_replay import replay
 from .verdict import Budget, Limits, Verdict
 
 __all__ = ["EtcdCheck", "check_etcd", "examine"]
 
 #: Step limit for the search that ignores what watches omit, which has little evidence to prune with.
-_DEAF_STEPS = 100_000
-_UNPLACED = ELSEWHERE | {"revoke"}
+_UNGUIDED_STEPS = 100_000
+_UNPLACED = NON_KV_OPERATIONS | {"revoke"}
 _by_invoke = attrgetter("invoke")
 _by_return = attrgetter("returned")
 
@@ -60,39 +60,39 @@ def check_etcd(history: History, limits: Limits | None = None) -> Verdict:
 def examine(history: History, limits: Limits | None = None) -> EtcdCheck:
     """Like ``check_etcd``, but also return the evidence and the order that the search found."""
     limits = limits or Limits()
-    meter = Budget(limits)
+    budget = Budget(limits)
     total = len(history.operations)
     facts = collect(history)
     if isinstance(facts, Contradiction):
-        return EtcdCheck(_invalid(facts, history, meter, None))
+        return EtcdCheck(_invalid(facts, history, budget, None))
     after = _real_time(history, facts)
     if isinstance(after, Contradiction):
-        return EtcdCheck(_invalid(after, history, meter, facts), facts)
+        return EtcdCheck(_invalid(after, history, budget, facts), facts)
     failed = [o for o in history.operations if o.outcome == "fail"] if facts.gaps else []
-    done = replay(facts, after, history.header, meter, failed)
+    done = replay(facts, after, history.header, budget, failed)
     if facts.shown and (done.contradiction is not None or done.limit is not None):
         facts.shown.clear()  # a watch event may be wrong; the watch checker reports that
-        meter = Budget(limits)
-        done = replay(facts, after, history.header, meter, failed)
+        budget = Budget(limits)
+        done = replay(facts, after, history.header, budget, failed)
     doubted: tuple[Watch, ...] = ()
     if facts.told and done.contradiction is not None:
         facts.told.clear()  # or a watch may have missed an event
-        meter = Budget(msgspec.structs.replace(limits, steps=min(limits.steps, _DEAF_STEPS)))
-        alone = replay(facts, after, history.header, meter, failed)
-        if alone.limit is None:
-            done, doubted = alone, tuple(facts.listeners)
+        budget = Budget(msgspec.structs.replace(limits, steps=min(limits.steps, _UNGUIDED_STEPS)))
+        unguided = replay(facts, after, history.header, budget, failed)
+        if unguided.limit is None:
+            done, doubted = unguided, tuple(facts.listeners)
     if done.contradiction is not None:
-        return EtcdCheck(_invalid(done.contradiction, history, meter, facts), facts)
+        return EtcdCheck(_invalid(done.contradiction, history, budget, facts), facts)
     if done.limit is not None:
         verdict = Verdict(
-            verdict="unknown", checker="etcd", reason=done.limit, total=total, steps=meter.steps
+            verdict="unknown", checker="etcd", reason=done.limit, total=total, steps=budget.steps
         )
         return EtcdCheck(verdict, facts)
-    valid = Verdict(verdict="valid", checker="etcd", checked=total, total=total, steps=meter.steps)
+    valid = Verdict(verdict="valid", checker="etcd", checked=total, total=total, steps=budget.steps)
     return EtcdCheck(valid, facts, done.order, doubted)
 
 
-def _invalid(found: Contradiction, history: History, meter: Budget, facts: Evidence | None) -> Verdict:
+def _invalid(found: Contradiction, history: History, budget: Budget, facts: Evidence | None) -> Verdict:
     checked = 0
     if facts is not None:
         checked = sum(1 for revision in facts.written if revision < found.revision)
@@ -106,22 +106,24 @@ def _invalid(found: Contradiction, history: History, meter: Budget, facts: Evide
         core=core,
         checked=checked,
         total=len(history.operations),
-        steps=meter.steps,
+        steps=budget.steps,
     )
 
 
 def _real_time(history: History, facts: Evidence) -> dict[int, int] | Contradiction:
     """Check rule 2. Return the highest revision seen before each indeterminate operation was invoked."""
     operations = history.operations
-    answered = [o for o in operations if o.outcome == "ok" and o.f not in _UNPLACED]
-    returns = sorted(answered, key=_by_return)
+    completed = [o for o in operations if o.outcome == "ok" and o.f not in _UNPLACED]
+    returns = sorted(completed, key=_by_return)
     unknown = {id(o): number for number, o in enumerate(facts.unknown)}
-    order = sorted((o for o in operations if o.outcome != "fail" and o.f not in ELSEWHERE), key=_by_invoke)
+    order = sorted(
+        (o for o in operations if o.outcome != "fail" and o.f not in NON_KV_OPERATIONS), key=_by_invoke
+    )
     after: dict[int, int] = {}
     high, highest, position, count = facts.start, None, 0, len(returns)
     written = facts.written
     next_return = returns[0].returned if returns else None
-    events = _told_by_watches(history)
+    events = _watch_revisions(history)
     for operation in order:
         invoke = operation.invoke
         while next_return is not None and next_return < invoke:
@@ -141,26 +143,28 @@ def _real_time(history: History, facts: Evidence) -> dict[int, int] | Contradict
             continue
         if operation.outcome == "info" or operation.serializable:
             continue
-        answer = operation.result
-        assert isinstance(answer, Response)
-        revision = answer.revision
+        response = operation.result
+        assert isinstance(response, Response)
+        revision = response.revision
         if revision < high or (revision == high and written.get(revision) is operation):
-            return _too_late(operation, revision, highest, high)
+            return _real_time_violation(operation, revision, highest, high)
     return after
 
 
-def _told_by_watches(history: History) -> list[tuple[int, int]]:
+def _watch_revisions(history: History) -> list[tuple[int, int]]:
     """Return (time, revision) of the delivered watch events, latest first. Each was committed by then."""
-    told = (
+    delivered = (
         (batch.time, batch.events[-1].kv.mod_revision)
         for watch in history.watches
         for batch in watch.batches
         if batch.events
     )
-    return sorted(told, reverse=True)
+    return sorted(delivered, reverse=True)
 
 
-def _too_late(operation: Operation, revision: int, earlier: Operation | None, high: int) -> Contradiction:
+def _real_time_violation(
+    operation: Operation, revision: int, earlier: Operation | None, high: int
+) -> Contradiction:
     did = "saw" if operation.f == "get" else "returned"
     before = "a watch" if earlier is None else f"the {earlier.f} of process {earlier.process}"
     operations = (operation,) if earlier is None else (earlier, operation)

@@ -18,14 +18,14 @@ from ..history.format import History, Kv, Operation, Request, Response, Txn, Vie
 from .etcd_ranges import Version, in_range
 
 __all__ = [
-    "ELSEWHERE",
+    "NON_KV_OPERATIONS",
     "Contradiction",
     "Evidence",
     "Fact",
     "collect",
+    "executed_steps",
     "is_write",
     "revision_of",
-    "steps_done",
     "validate_etcd",
 ]  # fmt: skip
 
@@ -33,7 +33,7 @@ __all__ = [
 _KINDS = frozenset({"put", "get", "delete", "txn", "revoke"})
 _TARGETS = ("value", "version", "create", "mod")
 #: Operations that do not affect keys. Other checkers handle them.
-ELSEWHERE = frozenset({"grant", "keepalive", "compact", "hash"})
+NON_KV_OPERATIONS = frozenset({"grant", "keepalive", "compact", "hash"})
 
 
 class Contradiction(msgspec.Struct, frozen=True):
@@ -47,7 +47,7 @@ class Contradiction(msgspec.Struct, frozen=True):
 # (revision, create, mod, version) of a key. The last 3 are (0, 0, 0) if the key is absent, and _THERE if it
 # is only known to exist.
 Fact: TypeAlias = tuple[int, int, int, int]
-_THERE = (1 << 62, 0, -1)  # sorts after more specific facts
+_EXISTS = (1 << 62, 0, -1)  # sorts after more specific facts
 
 
 class Evidence:
@@ -102,7 +102,7 @@ class Evidence:
 
 def validate_etcd(operation: Operation) -> None:
     """Raise ``ValueError`` for an operation that the etcd checkers would skip or misread."""
-    if operation.f in ELSEWHERE:
+    if operation.f in NON_KV_OPERATIONS:
         return
     if operation.f not in _KINDS:
         raise ValueError(f"an etcd store has no operation {operation.f!r}")
@@ -117,18 +117,18 @@ def validate_etcd(operation: Operation) -> None:
 
 def _validate_request(request: Operation | Request, txn: Txn | None) -> None:
     view = request.view or View()
-    words: list[tuple[str, str, tuple[str, ...]]] = [
+    fields: list[tuple[str, str, tuple[str, ...]]] = [
         ("operation", request.f, ("put", "get", "delete") if txn is None else ("txn",)),
         ("keep", request.keep, ("", "value", "lease", "both")),
         ("sort order", view.order, ("", "ascend", "descend")),
         ("sort target", view.target, ("", "key", *_TARGETS)),
     ]
     for comparison in txn.compare if txn else ():
-        words.append(("comparison target", comparison.target, (*_TARGETS, "lease")))
-        words.append(("relation", comparison.relation, ("=", "!=", "<", ">")))
+        fields.append(("comparison target", comparison.target, (*_TARGETS, "lease")))
+        fields.append(("relation", comparison.relation, ("=", "!=", "<", ">")))
         if isinstance(comparison.operand, str) != (comparison.target == "value"):
             raise ValueError(f"cannot compare {comparison.target} with {comparison.operand!r}")
-    for what, word, known in words:
+    for what, word, known in fields:
         if word not in known:
             raise ValueError(f"unexpected {what} {word!r}: need one of {known}")
     for step in (*txn.then, *txn.otherwise) if txn else ():
@@ -152,28 +152,28 @@ def is_write(operation: Operation) -> bool:
     if f == "delete":
         return isinstance(operation.result, Response) and operation.result.count > 0
     if f == "txn":
-        answer, txn = operation.result, operation.value
-        if not isinstance(answer, Response) or not isinstance(txn, Txn):
-            raise ValueError(f"a txn needs a transaction and an etcd response, got {txn!r} and {answer!r}")
+        response, txn = operation.result, operation.value
+        if not isinstance(response, Response) or not isinstance(txn, Txn):
+            raise ValueError(f"a txn needs a transaction and an etcd response, got {txn!r} and {response!r}")
         return any(
             step.f == "put" or (step.f == "delete" and part.count > 0)
-            for step, part in steps_done(txn, answer)
+            for step, part in executed_steps(txn, response)
         )
     return False
 
 
-def steps_done(txn: Txn, answer: Response) -> Iterator[tuple[Request, Response]]:
+def executed_steps(txn: Txn, response: Response) -> Iterator[tuple[Request, Response]]:
     """Yield the executed steps of a transaction with their responses, flattening nested transactions.
 
     Raises:
         ValueError: The numbers of steps and responses differ.
     """
-    steps = txn.then if answer.succeeded else txn.otherwise
-    if len(steps) != len(answer.answers):
-        raise ValueError(f"a txn of {len(steps)} steps needs as many responses, got {len(answer.answers)}")
-    for step, part in zip(steps, answer.answers, strict=True):
+    steps = txn.then if response.succeeded else txn.otherwise
+    if len(steps) != len(response.answers):
+        raise ValueError(f"a txn of {len(steps)} steps needs as many responses, got {len(response.answers)}")
+    for step, part in zip(steps, response.answers, strict=True):
         if step.txn is not None:
-            yield from steps_done(step.txn, part)
+            yield from executed_steps(step.txn, part)
         else:
             yield step, part
 
@@ -183,7 +183,7 @@ def collect(history: History) -> Evidence | Contradiction:
     facts = Evidence(history.header.start_revision)
     written, reads = facts.written, facts.reads
     for operation in history.operations:
-        if operation.f in ELSEWHERE:
+        if operation.f in NON_KV_OPERATIONS:
             continue
         if operation.f not in _KINDS:
             raise ValueError(f"an etcd store has no operation {operation.f!r}")
@@ -237,36 +237,40 @@ class _Observer:
         for watch in self.history.watches:
             if not watch.filters and all(in_range(key, watch.key, watch.range_end) for key in everything):
                 facts.listeners.append(watch)
-                self._hear(watch)
+                self._record_full_watch(watch)
         for revision, changes in facts.evidence.items():
             if not changes.keys() <= facts.told.get(revision, changes).keys():
                 del facts.told[revision]  # the watch missed a change; the watch checker reports that
 
     def _operation(self, operation: Operation, revision: int, *, wrote: bool) -> None:
-        answer = operation.result
-        assert isinstance(answer, Response)
+        response = operation.result
+        assert isinstance(response, Response)
         if isinstance(operation.value, Txn):
-            for step, part in steps_done(operation.value, answer):
+            for step, part in executed_steps(operation.value, response):
                 if not step.at:
                     self._step(step, part, revision, wrote=wrote)
         else:
-            asked = Request(operation.f, operation.key, range_end=operation.range_end, view=operation.view)
-            self._step(asked, answer, revision, wrote=wrote)
+            request = Request(operation.f, operation.key, range_end=operation.range_end, view=operation.view)
+            self._step(request, response, revision, wrote=wrote)
 
-    def _step(self, asked: Request, answer: Response, revision: int, *, wrote: bool) -> None:
+    def _step(self, request: Request, response: Response, revision: int, *, wrote: bool) -> None:
         """Record a step's response. ``wrote``: its operation created ``revision``, so keys may be older."""
-        whole = asked.view is None or not asked.view.keys_only
-        for kv in answer.kvs:
-            self._see(kv, revision - 1 if wrote and kv.mod_revision < revision else revision, whole=whole)
-        if asked.f == "put" or (asked.f == "delete" and wrote and not asked.range_end and answer.count > 0):
-            self.facts.known_by_key.setdefault(asked.key, []).append(revision)
-        elif not wrote and not asked.range_end and answer.count == 0:
-            self.found.setdefault(asked.key, set()).add((revision, 0, 0, 0))
+        has_value = request.view is None or not request.view.keys_only
+        for kv in response.kvs:
+            self._record(
+                kv, revision - 1 if wrote and kv.mod_revision < revision else revision, has_value=has_value
+            )
+        if request.f == "put" or (
+            request.f == "delete" and wrote and not request.range_end and response.count > 0
+        ):
+            self.facts.known_by_key.setdefault(request.key, []).append(revision)
+        elif not wrote and not request.range_end and response.count == 0:
+            self.found.setdefault(request.key, set()).add((revision, 0, 0, 0))
 
-    def _see(self, kv: Kv, revision: int, *, whole: bool = True) -> None:
-        """Record a key's state at a revision. If ``whole`` is false, the response omits the value."""
+    def _record(self, kv: Kv, revision: int, *, has_value: bool = True) -> None:
+        """Record a key's state at a revision. If ``has_value`` is false, the response omits the value."""
         self.found.setdefault(kv.key, set()).add((revision, kv.create_revision, kv.mod_revision, kv.version))
-        if whole and kv.mod_revision not in self.facts.written:
+        if has_value and kv.mod_revision not in self.facts.written:
             self.facts.evidence.setdefault(kv.mod_revision, {})[kv.key] = kv.value
 
     def _watch(self, watch: Watch) -> None:
@@ -274,17 +278,17 @@ class _Observer:
             for event in batch.events:
                 revision = event.kv.mod_revision
                 if event.f == "put":
-                    self._tell(event.kv, revision)
+                    self._record_event(event.kv, revision)
                 else:
                     self.found.setdefault(event.kv.key, set()).add((revision, 0, 0, 0))
                     if revision not in self.facts.written:
                         self.facts.evidence.setdefault(revision, {})[event.kv.key] = None
                 if event.prev is not None:
-                    self._tell(event.prev, revision - 1)
+                    self._record_event(event.prev, revision - 1)
 
-    def _tell(self, kv: Kv, revision: int) -> None:
+    def _record_event(self, kv: Kv, revision: int) -> None:
         """Record a key's state that a watch reported."""
-        self._see(kv, revision)
+        self._record(kv, revision)
         if kv.mod_revision in self.facts.written:
             self.facts.shown.setdefault(kv.mod_revision, []).append(kv)
 
@@ -294,35 +298,35 @@ class _Observer:
         """
         for revision, operations in self.facts.reads.items():
             for operation in operations:
-                answer = operation.result
-                if operation.f != "get" or not operation.range_end or not isinstance(answer, Response):
+                response = operation.result
+                if operation.f != "get" or not operation.range_end or not isinstance(response, Response):
                     continue
-                if answer.count != len(answer.kvs):
+                if response.count != len(response.kvs):
                     continue
-                shown = {kv.key for kv in answer.kvs}
+                shown = {kv.key for kv in response.kvs}
                 for key, seen in self.found.items():
                     if key not in shown and in_range(key, operation.key, operation.range_end):
                         seen.add((revision, 0, 0, 0))
         for revision, changes in self.facts.evidence.items():
             for key, value in changes.items():
                 if value is None:
-                    self.found[key].add((revision - 1, *_THERE))
+                    self.found[key].add((revision - 1, *_EXISTS))
 
-    def _hear(self, watch: Watch) -> None:
+    def _record_full_watch(self, watch: Watch) -> None:
         """Record all changes in the gaps that a watch on all keys covered."""
         told, gaps = self.facts.told, self.facts.gaps
         first = watch.start_revision or watch.created_revision + 1
-        heard = 0
+        reached = 0
         for batch in watch.batches:
             for event in batch.events:
-                heard = event.kv.mod_revision
-                if heard not in self.facts.written:
+                reached = event.kv.mod_revision
+                if reached not in self.facts.written:
                     kv = event.kv
                     version = (kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
-                    told.setdefault(heard, {})[kv.key] = None if event.f == "delete" else version
+                    told.setdefault(reached, {})[kv.key] = None if event.f == "delete" else version
             if not batch.events:
-                heard = max(heard, batch.revision)
-        for revision in gaps[bisect_left(gaps, first) : bisect_left(gaps, heard + 1)]:
+                reached = max(reached, batch.revision)
+        for revision in gaps[bisect_left(gaps, first) : bisect_left(gaps, reached + 1)]:
             told.setdefault(revision, {})
 
 

@@ -35,21 +35,23 @@ class WriteCandidates:
     ) -> None:
         self.facts, self.after, self.store, self.used = facts, after, store, used
         self.closed, self.features = header.closed, bool(header.features)
-        self.puts: dict[tuple[str, str, int], list[int]] = {}  # groups of equivalent puts; see ``_alike``
+        self.puts: dict[
+            tuple[str, str, int], list[int]
+        ] = {}  # groups of equivalent puts; see ``_equivalence_key``
         self.revokes: dict[int, list[int]] = {}  # by lease
         self.rest: list[int] = []
         self.writers: dict[tuple[str, str], list[int]] = {}  # operations that put each (key, value)
         self.may_put: set[str] = set()
         self.reserved: dict[tuple[str, str], int] = {}
-        self.telling = _telling(facts)
+        self.value_sensitive = _value_sensitive_ranges(facts)
         for number in sorted(range(len(facts.unknown)), key=lambda n: (after[n], n)):
-            self._sort_in(number, facts.unknown[number])
+            self._classify(number, facts.unknown[number])
         for changes in facts.evidence.values():
             for key, value in changes.items():
                 if value is not None:
                     self.reserved[key, value] = self.reserved.get((key, value), 0) + 1
 
-    def _sort_in(self, number: int, operation: Operation) -> None:
+    def _classify(self, number: int, operation: Operation) -> None:
         if operation.f == "revoke":
             self.revokes.setdefault(operation.lease, []).append(number)
             return
@@ -57,20 +59,20 @@ class WriteCandidates:
             self.may_put.add(key)
             self.writers.setdefault((key, value), []).append(number)
         if operation.f == "put" and not operation.keep:
-            self.puts.setdefault(self._alike(operation), []).append(number)
+            self.puts.setdefault(self._equivalence_key(operation), []).append(number)
         else:
             self.rest.append(number)
 
-    def _alike(self, put: Operation) -> tuple[str, str, int]:
+    def _equivalence_key(self, put: Operation) -> tuple[str, str, int]:
         """Return a key shared by puts that are indistinguishable if overwritten before any read."""
-        tells = any(in_range(put.key, *span) for span in self.telling)
-        return put.key, str(put.value) if tells else "", put.lease
+        is_sensitive = any(in_range(put.key, *span) for span in self.value_sensitive)
+        return put.key, str(put.value) if is_sensitive else "", put.lease
 
-    def of(self, revision: int) -> Iterator[Candidate]:
+    def for_revision(self, revision: int) -> Iterator[Candidate]:
         """Yield the operations that may have created this revision, with their effects."""
-        told = self.facts.told.get(revision)
-        if told is not None:
-            yield from self._as_told(revision, told)
+        reported = self.facts.told.get(revision)
+        if reported is not None:
+            yield from self._matching_watch(revision, reported)
             return
         evidence = self.facts.evidence.get(revision)
         found: list[tuple[int, int, int, Effects]] = []  # rank, earliest revision, number, effects
@@ -82,26 +84,26 @@ class WriteCandidates:
             if rank < 3:
                 found.append((rank, self.after[number], number, effects))
         found.sort(key=lambda item: item[:3])
-        called_for = sum(rank == 0 for rank, *_ in found)
-        yield from ((number, effects) for _, _, number, effects in found[:called_for])
+        required = sum(rank == 0 for rank, *_ in found)
+        yield from ((number, effects) for _, _, number, effects in found[:required])
         if self.features and evidence is None:  # a feature's write is likelier than an unobserved one
             yield None, []
-        yield from ((number, effects) for _, _, number, effects in found[called_for:])
+        yield from ((number, effects) for _, _, number, effects in found[required:])
         if not self.closed:
-            yield from self._strangers(revision, evidence)
+            yield from self._external_writes(revision, evidence)
 
-    def _as_told(self, revision: int, told: dict[str, Version | None]) -> Iterator[Candidate]:
+    def _matching_watch(self, revision: int, reported: dict[str, Version | None]) -> Iterator[Candidate]:
         """Yield the operations whose effects are exactly the changes that a watch reported."""
-        if told:
-            sought = {key: None if version is None else version[0] for key, version in told.items()}
+        if reported:
+            sought = {key: None if version is None else version[0] for key, version in reported.items()}
             fitting = []
             for number in self._possible(revision, sought):
                 effects, _ = execute(self.facts.unknown[number], self.store, revision - 1)
-                if dict(effects) == told:
+                if dict(effects) == reported:
                     fitting.append((bool(self.facts.unknown[number].range_end), self.after[number], number))
-            yield from ((number, list(told.items())) for _, _, number in sorted(fitting))
-        if not self.closed or (self.features and not told):
-            yield None, list(told.items())
+            yield from ((number, list(reported.items())) for _, _, number in sorted(fitting))
+        if not self.closed or (self.features and not reported):
+            yield None, list(reported.items())
 
     def _possible(self, revision: int, evidence: dict[str, str | None] | None) -> Iterator[int]:
         """Yield the indeterminate operations that can be placed here, one per group of equivalent ones."""
@@ -140,11 +142,11 @@ class WriteCandidates:
                 if self.after[number] >= revision:
                     break
                 operation = self.facts.unknown[number]
-                if number not in self.used and not self._spoken_for(operation.key, str(operation.value)):
+                if number not in self.used and not self._is_reserved(operation.key, str(operation.value)):
                     yield number
                     break
 
-    def _spoken_for(self, key: str, value: str) -> bool:
+    def _is_reserved(self, key: str, value: str) -> bool:
         """Return whether all puts of this value are needed for revisions at which it was observed."""
         needed = self.reserved.get((key, value), 0)
         return bool(needed) and len(self.writers[key, value]) <= needed
@@ -181,7 +183,7 @@ class WriteCandidates:
             return 3
         return 0
 
-    def _strangers(self, revision: int, evidence: dict[str, str | None] | None) -> Iterator[Candidate]:
+    def _external_writes(self, revision: int, evidence: dict[str, str | None] | None) -> Iterator[Candidate]:
         """Yield the possible changes of an external writer: the observed ones, or else unobserved ones."""
         if evidence is not None:
             effects = [
@@ -218,7 +220,7 @@ def _puts(request: Request) -> Iterator[tuple[str, str]]:
             yield from _puts(step)
 
 
-def _telling(facts: Evidence) -> frozenset[tuple[str, str]]:
+def _value_sensitive_ranges(facts: Evidence) -> frozenset[tuple[str, str]]:
     """Return the ranges whose values are compared or kept, so that a later revision reveals them."""
     reads = (operation for part in facts.reads.values() for operation in part)
     requests = [request_of(o) for o in (*facts.unknown, *facts.written.values(), *reads) if o.f != "revoke"]

@@ -18,7 +18,7 @@ __all__ = ["Effects", "execute", "request_of"]
 
 Effects: TypeAlias = list[tuple[str, Version | None]]
 #: Returns the store at an older revision.
-Past: TypeAlias = Callable[[int], Store]
+StoreAt: TypeAlias = Callable[[int], Store]
 
 _NOTHING: Final[Version] = ("", 0, 0, 0, 0)
 _TARGETS: Final = {"value": 0, "create": 1, "mod": 2, "version": 3, "lease": 4}
@@ -51,7 +51,9 @@ def request_of(operation: Operation) -> Request:
     )
 
 
-def execute(operation: Operation, store: Store, before: int, past: Past | None = None) -> tuple[Effects, str]:
+def execute(
+    operation: Operation, store: Store, before: int, past: StoreAt | None = None
+) -> tuple[Effects, str]:
     """Execute an operation on the store at revision ``before``. Its writes create the next revision.
 
     Args:
@@ -63,9 +65,9 @@ def execute(operation: Operation, store: Store, before: int, past: Past | None =
     """
     if operation.f == "revoke":
         return [(key, None) for key in sorted(store) if store[key][4] == operation.lease], ""
-    answer = operation.result if isinstance(operation.result, Response) else None
+    response = operation.result if isinstance(operation.result, Response) else None
     run = _Run(store, before, past)
-    mismatch = run.step(request_of(operation), answer, inner=False)
+    mismatch = run.step(request_of(operation), response, inner=False)
     return run.effects, mismatch
 
 
@@ -74,44 +76,44 @@ class _Run:
 
     __slots__ = ("before", "effects", "past", "store")
 
-    def __init__(self, store: Store, before: int, past: Past | None) -> None:
+    def __init__(self, store: Store, before: int, past: StoreAt | None) -> None:
         self.store, self.before, self.past = store, before, past
         self.effects: Effects = []
 
-    def step(self, request: Request, answer: Response | None, *, inner: bool) -> str:
+    def step(self, request: Request, response: Response | None, *, inner: bool) -> str:
         """Execute one step and return how its response differs, or ""."""
         f = request.f
         if f == "txn":
             assert request.txn is not None
-            return self._branch(request.txn, answer, self.store)
+            return self._branch(request.txn, response, self.store)
         if f == "get":
-            mismatch = self._get(request, answer, inner=inner)
+            mismatch = self._get(request, response, inner=inner)
         elif f == "put":
-            mismatch = self._put(request, answer, inner=inner)
+            mismatch = self._put(request, response, inner=inner)
         else:
-            mismatch = self._delete(request, answer, inner=inner)
-        if not mismatch and inner and answer is not None and answer.revision:
+            mismatch = self._delete(request, response, inner=inner)
+        if not mismatch and inner and response is not None and response.revision:
             revision = self.before + bool(self.effects)
-            if answer.revision != revision:
-                return f"its {f} returned revision {answer.revision}, expected {revision}"
+            if response.revision != revision:
+                return f"its {f} returned revision {response.revision}, expected {revision}"
         return mismatch
 
-    def _get(self, request: Request, answer: Response | None, *, inner: bool) -> str:
-        if answer is None:
+    def _get(self, request: Request, response: Response | None, *, inner: bool) -> str:
+        if response is None:
             return ""
         store = self.store
         if inner and request.at:
             if self.past is None:
                 return ""
             store = self.past(request.at)
-        return check_get(store, request, answer)
+        return check_get(store, request, response)
 
-    def _put(self, request: Request, answer: Response | None, *, inner: bool) -> str:
+    def _put(self, request: Request, response: Response | None, *, inner: bool) -> str:
         key, old = request.key, self.store.get(request.key)
         mismatch = ""
-        if answer is not None:
+        if response is not None:
             wanted = [key] if request.prev_kv and old is not None else []
-            mismatch = compare_kvs(self.store, wanted, answer.kvs)
+            mismatch = compare_kvs(self.store, wanted, response.kvs)
         kept = old or _NOTHING
         value = kept[0] if request.keep in ("value", "both") else request.value
         lease = kept[4] if request.keep in ("lease", "both") else request.lease
@@ -120,14 +122,14 @@ class _Run:
         self._write([(key, (value, created, revision, kept[3] + 1, lease))], inner=inner)
         return mismatch
 
-    def _delete(self, request: Request, answer: Response | None, *, inner: bool) -> str:
+    def _delete(self, request: Request, response: Response | None, *, inner: bool) -> str:
         keys = matching(self.store, request.key, request.range_end)
         mismatch = ""
-        if answer is not None:
-            if answer.count >= 0 and answer.count != len(keys):
-                mismatch = f"it deleted {answer.count} keys, expected {len(keys)}"
+        if response is not None:
+            if response.count >= 0 and response.count != len(keys):
+                mismatch = f"it deleted {response.count} keys, expected {len(keys)}"
             else:
-                mismatch = compare_kvs(self.store, keys if request.prev_kv else [], answer.kvs)
+                mismatch = compare_kvs(self.store, keys if request.prev_kv else [], response.kvs)
         self._write([(key, None) for key in keys], inner=inner)
         return mismatch
 
@@ -142,19 +144,19 @@ class _Run:
                     self.store[key] = version
         self.effects += effects
 
-    def _branch(self, txn: Txn, answer: Response | None, judged: Store) -> str:
+    def _branch(self, txn: Txn, response: Response | None, initial: Store) -> str:
         """Execute a transaction. All comparisons, including nested ones, see the store before any write."""
-        holds = all(_holds(comparison, judged) for comparison in txn.compare)
-        if answer is not None and answer.succeeded is not holds:
+        holds = all(_holds(comparison, initial) for comparison in txn.compare)
+        if response is not None and response.succeeded is not holds:
             does = "hold" if holds else "do not hold"
-            return f"its comparisons {does}, but it returned succeeded={answer.succeeded}"
+            return f"its comparisons {does}, but it returned succeeded={response.succeeded}"
         steps = txn.then if holds else txn.otherwise
-        answers: tuple[Response | None, ...] = (None,) * len(steps) if answer is None else answer.answers
+        answers: tuple[Response | None, ...] = (None,) * len(steps) if response is None else response.answers
         if len(answers) != len(steps):
             return f"it has {len(answers)} responses for {len(steps)} steps"
         for step, part in zip(steps, answers, strict=True):
             if step.txn is not None:
-                mismatch = self._branch(step.txn, part, judged)
+                mismatch = self._branch(step.txn, part, initial)
             else:
                 mismatch = self.step(step, part, inner=True)
             if mismatch:
@@ -167,8 +169,8 @@ def _holds(comparison: Comparison, store: Store) -> bool:
     relation = _RELATIONS.get(comparison.relation)
     if relation is None:
         raise ValueError(f"unknown relation {comparison.relation!r}: need one of {' '.join(_RELATIONS)}")
-    place, wanted = _TARGETS[comparison.target], comparison.operand
+    field, wanted = _TARGETS[comparison.target], comparison.operand
     found = [store[key] for key in matching(store, comparison.key, comparison.range_end)]
     if not found:
-        return comparison.target != "value" and relation(_NOTHING[place], wanted)
-    return all(relation(version[place], wanted) for version in found)
+        return comparison.target != "value" and relation(_NOTHING[field], wanted)
+    return all(relation(version[field], wanted) for version in found)

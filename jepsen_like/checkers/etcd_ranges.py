@@ -10,7 +10,7 @@ from typing import Final, TypeAlias
 from ..history.format import Kv, Request, Response, View
 from ..history.timeline import shown
 
-__all__ = ["Store", "Version", "check_get", "compare_kvs", "in_range", "matching", "text_of"]
+__all__ = ["Store", "Version", "check_get", "compare_kvs", "format_version", "in_range", "matching"]
 
 Version: TypeAlias = tuple[str, int, int, int, int]  # value, create_revision, mod_revision, version, lease
 Store: TypeAlias = dict[str, Version]
@@ -37,28 +37,30 @@ def matching(store: Store, key: str, range_end: str) -> list[str]:
     return sorted(candidate for candidate in store if key <= candidate < range_end)
 
 
-def check_get(store: Store, request: Request, answer: Response) -> str:
+def check_get(store: Store, request: Request, response: Response) -> str:
     """Return how a get's response differs from the store, or "" if it matches."""
     keys = matching(store, request.key, request.range_end)
-    if 0 <= answer.count != len(keys):
-        return f"it returned count {answer.count}, expected {len(keys)}"
+    if 0 <= response.count != len(keys):
+        return f"it returned count {response.count}, expected {len(keys)}"
     view = request.view
     if view is None:
         return (
-            ("it returned more=true, expected false") if answer.more else compare_kvs(store, keys, answer.kvs)
+            ("it returned more=true, expected false")
+            if response.more
+            else compare_kvs(store, keys, response.kvs)
         )
-    chosen = _chosen(store, keys, view)
+    chosen = _selected(store, keys, view)
     more = 0 < view.limit < len(chosen)
-    if answer.more is not more:
-        return f"it wrongly reported that there are {'' if answer.more else 'no '}more keys"
+    if response.more is not more:
+        return f"it wrongly reported that there are {'' if response.more else 'no '}more keys"
     if more:
         del chosen[view.limit :]
     if view.target not in _TARGETS:
-        return compare_kvs(store, chosen, answer.kvs, keys_only=view.keys_only)
-    return _compare_sorted(store, chosen, answer.kvs, view)
+        return compare_kvs(store, chosen, response.kvs, keys_only=view.keys_only)
+    return _compare_sorted(store, chosen, response.kvs, view)
 
 
-def _chosen(store: Store, keys: list[str], view: View) -> list[str]:
+def _selected(store: Store, keys: list[str], view: View) -> list[str]:
     """Return the keys of the response in order, before the limit is applied."""
     if view.count_only:
         return []
@@ -68,8 +70,8 @@ def _chosen(store: Store, keys: list[str], view: View) -> list[str]:
     elif view.limit and not view.order:  # etcd applies the limit first and then sorts the remainder
         keys = keys[: view.limit + 1]
     if view.target in _TARGETS:
-        place = _TARGETS[view.target]
-        return sorted(keys, key=lambda key: store[key][place], reverse=view.order == "descend")
+        field = _TARGETS[view.target]
+        return sorted(keys, key=lambda key: store[key][field], reverse=view.order == "descend")
     return keys[::-1] if view.order == "descend" else keys
 
 
@@ -87,10 +89,10 @@ def _compare_sorted(store: Store, keys: list[str], kvs: tuple[Kv, ...], view: Vi
     """Compare sorted results, allowing any order among ties, including ties cut off by the limit."""
     if len(kvs) != len(keys):
         return f"it returned {len(kvs)} keys, expected {len(keys)}"
-    place, seen = _TARGETS[view.target], set[str]()
+    field, seen = _TARGETS[view.target], set[str]()
     for wanted, kv in zip(keys, kvs, strict=True):
         version = store.get(kv.key)
-        if version is None or kv.key in seen or version[place] != store[wanted][place]:
+        if version is None or kv.key in seen or version[field] != store[wanted][field]:
             return f"sorted by {view.target}, it returned {kv.key!r}, expected {wanted!r} or a tie"
         seen.add(kv.key)
         if mismatch := _compare(kv, version, keys_only=view.keys_only):
@@ -107,9 +109,9 @@ def compare_kvs(store: Store, keys: list[str], kvs: tuple[Kv, ...], *, keys_only
             return mismatch
     if len(kvs) > len(keys):
         extra = kvs[len(keys)]
-        return f"it returned unexpected key {extra.key!r} as {_text_of_kv(extra)}"
+        return f"it returned unexpected key {extra.key!r} as {_format_kv(extra)}"
     if len(kvs) < len(keys):
-        return f"it omitted {keys[len(kvs)]!r}, expected {text_of(store[keys[len(kvs)]])}"
+        return f"it omitted {keys[len(kvs)]!r}, expected {format_version(store[keys[len(kvs)]])}"
     return ""
 
 
@@ -122,11 +124,11 @@ def _compare(kv: Kv, version: Version, *, keys_only: bool) -> str:
         mod, value, number, create, lease,
     ):  # fmt: skip
         return ""
-    wanted = text_of((value, create, mod, number, lease))
-    return f"it returned {kv.key!r} as {_text_of_kv(kv)}, expected {wanted}"
+    wanted = format_version((value, create, mod, number, lease))
+    return f"it returned {kv.key!r} as {_format_kv(kv)}, expected {wanted}"
 
 
-def text_of(version: Version | None) -> str:
+def format_version(version: Version | None) -> str:
     """Format a key's state for a message."""
     if version is None:
         return "no such key"
@@ -135,5 +137,5 @@ def text_of(version: Version | None) -> str:
     return f"{shown(value)} (create {create}, mod {mod}, version {number}{held})"
 
 
-def _text_of_kv(kv: Kv) -> str:
-    return text_of((kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease))
+def _format_kv(kv: Kv) -> str:
+    return format_version((kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease))

@@ -21,7 +21,7 @@ from ..history.format import Header, Operation, Txn
 from .etcd_evidence import Contradiction, Evidence
 from .etcd_indeterminate import Candidate, WriteCandidates
 from .etcd_model import Effects, execute
-from .etcd_ranges import Store, Version, text_of
+from .etcd_ranges import Store, Version, format_version
 from .verdict import Budget
 
 __all__ = ["Replay", "replay"]
@@ -40,7 +40,7 @@ class Replay(msgspec.Struct, frozen=True):
 
 
 def replay(
-    facts: Evidence, after: dict[int, int], header: Header, meter: Budget, failed: list[Operation]
+    facts: Evidence, after: dict[int, int], header: Header, budget: Budget, failed: list[Operation]
 ) -> Replay:
     """Replay the whole history.
 
@@ -50,7 +50,7 @@ def replay(
         header: Specifies which other writers exist.
         failed: Operations that reported a definite failure; used to name one that took effect anyway.
     """
-    return _Replayer(facts, after, header, meter, failed).run()
+    return _Replayer(facts, after, header, budget, failed).run()
 
 
 class _Choice:
@@ -67,15 +67,15 @@ class _Choice:
 
 class _Replayer:
     def __init__(
-        self, facts: Evidence, after: dict[int, int], header: Header, meter: Budget, failed: list[Operation]
+        self, facts: Evidence, after: dict[int, int], header: Header, budget: Budget, failed: list[Operation]
     ) -> None:
-        self.facts, self.meter, self.failed = facts, meter, failed
+        self.facts, self.budget, self.failed = facts, budget, failed
         self.store: Store = {}
         self.undo: list[tuple[int, str, Version | None]] = []  # revision, key, previous version
         self.choices: list[_Choice] = []
         self.used: dict[int, int] = {}  # indeterminate operation -> revision
         self.deepest: Contradiction | None = None
-        self.authors = WriteCandidates(facts, after, header, self.store, self.used)
+        self.writers = WriteCandidates(facts, after, header, self.store, self.used)
 
     def run(self) -> Replay:
         revision = self.facts.start + 1
@@ -83,18 +83,18 @@ class _Replayer:
         if failed_at is not None:
             return Replay(failed_at)
         while True:
-            wrong = self._forward(revision)
-            if wrong is None:
+            contradiction = self._forward(revision)
+            if contradiction is None:
                 made = {
                     c.revision: None if c.chosen is None else self.facts.unknown[c.chosen]
                     for c in self.choices
                 }
                 return Replay(order=made)
-            if self.deepest is None or wrong.revision > self.deepest.revision:
-                self.deepest = wrong
-            if (limit := self.meter.exceeded()) is not None:
+            if self.deepest is None or contradiction.revision > self.deepest.revision:
+                self.deepest = contradiction
+            if (limit := self.budget.exceeded()) is not None:
                 return Replay(limit=limit)
-            back = self._back(wrong.revision)
+            back = self._backtrack(contradiction.revision)
             if back is None:
                 return Replay(self.deepest)
             revision = back
@@ -107,7 +107,7 @@ class _Replayer:
             operation = written.get(current)
             if operation is None:
                 if not self._open(current):
-                    return self._nobody(current)
+                    return self._unexplained_gap(current)
             elif operation.f == "put" and not (operation.prev_kv or operation.keep):
                 key, value = operation.key, operation.value
                 before = store.get(key)
@@ -115,19 +115,19 @@ class _Replayer:
                 created, version = (current, 1) if before is None else (before[1], before[3] + 1)
                 store[key] = (value, created, current, version, operation.lease)  # type: ignore[assignment]
             else:
-                effects, mismatch = execute(operation, store, current - 1, self._past)
+                effects, mismatch = execute(operation, store, current - 1, self._store_at)
                 if mismatch:
                     return self._mismatch(operation, current, mismatch)
                 self._apply(current, effects)
-            if current in facts.shown and (wrong := self._told_otherwise(current)) is not None:
-                return wrong
+            if current in facts.shown and (contradiction := self._check_watch_events(current)) is not None:
+                return contradiction
             if current in reads:
-                wrong = self._reads(current)
-                if wrong is not None:
-                    return wrong
+                contradiction = self._reads(current)
+                if contradiction is not None:
+                    return contradiction
         return None
 
-    def _told_otherwise(self, revision: int) -> Contradiction | None:
+    def _check_watch_events(self, revision: int) -> Contradiction | None:
         """Compare the create revisions and versions in watch events, which constrain earlier gaps."""
         for kv in self.facts.shown[revision]:
             now = self.store.get(kv.key)
@@ -138,14 +138,14 @@ class _Replayer:
 
     def _reads(self, revision: int) -> Contradiction | None:
         for operation in self.facts.reads.get(revision, ()):
-            effects, mismatch = execute(operation, self.store, revision, self._past)
+            effects, mismatch = execute(operation, self.store, revision, self._store_at)
             if effects and not mismatch:
                 mismatch = f"it should have changed {effects[0][0]!r}"
             if mismatch:
                 return self._mismatch(operation, revision, mismatch)
         return None
 
-    def _past(self, revision: int) -> Store:
+    def _store_at(self, revision: int) -> Store:
         """Return the store at an older revision."""
         store = dict(self.store)
         for changed, key, before in reversed(self.undo):
@@ -165,11 +165,11 @@ class _Replayer:
             else:
                 self.store[key] = version
 
-    def _back(self, failed_at: int) -> int | None:
+    def _backtrack(self, failed_at: int) -> int | None:
         """Backtrack to the last choice with an alternative. Return the revision to resume at, or None."""
         while self.choices:
             choice = self.choices[-1]
-            self.meter.steps += failed_at - choice.revision + 1
+            self.budget.steps += failed_at - choice.revision + 1
             while len(self.undo) > choice.undo:
                 _, key, version = self.undo.pop()
                 if version is None:
@@ -180,17 +180,17 @@ class _Replayer:
                 del self.used[choice.chosen]
                 choice.chosen = None
             if self._take(choice):
-                wrong = self._reads(choice.revision)
-                if wrong is None:
+                contradiction = self._reads(choice.revision)
+                if contradiction is None:
                     return choice.revision + 1
-                if self.meter.exceeded() is not None:
+                if self.budget.exceeded() is not None:
                     return choice.revision + 1  # the caller checks the limits and stops
                 continue
             self.choices.pop()
         return None
 
     def _open(self, revision: int) -> bool:
-        choice = _Choice(revision, self.authors.of(revision), len(self.undo))
+        choice = _Choice(revision, self.writers.for_revision(revision), len(self.undo))
         self.choices.append(choice)
         if self._take(choice):
             return True
@@ -199,7 +199,7 @@ class _Replayer:
 
     def _take(self, choice: _Choice) -> bool:
         for number, effects in choice.candidates:
-            self.meter.steps += 1
+            self.budget.steps += 1
             self._apply(choice.revision, effects)
             choice.chosen = number
             if number is not None:
@@ -209,12 +209,12 @@ class _Replayer:
 
     # -- failure messages -----------------------------------------------------------------------------
 
-    def _is_passed(self, revision: int) -> bool:
+    def _is_superseded(self, revision: int) -> bool:
         """Return whether an earlier attempt got further, so that the costly message will not be needed."""
         return self.deepest is not None and revision <= self.deepest.revision
 
     def _mismatch(self, operation: Operation, revision: int, mismatch: str) -> Contradiction:
-        if self._is_passed(revision):
+        if self._is_superseded(revision):
             return Contradiction(mismatch, (), revision)
         culprits = [operation]
         version = self.store.get(operation.key)
@@ -226,8 +226,8 @@ class _Replayer:
             f"the {operation.f} at revision {revision} is wrong: {mismatch}", tuple(culprits), revision
         )
 
-    def _nobody(self, revision: int) -> Contradiction:
-        if self._is_passed(revision):
+    def _unexplained_gap(self, revision: int) -> Contradiction:
+        if self._is_superseded(revision):
             return Contradiction("unexplained gap", (), revision)
         evidence = self.facts.evidence.get(revision)
         if not evidence:
@@ -236,15 +236,15 @@ class _Replayer:
             )
         key, value = next(iter(sorted(evidence.items())))
         did = f"deleted {key!r}" if value is None else f"put {value!r} into {key!r}"
-        everybody = (*self.failed, *self.facts.unknown, *self.facts.written.values())
-        authors = tuple(o for o in everybody if _may_have_put(o, key, value))[:2]
+        operations = (*self.failed, *self.facts.unknown, *self.facts.written.values())
+        writers = tuple(o for o in operations if _may_have_put(o, key, value))[:2]
         why = "no operation can have done that"
-        if authors and authors[0].outcome == "fail":
+        if writers and writers[0].outcome == "fail":
             why = "the operation that tried it reported a definite failure"
-        now = text_of(self.store.get(key))
+        now = format_version(self.store.get(key))
         return Contradiction(
             f"revision {revision} {did}, but {why} (previous state: {now})",
-            (*authors, *self._around(revision)),
+            (*writers, *self._around(revision)),
             revision,
         )
 

@@ -14,8 +14,8 @@ __all__ = ["check_hashes"]
 def check_hashes(history: History) -> Verdict:
     """Compare all hashes in a history, including those of one member at different times."""
     seen: dict[tuple[int, object], Operation] = {}
-    asked = [o for o in history.operations if o.f == "hash" and isinstance(o.result, tuple)]
-    for place, operation in enumerate(asked):
+    requests = [o for o in history.operations if o.f == "hash" and isinstance(o.result, tuple)]
+    for position, operation in enumerate(requests):
         assert isinstance(operation.result, tuple)
         found, compacted = operation.result[:2]
         other = seen.setdefault((operation.at, compacted), operation)
@@ -27,6 +27,6 @@ def check_hashes(history: History) -> Verdict:
             )
             return Verdict(
                 verdict="invalid", checker="hashes", reason=reason, core=(other, operation),
-                checked=place, total=len(asked),
+                checked=position, total=len(requests),
             )  # fmt: skip
-    return Verdict(verdict="valid", checker="hashes", checked=len(asked), total=len(asked))
+    return Verdict(verdict="valid", checker="hashes", checked=len(requests), total=len(requests))

@@ -15,16 +15,16 @@ from msgspec.structs import replace
 
 from ..history.format import History, Kv, Operation, Request, Response, Txn, Watch, WatchEvent
 
-__all__ = ["as_etcd_tells"]
+__all__ = ["normalize_to_etcd"]
 
 
-def as_etcd_tells(history: History) -> History:
+def normalize_to_etcd(history: History) -> History:
     """Return the history with zero versions filled in and the optional fields of deletions cleared."""
     revisions: defaultdict[str, set[int]] = defaultdict(set)
-    for kv in _told(history):
+    for kv in _observed(history):
         revisions[kv.key] |= {kv.create_revision, kv.mod_revision} if kv.create_revision else set()
     for operation in history.operations:
-        for key in _put(operation):
+        for key in _keys_put(operation):
             assert isinstance(operation.result, Response)
             revisions[key].add(operation.result.revision)
     puts = {key: sorted(found) for key, found in revisions.items()}
@@ -36,8 +36,8 @@ def as_etcd_tells(history: History) -> History:
         number = bisect_right(found, kv.mod_revision) - bisect_left(found, kv.create_revision)
         return replace(kv, version=number)
 
-    def answer(one: Response) -> Response:
-        return replace(one, kvs=tuple(map(count, one.kvs)), answers=tuple(map(answer, one.answers)))
+    def response(one: Response) -> Response:
+        return replace(one, kvs=tuple(map(count, one.kvs)), answers=tuple(map(response, one.answers)))
 
     def event(one: WatchEvent) -> WatchEvent:
         kv = Kv(one.kv.key, "", 0, one.kv.mod_revision, 0) if one.f == "delete" else count(one.kv)
@@ -50,20 +50,20 @@ def as_etcd_tells(history: History) -> History:
     return replace(
         history,
         operations=tuple(
-            replace(one, result=answer(one.result)) if isinstance(one.result, Response) else one
+            replace(one, result=response(one.result)) if isinstance(one.result, Response) else one
             for one in history.operations
         ),
         watches=tuple(map(watch, history.watches)),
     )
 
 
-def _told(history: History) -> Iterator[Kv]:
+def _observed(history: History) -> Iterator[Kv]:
     """Yield every key state that a response or a watch event contains."""
     answers = [one.result for one in history.operations if isinstance(one.result, Response)]
     while answers:
-        answer = answers.pop()
-        yield from answer.kvs
-        answers += answer.answers
+        response = answers.pop()
+        yield from response.kvs
+        answers += response.answers
     for watch in history.watches:
         for batch in watch.batches:
             for event in batch.events:
@@ -73,13 +73,13 @@ def _told(history: History) -> Iterator[Kv]:
                     yield event.prev
 
 
-def _put(operation: Operation) -> Iterator[str]:
+def _keys_put(operation: Operation) -> Iterator[str]:
     """Yield the keys that a completed operation put."""
-    answer = operation.result
-    if not isinstance(answer, Response):
+    response = operation.result
+    if not isinstance(response, Response):
         return
     if operation.f == "put":
         yield operation.key
     if isinstance(operation.value, Txn):
-        steps = operation.value.then if answer.succeeded else operation.value.otherwise
+        steps = operation.value.then if response.succeeded else operation.value.otherwise
         yield from (step.key for step in steps if isinstance(step, Request) and step.f == "put")

@@ -42,24 +42,26 @@ def check_leases(history: History, *, bound_seconds: float = 3.0) -> Verdict:
             ``header.healed`` is set.
     """
     leases = _leases(history)
-    broken = _early(history, leases, history.header.fast_clocks) or _late(history, leases, bound_seconds)
+    violation = _early_expiry(history, leases, history.header.fast_clocks) or _late_expiry(
+        history, leases, bound_seconds
+    )
     total = len(leases)
-    if broken is None:
+    if violation is None:
         return Verdict(verdict="valid", checker="lease", checked=total, total=total)
-    reason, core = broken
+    reason, core = violation
     return Verdict(verdict="invalid", checker="lease", reason=reason, core=core, total=total)
 
 
-_Broken = tuple[str, tuple[Operation, ...]]
+_Violation = tuple[str, tuple[Operation, ...]]
 
 
 def _leases(history: History) -> dict[int, _Lease]:
     found: dict[int, _Lease] = {}
     for operation in sorted(history.operations, key=lambda o: o.invoke):
         if operation.f == "grant" and operation.outcome == "ok" and isinstance(operation.result, tuple):
-            identity, ttl = operation.result
-            assert isinstance(identity, int) and isinstance(ttl, int)
-            found[identity] = _Lease(ttl, operation, [operation], [operation])
+            lease_id, ttl = operation.result
+            assert isinstance(lease_id, int) and isinstance(ttl, int)
+            found[lease_id] = _Lease(ttl, operation, [operation], [operation])
         lease = found.get(operation.lease)
         if lease is None:
             continue
@@ -70,19 +72,19 @@ def _leases(history: History) -> dict[int, _Lease]:
                 lease.renewals.append(operation)
             if operation.outcome != "fail":
                 lease.attempts.append(operation)
-        elif operation.f == "revoke" and _on_purpose(operation) and lease.revoked is None:
+        elif operation.f == "revoke" and _is_explicit(operation) and lease.revoked is None:
             lease.revoked = operation.invoke
     return found
 
 
-def _on_purpose(operation: Operation) -> bool:
+def _is_explicit(operation: Operation) -> bool:
     """Return whether a client sent this revoke. A possible expiry is recorded as a revoke without an
     error.
     """
     return operation.outcome == "ok" or bool(operation.error)
 
 
-def _early(history: History, leases: dict[int, _Lease], slack: float) -> _Broken | None:
+def _early_expiry(history: History, leases: dict[int, _Lease], slack: float) -> _Violation | None:
     by_key = {lease.key: lease for lease in leases.values() if lease.key}
     for watch in history.watches:
         for batch in watch.batches:
@@ -94,9 +96,9 @@ def _early(history: History, leases: dict[int, _Lease], slack: float) -> _Broken
                     continue
                 for renewal in lease.renewals:
                     assert renewal.returned is not None
-                    lives = renewal.invoke + int(lease.ttl * _SECOND * (1 - slack))
-                    if renewal.returned < batch.time < lives:
-                        early = (lives - batch.time) / _SECOND
+                    expires_at = renewal.invoke + int(lease.ttl * _SECOND * (1 - slack))
+                    if renewal.returned < batch.time < expires_at:
+                        early = (expires_at - batch.time) / _SECOND
                         return (
                             f"the key {event.kv.key!r} was deleted {early:.3f} s before its lease of "
                             f"{lease.ttl} s could expire",
@@ -105,23 +107,23 @@ def _early(history: History, leases: dict[int, _Lease], slack: float) -> _Broken
     return None
 
 
-def _counted(header: Header, last: int, wait: int) -> int:
+def _expiry_deadline(header: Header, last: int, wait: int) -> int:
     """Return the time at which leaders have counted ``wait`` ns since ``last``, allowing for each
     handover.
     """
     cost = int(header.handover_seconds * _SECOND)
     begin, left = last, wait
-    for office in header.offices:
-        if office > begin:
-            counted = max(0, office - begin - cost)
+    for elected_at in header.offices:
+        if elected_at > begin:
+            counted = max(0, elected_at - begin - cost)
             if counted >= left:
                 break
             left -= counted
-            begin = office
+            begin = elected_at
     return begin + cost + left
 
 
-def _late(history: History, leases: dict[int, _Lease], bound_seconds: float) -> _Broken | None:
+def _late_expiry(history: History, leases: dict[int, _Lease], bound_seconds: float) -> _Violation | None:
     healed = history.header.healed
     if not healed:
         return None
@@ -136,7 +138,9 @@ def _late(history: History, leases: dict[int, _Lease], bound_seconds: float) -> 
             last = max((o.returned or o.invoke) for o in lease.attempts)
             wait = int((lease.ttl + bound_seconds) * _SECOND)
             header = history.header
-            end = _counted(header, last, wait) if header.handover_seconds else max(healed, last) + wait
+            end = (
+                _expiry_deadline(header, last, wait) if header.handover_seconds else max(healed, last) + wait
+            )
             if read.invoke > end:
                 late = (read.invoke - end) / _SECOND
                 return (

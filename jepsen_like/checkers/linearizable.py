@@ -40,10 +40,10 @@ def check_linearizable(
     everything = list(operations)
     for operation in everything:
         model.validate(operation)
-    meter = Budget(limits)
+    budget = Budget(limits)
     unknown: Verdict | None = None
     for key, part in sorted(partitions(everything).items()):
-        found = search(part, model, meter)
+        found = search(part, model, budget)
         if found.verdict == "valid":
             continue
         checked = _returned_before(everything, found.frontier)
@@ -55,8 +55,8 @@ def check_linearizable(
                 key=key,
                 checked=checked,
                 total=len(everything),
-                steps=meter.steps,
-                states=meter.states,
+                steps=budget.steps,
+                states=budget.states,
             )
             break
         assert found.frontier is not None
@@ -71,16 +71,16 @@ def check_linearizable(
             core=tuple(failing),
             checked=checked,
             total=len(everything),
-            steps=meter.steps,
-            states=meter.states,
+            steps=budget.steps,
+            states=budget.states,
         )
     return unknown or Verdict(
         verdict="valid",
         checker=model.name,
         checked=len(everything),
         total=len(everything),
-        steps=meter.steps,
-        states=meter.states,
+        steps=budget.steps,
+        states=budget.states,
     )
 
 
@@ -92,10 +92,10 @@ def _returned_before(operations: Iterable[Operation], time: int | None) -> int:
 
 def _reason(part: Sequence[Operation], frontier: int, model: Model, key: str) -> str:
     last = next(o for o in part if o.returned == frontier)
-    answer = f" -> {last.result!r}" if model.observes(last) else ""
-    asked = "" if last.value is None else f" {last.value!r}"
+    output = f" -> {last.result!r}" if model.observes(last) else ""
+    argument = "" if last.value is None else f" {last.value!r}"
     where = f" on key {key!r}" if key else ""
-    what = f"{last.f}{asked}{answer}{where} of process {last.process}"
+    what = f"{last.f}{argument}{output}{where} of process {last.process}"
     return f"cannot linearize the {what} that returned at {frontier}"
 
 
@@ -109,13 +109,13 @@ def _cut(part: Sequence[Operation], frontier: int, model: Model) -> list[Operati
             continue
         if operation.returned is None or operation.returned > frontier:
             if not model.observes(operation):
-                cut.append(_opened(operation))
+                cut.append(_as_indeterminate(operation))
         else:
             cut.append(operation)
     return cut
 
 
-def _opened(operation: Operation) -> Operation:
+def _as_indeterminate(operation: Operation) -> Operation:
     return msgspec.structs.replace(operation, returned=None, outcome="info", result=None)
 
 
@@ -125,15 +125,13 @@ def shrink(failing: Sequence[Operation], model: Model, limits: Limits | None = N
     Uses at most 10% of the step limit, and returns the smallest history found so far when that runs out.
     """
     limits = limits or Limits()
-    allowed = Budget(
-        msgspec.structs.replace(limits, steps=max(limits.steps // 10, 1), seconds=limits.seconds)
-    )
+    budget = Budget(msgspec.structs.replace(limits, steps=max(limits.steps // 10, 1), seconds=limits.seconds))
 
     def still_invalid(candidate: list[Operation]) -> bool:
-        return allowed.exceeded() is None and search(candidate, model, allowed).verdict == "invalid"
+        return budget.exceeded() is None and search(candidate, model, budget).verdict == "invalid"
 
     current = _without(list(failing), model, still_invalid)
-    while allowed.exceeded() is None:
+    while budget.exceeded() is None:
         smaller = _loosened(current, model, still_invalid)
         smaller = _without(smaller, model, still_invalid)
         if smaller == current:
@@ -165,7 +163,7 @@ def _loosened(current: list[Operation], model: Model, still_invalid: _Test) -> l
         if operation.returned is None or model.observes(operation):
             continue
         trial = list(current)
-        trial[position] = _opened(operation)
+        trial[position] = _as_indeterminate(operation)
         if still_invalid(trial):
             current = trial
     return current

@@ -5,18 +5,23 @@ from __future__ import annotations
 from ..history.format import History
 from .verdict import Verdict
 
-__all__ = ["check_own"]
+__all__ = ["check_user_workload"]
 
 
-def check_own(history: History) -> Verdict:
+def check_user_workload(history: History) -> Verdict:
     """Return invalid with the first reported anomaly, or unknown if the final check did not complete."""
     operations = sorted(history.operations, key=lambda operation: operation.invoke)
     total = len(operations)
-    for place, operation in enumerate(operations):
+    for position, operation in enumerate(operations):
         if operation.outcome == "ok" and operation.error:
             reason = f"{operation.f} of process {operation.process} found: {operation.error}"
             return Verdict(
-                verdict="invalid", checker="own", reason=reason, core=(operation,), checked=place, total=total
+                verdict="invalid",
+                checker="own",
+                reason=reason,
+                core=(operation,),
+                checked=position,
+                total=total,
             )
     if not any(operation.f == "check" and operation.outcome == "ok" for operation in operations):
         return Verdict(verdict="unknown", checker="own", reason="check(db) did not complete", total=total)

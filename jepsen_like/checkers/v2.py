@@ -21,7 +21,7 @@ from .verdict import Verdict
 __all__ = ["check_v2", "validate_v2"]
 
 _SECOND = 1_000_000_000
-_Broken: TypeAlias = tuple[str, tuple[Operation, ...]]
+_Violation: TypeAlias = tuple[str, tuple[Operation, ...]]
 
 
 class _Change(msgspec.Struct, frozen=True):
@@ -53,23 +53,23 @@ def check_v2(history: History, *, bound_seconds: float = 4.0) -> Verdict:
     calls.sort(key=lambda one: one.invoke)
     changes = _changes(calls)
     lost = [one for one in history.operations if one.f == "delete" and one.outcome == "info"]
-    broken = (
-        _first(_going_back(calls))
+    violation = (
+        _first(_index_regressions(calls))
         or _first(_wrong_reads(calls, changes, lost))
-        or _first(_missed(history.watches, changes))
-        or _first(_out_of_time(history, calls, bound_seconds))
+        or _first(_watch_violations(history.watches, changes))
+        or _first(_ttl_violations(history, calls, bound_seconds))
     )
     total = len(history.operations)
-    if broken is None:
+    if violation is None:
         return Verdict(verdict="valid", checker="v2", checked=total, total=total)
-    return Verdict(verdict="invalid", checker="v2", reason=broken[0], core=broken[1], total=total)
+    return Verdict(verdict="invalid", checker="v2", reason=violation[0], core=violation[1], total=total)
 
 
-def _first(found: Iterator[_Broken]) -> _Broken | None:
+def _first(found: Iterator[_Violation]) -> _Violation | None:
     return next(found, None)
 
 
-def _told(operation: Operation) -> Response:
+def _response(operation: Operation) -> Response:
     assert isinstance(operation.result, Response)
     return operation.result
 
@@ -79,34 +79,34 @@ def _changes(calls: Iterable[Operation]) -> dict[str, dict[int, _Change]]:
     found: dict[str, dict[int, _Change]] = {}
     for call in calls:
         if call.f != "get":
-            (kv,) = _told(call).kvs
+            (kv,) = _response(call).kvs
             value = None if call.f == "delete" else kv.value
             found.setdefault(kv.key, {})[kv.mod_revision] = _Change(kv.mod_revision, value, call)
     return found
 
 
-def _going_back(calls: list[Operation]) -> Iterator[_Broken]:
+def _index_regressions(calls: list[Operation]) -> Iterator[_Violation]:
     """Yield the responses whose index is lower than one returned before their invocation."""
-    answered = sorted(calls, key=lambda one: one.returned or 0)
+    completed = sorted(calls, key=lambda one: one.returned or 0)
     newest: Operation | None = None
-    place = 0
+    position = 0
     for call in calls:
-        while place < len(answered) and (answered[place].returned or 0) < call.invoke:
-            if newest is None or _told(answered[place]).revision > _told(newest).revision:
-                newest = answered[place]
-            place += 1
-        index = _told(call).revision - (call.f != "get")  # a write must create a new index
-        if newest is not None and index < _told(newest).revision:
+        while position < len(completed) and (completed[position].returned or 0) < call.invoke:
+            if newest is None or _response(completed[position]).revision > _response(newest).revision:
+                newest = completed[position]
+            position += 1
+        index = _response(call).revision - (call.f != "get")  # a write must create a new index
+        if newest is not None and index < _response(newest).revision:
             yield (
-                f"a {call.f} of {call.key!r} returned index {_told(call).revision}, but index "
-                f"{_told(newest).revision} had been returned before it was invoked",
+                f"a {call.f} of {call.key!r} returned index {_response(call).revision}, but index "
+                f"{_response(newest).revision} had been returned before it was invoked",
                 (newest, call),
             )
 
 
 def _wrong_reads(
     calls: list[Operation], changes: dict[str, dict[int, _Change]], lost: list[Operation]
-) -> Iterator[_Broken]:
+) -> Iterator[_Violation]:
     """Yield the reads that do not see the last change up to their index.
 
     A key may be absent at any time if it has a TTL or an indeterminate deletion (``lost``).
@@ -114,8 +114,8 @@ def _wrong_reads(
     for call in calls:
         if call.f != "get":
             continue
-        answer, known = _told(call), changes.get(call.key, {})
-        seen: Kv | None = answer.kvs[0] if answer.kvs else None
+        response, known = _response(call), changes.get(call.key, {})
+        seen: Kv | None = response.kvs[0] if response.kvs else None
         if seen is not None and seen.mod_revision in known:
             change = known[seen.mod_revision]
             if change.value != seen.value:
@@ -126,12 +126,12 @@ def _wrong_reads(
             or any(one.key == call.key and one.invoke < (call.returned or 0) for one in lost)
         ):
             continue
-        since = seen.mod_revision if seen is not None else _last_deletion(known, answer.revision)
+        since = seen.mod_revision if seen is not None else _last_deletion(known, response.revision)
         for change in known.values():
-            if since < change.index <= answer.revision and change.value is not None:
+            if since < change.index <= response.revision and change.value is not None:
                 what = "as absent" if seen is None else f"with index {seen.mod_revision}"
                 yield (
-                    f"a read at index {answer.revision} saw {call.key!r} {what} and missed its change at "
+                    f"a read at index {response.revision} saw {call.key!r} {what} and missed its change at "
                     f"index {change.index}",
                     (change.source, call),
                 )
@@ -141,10 +141,12 @@ def _last_deletion(known: dict[int, _Change], index: int) -> int:
     return max((one.index for one in known.values() if one.value is None and one.index <= index), default=0)
 
 
-def _missed(watches: Iterable[Watch], changes: dict[str, dict[int, _Change]]) -> Iterator[_Broken]:
+def _watch_violations(
+    watches: Iterable[Watch], changes: dict[str, dict[int, _Change]]
+) -> Iterator[_Violation]:
     """Yield the changes that a watch skipped, repeated or reordered."""
     for watch in watches:
-        told: dict[int, Kv] = {}
+        delivered: dict[int, Kv] = {}
         last = (watch.start_revision or watch.created_revision + 1) - 1
         first = last + 1
         for batch in watch.batches:
@@ -152,10 +154,10 @@ def _missed(watches: Iterable[Watch], changes: dict[str, dict[int, _Change]]) ->
                 if event.kv.mod_revision <= last:
                     yield f"a watch received index {event.kv.mod_revision} after {last}", ()
                 last = event.kv.mod_revision
-                told[last] = event.kv
+                delivered[last] = event.kv
         for key, known in changes.items():
             for change in known.values() if key.startswith(f"{watch.key}/") else ():
-                if first <= change.index <= last and told.get(change.index) is None:
+                if first <= change.index <= last and delivered.get(change.index) is None:
                     yield (
                         f"a watch from index {first} to {last} missed the change of {key!r} at "
                         f"{change.index}",
@@ -163,7 +165,7 @@ def _missed(watches: Iterable[Watch], changes: dict[str, dict[int, _Change]]) ->
                     )
 
 
-def _out_of_time(history: History, calls: list[Operation], bound_seconds: float) -> Iterator[_Broken]:
+def _ttl_violations(history: History, calls: list[Operation], bound_seconds: float) -> Iterator[_Violation]:
     """Yield the keys that expired before their TTL or too long after it."""
     header = history.header
     if header.fast_clocks >= 1:
@@ -177,7 +179,7 @@ def _out_of_time(history: History, calls: list[Operation], bound_seconds: float)
         if call.f != "get" or not given:
             continue
         assert call.returned is not None
-        if _told(call).kvs:
+        if _response(call).kvs:
             end = max(
                 max(header.healed, one.returned or one.invoke) + int((one.lease + bound_seconds) * _SECOND)
                 for one in given
@@ -190,7 +192,7 @@ def _out_of_time(history: History, calls: list[Operation], bound_seconds: float)
         before = [one for one in given if one.returned is not None and one.returned < call.invoke]
         if before:  # an indeterminate write may have set a shorter TTL
             last = [before[-1], *(one for one in given if one.returned is None)]
-            lives = min(one.invoke + int(one.lease * _SECOND * (1 - header.fast_clocks)) for one in last)
-            if call.returned < lives:
-                early = (lives - call.returned) / _SECOND
+            expires_at = min(one.invoke + int(one.lease * _SECOND * (1 - header.fast_clocks)) for one in last)
+            if call.returned < expires_at:
+                early = (expires_at - call.returned) / _SECOND
                 yield f"{call.key!r} expired {early:.3f} s before its TTL", (before[-1], call)

@@ -22,10 +22,10 @@ from collections.abc import Iterator
 import msgspec
 
 from ..history.format import History, Kv, Operation, Watch, WatchBatch, WatchEvent
-from .auto_compaction import compactions_of, highest
+from .auto_compaction import compactions_of, highest_compacted
 from .etcd import EtcdCheck
 from .etcd_model import execute
-from .etcd_ranges import Store, Version, in_range, text_of
+from .etcd_ranges import Store, Version, format_version, in_range
 from .verdict import Verdict
 
 __all__ = ["Change", "changes", "check_watches", "without_progress"]
@@ -77,14 +77,14 @@ def check_watches(history: History, found: EtcdCheck) -> Verdict:
     compared = [(watch, log) for watch in history.watches] + [(watch, chosen) for watch in found.doubted]
     # If the store has other writers, a watch may report changes that no recorded operation made.
     for watch, expected in compared:
-        broken = next(_violations(watch, expected, compactions, closed=history.header.closed), None)
-        if broken is not None:
-            promise, text, change = broken
+        violation = next(_violations(watch, expected, compactions, closed=history.header.closed), None)
+        if violation is not None:
+            guarantee, text, change = violation
             core = (change.operation,) if change is not None and change.operation is not None else ()
             return Verdict(
                 verdict="invalid",
                 checker="watch",
-                reason=f"the watch of process {watch.process} on {watch.key!r} is not {promise}: {text}",
+                reason=f"the watch of process {watch.process} on {watch.key!r} is not {guarantee}: {text}",
                 core=core,
                 watch=watch,
                 total=len(history.watches),
@@ -95,11 +95,11 @@ def check_watches(history: History, found: EtcdCheck) -> Verdict:
 
 def without_progress(history: History) -> History:
     """Return the history without progress notifications."""
-    told = (
+    delivered = (
         msgspec.structs.replace(watch, batches=tuple(batch for batch in watch.batches if batch.events))
         for watch in history.watches
     )
-    return msgspec.structs.replace(history, watches=tuple(told))
+    return msgspec.structs.replace(history, watches=tuple(delivered))
 
 
 _Violation = tuple[str, str, Change | None]
@@ -118,13 +118,13 @@ def _violations(
 
 def _order(watch: Watch) -> Iterator[_Violation]:
     last, finished = 0, 0
-    told: set[tuple[int, str]] = set()
+    delivered: set[tuple[int, str]] = set()
     for batch in watch.batches:
         for event in batch.events:
             revision = event.kv.mod_revision
-            if (revision, event.kv.key) in told:
+            if (revision, event.kv.key) in delivered:
                 yield "unique", f"{event.kv.key!r} at revision {revision} was delivered twice", None
-            told.add((revision, event.kv.key))
+            delivered.add((revision, event.kv.key))
             if revision < last:
                 yield "ordered", f"revision {revision} was delivered after {last}", None
             if revision <= finished:
@@ -134,14 +134,18 @@ def _order(watch: Watch) -> Iterator[_Violation]:
 
 
 def _bookmarks(watch: Watch) -> Iterator[_Violation]:
-    promised = 0
+    progress = 0
     for batch in watch.batches:
         for event in batch.events:
-            if event.kv.mod_revision <= promised:
+            if event.kv.mod_revision <= progress:
                 kv = event.kv
-                yield "bookmarkable", _too_early(promised, kv.key, kv.mod_revision, "arrived later"), None
+                yield (
+                    "bookmarkable",
+                    _premature_progress(progress, kv.key, kv.mod_revision, "arrived later"),
+                    None,
+                )
         if not batch.events:
-            promised = max(promised, batch.revision)
+            progress = max(progress, batch.revision)
 
 
 def _progress_regressions(watch: Watch) -> Iterator[_Violation]:
@@ -154,17 +158,17 @@ def _progress_regressions(watch: Watch) -> Iterator[_Violation]:
                 yield "bookmarkable", f"{text} revision {reached}, which it had already reached", None
             elif batch.revision + 1 < first:
                 yield "bookmarkable", f"{text} its start revision {first}", None
-        reached = max(reached, _heard(batch))
+        reached = max(reached, _covered_revision(batch))
 
 
 def _first_revision(watch: Watch) -> int:
     return watch.start_revision or watch.created_revision + 1
 
 
-def _too_early(promised: int, key: str, revision: int, then: str) -> str:
+def _premature_progress(progress: int, key: str, revision: int, then: str) -> str:
     """Describe a premature progress notification. Late and lost events share the text and the cause."""
     return (
-        f"after a progress notification for revision {promised}, {key!r} at revision {revision} was still "
+        f"after a progress notification for revision {progress}, {key!r} at revision {revision} was still "
         f"undelivered; it {then}"
     )
 
@@ -173,37 +177,41 @@ def _against_the_log(
     watch: Watch, log: list[Change], compactions: list[tuple[int, int]], *, closed: bool
 ) -> Iterator[_Violation]:
     first = _first_revision(watch)
-    heard = max((_heard(batch) for batch in watch.batches), default=0)
+    covered = max((_covered_revision(batch) for batch in watch.batches), default=0)
     expected = [
         change
         for change in log
-        if first <= change.revision <= heard
+        if first <= change.revision <= covered
         and in_range(change.key, watch.key, watch.range_end)
         and ("delete" if change.after is None else "put") not in watch.filters
     ]
-    by_place = {(change.revision, change.key): change for change in expected}
+    by_position = {(change.revision, change.key): change for change in expected}
     delivered: set[tuple[int, str]] = set()
     for batch in watch.batches:
         for event in batch.events:
-            place = (event.kv.mod_revision, event.kv.key)
-            delivered.add(place)
+            position = (event.kv.mod_revision, event.kv.key)
+            delivered.add(position)
             if event.kv.mod_revision < first:
-                yield "resumable", f"it starts at revision {first}, but delivered revision {place[0]}", None
+                yield (
+                    "resumable",
+                    f"it starts at revision {first}, but delivered revision {position[0]}",
+                    None,
+                )
                 continue
             if event.f in watch.filters:
                 yield "filtered", f"it delivered a {event.f} that its filters exclude", None
                 continue
-            change = by_place.get(place)
+            change = by_position.get(position)
             if change is None:
                 if closed:
                     yield (
                         "reliable",
-                        f"it delivered {place[1]!r} at revision {place[0]}, which no operation wrote",
+                        f"it delivered {position[1]!r} at revision {position[0]}, which no operation wrote",
                         None,
                     )
                 continue
-            forgotten = place[0] <= highest(compactions, batch.time) and event.prev is None
-            yield from _event(event, change, watch.prev_kv and not forgotten)
+            compacted = position[0] <= highest_compacted(compactions, batch.time) and event.prev is None
+            yield from _event(event, change, watch.prev_kv and not compacted)
     last = max((revision for revision, _ in delivered), default=0)
     for change in expected:
         key, revision = change.key, change.revision
@@ -216,7 +224,7 @@ def _against_the_log(
                 change,
             )
         elif revision > last:
-            yield "bookmarkable", _too_early(heard, key, revision, "never arrived"), change
+            yield "bookmarkable", _premature_progress(covered, key, revision, "never arrived"), change
         else:
             yield (
                 "reliable",
@@ -225,7 +233,7 @@ def _against_the_log(
             )
 
 
-def _heard(batch: WatchBatch) -> int:
+def _covered_revision(batch: WatchBatch) -> int:
     """Return the revision that a batch covers: that of its last event or of its progress notification."""
     return batch.events[-1].kv.mod_revision if batch.events else batch.revision
 
@@ -249,20 +257,25 @@ def _event(event: WatchEvent, change: Change, prev_kv: bool) -> Iterator[_Violat
         shown = _version(kv)
         if shown != change.after:
             created = kv.create_revision == kv.mod_revision
-            promise = "correct in is_create" if created != (change.before is None) else "reliable"
+            guarantee = "correct in is_create" if created != (change.before is None) else "reliable"
             yield (
-                promise,
-                f"{kv.key!r} was delivered as {text_of(shown)}, expected {text_of(change.after)}",
+                guarantee,
+                f"{kv.key!r} was delivered as {format_version(shown)}, expected "
+                f"{format_version(change.after)}",
                 change,
             )
     elif _version(kv) != ("", 0, kv.mod_revision, 0, 0):
-        yield "reliable", f"the deletion of {kv.key!r} was delivered with {text_of(_version(kv))}", change
+        yield (
+            "reliable",
+            f"the deletion of {kv.key!r} was delivered with {format_version(_version(kv))}",
+            change,
+        )
     if prev_kv:
-        told = None if event.prev is None else _version(event.prev)
-        if told != change.before:
+        delivered = None if event.prev is None else _version(event.prev)
+        if delivered != change.before:
             yield (
                 "correct in prev_kv",
                 f"the previous value of {kv.key!r} at revision {kv.mod_revision} was delivered as "
-                f"{text_of(told)}, expected {text_of(change.before)}",
+                f"{format_version(delivered)}, expected {format_version(change.before)}",
                 change,
             )

@@ -89,7 +89,7 @@ class _Table:
         self.rows: list[dict[int, int]] = [{} for _ in self._kinds]
         self.looks = [model.observes(operation) for operation in operations]
 
-    def work_out(self, kind: int, state: int) -> int:
+    def compute(self, kind: int, state: int) -> int:
         """Compute the number of the next state, or -1 if the step is illegal, and cache it in ``rows``."""
         after = self._model.step(self._states[state], self._kinds[kind])
         number: int = -1
@@ -101,14 +101,14 @@ class _Table:
         return number
 
 
-def search(operations: Sequence[Operation], model: Model, meter: Budget | None = None) -> Search:
+def search(operations: Sequence[Operation], model: Model, budget: Budget | None = None) -> Search:
     """Search one partition for a linearization.
 
     Args:
         operations: One partition, accepted by ``model.validate``, without failed operations.
-        meter: The budget, which the caller may share between partitions. None uses the default limits.
+        budget: The budget, which the caller may share between partitions. None uses the default limits.
     """
-    spent = meter or Budget(Limits())
+    spent = budget or Budget(Limits())
     table = _Table(model, operations)
     known = sorted(
         (i for i, o in enumerate(operations) if o.returned is not None), key=lambda i: operations[i].invoke
@@ -138,9 +138,9 @@ class _Searcher:
         known: list[int],
         unknown: list[int],
         table: _Table,
-        meter: Budget,
+        budget: Budget,
     ) -> None:
-        self.known, self.unknown, self.table, self.meter = known, unknown, table, meter
+        self.known, self.unknown, self.table, self.budget = known, unknown, table, budget
         self.kinds = [table.kinds[i] for i in known]
         self.looks = [table.looks[i] for i in known]
         self.unknown_kinds = [table.kinds[i] for i in unknown]
@@ -168,7 +168,7 @@ class _Searcher:
         self.previous: list[int] = [0, *range(size + 1)]
 
     def run(self) -> Search:
-        meter, rows, work_out = self.meter, self.table.rows, self.table.work_out
+        budget, rows, compute = self.budget, self.table.rows, self.table.compute
         following, op, other, kinds, looks = self.next, self.op, self.other, self.kinds, self.looks
         seen: dict[tuple[int, int], list[int]] = {(0, 0): [0]}
         stack: list[
@@ -176,19 +176,19 @@ class _Searcher:
         ] = []  # entry (~unknown), then state, mask, base, used before
         state = mask = base = used = 0
         entry, resume, furthest = following[0], 0, 0
-        steps = meter.steps
+        steps = budget.steps
         check_at = steps + 512
         while following[0] != self.end:
             steps += 1
             if steps >= check_at:
-                meter.steps, check_at = steps, steps + 512
-                if (limit := meter.exceeded()) is not None:
+                budget.steps, check_at = steps, steps + 512
+                if (limit := budget.exceeded()) is not None:
                     return Search("unknown", limit, self.time[furthest] if furthest else None)
             if other[entry]:  # a call: try to linearize its operation next
                 number = op[entry]
                 after = rows[kinds[number]].get(state)
                 if after is None:
-                    after = work_out(kinds[number], state)
+                    after = compute(kinds[number], state)
                 if after < 0:
                     entry = following[entry]
                     continue
@@ -214,17 +214,17 @@ class _Searcher:
                     continue
             while True:  # backtrack to the last choice; a matching read is not a choice
                 if not stack:
-                    meter.steps = steps
+                    budget.steps = steps
                     return Search("invalid", frontier=self.time[furthest])
                 entry, state, mask, base, used = stack.pop()
                 if entry < 0:
                     resume, entry = ~entry + 1, self._first_return()
                     break
-                self._drop(entry)
+                self._unlift(entry)
                 if not looks[op[entry]]:
                     entry = following[entry]
                     break
-        meter.steps = steps
+        budget.steps = steps
         placed = tuple(self.unknown[~item[0]] if item[0] < 0 else self.known[op[item[0]]] for item in stack)
         return Search("valid", order=placed)
 
@@ -236,7 +236,7 @@ class _Searcher:
         following[previous[back]] = following[back]
         previous[following[back]] = previous[back]
 
-    def _drop(self, entry: int) -> None:
+    def _unlift(self, entry: int) -> None:
         """Restore a lifted call and its return. Pairs must be restored in reverse order."""
         following, previous, back = self.next, self.previous, self.other[entry]
         previous[following[back]] = back
@@ -255,13 +255,13 @@ class _Searcher:
         before = seen.get(place)
         if before is None:
             seen[place] = [used]
-            self.meter.states += 1
+            self.budget.states += 1
             return True
         for spent in before:
             if spent & ~used == 0:
                 return False
         before.append(used)
-        self.meter.states += 1
+        self.budget.states += 1
         return True
 
     def _unknown(
@@ -289,7 +289,7 @@ class _Searcher:
                 continue
             after = self.table.rows[kind].get(state)
             if after is None:
-                after = self.table.work_out(kind, state)
+                after = self.table.compute(kind, state)
             if after < 0 or after == state:
                 continue
             if self._is_new(seen, (mask << _BASE_BITS | base, after), used | (1 << candidate)):

@@ -18,7 +18,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc import RpcClient
 
 from .messages import PREFIX
-from .seed_corpus import PLAIN, FuzzIdentity, FuzzTarget
+from .seed_corpus import ANONYMOUS, FuzzIdentity, FuzzTarget
 
 __all__ = ["FLAGS", "Canaries"]
 
@@ -29,25 +29,25 @@ _LEASE: Final = 0x7EA5E
 _LEASE_SECONDS: Final = 1_000_000
 _AUTH: Final = "/etcdserverpb.Auth/"
 
-Answer = TypeVar("Answer", bound=Message)
+Response = TypeVar("Response", bound=Message)
 
 
 class Canaries:
     """The secrets of one run. ``mark`` must be random enough that no stream contains it by accident."""
 
-    def __init__(self, mark: str) -> None:
-        self._mark = mark
-        self.login = (_ROOT, f"password-{mark}")
-        self.key = f"vault/{mark}".encode()
+    def __init__(self, marker: str) -> None:
+        self._marker = marker
+        self.login = (_ROOT, f"password-{marker}")
+        self.key = f"vault/{marker}".encode()
         self.aim = FuzzTarget(
             key=b"vault/", end=b"vault0", lease=_LEASE, user="busy", role="vaulted", guarded=True
         )
-        self.guise = PLAIN
+        self.identity = ANONYMOUS
         self._before: tuple[object, ...] = ()
 
     def leaks(self, data: bytes) -> bool:
         """Return whether ``data`` contains the marker, literally or in base64."""
-        return any(form in data for form in _forms(self._mark.encode()))
+        return any(form in data for form in _forms(self._marker.encode()))
 
     async def fill(self, open_client: Callable[..., RpcClient]) -> None:
         """Create the users, roles and secrets, enable authentication, and obtain the fuzzer's tokens."""
@@ -55,32 +55,32 @@ class Canaries:
             await self._make_users(client)
             await _call(client, "/etcdserverpb.Lease/LeaseGrant", rpc.LeaseGrantRequest(
                 ID=self.aim.lease, TTL=_LEASE_SECONDS), rpc.LeaseGrantResponse)  # fmt: skip
-            await client.put(self.key, f"value-{self._mark}".encode(), lease=self.aim.lease)
-            await client.put(b"vault/", f"value-{self._mark}".encode(), lease=self.aim.lease)
+            await client.put(self.key, f"value-{self._marker}".encode(), lease=self.aim.lease)
+            await client.put(b"vault/", f"value-{self._marker}".encode(), lease=self.aim.lease)
             await _call(client, _AUTH + "AuthEnable", rpc.AuthEnableRequest(), rpc.AuthEnableResponse)
         tokens = []
         for name in ("idle", "busy"):
             async with open_client(login=(name, name)) as client:
                 await client.log_in()
                 tokens.append(client.metadata[0][1])
-        self.guise = FuzzIdentity(aim=self.aim, tokens=tuple(tokens))
+        self.identity = FuzzIdentity(aim=self.aim, tokens=tuple(tokens))
         async with open_client(login=self.login) as client:
             await client.log_in()
             self._before = await _inventory(client)
 
     async def _make_users(self, client: RpcClient) -> None:
         users = ((_ROOT, self.login[1]), ("idle", "idle"), ("busy", "busy"),
-                 (f"user-{self._mark}", self.login[1]))  # fmt: skip
+                 (f"user-{self._marker}", self.login[1]))  # fmt: skip
         for name, password in users:
             added = rpc.AuthUserAddRequest(name=name, password=password)
             await _call(client, _AUTH + "UserAdd", added, rpc.AuthUserAddResponse)
-        for role in (_ROOT, "own", f"role-{self._mark}", self.aim.role):
+        for role in (_ROOT, "own", f"role-{self._marker}", self.aim.role):
             await _call(client, _AUTH + "RoleAdd", rpc.AuthRoleAddRequest(name=role), rpc.AuthRoleAddResponse)
         for role, key in (("own", PREFIX), (self.aim.role, self.aim.key)):
-            right = auth_pb2.Permission(
+            permission = auth_pb2.Permission(
                 permType=auth_pb2.Permission.READWRITE, key=key, range_end=key[:-1] + b"0"
             )
-            grant = rpc.AuthRoleGrantPermissionRequest(name=role, perm=right)
+            grant = rpc.AuthRoleGrantPermissionRequest(name=role, perm=permission)
             await _call(client, _AUTH + "RoleGrantPermission", grant, rpc.AuthRoleGrantPermissionResponse)
         for user, role in ((_ROOT, _ROOT), ("busy", "own")):
             given = rpc.AuthUserGrantRoleRequest(user=user, role=role)
@@ -96,31 +96,31 @@ class Canaries:
         ]
 
 
-def _forms(mark: bytes) -> tuple[bytes, ...]:
+def _forms(marker: bytes) -> tuple[bytes, ...]:
     """Return the marker and its base64 encodings for each of the 3 alignments."""
-    shifted = (base64.b64encode(b"\0" * shift + mark) for shift in range(3))
-    return (mark, *(text[4:-4] for text in shifted))
+    shifted = (base64.b64encode(b"\0" * shift + marker) for shift in range(3))
+    return (marker, *(text[4:-4] for text in shifted))
 
 
 async def _inventory(client: RpcClient) -> tuple[object, ...]:
     secrets = await client.get(b"vault/", range_end=b"vault0")
     users = await _call(client, _AUTH + "UserList", rpc.AuthUserListRequest(), rpc.AuthUserListResponse)
     roles = await _call(client, _AUTH + "RoleList", rpc.AuthRoleListRequest(), rpc.AuthRoleListResponse)
-    rights = []
+    permissions = []
     for role in roles.roles:
         found = await _call(
             client, _AUTH + "RoleGet", rpc.AuthRoleGetRequest(role=role), rpc.AuthRoleGetResponse
         )
-        rights.append((role, [permission.SerializeToString() for permission in found.perm]))
+        permissions.append((role, [permission.SerializeToString() for permission in found.perm]))
     owners = []
     for user in users.users:
         known = await _call(
             client, _AUTH + "UserGet", rpc.AuthUserGetRequest(name=user), rpc.AuthUserGetResponse
         )
         owners.append((user, list(known.roles)))
-    return secrets.kvs, owners, rights, [member.id for member in await client.members()]
+    return secrets.kvs, owners, permissions, [member.id for member in await client.members()]
 
 
-async def _call(client: RpcClient, path: str, request: Any, answer: type[Answer]) -> Answer:
-    answered: Awaitable[Answer] = client.call(path, request, answer.FromString)
-    return await answered
+async def _call(client: RpcClient, path: str, request: Any, response_type: type[Response]) -> Response:
+    pending: Awaitable[Response] = client.call(path, request, response_type.FromString)
+    return await pending

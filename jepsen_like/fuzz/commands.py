@@ -35,8 +35,8 @@ __all__ = ["fuzz_command"]
 GROWTH_BYTES: Final = 96 << 20
 GROWTH_BYTES_PER_ENTRY: Final = 4096
 _HOST: Final = "127.0.0.1"
-_CALM: Final = "--election-timeout=5000"
-_LOUD: Final = re.compile(r'"level":\s*"(error|fatal|panic)"|^Traceback ', re.MULTILINE)
+_LONG_ELECTION_TIMEOUT: Final = "--election-timeout=5000"
+_ERROR_LINE: Final = re.compile(r'"level":\s*"(error|fatal|panic)"|^Traceback ', re.MULTILINE)
 
 
 class _NotRun(click.ClickException):
@@ -46,63 +46,63 @@ class _NotRun(click.ClickException):
 class _Members:
     """The members under test. Logs, memory and exit status are available only if the fuzzer started them."""
 
-    def __init__(self, endpoints: list[Endpoint], own: Target | None = None) -> None:
+    def __init__(self, endpoints: list[Endpoint], local: Target | None = None) -> None:
         self.endpoints = endpoints
-        self._own = own
+        self._local = local
 
     def rss_bytes(self) -> list[int]:
         """Return the resident memory of each member; empty for external members."""
         sizes = []
-        for process in self._own.processes if self._own else ():
+        for process in self._local.processes if self._local else ():
             found = re.search(r"VmRSS:\s*(\d+) kB", Path(f"/proc/{process.pid}/status").read_text())
             sizes.append(int(found[1]) * 1024 if found else 0)
         return sizes
 
-    def trouble(self) -> str:
+    def exit_report(self) -> str:
         """Describe the first process that has exited, or return "" if all are running."""
-        for number, process in enumerate(self._own.processes if self._own else ()):
+        for number, process in enumerate(self._local.processes if self._local else ()):
             if process.poll() is not None:
                 return f"member {number} exited with status {process.returncode}\n{self._tail(number)}"
         return ""
 
     def _tail(self, number: int) -> str:
         """Return the end of a member's log."""
-        assert self._own is not None
-        lines = (self._own.folder / f"m{number}.log").read_text(errors="replace").splitlines()
+        assert self._local is not None
+        lines = (self._local.directory / f"m{number}.log").read_text(errors="replace").splitlines()
         return "\n".join(line for line in lines[-60:] if '"level":"warn"' not in line)
 
-    def loud_lines(self, vault: Canaries | None) -> list[str]:
+    def error_lines(self, canaries: Canaries | None) -> list[str]:
         """Return the distinct log lines that report an error or leak a secret."""
         found: Counter[str] = Counter()
-        for number in range(len(self._own.processes) if self._own else 0):
-            assert self._own is not None
-            text = (self._own.folder / f"m{number}.log").read_text(errors="replace")
+        for number in range(len(self._local.processes) if self._local else 0):
+            assert self._local is not None
+            text = (self._local.directory / f"m{number}.log").read_text(errors="replace")
             for line in text.splitlines():
-                if _LOUD.search(line) or (vault is not None and vault.leaks(line.encode())):
+                if _ERROR_LINE.search(line) or (canaries is not None and canaries.leaks(line.encode())):
                     found[re.sub(r"\d+", "#", line)[:300]] += 1
         return [f"{count} times in the log: {line}" for line, count in sorted(found.items())]
 
     def entries(self) -> int:
         """Return the number of committed log entries."""
         host, port = self.endpoints[0].client
-        return int(_ask(host, port, "POST", "/v3/maintenance/status", b"{}").get("raftIndex", 0))
+        return int(_http_json(host, port, "POST", "/v3/maintenance/status", b"{}").get("raftIndex", 0))
 
 
-def _ask(host: str, port: int, method: str, path: str, body: bytes | None = None) -> Any:
+def _http_json(host: str, port: int, method: str, path: str, body: bytes | None = None) -> Any:
     connection = http.client.HTTPConnection(host, port, timeout=10)
     try:
         connection.connect()
-    except OSError as problem:
+    except OSError as error:
         raise TargetFailed(
-            f"cannot connect to {host}:{port} ({problem.strerror or problem}). Specify running members, "
+            f"cannot connect to {host}:{port} ({error.strerror or error}). Specify running members, "
             "or omit the endpoints to start a temporary cluster."
         ) from None
     try:
         connection.request(method, path, body)
-        answer = connection.getresponse()
-        found = json.loads(answer.read())
+        response = connection.getresponse()
+        found = json.loads(response.read())
         if isinstance(found, list):
-            return found, int(answer.getheader("X-Etcd-Cluster-Id") or "0", 16)
+            return found, int(response.getheader("X-Etcd-Cluster-Id") or "0", 16)
         return found
     finally:
         connection.close()
@@ -110,7 +110,7 @@ def _ask(host: str, port: int, method: str, path: str, body: bytes | None = None
 
 def _target(peer: tuple[str, int]) -> PeerTarget:
     """Query a peer port for the cluster ID and the member IDs."""
-    rows, cluster_id = _ask(*peer, "GET", "/members")
+    rows, cluster_id = _http_json(*peer, "GET", "/members")
     address = f"{peer[0]}:{peer[1]}"
     ids = [int(row["id"]) for row in rows]
     here = (int(row["id"]) for row in rows if any(url.endswith(address) for url in row["peerURLs"]))
@@ -140,11 +140,12 @@ def _members(clients: Sequence[str], peers: Sequence[str], flags: Sequence[str])
         ])  # fmt: skip
         return
     with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tercet-fuzz-")))
-        own = stack.enter_context(Target("tercet", 3, folder, (*flags, _CALM)))
-        ports = zip(own.client_ports, own.peer_ports, strict=True)
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tercet-fuzz-")))
+        local = stack.enter_context(Target("tercet", 3, directory, (*flags, _LONG_ELECTION_TIMEOUT)))
+        ports = zip(local.client_ports, local.peer_ports, strict=True)
         yield _Members(
-            [Endpoint((_HOST, client), (_HOST, peer), _target((_HOST, peer))) for client, peer in ports], own
+            [Endpoint((_HOST, client), (_HOST, peer), _target((_HOST, peer))) for client, peer in ports],
+            local,
         )
 
 
@@ -177,15 +178,15 @@ def fuzz_command(
         raise click.UsageError("give one --peer-endpoint for each --client-endpoint, or none")
     if auth and clients:
         raise click.UsageError("--auth starts its own members and cannot be combined with --client-endpoint")
-    vault = Canaries(f"{SystemRandom().getrandbits(96):024x}") if auth else None
+    canaries = Canaries(f"{SystemRandom().getrandbits(96):024x}") if auth else None
     seed = SystemRandom().getrandbits(32) if seed is None else seed
     tally = Tally()
     try:
         with _members(clients, peers, FLAGS if auth else ()) as members, _bar(streams) as bar:
             numbers = range(first, first + streams)
-            report = _run(members, tally, seed=seed, numbers=numbers, jobs=jobs, bar=bar, vault=vault)
-    except (TargetFailed, OSError, http.client.HTTPException, json.JSONDecodeError) as problem:
-        raise _NotRun(f"seed {seed}: {problem}") from problem
+            report = _run(members, tally, seed=seed, numbers=numbers, jobs=jobs, bar=bar, vault=canaries)
+    except (TargetFailed, OSError, http.client.HTTPException, json.JSONDecodeError) as error:
+        raise _NotRun(f"seed {seed}: {error}") from error
     if as_json:
         click.echo(json.dumps(report))
     else:
@@ -219,20 +220,22 @@ def _run(
     async def main() -> None:
         await fuzz(
             members.endpoints, seed=seed, numbers=numbers, jobs=jobs, tally=tally,
-            progress=lambda done: bar.update(task, completed=done), alive=members.trouble, vault=vault,
+            progress=lambda done: bar.update(task, completed=done), alive=members.exit_report, vault=vault,
         )  # fmt: skip
 
     trio.run(main)
     seconds = time.monotonic() - begun
-    for line in members.loud_lines(vault):
-        tally.find(line)
-    dead = members.trouble()
+    for line in members.error_lines(vault):
+        tally.add_finding(line)
+    dead = members.exit_report()
     after = [] if dead else members.rss_bytes()
     entries = 0 if dead else members.entries() - entries_before
     allowed = GROWTH_BYTES + GROWTH_BYTES_PER_ENTRY * entries
     for number, (small, large) in enumerate(zip(before, after, strict=False)):
         if large - small > allowed:
-            tally.find(f"member {number} grew by {_mb(large - small)} MB; the limit is {_mb(allowed)} MB")
+            tally.add_finding(
+                f"member {number} grew by {_mb(large - small)} MB; the limit is {_mb(allowed)} MB"
+            )
     return {
         "seed": seed,
         "auth": vault is not None,

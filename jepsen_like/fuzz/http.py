@@ -10,14 +10,14 @@ from typing import Any, Final
 from tercet.net.server.gateway.gateway import PREFIXES, ROUTES
 
 from .messages import PREFIX
-from .mutate import damage_bytes
-from .seed_corpus import FuzzIdentity, every_json
+from .mutate import mutate_bytes
+from .seed_corpus import FuzzIdentity, corpus_json_request
 from .v2 import v2_requests
 
 __all__ = ["http1_stream"]
 
 _METHODS: Final = ("GET", "POST", "HEAD", "OPTIONS", "CONNECT", "PUT", "TRACE", "get", "PRI", "G\x00T", "")
-_PAGES: Final = (
+_PATHS: Final = (
     "/version", "/health", "/metrics", "/livez", "/readyz/x", "/members", "/", "*", "/%ff/%00", "x:1",
     "/v3/nope",
     "/health?serializable=true&exclude=NOSPACE&" + "a=1&" * 500, "/" + "p" * 70_000, "http://x/version", "//",
@@ -40,13 +40,13 @@ _VALUES: Final = (
 )  # fmt: skip
 #: A valid request to these paths could change other clients' keys or the cluster, so they get no random
 #: bodies.
-_KEPT_OUT: Final = (
+_EXCLUDED: Final = (
     "/kv/deleterange", "/kv/txn", "/maintenance/alarm", "/kv/compaction", "/cluster/",
     "/auth/",
     "/maintenance/transfer-leadership",
 )  # fmt: skip
 #: The excluded paths with authentication on: those that need no permission.
-_KEPT_OUT_GUARDED: Final = ("/maintenance/alarm", "/maintenance/transfer-leadership")
+_EXCLUDED_WITH_AUTH: Final = ("/maintenance/alarm", "/maintenance/transfer-leadership")
 _FIELDS: Final = (
     "key", "value", "limit", "revision", "sort_order", "sortTarget", "serializable", "lease", "ID",
     "TTL", "keys",
@@ -72,10 +72,10 @@ def _valid(rng: random.Random) -> tuple[str, str]:
     return path, json.dumps(body)
 
 
-def _hostile(rng: random.Random, guise: FuzzIdentity) -> tuple[str, str]:
+def _hostile(rng: random.Random, identity: FuzzIdentity) -> tuple[str, str]:
     """Return a path and a body with known field names but invalid values."""
-    kept_out = _KEPT_OUT_GUARDED if guise.aim.guarded else _KEPT_OUT
-    paths = [path for path in sorted(ROUTES) if not path.startswith(kept_out)]
+    excluded = _EXCLUDED_WITH_AUTH if identity.aim.guarded else _EXCLUDED
+    paths = [path for path in sorted(ROUTES) if not path.startswith(excluded)]
     fields = (f'"{rng.choice(_FIELDS)}":{rng.choice(_VALUES)}' for _ in range(rng.randrange(1, 4)))
     text = "{" + ",".join(fields) + "}"
     if rng.random() < 0.2:
@@ -104,30 +104,30 @@ def _post(rng: random.Random, path: str, body: bytes, token: str = "") -> bytes:
     return "\r\n".join([*head, "", ""]).encode("latin-1") + body
 
 
-def _page(rng: random.Random) -> bytes:
+def _plain_request(rng: random.Random) -> bytes:
     version = rng.choice(("1.1",) * 6 + ("1.0", "2.0", "9.9", ""))
-    head = [f"{rng.choice(_METHODS)} {rng.choice(_PAGES)} HTTP/{version}", "Host: x"]
+    head = [f"{rng.choice(_METHODS)} {rng.choice(_PATHS)} HTTP/{version}", "Host: x"]
     while rng.random() < 0.4:
         head.append(rng.choice(_HEADERS))
     return "\r\n".join([*head, "", ""]).encode("latin-1")
 
 
-def http1_stream(rng: random.Random, guise: FuzzIdentity) -> tuple[str, bytes]:
+def http1_stream(rng: random.Random, identity: FuzzIdentity) -> tuple[str, bytes]:
     """Return the kind and the bytes of one connection's requests."""
-    draw = rng.randrange(16)
-    if draw >= 14:
+    choice = rng.randrange(16)
+    if choice >= 14:
         return "http1/v2", v2_requests(rng)
-    if draw < 3:
-        return "http1/page", b"".join(_page(rng) for _ in range(rng.choice((1, 1, 1, 3))))
-    if draw < 6:
-        path, text = _hostile(rng, guise) if draw < 5 else _deep_txn(rng)
-        return "http1/json", _post(rng, path, text.encode("utf-8", "surrogatepass"), guise.token(rng))
-    if draw < 10:
-        path, text = every_json(rng, guise.aim)
-        return "http1/every", _post(rng, path, text.encode(), guise.token(rng))
+    if choice < 3:
+        return "http1/page", b"".join(_plain_request(rng) for _ in range(rng.choice((1, 1, 1, 3))))
+    if choice < 6:
+        path, text = _hostile(rng, identity) if choice < 5 else _deep_txn(rng)
+        return "http1/json", _post(rng, path, text.encode("utf-8", "surrogatepass"), identity.token(rng))
+    if choice < 10:
+        path, text = corpus_json_request(rng, identity.aim)
+        return "http1/every", _post(rng, path, text.encode(), identity.token(rng))
     requests = b"".join(
-        _post(rng, path, text.encode(), guise.token(rng))
+        _post(rng, path, text.encode(), identity.token(rng))
         for path, text in (_valid(rng) for _ in range(rng.choice((1, 1, 2))))
     )
-    done, data = damage_bytes(rng, requests)
+    done, data = mutate_bytes(rng, requests)
     return f"http1/{done}", data

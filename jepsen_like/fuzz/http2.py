@@ -11,9 +11,9 @@ from hpack import Encoder, HeaderTuple
 from tercet.core.wire.grpc import frame_message
 from tercet.core.wire.http2.frames import FRAME, PREFACE, settings_frame
 
-from .messages import ask, change, garbage
-from .mutate import damage_bytes, damage_pieces
-from .seed_corpus import FuzzIdentity, every
+from .messages import destructive_request, garbage, safe_request
+from .mutate import mutate_bytes, mutate_pieces
+from .seed_corpus import FuzzIdentity, corpus_request
 
 __all__ = ["http2_stream"]
 
@@ -85,23 +85,23 @@ def _request(
     return pieces
 
 
-def _draw(rng: random.Random, kind: str, guise: FuzzIdentity) -> tuple[str, bytes]:
+def _message(rng: random.Random, kind: str, identity: FuzzIdentity) -> tuple[str, bytes]:
     """Return a path and a message of the given kind."""
     if kind == "every":
-        return every(rng, guise.aim)
+        return corpus_request(rng, identity.aim)
     if kind == "garbage":
-        return garbage(rng, guarded=guise.aim.guarded)
-    return (ask if kind == "ask" else change)(rng)
+        return garbage(rng, guarded=identity.aim.guarded)
+    return (safe_request if kind == "ask" else destructive_request)(rng)
 
 
-def _session(rng: random.Random, kind: str, guise: FuzzIdentity) -> list[bytes]:
+def _session(rng: random.Random, kind: str, identity: FuzzIdentity) -> list[bytes]:
     encoder = Encoder()
     window = rng.choice((0, 1, 65535, 65535, 2**31 - 1, 2**31))
     pieces = [PREFACE, settings_frame(((4, window),) if rng.random() < 0.3 else ())]
     stream_id = 1
     for _ in range(rng.randrange(1, 5)):
-        path, message = _draw(rng, kind, guise)
-        pieces += _request(rng, encoder, stream_id, path, message, guise.token(rng))
+        path, message = _message(rng, kind, identity)
+        pieces += _request(rng, encoder, stream_id, path, message, identity.token(rng))
         stream_id += 2
     return pieces
 
@@ -138,32 +138,32 @@ def _table_bomb(rng: random.Random) -> list[bytes]:
     return [PREFACE, settings_frame(()), *frames]
 
 
-def http2_stream(rng: random.Random, guise: FuzzIdentity) -> tuple[str, bytes]:
+def http2_stream(rng: random.Random, identity: FuzzIdentity) -> tuple[str, bytes]:
     """Return the kind and the bytes of one session."""
-    draw = rng.randrange(26)
-    if draw == 0:
+    choice = rng.randrange(26)
+    if choice == 0:
         return "http2/random", PREFACE + settings_frame(()) + rng.randbytes(rng.randrange(400))
-    if draw == 1:
+    if choice == 1:
         return "http2/frames", PREFACE + settings_frame(()) + b"".join(
             struct.pack(">HBBBI", 0, 8, rng.randrange(12), rng.randrange(256), rng.randrange(6))
             + rng.randbytes(8)
             for _ in range(rng.randrange(1, 30))
         )
-    if draw == 2:
+    if choice == 2:
         return "http2/flood", b"".join(_flood(rng))
-    if draw == 3 and rng.random() < 0.2:
+    if choice == 3 and rng.random() < 0.2:
         return "http2/rapid-reset", b"".join(_rapid_reset(rng))
-    if draw == 4:
+    if choice == 4:
         return "http2/table-bomb", b"".join(_table_bomb(rng))
-    if draw < 7:
-        return "http2/change", b"".join(_session(rng, "change", guise))  # never mutated; see ``messages``
-    if draw < 11:
-        return "http2/garbage", b"".join(_session(rng, "garbage", guise))
-    if draw < 17:
-        return "http2/every", b"".join(_session(rng, "every", guise))  # never mutated
-    pieces = _session(rng, "ask", guise)
-    done = damage_pieces(rng, pieces, first=1) if rng.random() < 0.5 else "whole"
+    if choice < 7:
+        return "http2/change", b"".join(_session(rng, "change", identity))  # never mutated; see ``messages``
+    if choice < 11:
+        return "http2/garbage", b"".join(_session(rng, "garbage", identity))
+    if choice < 17:
+        return "http2/every", b"".join(_session(rng, "every", identity))  # never mutated
+    pieces = _session(rng, "ask", identity)
+    done = mutate_pieces(rng, pieces, first=1) if rng.random() < 0.5 else "whole"
     data = b"".join(pieces)
     if rng.random() < 0.7:
-        done, data = damage_bytes(rng, data, first=rng.choice((0, 24, 24, 24)))
+        done, data = mutate_bytes(rng, data, first=rng.choice((0, 24, 24, 24)))
     return f"http2/{done}", data

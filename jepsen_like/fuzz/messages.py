@@ -1,7 +1,8 @@
 """Generate serialized gRPC requests: valid ones, and malformed protobuf.
 
-``ask`` returns requests that are safe to mutate: no mutation can make them delete or compact another client's
-keys. ``change`` returns requests that could, so they are sent unmodified and target only the fuzzer's keys.
+``safe_request`` returns requests that are safe to mutate: no mutation can make them delete or compact
+another client's keys. ``destructive_request`` returns requests that could, so they are sent unmodified and
+target only the fuzzer's keys.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import Final
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
 
-__all__ = ["PREFIX", "ask", "change", "garbage"]
+__all__ = ["PREFIX", "destructive_request", "garbage", "safe_request"]
 
 PREFIX: Final = b"fuzz/"
 _KV, _LEASE = "/etcdserverpb.KV/", "/etcdserverpb.Lease/"
@@ -41,32 +42,32 @@ def _key(rng: random.Random) -> bytes:
     return PREFIX + b"%d" % rng.randrange(200)
 
 
-def ask(rng: random.Random) -> tuple[str, bytes]:
+def safe_request(rng: random.Random) -> tuple[str, bytes]:
     """Return the path and message of a valid request."""
-    draw = rng.randrange(9)
-    if draw < 2:
+    choice = rng.randrange(9)
+    if choice < 2:
         value = rng.randbytes(rng.choice((0, 3, 10, 300)))
         put = rpc.PutRequest(
             key=_key(rng), value=value, lease=rng.choice((0, 0, 0, 7)), prev_kv=rng.random() < 0.3
         )
         return _KV + "Put", put.SerializeToString()
-    if draw < 5:
+    if choice < 5:
         get = rpc.RangeRequest(
             key=_key(rng), limit=rng.randrange(5), revision=rng.choice((0, 0, 1, 2**62)),
             serializable=rng.random() < 0.5,
         )  # fmt: skip
         return _KV + "Range", get.SerializeToString()
-    if draw == 5:
+    if choice == 5:
         txn = rpc.TxnRequest(
             compare=[rpc.Compare(key=_key(rng), result=rpc.Compare.GREATER, version=0)],
             success=[rpc.RequestOp(request_range=rpc.RangeRequest(key=_key(rng)))],
             failure=[rpc.RequestOp(request_put=rpc.PutRequest(key=_key(rng), value=b"t"))],
         )
         return _KV + "Txn", txn.SerializeToString()
-    if draw == 6:
+    if choice == 6:
         grant = rpc.LeaseGrantRequest(TTL=rng.choice((0, 5, -1, 2**40)), ID=rng.choice((0, 7, 8)))
         return _LEASE + "LeaseGrant", grant.SerializeToString()
-    if draw == 7:
+    if choice == 7:
         create = rpc.WatchCreateRequest(
             key=_key(rng), start_revision=rng.choice((0, 1, 2**61)), progress_notify=True,
             watch_id=rng.choice((0, 0, 5, -1)),
@@ -75,15 +76,15 @@ def ask(rng: random.Random) -> tuple[str, bytes]:
     return _LEASE + "LeaseKeepAlive", rpc.LeaseKeepAliveRequest(ID=7).SerializeToString()
 
 
-def change(rng: random.Random) -> tuple[str, bytes]:
+def destructive_request(rng: random.Random) -> tuple[str, bytes]:
     """Return a valid request that deletes the fuzzer's keys, compacts an early revision, or lists alarms."""
-    draw = rng.randrange(4)
-    if draw == 0:
+    choice = rng.randrange(4)
+    if choice == 0:
         return _KV + "DeleteRange", rpc.DeleteRangeRequest(key=_key(rng)).SerializeToString()
-    if draw == 1:
+    if choice == 1:
         whole = rpc.DeleteRangeRequest(key=PREFIX, range_end=b"fuzz0", prev_kv=True)
         return _KV + "DeleteRange", whole.SerializeToString()
-    if draw == 2:
+    if choice == 2:
         return _KV + "Compact", rpc.CompactionRequest(revision=rng.choice((1, 2, 3, -1))).SerializeToString()
     alarms = rpc.AlarmRequest(action=rpc.AlarmRequest.GET)
     return "/etcdserverpb.Maintenance/Alarm", alarms.SerializeToString()
@@ -119,19 +120,19 @@ def _nest(field: int, depth: int) -> bytes:
 
 def garbage(rng: random.Random, *, guarded: bool = False) -> tuple[str, bytes]:
     """Return a path and a message that is almost certainly invalid. ``guarded``: authentication is on."""
-    draw = rng.randrange(5)
+    choice = rng.randrange(5)
     path = rng.choice(_GUARDED_PATHS if guarded else _GARBAGE_PATHS)
-    if draw == 0:
+    if choice == 0:
         return path, rng.randbytes(rng.randrange(60))
-    if draw == 1:
+    if choice == 1:
         return path, b"".join(_field(rng) for _ in range(rng.randrange(1, 8)))
-    if draw == 2:  # success -> request_txn -> success ...
+    if choice == 2:  # success -> request_txn -> success ...
         depth = rng.choice((3, 30, 99, 101, 2000))
         inner = b""
         for _ in range(depth):
             op = _varint(4 << 3 | 2) + _varint(len(inner)) + inner
             inner = _varint(2 << 3 | 2) + _varint(len(op)) + op
         return _KV + "Txn", inner
-    if draw == 3:
+    if choice == 3:
         return path, _nest(rng.randrange(1, 6), rng.choice((5, 99, 101, 2000)))
     return path, b"\x0b" * rng.choice((3, 120, 20_000))  # groups that are never closed

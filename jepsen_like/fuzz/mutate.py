@@ -6,13 +6,13 @@ import random
 import struct
 from typing import Final
 
-__all__ = ["damage_bytes", "damage_pieces"]
+__all__ = ["mutate_bytes", "mutate_pieces"]
 
 #: Boundary values for lengths and counters.
 _LENGTHS: Final = (0, 1, 0x7F, 0x80, 0xFF, 0x7FFF, 0xFFFF, 0xFFFFFF, 0x7FFFFFFF, 0xFFFFFFFF)
 
 
-def damage_bytes(rng: random.Random, data: bytes, *, first: int = 0) -> tuple[str, bytes]:
+def mutate_bytes(rng: random.Random, data: bytes, *, first: int = 0) -> tuple[str, bytes]:
     """Mutate a few bytes at or after ``first``. Return the operator's name and the new bytes."""
     if len(data) <= first + 1:
         return "short", data
@@ -41,7 +41,7 @@ def damage_bytes(rng: random.Random, data: bytes, *, first: int = 0) -> tuple[st
     return act, bytes(changed)
 
 
-def damage_pieces(rng: random.Random, pieces: list[bytes], *, first: int = 0) -> str:
+def mutate_pieces(rng: random.Random, pieces: list[bytes], *, first: int = 0) -> str:
     """Drop, repeat or swap whole pieces at or after ``first``, in place. Return the operator's name."""
     if len(pieces) < first + 2:
         return "whole"

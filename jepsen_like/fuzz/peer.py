@@ -24,7 +24,7 @@ from tercet.core.wire.peer import (
     encode,
 )
 
-from .mutate import damage_bytes
+from .mutate import mutate_bytes
 
 __all__ = ["PeerTarget", "peer_stream"]
 
@@ -48,11 +48,11 @@ def _framed(payload: bytes) -> bytes:
 def _hello(rng: random.Random, target: PeerTarget) -> Hello:
     """Return a handshake with an unknown sender or another invalid field."""
     wrong = rng.randrange(5)
-    stranger = rng.getrandbits(64)
+    unknown_id = rng.getrandbits(64)
     return Hello(
         2**31 if wrong == 0 else FORMAT_VERSION,
         rng.getrandbits(64) if wrong == 1 else target.cluster_id,
-        target.member_id if wrong == 2 else stranger,
+        target.member_id if wrong == 2 else unknown_id,
         rng.getrandbits(64) if wrong == 3 else target.member_id,
     )
 
@@ -90,19 +90,19 @@ def _unframed(rng: random.Random, target: PeerTarget) -> bytes:
     """Return a frame with a correct checksum whose payload is invalid or unexpected."""
     pack = msgspec.msgpack.encode
     foreign: list[Frame] = [HelloAck(1), CallResponse(1, 0, "", b""), Hello(FORMAT_VERSION, 1, 2, 3)]
-    draw = rng.randrange(7)
-    if draw == 0:
+    choice = rng.randrange(7)
+    if choice == 0:
         return _framed(rng.randbytes(rng.randrange(200)))
-    if draw == 1:
+    if choice == 1:
         return _framed(b"\x91" * rng.choice((10, 500, 100_000)))  # nested arrays
-    if draw == 2:
+    if choice == 2:
         return _framed(pack(["Batch", rng.choice(([1], [["Unknown"]], [[]], "x", None, {}))]))
-    if draw == 3:
+    if choice == 3:
         return _framed(pack(["Batch", [["HeartbeatRequest", "a", "b", -1, []]]]))
-    if draw == 4:
+    if choice == 4:
         strange = HeartbeatRequest(sender=rng.getrandbits(63), to=target.member_id, term=0, leader_commit=0)
         return encode(Batch((strange,)))
-    if draw == 5:
+    if choice == 5:
         return encode(
             Call(rng.getrandbits(63), rng.choice(("", "lease/renew", "\x00" * 99)), rng.randbytes(50))
         )
@@ -117,26 +117,26 @@ def _giant(rng: random.Random) -> bytes:
 
 def peer_stream(rng: random.Random, target: PeerTarget) -> tuple[str, bytes]:
     """Return the kind and the bytes of one connection."""
-    draw = rng.randrange(10)
+    choice = rng.randrange(10)
     if rng.random() < IMPOSTORS and target.others:
         return _impostor(rng, target)
-    if draw == 0:
+    if choice == 0:
         return "random", rng.randbytes(rng.choice((0, 1, 7, 8, 300, 5000)))
-    if draw == 1:
+    if choice == 1:
         return "magic", MAGIC + rng.randbytes(rng.randrange(300))
-    if draw == 2:
+    if choice == 2:
         path = rng.choice(("/members", "/version", "/v3/kv/put", "/raft"))
         method = rng.choice(("GET", "HEAD", "CONNECT", "POST"))
         head = f"{method} {path} HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{{}}".encode()
-        return "http", head if rng.random() < 0.5 else damage_bytes(rng, head)[1]
-    if draw == 3:
+        return "http", head if rng.random() < 0.5 else mutate_bytes(rng, head)[1]
+    if choice == 3:
         return "giant", MAGIC + _giant(rng)
-    if draw == 4:
+    if choice == 4:
         return "unframed", MAGIC + _unframed(rng, target)
     hello = encode(_hello(rng, target))
-    if draw < 7:
+    if choice < 7:
         return "stranger", MAGIC + hello + b"".join(_frames(rng, rng.getrandbits(63), target))
-    done, data = damage_bytes(rng, MAGIC + hello, first=rng.choice((0, len(MAGIC))))
+    done, data = mutate_bytes(rng, MAGIC + hello, first=rng.choice((0, len(MAGIC))))
     return f"hello-{done}", data
 
 
@@ -150,5 +150,5 @@ def _impostor(rng: random.Random, target: PeerTarget) -> tuple[str, bytes]:
         return "member-unframed", start + _unframed(rng, target)
     if rng.random() < 0.5:
         return "member-implausible", start + _implausible(rng, sender, target.member_id)
-    done, frames = damage_bytes(rng, b"".join(_frames(rng, sender, target)))
+    done, frames = mutate_bytes(rng, b"".join(_frames(rng, sender, target)))
     return f"member-{done}", start + frames

@@ -28,10 +28,10 @@ from tercet.net.world import World
 
 from .canaries import Canaries
 from .peer import PeerTarget
-from .seed_corpus import PLAIN
+from .seed_corpus import ANONYMOUS
 from .streams import ByteStream, stream_of
 
-__all__ = ["Endpoint", "Tally", "fuzz", "legible"]
+__all__ = ["Endpoint", "Tally", "fuzz", "is_well_formed"]
 
 #: A member must close a connection within this time after the sender has closed its side.
 END_SECONDS: Final = 20.0
@@ -40,7 +40,7 @@ WAIT_SECONDS: Final = 0.05
 WITNESS_SECONDS: Final = 0.02  # between two rounds of a witness
 WITNESS_KEYS: Final = 100
 FINDINGS_MAX: Final = 50
-_LINGER_NOT: Final = struct.pack("ii", 1, 0)
+_NO_LINGER: Final = struct.pack("ii", 1, 0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +66,7 @@ class Tally:
     slowest_seconds: float = 0.0  # of a witness's put and get
     findings: list[str] = field(default_factory=list)
 
-    def find(self, text: str) -> None:
+    def add_finding(self, text: str) -> None:
         """Record a finding."""
         if len(self.findings) < FINDINGS_MAX:
             self.findings.append(text)
@@ -84,7 +84,7 @@ def _whole_frames(data: bytes, prefix: int, longest: int, size_of: Callable[[byt
     return at == len(data)
 
 
-def legible(port: str, sent: bytes, received: bytes) -> bool:
+def is_well_formed(port: str, sent: bytes, received: bytes) -> bool:
     """Return whether a cleanly ended response is well-formed: complete frames, or HTTP/1.1."""
     if not received or received.startswith(b"HTTP/1.1 "):
         return True
@@ -103,7 +103,7 @@ class _Sender:
     def __init__(self, endpoints: Sequence[Endpoint], tally: Tally, vault: Canaries | None) -> None:
         self._endpoints = endpoints
         self._tally = tally
-        self._vault = vault
+        self._canaries = vault
 
     async def send(self, stream: ByteStream) -> None:
         """Send one stream on a new connection, and record any misbehavior as a finding."""
@@ -114,9 +114,9 @@ class _Sender:
         end = "member"
         try:
             with trio.fail_after(END_SECONDS):
-                end = await self._converse(stream, address, received)
+                end = await self._exchange(stream, address, received)
         except trio.TooSlowError:
-            self._tally.find(
+            self._tally.add_finding(
                 f"stream {stream.number} ({stream.kind}): the member did not close the connection"
             )
         except OSError as problem:
@@ -124,21 +124,23 @@ class _Sender:
             if isinstance(problem, ConnectionRefusedError):
                 end = "port closed"
             elif not isinstance(problem, ConnectionError):
-                self._tally.find(f"stream {stream.number} ({stream.kind}): {problem}")
-        answer = b"".join(received)
+                self._tally.add_finding(f"stream {stream.number} ({stream.kind}): {problem}")
+        response = b"".join(received)
         sent = b"".join(stream.chunks)
-        if end == "member" and not legible(stream.port, sent, answer):
-            self._tally.find(f"stream {stream.number} ({stream.kind}): malformed response {answer[:80]!r}")
-        if self._vault is not None and self._vault.leaks(answer):
-            self._tally.find(f"stream {stream.number} ({stream.kind}): leaked {answer[:200]!r}")
+        if end == "member" and not is_well_formed(stream.port, sent, response):
+            self._tally.add_finding(
+                f"stream {stream.number} ({stream.kind}): malformed response {response[:80]!r}"
+            )
+        if self._canaries is not None and self._canaries.leaks(response):
+            self._tally.add_finding(f"stream {stream.number} ({stream.kind}): leaked {response[:200]!r}")
         tally = self._tally
         tally.streams += 1
         tally.sent_bytes += len(sent)
-        tally.received_bytes += len(answer)
+        tally.received_bytes += len(response)
         tally.kinds[stream.kind] += 1
         tally.ends[end] += 1
 
-    async def _converse(self, stream: ByteStream, address: tuple[str, int], received: list[bytes]) -> str:
+    async def _exchange(self, stream: ByteStream, address: tuple[str, int], received: list[bytes]) -> str:
         """Send the stream and apply its ending. Return how the connection ended."""
         with trio.socket.socket() as sock:
             await sock.connect(address)
@@ -155,7 +157,7 @@ class _Sender:
                     with trio.move_on_after(WAIT_SECONDS):
                         await ended.wait()
                 elif stream.ending == "reset":
-                    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_NOT)
+                    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
                 nursery.cancel_scope.cancel()
             if not whole:
                 return "refused"
@@ -206,7 +208,7 @@ class _Witness:
         """Write and read until ``finished`` is set. The current round is completed first."""
         round_number = 0
         async with self.client() as client:
-            if not await self.logged_in(client):
+            if not await self.try_log_in(client):
                 return
             while not self.finished:
                 round_number += 1
@@ -225,35 +227,35 @@ class _Witness:
             tally.witness_reads += 1
         except (TercetError, OSError) as problem:
             self._acknowledged.pop(key, None)  # its value is now unknown
-            tally.find(f"the well-behaved client of member {self._number} failed: {problem!r}")
+            tally.add_finding(f"the well-behaved client of member {self._number} failed: {problem!r}")
             await trio.sleep(0.2)
             return
         if [kv.value for kv in found.kvs] != [value]:
-            tally.find(f"member {self._number}: expected {value!r} for {key!r}, got {found.kvs!r}")
+            tally.add_finding(f"member {self._number}: expected {value!r} for {key!r}, got {found.kvs!r}")
         tally.slowest_seconds = max(tally.slowest_seconds, trio.current_time() - begun)
 
     async def check(self) -> None:
         """Check that every acknowledged write is present."""
         async with self.client() as client:
-            if not await self.logged_in(client):
+            if not await self.try_log_in(client):
                 return
             for key, value in self._acknowledged.items():
                 try:
                     found = await client.get(key)
                 except (TercetError, OSError) as problem:
-                    self._tally.find(f"the final read from member {self._number} failed: {problem!r}")
+                    self._tally.add_finding(f"the final read from member {self._number} failed: {problem!r}")
                     return
                 if [kv.value for kv in found.kvs] != [value]:
-                    self._tally.find(
+                    self._tally.add_finding(
                         f"lost write: {key!r} was acknowledged as {value!r}, but is {found.kvs!r}"
                     )
 
-    async def logged_in(self, client: RpcClient) -> bool:
+    async def try_log_in(self, client: RpcClient) -> bool:
         """Log in and return whether that succeeded. A failure is a finding."""
         try:
             await client.log_in()
         except (TercetError, OSError) as problem:
-            self._tally.find(f"login at member {self._number} failed: {problem!r}")
+            self._tally.add_finding(f"login at member {self._number} failed: {problem!r}")
             return False
         return True
 
@@ -284,20 +286,20 @@ async def fuzz(
     if vault is not None:
         urls = [f"http://{e.client[0]}:{e.client[1]}" for e in endpoints]
         await vault.fill(partial(RpcClient, world, urls, request_timeout=10.0))
-    guise, login = (PLAIN, None) if vault is None else (vault.guise, vault.login)
+    identity, login = (ANONYMOUS, None) if vault is None else (vault.identity, vault.login)
     witnesses = [_Witness(world, endpoint, number, tally, login) for number, endpoint in enumerate(endpoints)]
     todo = iter(numbers)
 
     async def worker() -> None:
         for number in todo:
-            stream = stream_of(seed, number, targets, guise)
+            stream = stream_of(seed, number, targets, identity)
             if not targets:
-                stream = _anywhere(stream, len(endpoints))
+                stream = _round_robin(stream, len(endpoints))
             await sender.send(stream)
             progress(tally.streams)
             if (tally.streams % 50 == 0 or tally.ends["port closed"]) and (problem := alive()):
                 if not workers.cancel_scope.cancel_called:
-                    tally.find(f"near stream {number}: {problem}")
+                    tally.add_finding(f"near stream {number}: {problem}")
                 workers.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:
@@ -311,20 +313,20 @@ async def fuzz(
             witness.finished = True
     if problem := alive():
         if not stopped:
-            tally.find(problem)
+            tally.add_finding(problem)
         return
     if tally.ends["port closed"]:
-        tally.find(f"a port refused {tally.ends['port closed']} connections")
+        tally.add_finding(f"a port refused {tally.ends['port closed']} connections")
     for witness in witnesses:
         await witness.check()
         if vault is not None:
             async with witness.client() as client:
-                changes = await vault.changes(client) if await witness.logged_in(client) else []
+                changes = await vault.changes(client) if await witness.try_log_in(client) else []
                 for change in changes:
-                    tally.find(change)
+                    tally.add_finding(change)
 
 
-def _anywhere(stream: ByteStream, members: int) -> ByteStream:
+def _round_robin(stream: ByteStream, members: int) -> ByteStream:
     """Assign client streams to members round-robin, for runs without peer endpoints."""
     return ByteStream(
         number=stream.number,

@@ -27,7 +27,7 @@ from tercet.core.wire.services import METHODS
 from tercet.net.server.gateway.gateway import ROUTES
 from tercet.net.server.gateway.json_codec import to_json
 
-__all__ = ["PLAIN", "FuzzIdentity", "FuzzTarget", "every", "every_json"]
+__all__ = ["ANONYMOUS", "FuzzIdentity", "FuzzTarget", "corpus_json_request", "corpus_request"]
 
 
 class FuzzTarget(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,15 +56,15 @@ class FuzzIdentity(msgspec.Struct, frozen=True, kw_only=True):
 
 _OPEN: Final = FuzzTarget(key=b"fuzz/e", end=b"fuzz0", lease=7, user="nobody", role="nothing", guarded=False)
 
-PLAIN: Final = FuzzIdentity(aim=_OPEN, tokens=())
+ANONYMOUS: Final = FuzzIdentity(aim=_OPEN, tokens=())
 
 _Make: TypeAlias = Callable[[FuzzTarget, random.Random], Message]
 
 
-def _range(aim: FuzzTarget, rng: random.Random) -> rpc.RangeRequest:
+def _range(target: FuzzTarget, rng: random.Random) -> rpc.RangeRequest:
     return rpc.RangeRequest(
-        key=rng.choice((aim.key, aim.key, b"\0")),
-        range_end=rng.choice((b"", aim.end, b"\0")),
+        key=rng.choice((target.key, target.key, b"\0")),
+        range_end=rng.choice((b"", target.end, b"\0")),
         revision=rng.choice((0, 0, 2, 9)),
         limit=rng.choice((0, 1)),
         serializable=rng.random() < 0.5,
@@ -73,24 +73,24 @@ def _range(aim: FuzzTarget, rng: random.Random) -> rpc.RangeRequest:
     )
 
 
-def _put(aim: FuzzTarget, rng: random.Random) -> rpc.PutRequest:
+def _put(target: FuzzTarget, rng: random.Random) -> rpc.PutRequest:
     return rpc.PutRequest(
-        key=aim.key, value=b"fuzz", lease=rng.choice((0, aim.lease)), prev_kv=True,
+        key=target.key, value=b"fuzz", lease=rng.choice((0, target.lease)), prev_kv=True,
         ignore_lease=rng.random() < 0.2,
     )  # fmt: skip
 
 
-def _delete(aim: FuzzTarget, rng: random.Random) -> rpc.DeleteRangeRequest:
-    return rpc.DeleteRangeRequest(key=aim.key, range_end=rng.choice((b"", aim.end)), prev_kv=True)
+def _delete(target: FuzzTarget, rng: random.Random) -> rpc.DeleteRangeRequest:
+    return rpc.DeleteRangeRequest(key=target.key, range_end=rng.choice((b"", target.end)), prev_kv=True)
 
 
-def _txn(aim: FuzzTarget, rng: random.Random) -> rpc.TxnRequest:
+def _txn(target: FuzzTarget, rng: random.Random) -> rpc.TxnRequest:
     """Return a transaction with the target in a comparison, in either branch, or in a nested transaction."""
-    put = rpc.RequestOp(request_put=_put(aim, rng))
-    get = rpc.RequestOp(request_range=_range(aim, rng))
-    delete = rpc.RequestOp(request_delete_range=_delete(aim, rng))
+    put = rpc.RequestOp(request_put=_put(target, rng))
+    get = rpc.RequestOp(request_range=_range(target, rng))
+    delete = rpc.RequestOp(request_delete_range=_delete(target, rng))
     compare = rpc.Compare(
-        key=aim.key, target=rpc.Compare.VALUE, result=rpc.Compare.GREATER, value=b"", range_end=aim.end
+        key=target.key, target=rpc.Compare.VALUE, result=rpc.Compare.GREATER, value=b"", range_end=target.end
     )
     inner = rpc.TxnRequest(compare=[compare] if rng.random() < 0.5 else [], success=[get], failure=[get])
     nested = rpc.RequestOp(request_txn=inner)
@@ -102,10 +102,10 @@ def _txn(aim: FuzzTarget, rng: random.Random) -> rpc.TxnRequest:
     )
 
 
-def _watch(aim: FuzzTarget, rng: random.Random) -> Message:
+def _watch(target: FuzzTarget, rng: random.Random) -> Message:
     create = rpc.WatchCreateRequest(
-        key=rng.choice((aim.key, b"\0")),
-        range_end=rng.choice((b"", aim.end, b"\0")) if aim.guarded else aim.end,
+        key=rng.choice((target.key, b"\0")),
+        range_end=rng.choice((b"", target.end, b"\0")) if target.guarded else target.end,
         start_revision=rng.choice((0, 1)),
         prev_kv=True,
         fragment=rng.random() < 0.3,
@@ -113,34 +113,34 @@ def _watch(aim: FuzzTarget, rng: random.Random) -> Message:
     return rpc.WatchRequest(create_request=create)
 
 
-def _reflection(aim: FuzzTarget, rng: random.Random) -> Message:
+def _reflection(target: FuzzTarget, rng: random.Random) -> Message:
     return rng.choice((
         reflection_pb2.ServerReflectionRequest(list_services="*"),
         reflection_pb2.ServerReflectionRequest(file_by_filename="rpc.proto"),
         reflection_pb2.ServerReflectionRequest(file_containing_symbol="etcdserverpb.KV"),
-        reflection_pb2.ServerReflectionRequest(all_extension_numbers_of_type=aim.user),
+        reflection_pb2.ServerReflectionRequest(all_extension_numbers_of_type=target.user),
     ))  # fmt: skip
 
 
-def _machine_call(aim: FuzzTarget, rng: random.Random) -> machines_pb2.CallRequest:
+def _machine_call(target: FuzzTarget, rng: random.Random) -> machines_pb2.CallRequest:
     arguments = rng.choice(("", "[1]", '{"n": 1}', "["))
-    return machines_pb2.CallRequest(machine=aim.user, method="add", arguments=arguments, version=1)
+    return machines_pb2.CallRequest(machine=target.user, method="add", arguments=arguments, version=1)
 
 
-def _machine_calls(aim: FuzzTarget, rng: random.Random) -> machines_pb2.Calls:
-    arguments = [_machine_call(aim, rng).arguments for _ in range(rng.randrange(3))]
-    return machines_pb2.Calls(machine=aim.user, method="add", arguments=arguments, version=1)
+def _machine_calls(target: FuzzTarget, rng: random.Random) -> machines_pb2.Calls:
+    arguments = [_machine_call(target, rng).arguments for _ in range(rng.randrange(3))]
+    return machines_pb2.Calls(machine=target.user, method="add", arguments=arguments, version=1)
 
 
-def _leader(aim: FuzzTarget) -> election_pb2.LeaderKey:
-    return election_pb2.LeaderKey(name=aim.key, key=aim.key + b"/1", rev=1, lease=aim.lease)
+def _leader(target: FuzzTarget) -> election_pb2.LeaderKey:
+    return election_pb2.LeaderKey(name=target.key, key=target.key + b"/1", rev=1, lease=target.lease)
 
 
-def _permission(aim: FuzzTarget) -> auth_pb2.Permission:
-    return auth_pb2.Permission(permType=auth_pb2.Permission.READWRITE, key=aim.key, range_end=aim.end)
+def _permission(target: FuzzTarget) -> auth_pb2.Permission:
+    return auth_pb2.Permission(permType=auth_pb2.Permission.READWRITE, key=target.key, range_end=target.end)
 
 
-_STRANGER: Final = 0xBAD  # no member has this ID
+_UNKNOWN_MEMBER: Final = 0xBAD  # no member has this ID
 _KV, _LEASE = "/etcdserverpb.KV/", "/etcdserverpb.Lease/"
 _CLUSTER, _MAINTENANCE = "/etcdserverpb.Cluster/", "/etcdserverpb.Maintenance/"
 _AUTH, _ELECTION = "/etcdserverpb.Auth/", "/v3electionpb.Election/"
@@ -161,19 +161,19 @@ _MAKE: Final[Mapping[str, _Make]] = {
     _CLUSTER + "MemberAdd": lambda aim, rng: rpc.MemberAddRequest(
         peerURLs=["http://127.0.0.1:1"], isLearner=rng.random() < 0.5
     ),
-    _CLUSTER + "MemberRemove": lambda aim, rng: rpc.MemberRemoveRequest(ID=_STRANGER),
+    _CLUSTER + "MemberRemove": lambda aim, rng: rpc.MemberRemoveRequest(ID=_UNKNOWN_MEMBER),
     _CLUSTER + "MemberUpdate": lambda aim, rng: rpc.MemberUpdateRequest(
-        ID=_STRANGER, peerURLs=["http://127.0.0.1:1"]
+        ID=_UNKNOWN_MEMBER, peerURLs=["http://127.0.0.1:1"]
     ),
     _CLUSTER + "MemberList": lambda aim, rng: rpc.MemberListRequest(),
-    _CLUSTER + "MemberPromote": lambda aim, rng: rpc.MemberPromoteRequest(ID=_STRANGER),
+    _CLUSTER + "MemberPromote": lambda aim, rng: rpc.MemberPromoteRequest(ID=_UNKNOWN_MEMBER),
     _MAINTENANCE + "Alarm": lambda aim, rng: rpc.AlarmRequest(action=rpc.AlarmRequest.GET),
     _MAINTENANCE + "Status": lambda aim, rng: rpc.StatusRequest(),
     _MAINTENANCE + "Defragment": lambda aim, rng: rpc.DefragmentRequest(),
     _MAINTENANCE + "Hash": lambda aim, rng: rpc.HashRequest(),
     _MAINTENANCE + "HashKV": lambda aim, rng: rpc.HashKVRequest(revision=rng.choice((0, 1, 2**40))),
     _MAINTENANCE + "Snapshot": lambda aim, rng: rpc.SnapshotRequest(),
-    _MAINTENANCE + "MoveLeader": lambda aim, rng: rpc.MoveLeaderRequest(targetID=_STRANGER),
+    _MAINTENANCE + "MoveLeader": lambda aim, rng: rpc.MoveLeaderRequest(targetID=_UNKNOWN_MEMBER),
     _MAINTENANCE + "Downgrade": lambda aim, rng: rpc.DowngradeRequest(version="3.4.0"),
     _AUTH + "AuthEnable": lambda aim, rng: rpc.AuthEnableRequest(),
     _AUTH + "AuthDisable": lambda aim, rng: rpc.AuthDisableRequest(),
@@ -229,17 +229,17 @@ _PATHS: Final = tuple(sorted(_MAKE))
 _ROUTES: Final = tuple(sorted(ROUTES))
 
 
-def _allowed(path: str, aim: FuzzTarget) -> bool:
-    return aim.guarded or path not in _GUARDED_ONLY
+def _allowed(path: str, target: FuzzTarget) -> bool:
+    return target.guarded or path not in _GUARDED_ONLY
 
 
-def every(rng: random.Random, aim: FuzzTarget) -> tuple[str, bytes]:
+def corpus_request(rng: random.Random, target: FuzzTarget) -> tuple[str, bytes]:
     """Return the path of a random method and a serialized request for it."""
-    path = rng.choice([path for path in _PATHS if _allowed(path, aim)])
-    return path, _MAKE[path](aim, rng).SerializeToString()
+    path = rng.choice([path for path in _PATHS if _allowed(path, target)])
+    return path, _MAKE[path](target, rng).SerializeToString()
 
 
-def every_json(rng: random.Random, aim: FuzzTarget) -> tuple[str, str]:
+def corpus_json_request(rng: random.Random, target: FuzzTarget) -> tuple[str, str]:
     """Return a random gateway path, without its prefix, and a JSON request for it."""
-    route = rng.choice([route for route in _ROUTES if _allowed(ROUTES[route], aim)])
-    return route, to_json(_MAKE[ROUTES[route]](aim, rng))
+    route = rng.choice([route for route in _ROUTES if _allowed(ROUTES[route], target)])
+    return route, to_json(_MAKE[ROUTES[route]](target, rng))

@@ -18,7 +18,7 @@ import msgspec
 from .http import http1_stream
 from .http2 import http2_stream
 from .peer import PeerTarget, peer_stream
-from .seed_corpus import PLAIN, FuzzIdentity
+from .seed_corpus import ANONYMOUS, FuzzIdentity
 
 __all__ = ["ByteStream", "Ending", "Port", "stream_of"]
 
@@ -45,7 +45,7 @@ class ByteStream(msgspec.Struct, frozen=True, kw_only=True):
         return sum(map(len, self.chunks))
 
 
-def _random_bytes(rng: random.Random, guise: FuzzIdentity) -> tuple[str, bytes]:
+def _random_bytes(rng: random.Random, identity: FuzzIdentity) -> tuple[str, bytes]:
     return "random", rng.randbytes(rng.choice((0, 1, 8, 24, 300, 5000)))
 
 
@@ -63,13 +63,13 @@ def _chunks(rng: random.Random, data: bytes) -> tuple[bytes, ...]:
 
 
 def stream_of(
-    seed: int, number: int, targets: tuple[PeerTarget, ...], guise: FuzzIdentity = PLAIN
+    seed: int, number: int, targets: tuple[PeerTarget, ...], identity: FuzzIdentity = ANONYMOUS
 ) -> ByteStream:
     """Generate stream ``number`` of a run.
 
     Args:
         targets: The public peer information of each member. Empty: no stream goes to a peer port.
-        guise: The credentials and the target of client streams.
+        identity: The credentials and the target of client streams.
     """
     rng = random.Random(f"{seed}/stream/{number}")
     member = rng.randrange(max(1, len(targets)))
@@ -78,7 +78,7 @@ def stream_of(
         kind, data = peer_stream(rng, targets[member])
     else:
         make = rng.choices([row[1] for row in _CLIENT], [row[0] for row in _CLIENT])[0]
-        kind, data = make(rng, guise)
+        kind, data = make(rng, identity)
     ending = rng.choice(_ENDINGS)
     return ByteStream(
         number=number,

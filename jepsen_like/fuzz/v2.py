@@ -62,7 +62,7 @@ _VALUES: Final = (
     "y" * 3000,
     "9" * 5000,
 )
-_PAGES: Final = (
+_PATHS: Final = (
     "/v2/members",
     "/v2/members/leader",
     "/v2/members/ffff",
@@ -85,7 +85,7 @@ def v2_requests(rng: random.Random) -> bytes:
 
 def _request(rng: random.Random) -> bytes:
     if rng.random() < 0.1:
-        return f"GET {rng.choice(_PAGES)} HTTP/1.1\r\nHost: x\r\n\r\n".encode()
+        return f"GET {rng.choice(_PATHS)} HTTP/1.1\r\nHost: x\r\n\r\n".encode()
     levels = rng.choice((1, 2, 3, 3, 300))
     parts = _PARTS[:4] if levels > 3 else _PARTS
     path = "/v2/keys/fuzz/" + "/".join(rng.choice(parts) for _ in range(levels))

@@ -24,16 +24,18 @@ def is_sequence(data: bytes) -> bool:
     return 0xA0 <= data[0] <= 0xBF if data else False
 
 
-def write_sequence(format_: str, version: int, items: Iterable[object], **about: object) -> Iterator[bytes]:
+def write_sequence(
+    format_: str, version: int, items: Iterable[object], **metadata: object
+) -> Iterator[bytes]:
     """Yield the encoded items of a sequence.
 
     Args:
         format_: The name of the format, e.g. ``tercet-history``.
         version: The format's version, from 1. Increment it if an older reader would misread the data.
         items: msgspec structs or native CBOR values.
-        about: Additional fields for the first item.
+        metadata: Additional fields for the first item.
     """
-    yield cbor2.dumps({"format": format_, "version": version, **_plain(about)})
+    yield cbor2.dumps({"format": format_, "version": version, **_plain(metadata)})
     count = 0
     for count, item in enumerate(items, 1):  # noqa: B007
         yield cbor2.dumps(_plain(item))
@@ -53,11 +55,11 @@ def read_sequence(data: bytes, format_: str, version: int, type_: Any) -> tuple[
     """
     stream = io.BytesIO(data)
     decoder = cbor2.CBORDecoder(stream)
-    about = _next(decoder, 0)
-    if not isinstance(about, dict) or about.get("format") != format_:
+    metadata = _next(decoder, 0)
+    if not isinstance(metadata, dict) or metadata.get("format") != format_:
         raise ValueError(f"need a sequence of format {format_}")
-    if about.get("version") != version:
-        raise ValueError(f"version {about.get('version')} of {format_}: this program reads {version}")
+    if metadata.get("version") != version:
+        raise ValueError(f"version {metadata.get('version')} of {format_}: this program reads {version}")
     items: list[Any] = []
     while True:
         item = _next(decoder, len(items) + 1)
@@ -66,7 +68,7 @@ def read_sequence(data: bytes, format_: str, version: int, type_: Any) -> tuple[
                 raise ValueError(f"{item['end']} items were written, but {len(items)} were read")
             if stream.tell() != len(data):
                 raise ValueError(f"item {len(items) + 1} ends the sequence, but more data follows")
-            return about, items
+            return metadata, items
         try:
             items.append(msgspec.convert(item, type_, builtin_types=(bytes,)))
         except msgspec.ValidationError as error:

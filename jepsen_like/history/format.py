@@ -260,8 +260,8 @@ class History(msgspec.Struct, frozen=True):
     @property
     def compactions(self) -> list[tuple[int, int]]:
         """(time, revision) of every requested compaction, regardless of its outcome."""
-        asked = ((o.invoke, o.at) for o in self.operations if o.f == "compact")
-        return sorted((*self.header.compactions, *asked))
+        requested = ((o.invoke, o.at) for o in self.operations if o.f == "compact")
+        return sorted((*self.header.compactions, *requested))
 
     def __len__(self) -> int:
         return len(self.operations)

@@ -1,8 +1,9 @@
 """Synthetic histories: the responses of a correct store under load, optionally with one injected anomaly.
 
 They are used to benchmark and test the checkers. ``etcd_history`` simulates clients of an in-memory store on
-a fake clock. Some responses are lost, and some of those operations take effect. ``LIES`` holds the anomaly
-injectors. Each returns a history that is certainly invalid, or None if it finds no suitable operation.
+a fake clock. Some responses are lost, and some of those operations take effect. ``ANOMALIES`` holds the
+anomaly injectors. Each returns a history that is certainly invalid, or None if it finds no suitable
+operation.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import msgspec
 
 from .format import Comparison, Header, History, Kv, Operation, Request, Response, Txn
 
-__all__ = ["LIES", "etcd_history"]
+__all__ = ["ANOMALIES", "etcd_history"]
 
 
 def etcd_history(
@@ -32,16 +33,16 @@ def etcd_history(
     """Return a valid history of ``operations`` operations, of which the fraction ``lost`` is
     indeterminate.
     """
-    return _Play(random.Random(f"{seed}/synthetic"), processes, keys, lost, deletes, txns).run(
+    return _Generator(random.Random(f"{seed}/synthetic"), processes, keys, lost, deletes, txns).run(
         operations, seed, closed
     )
 
 
-class _Play:
+class _Generator:
     def __init__(
-        self, draw: random.Random, processes: int, keys: int, lost: float, deletes: float, txns: float
+        self, rng: random.Random, processes: int, keys: int, lost: float, deletes: float, txns: float
     ) -> None:
-        self.draw, self.processes, self.lost, self.deletes, self.txns = draw, processes, lost, deletes, txns
+        self.rng, self.processes, self.lost, self.deletes, self.txns = rng, processes, lost, deletes, txns
         self.keys = [f"k{number}" for number in range(keys)]
         self.store: dict[str, Kv] = {}
         self.revision = 1
@@ -49,17 +50,17 @@ class _Play:
 
     def run(self, count: int, seed: int, closed: bool) -> History:
         """Generate the history. Each operation takes effect at one instant between invocation and return."""
-        draw = self.draw
-        ready = [draw.randrange(1, 1000) for _ in range(self.processes)]
+        rng = self.rng
+        ready = [rng.randrange(1, 1000) for _ in range(self.processes)]
         names = list(range(self.processes))
         instants: list[tuple[int, int, int, int]] = []
         for _ in range(count):
             slot = min(range(self.processes), key=ready.__getitem__)
             invoke = ready[slot]
-            effect = invoke + draw.randrange(1, 1000)
-            returned = effect + draw.randrange(1, 1000)
+            effect = invoke + rng.randrange(1, 1000)
+            returned = effect + rng.randrange(1, 1000)
             instants.append((effect, invoke, returned, names[slot]))
-            ready[slot] = returned + draw.randrange(1, 200)
+            ready[slot] = returned + rng.randrange(1, 200)
         instants.sort()
         taken: list[Operation] = []
         for number, (_, invoke, returned, process) in enumerate(instants):
@@ -70,26 +71,26 @@ class _Play:
         return History(tuple(taken), header=Header(seed=seed, closed=closed))
 
     def _call(self, process: int, invoke: int, returned: int) -> Operation:
-        draw, key = self.draw, self.draw.choice(self.keys)
-        lost = draw.random() < self.lost
-        applied = not lost or draw.random() < 0.5
-        kind = draw.random()
+        rng, key = self.rng, self.rng.choice(self.keys)
+        lost = rng.random() < self.lost
+        applied = not lost or rng.random() < 0.5
+        kind = rng.random()
         self.serial += 1
         value = f"v{self.serial}"
         if kind < self.deletes:
             operation = Operation(process, "delete", invoke, key=key)
-            answer = self._delete(key) if applied else Response()
+            response = self._delete(key) if applied else Response()
         elif kind < self.deletes + self.txns:
-            operation, answer = self._txn(process, invoke, key, value, applied)
+            operation, response = self._txn(process, invoke, key, value, applied)
         elif kind < 0.55:
             operation = Operation(process, "put", invoke, key=key, value=value)
-            answer = self._put(key, value) if applied else Response()
+            response = self._put(key, value) if applied else Response()
         else:
             operation = Operation(process, "get", invoke, key=key)
-            answer = self._get(key)
+            response = self._get(key)
         if lost:
             return operation
-        return msgspec.structs.replace(operation, returned=returned, outcome="ok", result=answer)
+        return msgspec.structs.replace(operation, returned=returned, outcome="ok", result=response)
 
     def _put(self, key: str, value: str) -> Response:
         self.revision += 1
@@ -115,7 +116,7 @@ class _Play:
     ) -> tuple[Operation, Response]:
         old = self.store.get(key)
         expected = (
-            old.mod_revision if old and self.draw.random() < 0.7 else self.draw.randrange(self.revision + 1)
+            old.mod_revision if old and self.rng.random() < 0.7 else self.rng.randrange(self.revision + 1)
         )
         txn = Txn(
             (Comparison(key, "mod", "=", expected),), (Request("put", key, value),), (Request("get", key),)
@@ -145,62 +146,62 @@ def _reads(history: History) -> list[tuple[int, Operation, Response]]:
     ]
 
 
-def _stale_read(history: History, draw: random.Random) -> History | None:
+def _stale_read(history: History, rng: random.Random) -> History | None:
     """Make a read return a revision older than one that was returned before its invocation."""
     reads = _reads(history)
-    draw.shuffle(reads)
-    for position, read, answer in reads:
+    rng.shuffle(reads)
+    for position, read, response in reads:
         earlier = [
             o.result.revision
             for o in history.operations
             if isinstance(o.result, Response) and o.returned is not None and o.returned < read.invoke
         ]
         if earlier and max(earlier) > history.header.start_revision + 1:
-            old = msgspec.structs.replace(answer, revision=max(earlier) - 1)
+            old = msgspec.structs.replace(response, revision=max(earlier) - 1)
             return _change(history, position, msgspec.structs.replace(read, result=old))
     return None
 
 
-def _wrong_value(history: History, draw: random.Random) -> History | None:
+def _wrong_value(history: History, rng: random.Random) -> History | None:
     """Make a read return a value that was never written."""
     reads = [read for read in _reads(history) if read[2].kvs]
     if not reads:
         return None
-    position, read, answer = draw.choice(reads)
-    kv = msgspec.structs.replace(answer.kvs[0], value="never written")
+    position, read, response = rng.choice(reads)
+    kv = msgspec.structs.replace(response.kvs[0], value="never written")
     return _change(
-        history, position, msgspec.structs.replace(read, result=msgspec.structs.replace(answer, kvs=(kv,)))
+        history, position, msgspec.structs.replace(read, result=msgspec.structs.replace(response, kvs=(kv,)))
     )
 
 
-def _lost_key(history: History, draw: random.Random) -> History | None:
+def _lost_key(history: History, rng: random.Random) -> History | None:
     """Make a read omit an existing key."""
     reads = [read for read in _reads(history) if read[2].kvs]
     unknown_deletes = {o.key for o in history.operations if o.outcome == "info" and o.f == "delete"}
     reads = [read for read in reads if read[1].key not in unknown_deletes]
     if not reads:
         return None
-    position, read, answer = draw.choice(reads)
-    empty = msgspec.structs.replace(answer, kvs=(), count=0)
+    position, read, response = rng.choice(reads)
+    empty = msgspec.structs.replace(response, kvs=(), count=0)
     return _change(history, position, msgspec.structs.replace(read, result=empty))
 
 
-def _lost_write(history: History, draw: random.Random) -> History | None:
+def _lost_write(history: History, rng: random.Random) -> History | None:
     """Mark a write as failed although a read observed it."""
     for position, operation in enumerate(history.operations):
         if operation.f == "put" and isinstance(operation.result, Response):
             revision = operation.result.revision
             if any(
                 kv.key == operation.key and kv.mod_revision == revision
-                for _, _, answer in _reads(history)
-                for kv in answer.kvs
+                for _, _, response in _reads(history)
+                for kv in response.kvs
             ):
                 gone = msgspec.structs.replace(operation, outcome="fail", result=None)
                 return _change(history, position, gone)
     return None
 
 
-def _same_revision(history: History, draw: random.Random) -> History | None:
+def _same_revision(history: History, rng: random.Random) -> History | None:
     """Give two writes the same revision."""
     puts = [
         (position, o, o.result)
@@ -209,11 +210,11 @@ def _same_revision(history: History, draw: random.Random) -> History | None:
     ]
     if len(puts) < 2:
         return None
-    (_, _, first), (position, put, _) = draw.sample(puts, 2)
+    (_, _, first), (position, put, _) = rng.sample(puts, 2)
     return _change(history, position, msgspec.structs.replace(put, result=first))
 
 
-LIES: Final[dict[str, Callable[[History, random.Random], History | None]]] = {
+ANOMALIES: Final[dict[str, Callable[[History, random.Random], History | None]]] = {
     "stale-read": _stale_read,
     "wrong-value": _wrong_value,
     "lost-key": _lost_key,

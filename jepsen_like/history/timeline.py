@@ -25,28 +25,28 @@ def shown(value: object) -> str:
 
 def describe(operation: Operation) -> str:
     """Describe one operation, e.g. ``put k1 'v7' -> revision 9``."""
-    words = [operation.f]
+    parts = [operation.f]
     if operation.key:
-        words.append(operation.key + (f"..{operation.range_end!r}" if operation.range_end else ""))
+        parts.append(operation.key + (f"..{operation.range_end!r}" if operation.range_end else ""))
     if isinstance(operation.value, Txn):
-        words.append(_txn(operation.value))
+        parts.append(_txn(operation.value))
     elif isinstance(operation.value, tuple):
-        words.append(" to ".join(map(shown, operation.value)))
+        parts.append(" to ".join(map(shown, operation.value)))
     elif operation.value is not None:
-        words.append(shown(operation.value))
+        parts.append(shown(operation.value))
     if operation.serializable:
-        words.append("(serializable)")
+        parts.append("(serializable)")
     if operation.outcome == "fail":
-        words.append("-> failed")
+        parts.append("-> failed")
     elif operation.outcome == "info":
-        words.append("-> unknown")
+        parts.append("-> unknown")
     elif isinstance(operation.result, Response):
-        words.append("-> " + _answer(operation.result))
+        parts.append("-> " + _response(operation.result))
     elif operation.f == "client" and operation.result:  # a user workload's own description
-        words.append(f"-> {operation.result}")
+        parts.append(f"-> {operation.result}")
     elif operation.f in ("read", "get") or operation.result is False:
-        words.append(f"-> {shown(operation.result)}")
-    return " ".join(words)
+        parts.append(f"-> {shown(operation.result)}")
+    return " ".join(parts)
 
 
 def _txn(txn: Txn) -> str:
@@ -66,17 +66,17 @@ def _requests(requests: Sequence[Request]) -> str:
     )
 
 
-def _answer(answer: Response) -> str:
-    words = []
-    if answer.succeeded is not None:
-        words.append("succeeded" if answer.succeeded else "did not hold")
-    shown = [_kv(kv) for kv in answer.kvs] + [_kv(kv) for part in answer.answers for kv in part.kvs]
-    words += shown
-    if not shown and answer.count >= 0:
-        words.append(f"count {answer.count}")
-    if answer.revision:
-        words.append(f"revision {answer.revision}")
-    return ", ".join(words)
+def _response(response: Response) -> str:
+    parts = []
+    if response.succeeded is not None:
+        parts.append("succeeded" if response.succeeded else "did not hold")
+    shown = [_kv(kv) for kv in response.kvs] + [_kv(kv) for part in response.answers for kv in part.kvs]
+    parts += shown
+    if not shown and response.count >= 0:
+        parts.append(f"count {response.count}")
+    if response.revision:
+        parts.append(f"revision {response.revision}")
+    return ", ".join(parts)
 
 
 def _kv(kv: Kv) -> str:
@@ -90,7 +90,7 @@ def draw(operations: Sequence[Operation]) -> list[str]:
     ordered = sorted(operations, key=lambda o: o.invoke)
     times = sorted({o.invoke for o in ordered} | {o.returned for o in ordered if o.returned is not None})
     step = max(1, min(4, _WIDTH // max(len(times), 1)))
-    column = {time: place * step for place, time in enumerate(times)}
+    column = {time: position * step for position, time in enumerate(times)}
     end = len(times) * step
     width = max(len(str(o.process)) for o in ordered)
     lines = []

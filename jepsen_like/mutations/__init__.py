@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tercet.core.suggest import no_such
+from tercet.core.suggest import unknown_name_message
 
 from . import (
     auto_compaction,
@@ -42,5 +42,5 @@ def resolve_mutation(name: str) -> Mutation:
         ValueError: There is no such mutation. The message lists the valid names.
     """
     if name not in MUTATIONS:
-        raise ValueError(no_such("planted bug", name, MUTATIONS))
+        raise ValueError(unknown_name_message("planted bug", name, MUTATIONS))
     return MUTATIONS[name]

@@ -13,26 +13,26 @@ from .mutation import Mutation, replaced
 __all__ = ["MUTATIONS"]
 
 _compact = Compactor._compact
-_refused = Watch._refused
+_raise_cancelled = Watch._raise_cancelled
 
 
 async def _compact_to_the_newest(self: Compactor, revision: int) -> bool:
     return await _compact(self, self._member.machine.revision)
 
 
-def _b40() -> AbstractContextManager[None]:
+def _auto_compaction_ignores_retention() -> AbstractContextManager[None]:
     return replaced(Compactor, "_compact", _compact_to_the_newest)
 
 
-def _go_on_behind(self: Watch, answer: rpc.WatchResponse) -> None:
-    if not answer.compact_revision:
-        _refused(self, answer)
-    self._end()
-    self.next_revision = answer.compact_revision
+def _resume_after_compaction(self: Watch, response: rpc.WatchResponse) -> None:
+    if not response.compact_revision:
+        _raise_cancelled(self, response)
+    self._close_stream()
+    self.next_revision = response.compact_revision
 
 
-def _b41() -> AbstractContextManager[None]:
-    return replaced(Watch, "_refused", _go_on_behind)
+def _watch_skips_compacted() -> AbstractContextManager[None]:
+    return replaced(Watch, "_raise_cancelled", _resume_after_compaction)
 
 
 MUTATIONS = (
@@ -41,7 +41,7 @@ MUTATIONS = (
         "hypothetical",
         "Automatic compaction compacts to the current revision and ignores the retention period.",
         "automatic compaction, and a read at a recent revision",
-        _b40,
+        _auto_compaction_ignores_retention,
         world="simulated",
     ),
     Mutation(
@@ -49,7 +49,7 @@ MUTATIONS = (
         "hypothetical",
         "A watch whose start revision was compacted silently resumes at the compaction revision.",
         "automatic compaction, and a watch from an older revision",
-        _b41,
+        _watch_skips_compacted,
         world="simulated",
     ),
 )

@@ -46,7 +46,7 @@ def _ignores_restore() -> Iterator[None]:
         replaced(Watch, "_check_cluster", lambda *_: None),
         replaced(Watch, "_check_revision", _accept_any_revision),
         replaced(Watch, "_check_replay", lambda *_: None),
-        replaced(Observer, "_change", _change_across_reconnects),
+        replaced(Observer, "_wait_for_change", _change_across_reconnects),
     ):
         yield
 

@@ -18,7 +18,7 @@ _call = RpcClient.call
 _log = initial_state._log
 
 
-async def _call_again(
+async def _call_as_idempotent(
     self: RpcClient,
     path: str,
     request: Any,
@@ -30,8 +30,8 @@ async def _call_again(
     return await _call(self, path, request, read, timeout, idempotent=True)
 
 
-def _b35() -> AbstractContextManager[None]:
-    return replaced(RpcClient, "call", _call_again)
+def _retry_non_idempotent() -> AbstractContextManager[None]:
+    return replaced(RpcClient, "call", _call_as_idempotent)
 
 
 def _log_up_to_the_snapshot(entries: tuple[Entry, ...], snapshot: SnapshotMeta | None, base_term: int) -> Log:
@@ -41,7 +41,7 @@ def _log_up_to_the_snapshot(entries: tuple[Entry, ...], snapshot: SnapshotMeta |
     return log.truncated(snapshot.index)
 
 
-def _b36() -> AbstractContextManager[None]:
+def _log_dropped_on_restart() -> AbstractContextManager[None]:
     return replaced(initial_state, "_log", _log_up_to_the_snapshot)
 
 
@@ -51,7 +51,7 @@ MUTATIONS = (
         "Jepsen jetcd 0.8.2",
         "The client retries every request with an unknown outcome, including non-idempotent writes.",
         "a connection lost between a write and its response",
-        _b35,
+        _retry_non_idempotent,
         world="simulated",
     ),
     Mutation(
@@ -59,7 +59,7 @@ MUTATIONS = (
         "Jepsen Redis-Raft",
         "A restarted member discards the log entries after its persisted applied state.",
         "writes, and a majority that crashes and restarts before it has durably applied them",
-        _b36,
+        _log_dropped_on_restart,
         world="simulated",
     ),
 )

@@ -15,7 +15,7 @@ from .simulator_search import MutationResult, hunt_simulated
 __all__ = ["zoo"]
 
 
-def _known(_: click.Context, __: click.Parameter, names: tuple[str, ...]) -> tuple[str, ...]:
+def _resolve_names(_: click.Context, __: click.Parameter, names: tuple[str, ...]) -> tuple[str, ...]:
     try:
         return tuple(resolve_mutation(name).name for name in names)
     except ValueError as error:
@@ -26,7 +26,7 @@ def _known(_: click.Context, __: click.Parameter, names: tuple[str, ...]) -> tup
 @click.option(
     "--world", type=click.Choice(["both", "explored", "simulated"]), default="both", show_default=True
 )
-@click.option("--mutation", "chosen", multiple=True, metavar="NAME", callback=_known,
+@click.option("--mutation", "chosen", multiple=True, metavar="NAME", callback=_resolve_names,
               help=f"Test only this bug: {', '.join(MUTATIONS)}.")  # fmt: skip
 @click.option("--seed", type=int, default=0, show_default=True, help="The first seed.")
 @click.option("--minutes", type=click.FloatRange(min=0.0), default=2.0, show_default=True,
@@ -71,8 +71,8 @@ def zoo(
         )
         missed = _show_explored(found, as_json)
     if world != "explored":
-        late = _show_simulated(_catches(names, seed, minutes, jobs, replays), as_json)
-        missed = missed or (late and world == "simulated")
+        failed = _show_simulated(_simulated_results(names, seed, minutes, jobs, replays), as_json)
+        missed = missed or (failed and world == "simulated")
     sys.exit(1 if missed else 0)
 
 
@@ -90,7 +90,7 @@ def _show_explored(found: Iterator[Row], as_json: bool) -> bool:
     return any(not (row.found and row.replayed and row.shipped_valid) for row in rows)
 
 
-def _catches(
+def _simulated_results(
     names: tuple[str, ...], seed: int, minutes: float, jobs: int, replays: int
 ) -> Iterator[MutationResult]:
     for name in names:
@@ -104,29 +104,29 @@ def _show_simulated(found: Iterator[MutationResult], as_json: bool) -> bool:
     """Print the results. Return True if a bug was not found, did not replay, or fails without its
     mutation.
     """
-    catches = []
+    results = []
     try:
-        for catch in found:
-            catches.append(catch)
+        for result in found:
+            results.append(result)
             if as_json:
-                echo_json({"world": "simulated", "row": catch})
+                echo_json({"world": "simulated", "row": result})
     finally:
-        if catches and not as_json:
+        if results and not as_json:
             click.echo(
                 "\nsimulated world: members, disks, sockets and clients; alternating between 3 and 5 members"
             )
-            click.echo("\n".join(_catch_table(catches)))
-    return any(not (catch.found and catch.replayed and catch.shipped_valid) for catch in catches)
+            click.echo("\n".join(_result_table(results)))
+    return any(not (result.found and result.replayed and result.shipped_valid) for result in results)
 
 
-def _catch_table(catches: list[MutationResult]) -> list[str]:
+def _result_table(results: list[MutationResult]) -> list[str]:
     lines = [f"{'bug':<17}{'seeds':>7}{'cpu s':>9}  {'found by':<12}{'faults':>10}  replayed"]
-    for catch in catches:
-        start = f"{catch.mutation:<17}{catch.seeds_tried:>7}{catch.cpu_seconds:>9.1f}  "
-        if not catch.found:
+    for result in results:
+        start = f"{result.mutation:<17}{result.seeds_tried:>7}{result.cpu_seconds:>9.1f}  "
+        if not result.found:
             lines.append(f"{start}not found")
             continue
-        good = catch.replayed and catch.shipped_valid
-        replayed = f"{catch.replays}/{catch.replays}" if good else "NO"
-        lines.append(f"{start}{catch.checker:<12}{f'{catch.faults} -> {catch.shrunk_to}':>10}  {replayed}")
+        good = result.replayed and result.shipped_valid
+        replayed = f"{result.replays}/{result.replays}" if good else "NO"
+        lines.append(f"{start}{result.checker:<12}{f'{result.faults} -> {result.shrunk_to}':>10}  {replayed}")
     return lines

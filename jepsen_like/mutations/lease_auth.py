@@ -17,10 +17,10 @@ from .mutation import Mutation, replaced
 __all__ = ["MUTATIONS"]
 
 _loaders = AuthStore.loaders
-_follow_role = LeaseExpirer._follow_role
+_follow_role = LeaseExpirer._sync_role
 
 
-def _loaders_but_for_the_switch(self: AuthStore) -> dict[str, Callable[[bytes, bytes], None]]:
+def _loaders_that_disable_auth(self: AuthStore) -> dict[str, Callable[[bytes, bytes], None]]:
     loaders = _loaders(self)
 
     def wrapped(load: Callable[[bytes, bytes], None]) -> Callable[[bytes, bytes], None]:
@@ -33,12 +33,12 @@ def _loaders_but_for_the_switch(self: AuthStore) -> dict[str, Callable[[bytes, b
     return {bucket: wrapped(load) for bucket, load in loaders.items()}
 
 
-def _b25() -> AbstractContextManager[None]:
-    return replaced(AuthStore, "loaders", _loaders_but_for_the_switch)
+def _auth_off_after_restart() -> AbstractContextManager[None]:
+    return replaced(AuthStore, "loaders", _loaders_that_disable_auth)
 
 
-def _expire_for_anybody(self: LeaseCommands, payload: bytes) -> Handled:
-    return self._end(internal.LeaseExpire.FromString(payload).ID)
+def _expire_in_any_term(self: LeaseCommands, payload: bytes) -> Handled:
+    return self._revoke_lease(internal.LeaseExpire.FromString(payload).ID)
 
 
 def _never_step_down(self: LeaseExpirer) -> None:
@@ -47,10 +47,10 @@ def _never_step_down(self: LeaseExpirer) -> None:
 
 
 @contextmanager
-def _b31() -> Iterator[None]:
+def _deposed_leader_expires_leases() -> Iterator[None]:
     with (
-        replaced(LeaseCommands, "_expire", _expire_for_anybody),
-        replaced(LeaseExpirer, "_follow_role", _never_step_down),
+        replaced(LeaseCommands, "_expire", _expire_in_any_term),
+        replaced(LeaseExpirer, "_sync_role", _never_step_down),
     ):
         yield
 
@@ -59,7 +59,7 @@ def _checkpoint_nothing(self: Lessor, lease_id: int, remaining: int) -> None:
     """Discard the lease's remaining TTL."""
 
 
-def _b32() -> AbstractContextManager[None]:
+def _lease_checkpoint_lost() -> AbstractContextManager[None]:
     return replaced(Lessor, "checkpoint", _checkpoint_nothing)
 
 
@@ -69,7 +69,7 @@ MUTATIONS = (
         "etcd 14571",
         "A member that restarts from disk treats authentication as disabled.",
         "auth enabled, a restart, and an unauthenticated request to that member",
-        _b25,
+        _auth_off_after_restart,
         world="simulated",
     ),
     Mutation(
@@ -77,7 +77,7 @@ MUTATIONS = (
         "etcd 12528, 15247",
         "A deposed leader keeps expiring leases, and its expirations are applied in any term.",
         "a leader change, and renewals at the new leader",
-        _b31,
+        _deposed_leader_expires_leases,
         world="simulated",
     ),
     Mutation(
@@ -85,7 +85,7 @@ MUTATIONS = (
         "etcd 20273",
         "Lease checkpoints are discarded, so every new leader resets each lease to its full TTL.",
         "leader changes at intervals shorter than the lease's TTL",
-        _b32,
+        _lease_checkpoint_lost,
         world="simulated",
     ),
 )

@@ -21,7 +21,7 @@ from .mutation import Mutation, replaced
 __all__ = ["MUTATIONS", "keys_only_without_lease"]
 
 _keep_alive_exit = KeepAlive.__aexit__
-_revoke = lease._say_goodbye
+_revoke = lease._revoke
 
 
 def _without_value_and_lease(record: Record) -> bytes:
@@ -76,7 +76,7 @@ async def _skip_confirmation(*_: object) -> None:
 def _unreported_loss() -> Iterator[None]:
     with (
         replaced(KeepAlive, "__aexit__", _exit_without_clock_check),
-        replaced(lease, "_say_goodbye", _revoke_unchecked),
+        replaced(lease, "_revoke", _revoke_unchecked),
         replaced(ownership, "confirm_key", _skip_confirmation),
     ):
         yield

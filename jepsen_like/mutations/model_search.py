@@ -47,7 +47,7 @@ class Row(msgspec.Struct, frozen=True):
 #: If a schedule does not shrink to this length, other failing seeds are tried.
 SHORT = 15
 _OTHER_SEEDS = 12
-_APART = 1_000_000  # seeds between the starts of two searches
+_SEED_STRIDE = 1_000_000  # seeds between the starts of two searches
 
 
 def hunt(
@@ -112,7 +112,10 @@ def _hunt_row(
     for start in range(1, starts):
         with mutation.apply():
             again = explore(
-                first_seed=first_seed + start * _APART, nodes=size, cpu_seconds=cpu_seconds, strict=strict
+                first_seed=first_seed + start * _SEED_STRIDE,
+                nodes=size,
+                cpu_seconds=cpu_seconds,
+                strict=strict,
             )
         found = found and again.failure is not None
         tried.append(again.schedules)

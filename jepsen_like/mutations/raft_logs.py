@@ -25,15 +25,15 @@ from .mutation import Mutation, replaced
 
 __all__ = ["HARMLESS", "MUTATIONS"]
 
-_careful_refused = progress.refused
+_original_on_rejection = progress.rejected
 
 
 def _commit_any_term(log: Log, index: int, current_term: int) -> bool:
     return True
 
 
-def _refusal_raises_match(peer: Progress, reply: AppendReply, log: Log) -> Progress | None:
-    retry = _careful_refused(peer, reply, log)
+def _rejection_raises_match(peer: Progress, reply: AppendReply, log: Log) -> Progress | None:
+    retry = _original_on_rejection(peer, reply, log)
     if retry is None or reply.hint_index <= retry.match_index:
         return retry
     hint = min(reply.hint_index, log.last_index)
@@ -51,20 +51,20 @@ def _truncate_always(log: Log, request: AppendRequest) -> tuple[Log, tuple[Entry
     return log.truncated(request.prev_log_index).append(entries), entries
 
 
-def _commit_what_leader_says(request: AppendRequest) -> int:
+def _commit_to_leader_commit(request: AppendRequest) -> int:
     return request.leader_commit
 
 
-def _acknowledge_at_once(duty: EffectsBuilder, reply: AppendReply) -> None:
-    duty.send += (reply,)
+def _acknowledge_immediately(effects: EffectsBuilder, reply: AppendReply) -> None:
+    effects.send += (reply,)
 
 
-def _b4() -> AbstractContextManager[None]:
+def _commit_old_term() -> AbstractContextManager[None]:
     return replaced(replication, "may_commit", _commit_any_term)
 
 
-def _b5() -> AbstractContextManager[None]:
-    return replaced(progress, "refused", _refusal_raises_match)
+def _match_from_reject_hint() -> AbstractContextManager[None]:
+    return replaced(progress, "rejected", _rejection_raises_match)
 
 
 def _start_over(peer: Progress, reply: AppendReply, log: Log) -> Progress | None:
@@ -74,25 +74,25 @@ def _start_over(peer: Progress, reply: AppendReply, log: Log) -> Progress | None
 
 
 @contextmanager
-def _b6() -> Iterator[None]:
+def _ack_whole_log() -> Iterator[None]:
     with _leader_starts_over(), replaced(follower, "acknowledged_index", _acknowledge_all):
         yield
 
 
 def _leader_starts_over() -> AbstractContextManager[None]:
-    return replaced(progress, "refused", _start_over)
+    return replaced(progress, "rejected", _start_over)
 
 
-def _b7() -> AbstractContextManager[None]:
+def _truncate_without_conflict() -> AbstractContextManager[None]:
     return replaced(follower, "reconcile", _truncate_always)
 
 
-def _b8() -> AbstractContextManager[None]:
-    return replaced(follower, "commit_told", _commit_what_leader_says)
+def _commit_beyond_append() -> AbstractContextManager[None]:
+    return replaced(follower, "committable_index", _commit_to_leader_commit)
 
 
 def _ack_before_fsync() -> AbstractContextManager[None]:
-    return replaced(follower, "acknowledge", _acknowledge_at_once)
+    return replaced(follower, "acknowledge", _acknowledge_immediately)
 
 
 HARMLESS = Mutation(
@@ -109,7 +109,7 @@ MUTATIONS = (
         "Raft figure 8",
         "A leader commits an entry from an earlier term as soon as a majority has stored it.",
         "several leader changes, each with partial replication",
-        _b4,
+        _commit_old_term,
         outside="4 terms, about 20 moves",
     ),
     Mutation(
@@ -117,7 +117,7 @@ MUTATIONS = (
         "CCF, NSDI 2025",
         "A rejected AppendEntries raises the follower's matchIndex to the hint in the rejection.",
         "a follower whose log diverges from a new leader's",
-        _b5,
+        _match_from_reject_hint,
         scope=Scope(terms=3, entries=0),
     ),
     Mutation(
@@ -127,7 +127,7 @@ MUTATIONS = (
         "leader is also changed to resend from matchIndex after a rejection, which is slow but correct; "
         "the real leader jumps to the conflict, which masks this bug.)",
         "a follower with a longer, conflicting tail",
-        _b6,
+        _ack_whole_log,
         scope=Scope(terms=3, entries=1, batch=1),
     ),
     Mutation(
@@ -135,7 +135,7 @@ MUTATIONS = (
         "CCF, NSDI 2025",
         "A follower truncates its log on every AppendEntries, even without a conflict.",
         "a delayed or duplicated AppendEntries",
-        _b7,
+        _truncate_without_conflict,
         scope=Scope(terms=1, entries=2),
     ),
     Mutation(
@@ -143,7 +143,7 @@ MUTATIONS = (
         "Raft 5.3",
         "A follower sets commitIndex to leaderCommit, even beyond the last entry of the request.",
         "a short AppendEntries, a high commit index and a stale log tail",
-        _b8,
+        _commit_beyond_append,
         scope=Scope(terms=1, entries=1, beats=1, batch=1),
     ),
     Mutation(

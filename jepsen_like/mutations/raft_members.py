@@ -33,11 +33,11 @@ from .mutation import Mutation, replaced, rerouted
 __all__ = ["MUTATIONS"]
 
 _step = sys.modules["tercet.core.raft.step"]  # the package attribute ``step`` is the function
-_careful_may_campaign = election.may_campaign
-_careful_on_append_reply = replication.on_append_reply
-_careful_on_heartbeat = follower.on_heartbeat_request
-_careful_on_snapshot = snapshot.on_snapshot_request
-_careful_installed = snapshot.installed
+_original_may_campaign = election.may_campaign
+_original_on_append_reply = replication.on_append_reply
+_original_on_heartbeat = follower.on_heartbeat_request
+_original_on_snapshot = snapshot.on_snapshot_request
+_original_installed = snapshot.installed
 
 
 def _always(state: RaftState) -> bool:
@@ -49,7 +49,7 @@ def _never_pending(state: RaftState, leadership: Leadership) -> bool:
 
 
 @contextmanager
-def _b9() -> Iterator[None]:
+def _overlapping_conf_change() -> Iterator[None]:
     with replaced(proposals, "may_change", _always), replaced(proposals, "change_pending", _never_pending):
         yield
 
@@ -76,7 +76,7 @@ def _reached_by_union(configuration: Configuration, values: Sequence[int]) -> in
 
 
 @contextmanager
-def _b10() -> Iterator[None]:
+def _joint_single_majority() -> Iterator[None]:
     with (
         replaced(quorum, "vote_result", _result_of_union),
         replaced(quorum, "reached", _reached_by_union),
@@ -84,65 +84,67 @@ def _b10() -> Iterator[None]:
         yield
 
 
-def _whatever_is_unapplied(state: RaftState) -> str:
-    rule = _careful_may_campaign(state)
+def _ignore_unapplied_change(state: RaftState) -> str:
+    rule = _original_may_campaign(state)
     return "" if rule == "election/change-unapplied" else rule
 
 
-def _b11() -> AbstractContextManager[None]:
-    return replaced(election, "may_campaign", _whatever_is_unapplied)
+def _campaign_with_unapplied_conf() -> AbstractContextManager[None]:
+    return replaced(election, "may_campaign", _ignore_unapplied_change)
 
 
 def _only_incoming_voters(state: RaftState) -> str:
     if state.config.node_id not in state.configuration.voters:
         return "election/not-a-voter"
-    return _careful_may_campaign(state)
+    return _original_may_campaign(state)
 
 
-def _b12() -> AbstractContextManager[None]:
+def _outgoing_voter_no_campaign() -> AbstractContextManager[None]:
     return replaced(election, "may_campaign", _only_incoming_voters)
 
 
-def _any_session(state: RaftState, reply: AppendReply, duty: EffectsBuilder) -> RaftState:
+def _any_session(state: RaftState, reply: AppendReply, effects: EffectsBuilder) -> RaftState:
     leadership = state.leadership
     for peer in () if leadership is None else leadership.progress:
         if peer.node_id == reply.sender:
             reply = replace(reply, session=peer.session)
-    return _careful_on_append_reply(state, reply, duty)
+    return _original_on_append_reply(state, reply, effects)
 
 
-def _b13() -> AbstractContextManager[None]:
+def _ack_from_old_session() -> AbstractContextManager[None]:
     return rerouted(_step._MESSAGES, AppendReply, _any_session)
 
 
-def _believe_commit(state: RaftState, request: HeartbeatRequest, duty: EffectsBuilder) -> RaftState:
+def _adopt_commit_unchecked(
+    state: RaftState, request: HeartbeatRequest, effects: EffectsBuilder
+) -> RaftState:
     known = request.leader_commit <= state.log.last_index
-    after = _careful_on_heartbeat(
-        state, request if known else replace(request, leader_commit=state.commit_index), duty
+    after = _original_on_heartbeat(
+        state, request if known else replace(request, leader_commit=state.commit_index), effects
     )
     return after if known else replace(after, commit_index=request.leader_commit)
 
 
-def _b14() -> AbstractContextManager[None]:
-    return rerouted(_step._MESSAGES, HeartbeatRequest, _believe_commit)
+def _heartbeat_commit_unchecked() -> AbstractContextManager[None]:
+    return rerouted(_step._MESSAGES, HeartbeatRequest, _adopt_commit_unchecked)
 
 
-def _take_another(state: RaftState, request: SnapshotRequest, duty: EffectsBuilder) -> RaftState:
+def _accept_second_snapshot(state: RaftState, request: SnapshotRequest, effects: EffectsBuilder) -> RaftState:
     if state.installing is not None:
         state = replace(state, installing=None)
-    return _careful_on_snapshot(state, request, duty)
+    return _original_on_snapshot(state, request, effects)
 
 
-def _any_installed(state: RaftState, event: SnapshotInstalled, duty: EffectsBuilder) -> RaftState:
+def _any_installed(state: RaftState, event: SnapshotInstalled, effects: EffectsBuilder) -> RaftState:
     if state.installing is None:
         raise Corruption(f"unexpected snapshot installed at index {event.index}")
-    return _careful_installed(state, SnapshotInstalled(state.installing.meta.index), duty)
+    return _original_installed(state, SnapshotInstalled(state.installing.meta.index), effects)
 
 
 @contextmanager
-def _b30() -> Iterator[None]:
+def _overlapping_snapshots() -> Iterator[None]:
     with (
-        rerouted(_step._MESSAGES, SnapshotRequest, _take_another),
+        rerouted(_step._MESSAGES, SnapshotRequest, _accept_second_snapshot),
         rerouted(_step._EVENTS, SnapshotInstalled, _any_installed),
     ):
         yield
@@ -158,7 +160,7 @@ MUTATIONS = (
         "another change is pending. (The first fault alone is harmless here: a change takes effect when "
         "it is applied, and a new leader waits until its whole log is applied.)",
         "two pending changes, and a follower that has received neither",
-        _b9,
+        _overlapping_conf_change,
         scope=Scope(terms=2, entries=1, changes=(_REMOVE_2, _REMOVE_3)),
     ),
     Mutation(
@@ -166,7 +168,7 @@ MUTATIONS = (
         "CCF, NSDI 2025",
         "A joint configuration uses one majority of all voters instead of a majority of each group.",
         "a joint change, and two majorities that do not intersect",
-        _b10,
+        _joint_single_majority,
         scope=Scope(terms=2, entries=1, changes=((*_REMOVE_2, *_REMOVE_3),)),
     ),
     Mutation(
@@ -174,7 +176,7 @@ MUTATIONS = (
         "etcd 7280, raft 456",
         "A node campaigns although it has not applied a committed configuration change.",
         "two committed changes, and a stalled state machine on one node",
-        _b11,
+        _campaign_with_unapplied_conf,
         scope=Scope(terms=2, entries=1, stalls=1, changes=((*_REMOVE_2, *_REMOVE_3),)),
     ),
     Mutation(
@@ -183,7 +185,7 @@ MUTATIONS = (
         "In a joint configuration, an outgoing voter never campaigns.",
         "a joint configuration, and a leader that crashes after replicating an entry only to an outgoing "
         "voter",
-        _b12,
+        _outgoing_voter_no_campaign,
         outside="liveness",
     ),
     Mutation(
@@ -191,7 +193,7 @@ MUTATIONS = (
         "etcd-raft 349",
         "A leader accepts an AppendEntries response from an earlier incarnation of a member.",
         "a member that is removed, wiped and re-added within one term, and a delayed response",
-        _b13,
+        _ack_from_old_session,
         outside="a wiped disk",
     ),
     Mutation(
@@ -199,7 +201,7 @@ MUTATIONS = (
         "etcd 21178",
         "A follower adopts a heartbeat's commit index even if its log is shorter.",
         "a learner that is removed, wiped and re-added, and a delayed heartbeat",
-        _b14,
+        _heartbeat_commit_unchecked,
         outside="a wiped disk",
     ),
     Mutation(
@@ -208,7 +210,7 @@ MUTATIONS = (
         "A follower accepts a second snapshot during an install, and treats the first one's completion "
         "as the second's.",
         "a lagging follower, and two snapshots in quick succession",
-        _b30,
+        _overlapping_snapshots,
         outside="snapshots",
     ),
 )

@@ -15,19 +15,19 @@ from .mutation import Mutation, replaced
 
 __all__ = ["MUTATIONS"]
 
-_careful_ready = read_index.leader_is_ready
-_careful_enter = read_index._enter
+_original_ready = read_index.leader_is_ready
+_original_enter = read_index._add_read
 
 
 def _always_ready(state: RaftState) -> bool:
     return True
 
 
-def _b15() -> AbstractContextManager[None]:
+def _read_before_term_commit() -> AbstractContextManager[None]:
     return replaced(read_index, "leader_is_ready", _always_ready)
 
 
-def _one_number(leadership: Leadership) -> Leadership:
+def _reuse_round_number(leadership: Leadership) -> Leadership:
     pending = leadership.reads
     if pending and pending[-1].round > leadership.read_round:
         again = tuple([replace(read, round=1) if read.round else read for read in pending])
@@ -35,16 +35,16 @@ def _one_number(leadership: Leadership) -> Leadership:
     return leadership
 
 
-def _b16() -> AbstractContextManager[None]:
-    return replaced(read_index, "with_new_round", _one_number)
+def _read_context_reused() -> AbstractContextManager[None]:
+    return replaced(read_index, "with_new_round", _reuse_round_number)
 
 
-def _ready_alone(state: RaftState) -> bool:
-    return len(state.configuration.members) == 1 or _careful_ready(state)
+def _ready_if_single_node(state: RaftState) -> bool:
+    return len(state.configuration.members) == 1 or _original_ready(state)
 
 
-def _b17() -> AbstractContextManager[None]:
-    return replaced(read_index, "leader_is_ready", _ready_alone)
+def _single_node_early_read() -> AbstractContextManager[None]:
+    return replaced(read_index, "leader_is_ready", _ready_if_single_node)
 
 
 def _long_lease(config: Config) -> int:
@@ -56,23 +56,25 @@ def _no_promise(state: RaftState) -> bool:
 
 
 @contextmanager
-def _b18() -> Iterator[None]:
+def _leader_lease_too_long() -> Iterator[None]:
     with (
         replaced(leader_lease, "lease_ticks", _long_lease),
-        replaced(leader_lease, "promises_kept", _no_promise),
+        replaced(leader_lease, "guard_active", _no_promise),
     ):
         yield
 
 
-def _answer_at_once(state: RaftState, asker: int, context: int, duty: EffectsBuilder) -> RaftState:
-    if not _careful_ready(state):
-        return _careful_enter(state, asker, context, duty)
-    read_index._answer(state, PendingRead(asker, context, state.commit_index, 0), duty)
+def _confirm_immediately(
+    state: RaftState, requester: int, context: int, effects: EffectsBuilder
+) -> RaftState:
+    if not _original_ready(state):
+        return _original_enter(state, requester, context, effects)
+    read_index._respond(state, PendingRead(requester, context, state.commit_index, 0), effects)
     return state
 
 
-def _b19() -> AbstractContextManager[None]:
-    return replaced(read_index, "_enter", _answer_at_once)
+def _read_without_quorum() -> AbstractContextManager[None]:
+    return replaced(read_index, "_add_read", _confirm_immediately)
 
 
 MUTATIONS = (
@@ -81,7 +83,7 @@ MUTATIONS = (
         "etcd 7331",
         "A leader confirms reads before it has committed an entry of its own term.",
         "a leader change, followed immediately by a read",
-        _b15,
+        _read_before_term_commit,
         scope=Scope(terms=2, entries=0, reads=1),
     ),
     Mutation(
@@ -89,7 +91,7 @@ MUTATIONS = (
         "etcd 20418",
         "Every ReadIndex round has the same number, so responses to an old round confirm a new read.",
         "two reads with a leader change between them",
-        _b16,
+        _read_context_reused,
         scope=Scope(terms=2, entries=1, reads=2),
     ),
     Mutation(
@@ -97,7 +99,7 @@ MUTATIONS = (
         "etcd-raft 105",
         "A single-node leader confirms reads before it has committed an entry of its own term.",
         "one member, a crash after an acknowledged write, and an immediate read",
-        _b17,
+        _single_node_early_read,
         nodes=1,
         scope=Scope(nodes=1, terms=2, entries=1, reads=1, crashes=1, slow_writes=1),
     ),
@@ -106,7 +108,7 @@ MUTATIONS = (
         "Raft 6.4.1",
         "The leader lease outlasts the election timeout, and voters grant votes during it.",
         "lease reads enabled, and a read at a partitioned leader",
-        _b18,
+        _leader_lease_too_long,
         outside="clocks",
     ),
     Mutation(
@@ -114,7 +116,7 @@ MUTATIONS = (
         "etcd 0.4.1",
         "A leader serves reads without confirming its leadership with a quorum.",
         "a partitioned leader, a write at the new leader, and a read at the old one",
-        _b19,
+        _read_without_quorum,
         scope=Scope(terms=2, entries=0, reads=1),
     ),
 )

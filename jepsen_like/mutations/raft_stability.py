@@ -16,34 +16,39 @@ from .mutation import Mutation, replaced
 __all__ = ["MUTATIONS"]
 
 _step = sys.modules["tercet.core.raft.step"]  # the package attribute ``step`` is the function
-_careful_campaign = election.campaign
-_careful_older_term = _step._older_term
+_original_campaign = election.campaign
+_original_older_term = _step._older_term
 
 
 def _unprotected(state: RaftState) -> bool:
     return False
 
 
-def _without_asking(state: RaftState, duty: EffectsBuilder, *, forced: bool = False) -> RaftState:
+def _campaign_without_prevote(
+    state: RaftState, effects: EffectsBuilder, *, forced: bool = False
+) -> RaftState:
     config = state.config
     state = replace(state, config=replace(config, pre_vote=False, check_quorum=False, read_only_lease=False))
-    return replace(_careful_campaign(state, duty, forced=forced), config=config)
+    return replace(_original_campaign(state, effects, forced=forced), config=config)
 
 
 @contextmanager
-def _b20() -> Iterator[None]:
-    with replaced(election, "protects_leader", _unprotected), replaced(election, "campaign", _without_asking):
+def _no_prevote_check_quorum() -> Iterator[None]:
+    with (
+        replaced(election, "protects_leader", _unprotected),
+        replaced(election, "campaign", _campaign_without_prevote),
+    ):
         yield
 
 
-def _silent(state: RaftState, message: Message, duty: EffectsBuilder) -> None:
+def _silent(state: RaftState, message: Message, effects: EffectsBuilder) -> None:
     if isinstance(message, VoteRequest):
-        _careful_older_term(state, message, duty)
+        _original_older_term(state, message, effects)
     else:
-        duty.refuse("term/stale", f"{type(message).__name__} of {message.sender} in term {message.term}")
+        effects.reject("term/stale", f"{type(message).__name__} of {message.sender} in term {message.term}")
 
 
-def _b21() -> AbstractContextManager[None]:
+def _stale_leader_not_notified() -> AbstractContextManager[None]:
     return replaced(_step, "_older_term", _silent)
 
 
@@ -53,7 +58,7 @@ MUTATIONS = (
         "Howard and Abraham 2020",
         "PreVote and CheckQuorum have no effect although they are enabled.",
         "a node that can reach every node except the leader",
-        _b20,
+        _no_prevote_check_quorum,
         outside="liveness",
     ),
     Mutation(
@@ -61,7 +66,7 @@ MUTATIONS = (
         "etcd 8334",
         "A node ignores a leader of an older term instead of responding with its newer term.",
         "a node that increased its term while it was partitioned",
-        _b21,
+        _stale_leader_not_notified,
         outside="liveness",
     ),
 )

@@ -14,27 +14,27 @@ from .mutation import Mutation, replaced
 __all__ = ["MUTATIONS"]
 
 
-def _vote_for_anybody(state: RaftState, request: VoteRequest) -> bool:
+def _always_grant_vote(state: RaftState, request: VoteRequest) -> bool:
     return True
 
 
-def _answer_vote_at_once(duty: EffectsBuilder, reply: VoteReply) -> None:
-    duty.send += (reply,)
+def _send_vote_immediately(effects: EffectsBuilder, reply: VoteReply) -> None:
+    effects.send += (reply,)
 
 
 def _longer_is_newer(log: Log, last_log_index: int, last_log_term: int) -> bool:
     return last_log_index >= log.last_index
 
 
-def _b1() -> AbstractContextManager[None]:
-    return replaced(election, "may_vote", _vote_for_anybody)
+def _double_vote() -> AbstractContextManager[None]:
+    return replaced(election, "may_vote", _always_grant_vote)
 
 
-def _b2() -> AbstractContextManager[None]:
-    return replaced(election, "answer_vote", _answer_vote_at_once)
+def _vote_before_fsync() -> AbstractContextManager[None]:
+    return replaced(election, "send_vote", _send_vote_immediately)
 
 
-def _b3() -> AbstractContextManager[None]:
+def _vote_ignores_last_term() -> AbstractContextManager[None]:
     return replaced(election, "log_up_to_date", _longer_is_newer)
 
 
@@ -44,7 +44,7 @@ MUTATIONS = (
         "Raft 5.2",
         "A node grants a vote without checking whether it has already voted in this term.",
         "two candidates in one term",
-        _b1,
+        _double_vote,
         scope=Scope(terms=1, entries=0),
     ),
     Mutation(
@@ -52,7 +52,7 @@ MUTATIONS = (
         "Raft 5.2",
         "A node sends its vote before it has fsynced its term and vote.",
         "a vote, a crash before the write completes, and a second candidate in the same term",
-        _b2,
+        _vote_before_fsync,
         scope=Scope(terms=1, entries=0, crashes=1, strict=False),
     ),
     Mutation(
@@ -60,7 +60,7 @@ MUTATIONS = (
         "Raft 5.4.1",
         "A voter compares only log lengths and ignores the term of the candidate's last entry.",
         "a long stale log and a short newer one",
-        _b3,
+        _vote_ignores_last_term,
         scope=Scope(terms=3, entries=0),
     ),
 )

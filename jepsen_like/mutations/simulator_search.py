@@ -17,7 +17,7 @@ import msgspec
 from ..campaign.plan import Plan, RunResult, run_plan
 from ..campaign.runner import run_campaign, shrink_run
 
-__all__ = ["AIMS", "MutationResult", "SearchHint", "hunt_simulated"]
+__all__ = ["SEARCH_HINTS", "MutationResult", "SearchHint", "hunt_simulated"]
 
 
 class SearchHint(msgspec.Struct, frozen=True):
@@ -36,7 +36,7 @@ class SearchHint(msgspec.Struct, frozen=True):
 
 
 #: The hint for each bug. A bug without an entry is searched with all scenarios.
-AIMS: Final[Mapping[str, SearchHint]] = MappingProxyType(
+SEARCH_HINTS: Final[Mapping[str, SearchHint]] = MappingProxyType(
     {
         "double-vote": SearchHint("scenarios:split-vote,deposed"),
         "vote-before-fsync": SearchHint("scenarios:split-vote,rolling-crash"),
@@ -126,7 +126,7 @@ def hunt_simulated(
     for outcome in outcomes:
         tried += 1
         used += outcome.cpu_seconds + outcome.check_seconds
-        if outcome.verdict == "invalid" and _shipped_stands(outcome.plan):
+        if outcome.verdict == "invalid" and _passes_without_mutation(outcome.plan):
             found = outcome
             break
         if time.monotonic() - started > minutes * 60:
@@ -152,28 +152,28 @@ def hunt_simulated(
         shrink_runs=shrunk.runs,
         replays=replays,
         replayed=all((one.digest, one.verdict) == (last.digest, last.verdict) for one in again),
-        shipped_valid=_shipped_stands(shrunk.plan),
+        shipped_valid=_passes_without_mutation(shrunk.plan),
         plan=shrunk.plan,
     )
 
 
-def _shipped_stands(plan: Plan) -> bool:
+def _passes_without_mutation(plan: Plan) -> bool:
     """Return whether the plan passes without the mutation, which shows that the planted bug is the cause."""
     outcome, _ = run_plan(msgspec.structs.replace(plan, mutation=""))
     return outcome.verdict == "valid"
 
 
 def _plans(mutation: str, first_seed: int, seeds: int, seconds: float | None) -> Iterator[Plan]:
-    aim = AIMS.get(mutation, SearchHint())
+    hint = SEARCH_HINTS.get(mutation, SearchHint())
     for seed in range(first_seed, first_seed + seeds):
         yield Plan(
             seed=seed,
-            nodes=aim.sizes[seed % len(aim.sizes)],
-            seconds=seconds or aim.seconds,
-            profile=aim.profile,
-            pause_ms=aim.pause_ms,
-            clients=aim.clients,
-            features=aim.features,
-            faults=aim.scenarios,
+            nodes=hint.sizes[seed % len(hint.sizes)],
+            seconds=seconds or hint.seconds,
+            profile=hint.profile,
+            pause_ms=hint.pause_ms,
+            clients=hint.clients,
+            features=hint.features,
+            faults=hint.scenarios,
             mutation=mutation,
         )

@@ -25,21 +25,21 @@ from .mutation import Mutation, replaced
 
 __all__ = ["MUTATIONS"]
 
-_gather = CoreLoop._gather
+_gather = CoreLoop._collect_effects
 _attach = Committer.attach
 _next_meta = Committer._next_meta
 _begin = SnapshotReceiver._begin
 
 
-def _gather_and_hope(self: CoreLoop, effects: Effects) -> None:
+def _report_persisted_early(self: CoreLoop, effects: Effects) -> None:
     _gather(self, effects)
     entries = effects.entries
     if entries and len(self._state.configuration.members) == 1:
-        self.happen(Persisted(entries[-1].index, entries[-1].term, self._state.current_term))
+        self.post_event(Persisted(entries[-1].index, entries[-1].term, self._state.current_term))
 
 
-def _b22() -> AbstractContextManager[None]:
-    return replaced(CoreLoop, "_gather", _gather_and_hope)
+def _single_node_skips_fsync() -> AbstractContextManager[None]:
+    return replaced(CoreLoop, "_collect_effects", _report_persisted_early)
 
 
 class _TwoCommits:
@@ -59,36 +59,36 @@ class _TwoCommits:
         await self._backend.commit([row for row in rows if row[0] != META_BUCKET])
 
 
-def _attach_to_two(self: Committer, node: CommitSource) -> None:
+def _attach_with_two_commits(self: Committer, node: CommitSource) -> None:
     self.backend = _TwoCommits(self.backend, self._world.probe)
     _attach(self, node)
 
 
-def _b23() -> AbstractContextManager[None]:
-    return replaced(Committer, "attach", _attach_to_two)
+def _applied_index_not_atomic() -> AbstractContextManager[None]:
+    return replaced(Committer, "attach", _attach_with_two_commits)
 
 
-async def _resume_trusting(self: Storage, tail: Tail) -> None:
-    self._file = self._world.disk.open(posixpath.join(self._folder, tail.name))
+async def _resume_without_fsync(self: Storage, tail: Tail) -> None:
+    self._file = self._world.disk.open(posixpath.join(self._directory, tail.name))
     self._header, self._position = tail.header, tail.position
     self._zeroed_to = tail.position.offset
     if tail.torn is not None:
         self._file.write_at(tail.torn.offset, bytes(tail.torn.end - tail.torn.offset))
 
 
-def _b24() -> AbstractContextManager[None]:
-    return replaced(Storage, "_resume", _resume_trusting)
+def _trust_page_cache() -> AbstractContextManager[None]:
+    return replaced(Storage, "_resume", _resume_without_fsync)
 
 
-def _meta_of_the_finished(self: Committer, machine: Machine, state: RaftState) -> Meta:
+def _meta_without_running_compaction(self: Committer, machine: Machine, state: RaftState) -> Meta:
     meta = _next_meta(self, machine, state)
     if machine.scrubbing:
         return msgspec.structs.replace(meta, compacted=self.meta.compacted)
     return meta
 
 
-def _b29() -> AbstractContextManager[None]:
-    return replaced(Committer, "_next_meta", _meta_of_the_finished)
+def _compaction_not_atomic() -> AbstractContextManager[None]:
+    return replaced(Committer, "_next_meta", _meta_without_running_compaction)
 
 
 async def _begin_at_any_time(self: SnapshotReceiver, *arguments: Any) -> Any:
@@ -98,7 +98,7 @@ async def _begin_at_any_time(self: SnapshotReceiver, *arguments: Any) -> Any:
     return await _begin(self, *arguments)
 
 
-def _b30() -> AbstractContextManager[None]:
+def _snapshot_replaced_during_install() -> AbstractContextManager[None]:
     return replaced(SnapshotReceiver, "_begin", _begin_at_any_time)
 
 
@@ -112,7 +112,7 @@ MUTATIONS = (
         "etcd 14370",
         "A single-node cluster treats an entry as durable as soon as it is queued for writing.",
         "one member, a write, and a power loss before the fsync",
-        _b22,
+        _single_node_skips_fsync,
         world="simulated",
     ),
     Mutation(
@@ -120,7 +120,7 @@ MUTATIONS = (
         "etcd 13766, 14685",
         "The applied index is committed to the backend separately from, and before, the applied data.",
         "a crash between the two commits",
-        _b23,
+        _applied_index_not_atomic,
         world="simulated",
     ),
     Mutation(
@@ -128,7 +128,7 @@ MUTATIONS = (
         "etcd 14143",
         "Recovery treats WAL records as durable without an fsync, even if they came from the page cache.",
         "slow disks; a majority that is killed during fsync, restarts, and then loses power",
-        _b24,
+        _trust_page_cache,
         world="simulated",
     ),
     Mutation(
@@ -136,7 +136,7 @@ MUTATIONS = (
         "etcd 17780, 18667",
         "A compaction deletes rows before it persists the compaction revision.",
         "a crash in the middle of a compaction",
-        _b29,
+        _compaction_not_atomic,
         world="simulated",
     ),
     Mutation(
@@ -144,7 +144,7 @@ MUTATIONS = (
         "etcd 18055, 20271",
         "A new snapshot may replace one that is still being installed.",
         "a lagging follower, and two snapshots in quick succession",
-        _b30,
+        _snapshot_replaced_during_install,
         world="simulated",
     ),
     Mutation(

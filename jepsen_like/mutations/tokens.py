@@ -15,15 +15,15 @@ from .mutation import Mutation, replaced
 __all__ = ["MUTATIONS"]
 
 
-def _never_lacks_token(self: RpcClient, refusal: str) -> bool:
+def _never_lacks_token(self: RpcClient, message: str) -> bool:
     return False
 
 
-def _b37() -> AbstractContextManager[None]:
+def _stream_keeps_expired_token() -> AbstractContextManager[None]:
     return replaced(RpcClient, "lacks_token", _never_lacks_token)
 
 
-def _use_for_good(self: SimpleTokens, letters: str, index: int, now: float) -> str | None:
+def _use_without_expiry(self: SimpleTokens, letters: str, index: int, now: float) -> str | None:
     name, _ = self._tokens.get((digest_of(letters), index), (None, 0.0))
     return name
 
@@ -33,20 +33,20 @@ def _keep_all(self: SimpleTokens, now: float) -> None:
 
 
 @contextmanager
-def _b38() -> Iterator[None]:
-    with replaced(SimpleTokens, "use", _use_for_good), replaced(SimpleTokens, "sweep", _keep_all):
+def _idle_token_never_expires() -> Iterator[None]:
+    with replaced(SimpleTokens, "use", _use_without_expiry), replaced(SimpleTokens, "sweep", _keep_all):
         yield
 
 
-def _remember_for_good(self: JwtTokens, token: str) -> Identity | None:
-    known = self._known.get(token) or self._check(token)
+def _cache_without_expiry(self: JwtTokens, token: str) -> Identity | None:
+    known = self._verified.get(token) or self._check(token)
     if known is not None:
-        self._known[token] = known
+        self._verified[token] = known
     return known[0] if known is not None else None
 
 
-def _b39() -> AbstractContextManager[None]:
-    return replaced(JwtTokens, "look_up", _remember_for_good)
+def _jwt_expiry_checked_once() -> AbstractContextManager[None]:
+    return replaced(JwtTokens, "look_up", _cache_without_expiry)
 
 
 MUTATIONS = (
@@ -55,7 +55,7 @@ MUTATIONS = (
         "etcd 11954, 13413",
         "A reconnecting watch and a lease renewal keep using an expired token.",
         "a watch or a renewal after a pause longer than the token's TTL",
-        _b37,
+        _stream_keeps_expired_token,
         world="simulated",
     ),
     Mutation(
@@ -63,7 +63,7 @@ MUTATIONS = (
         "etcd 6554",
         "An idle simple token never expires.",
         "a token that is used again after its TTL",
-        _b38,
+        _idle_token_never_expires,
         world="simulated",
     ),
     Mutation(
@@ -71,7 +71,7 @@ MUTATIONS = (
         "etcd 8287",
         "A member checks a JWT's expiry only the first time it sees the token.",
         "a JWT that a member has cached for longer than its TTL",
-        _b39,
+        _jwt_expiry_checked_once,
         world="simulated",
     ),
 )

@@ -19,61 +19,61 @@ from .mutation import Mutation, replaced
 
 __all__ = ["MUTATIONS"]
 
-_ASKED = "_progress_asked"  # an attribute of the server's watch streams
+_PROGRESS_REQUESTED = "_progress_asked"  # an attribute of the server's watch streams
 _REPLAYED = 20  # revisions
 _open = Watch._open
 
 
-def _catch_up_again(self: WatchHub, told: int) -> None:
+def _catch_up_with_replay(self: WatchHub, delivered: int) -> None:
     watchers, self._watchers, self._index = self._watchers, {}, WatchIndex()
     store = self.store()
     for (number, _), watcher in watchers.items():
         watcher.fall_behind(0)
-        watcher.next_revision = max(told - _REPLAYED, store.compacted, 2)
+        watcher.next_revision = max(delivered - _REPLAYED, store.compacted, 2)
         self.streams[number].wake(watcher)
 
 
-def _b26() -> AbstractContextManager[None]:
-    return replaced(WatchHub, "catch_up", _catch_up_again)
+def _watch_replays_after_snapshot() -> AbstractContextManager[None]:
+    return replaced(WatchHub, "catch_up", _catch_up_with_replay)
 
 
-def _asked(stream: _Stream, asked: bool) -> None:
-    if asked:
-        stream._answer(stream._hub.store().revision, rpc.WatchResponse(watch_id=-1))
+def _respond_immediately(stream: _Stream, requested: bool) -> None:
+    if requested:
+        stream._queue_control(stream._hub.store().revision, rpc.WatchResponse(watch_id=-1))
 
 
 @contextmanager
-def _b27() -> Iterator[None]:
-    setattr(_Stream, _ASKED, property(lambda _: False, _asked))
+def _premature_progress() -> Iterator[None]:
+    setattr(_Stream, _PROGRESS_REQUESTED, property(lambda _: False, _respond_immediately))
     try:
         yield
     finally:
-        delattr(_Stream, _ASKED)
+        delattr(_Stream, _PROGRESS_REQUESTED)
 
 
 def _progress_below_start() -> AbstractContextManager[None]:
     return replaced(Watcher, "accepts_progress", lambda *_: True)
 
 
-def _first_kept_but_deletions(history: History, compacted: int) -> int:
-    place = first_kept(history, compacted)
-    while place < len(history) and history[place].mod_revision <= compacted and not history[place].version:
-        place += 1
-    return place
+def _first_kept_without_tombstones(history: History, compacted: int) -> int:
+    index = first_kept(history, compacted)
+    while index < len(history) and history[index].mod_revision <= compacted and not history[index].version:
+        index += 1
+    return index
 
 
-def _b28() -> AbstractContextManager[None]:
-    return replaced(mvcc, "first_kept", _first_kept_but_deletions)
+def _compaction_drops_tombstone() -> AbstractContextManager[None]:
+    return replaced(mvcc, "first_kept", _first_kept_without_tombstones)
 
 
-def _offer_to_few(self: Watcher, event: Event) -> bool:
+def _drop_when_full(self: Watcher, event: Event) -> bool:
     if len(self._pending) < 2:
         self._pending.append(event)
     return True
 
 
-def _b28_starved() -> AbstractContextManager[None]:
-    return replaced(Watcher, "offer", _offer_to_few)
+def _slow_watch_drops_events() -> AbstractContextManager[None]:
+    return replaced(Watcher, "offer", _drop_when_full)
 
 
 async def _open_from_now(self: Watch) -> None:
@@ -83,7 +83,7 @@ async def _open_from_now(self: Watch) -> None:
     await _open(self)
 
 
-def _b34() -> AbstractContextManager[None]:
+def _watch_resumes_from_now() -> AbstractContextManager[None]:
     return replaced(Watch, "_open", _open_from_now)
 
 
@@ -93,7 +93,7 @@ MUTATIONS = (
         "etcd 15271",
         "After its member installs a snapshot, a watch repeats events that it has already delivered.",
         "a watch on a member that lags until it needs a snapshot",
-        _b26,
+        _watch_replays_after_snapshot,
         world="simulated",
     ),
     Mutation(
@@ -101,7 +101,7 @@ MUTATIONS = (
         "etcd 15220",
         "A progress request is answered immediately, even if the stream has undelivered events.",
         "a watch from an old revision, and a progress request before it has caught up",
-        _b27,
+        _premature_progress,
         world="simulated",
     ),
     Mutation(
@@ -117,7 +117,7 @@ MUTATIONS = (
         "etcd 19179",
         "A compaction drops a deletion at the compaction revision itself.",
         "a compaction at a deletion's revision, and a watch from that revision",
-        _b28,
+        _compaction_drops_tombstone,
         world="simulated",
     ),
     Mutation(
@@ -125,7 +125,7 @@ MUTATIONS = (
         "etcd 17529, 18089",
         "Events that do not fit in a slow watcher's queue are dropped.",
         "several writes before the stream drains its queue",
-        _b28_starved,
+        _slow_watch_drops_events,
         world="simulated",
     ),
     Mutation(
@@ -133,7 +133,7 @@ MUTATIONS = (
         "Jepsen etcd 3.4.3",
         "A reconnecting watch requests revision 0, which means from now, and skips events.",
         "a connection lost during writes",
-        _b34,
+        _watch_resumes_from_now,
         world="simulated",
     ),
 )

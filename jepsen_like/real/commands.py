@@ -19,10 +19,10 @@ from .load import Report
 from .processes import ClusterFailed
 from .scenarios import catch_up, grow, move_leaders, replace
 
-__all__ = ["real", "told"]
+__all__ = ["format_report", "real"]
 
 #: For each scenario: its description, and templates for its measurements.
-SCENES: Final[Mapping[str, tuple[str, tuple[str, ...]]]] = {
+SCENARIOS: Final[Mapping[str, tuple[str, tuple[str, ...]]]] = {
     "grow": (
         "grow the cluster from 1 member to {largest}, then shrink it to 3",
         ("{members:g} members remain",),
@@ -57,7 +57,7 @@ _VERDICTS: Final = {
 
 
 @click.command("real", short_help="Reconfigure a cluster of real processes under load.")
-@click.argument("scenes", nargs=-1, type=click.Choice(list(SCENES)), metavar=f"[{'|'.join(SCENES)}]...")
+@click.argument("scenes", nargs=-1, type=click.Choice(list(SCENARIOS)), metavar=f"[{'|'.join(SCENARIOS)}]...")
 @click.option("--seconds", default=60.0, show_default=True, type=click.FloatRange(1),
               help="Duration of the moves scenario.")  # fmt: skip
 @click.option("--megabytes", default=100, show_default=True, type=click.IntRange(1),
@@ -83,40 +83,42 @@ def real(
     2: a scenario could not be completed.
     """
     worst = 0
-    for scene in scenes or SCENES:
-        done = SCENES[scene][0].format(largest=largest, seconds=seconds, megabytes=megabytes)
-        click.echo(f"{scene}: {done}", err=as_json)
-        with tempfile.TemporaryDirectory(prefix="tercet-real-") as folder:
+    for scenario in scenes or SCENARIOS:
+        done = SCENARIOS[scenario][0].format(largest=largest, seconds=seconds, megabytes=megabytes)
+        click.echo(f"{scenario}: {done}", err=as_json)
+        with tempfile.TemporaryDirectory(prefix="tercet-real-") as directory:
             try:
-                report = trio.run(_play, scene, Path(folder), seconds, megabytes, largest, etcdctl)
-            except ClusterFailed as problem:
-                sys.stderr.write(f"{scene}: {problem}\n")
+                report = trio.run(
+                    _run_scenario, scenario, Path(directory), seconds, megabytes, largest, etcdctl
+                )
+            except ClusterFailed as error:
+                sys.stderr.write(f"{scenario}: {error}\n")
                 worst = max(worst, EXIT_CODES["unknown"])
                 continue
         worst = max(worst, EXIT_CODES[report.verdict])
-        click.echo(msgspec.json.encode(report).decode() if as_json else told(report))
+        click.echo(msgspec.json.encode(report).decode() if as_json else format_report(report))
     sys.exit(worst)
 
 
-async def _play(
-    scene: str, folder: Path, seconds: float, megabytes: int, largest: int, etcdctl: str
+async def _run_scenario(
+    iteration: str, directory: Path, seconds: float, megabytes: int, largest: int, etcdctl: str
 ) -> Report:
-    if scene == "grow":
-        return await grow(folder, largest=largest, etcdctl=etcdctl)
-    if scene == "moves":
-        return await move_leaders(folder, seconds=seconds)
-    if scene == "replace":
-        return await replace(folder, etcdctl=etcdctl)
-    return await catch_up(folder, megabytes=megabytes)
+    if iteration == "grow":
+        return await grow(directory, largest=largest, etcdctl=etcdctl)
+    if iteration == "moves":
+        return await move_leaders(directory, seconds=seconds)
+    if iteration == "replace":
+        return await replace(directory, etcdctl=etcdctl)
+    return await catch_up(directory, megabytes=megabytes)
 
 
-def told(report: Report) -> str:
+def format_report(report: Report) -> str:
     """Format a report for the terminal."""
-    unanswered = f", {report.unknown_operations} with an unknown outcome" if report.unknown_operations else ""
+    unknown = f", {report.unknown_operations} with an unknown outcome" if report.unknown_operations else ""
     lines = [
         _VERDICTS[report.verdict] + (f": {report.reason}" if report.reason else ""),
-        f"{report.operations} operations in {report.seconds:.0f} s{unanswered}",
+        f"{report.operations} operations in {report.seconds:.0f} s{unknown}",
         f"longest period without an acknowledged write: {report.longest_unavailable_ms:.0f} ms",
-        *(line.format(**report.numbers) for line in SCENES[report.scene][1]),
+        *(line.format(**report.numbers) for line in SCENARIOS[report.scene][1]),
     ]
     return "".join(f"  {line}\n" for line in lines)

@@ -20,14 +20,14 @@ DAMAGES: Final = ("rot", "cut-tail")
 class ProcessDisk:
     """The data directory of one member of a ``ProcessCluster``."""
 
-    def __init__(self, fleet: ProcessCluster, name: str) -> None:
-        self._fleet, self._name = fleet, name
+    def __init__(self, cluster: ProcessCluster, name: str) -> None:
+        self._cluster, self._name = cluster, name
         self._capacity: int | None = None
         self.failed = False  # a disk fault since the last start may have stopped the member
 
     def wipe(self) -> None:
         """Delete all data. The member must be stopped."""
-        self._fleet.wipe(self._name)
+        self._cluster.wipe(self._name)
 
     def used(self) -> int:
         """Return 0: ``capacity`` is an absolute limit per file."""
@@ -42,31 +42,31 @@ class ProcessDisk:
     def capacity(self, value: int | None) -> None:
         self._capacity = value
         self.failed = self.failed or value is not None
-        most = resource.RLIM_INFINITY if value is None else value
-        if self._name in self._fleet.running():
+        limit = resource.RLIM_INFINITY if value is None else value
+        if self._name in self._cluster.running():
             with suppress(ProcessLookupError):
                 resource.prlimit(
-                    self._fleet.pid(self._name), resource.RLIMIT_FSIZE, (most, resource.RLIM_INFINITY)
+                    self._cluster.pid(self._name), resource.RLIMIT_FSIZE, (limit, resource.RLIM_INFINITY)
                 )
 
-    def damage(self, kind: str, draw: random.Random) -> bool:
+    def damage(self, kind: str, rng: random.Random) -> bool:
         """Flip a bit in the WAL or truncate it. Return False if there is no WAL. The member must be
         stopped.
         """
-        logs = sorted((self._fleet.folder / self._name).rglob("*.wal"))
+        logs = sorted((self._cluster.directory / self._name).rglob("*.wal"))
         written = [(path, size) for path in logs if (size := _written(path)) > 1]
         if not written:
             return False
         path, size = written[-1]
         if kind == "cut-tail":
-            os.truncate(path, draw.randrange(size // 2, size))
+            os.truncate(path, rng.randrange(size // 2, size))
             return True
         with path.open("r+b") as file:
-            place = draw.randrange(size // 4, size)
-            file.seek(place)
+            offset = rng.randrange(size // 4, size)
+            file.seek(offset)
             (byte,) = file.read(1)
-            file.seek(place)
-            file.write(bytes([byte ^ 1 << draw.randrange(8)]))
+            file.seek(offset)
+            file.write(bytes([byte ^ 1 << rng.randrange(8)]))
         return True
 
 

@@ -26,28 +26,28 @@ from tercet.net.real.world import real_world
 from tercet.sim.engine.seeds import stream
 from tercet.sim.run import Result
 
-from ..campaign.plan import Plan, Record, RunResult, conclude, workload_for, written_out
+from ..campaign.plan import Plan, Record, RunResult, check_run, resolve_plan, workload_for
 from ..campaign.store import save_run
-from ..workloads.kv import PROFILES
-from .load import RealSetting
+from ..workloads.kv import WORKLOADS
+from .load import RealClientContext
 from .port_reservation import HOST
 from .processes import require_whole_api
 
-__all__ = ["endpoints_named", "require_observable", "run_observing"]
+__all__ = ["parse_endpoints", "require_observable", "run_observing"]
 
 #: Workloads that never compact and use only requests that the proxy forwards.
-_HARMLESS: Final = ("register", "txn", "append", "watch")
-_NAMED: Final = (*_HARMLESS, "kubernetes")
+_SAFE_WORKLOADS: Final = ("register", "txn", "append", "watch")
+_ALLOWED_WORKLOADS: Final = (*_SAFE_WORKLOADS, "kubernetes")
 _PAUSE_MS: Final = 200  # maximum pause of a client between two operations
 _FINISH_SECONDS: Final = 30.0
 _COMPARISONS: Final = 5  # hash comparisons before a mismatch is reported
 _HASH: Final = "/etcdserverpb.Maintenance/HashKV"
 
 
-def endpoints_named(text: str) -> tuple[str, ...]:
+def parse_endpoints(text: str) -> tuple[str, ...]:
     """Parse a comma-separated list of endpoints into URLs. The scheme defaults to ``http://``."""
-    words = [word.strip() for word in text.split(",") if word.strip()]
-    return tuple(word if "://" in word else f"http://{word}" for word in words)
+    parts = [part.strip() for part in text.split(",") if part.strip()]
+    return tuple(part if "://" in part else f"http://{part}" for part in parts)
 
 
 def require_observable(plan: Plan) -> None:
@@ -58,30 +58,30 @@ def require_observable(plan: Plan) -> None:
         raise ValueError("--endpoints cannot be combined with --against or --mutation")
     if plan.features:
         raise ValueError("--features cannot be combined with --endpoints: they may modify other users' data")
-    if plan.profile in PROFILES and plan.profile not in _NAMED:
+    if plan.profile in WORKLOADS and plan.profile not in _ALLOWED_WORKLOADS:
         raise ValueError(
-            f"--workload {plan.profile}: --endpoints supports only {', '.join(_NAMED)}, or a file"
+            f"--workload {plan.profile}: --endpoints supports only {', '.join(_ALLOWED_WORKLOADS)}, or a file"
         )
 
 
-def run_observing(plans: Iterable[Plan], folder: Path) -> Generator[RunResult, None, None]:
+def run_observing(plans: Iterable[Plan], directory: Path) -> Generator[RunResult, None, None]:
     """Run the plans in order against ``plan.endpoints``, and save every run that is not valid."""
-    folder.mkdir(parents=True, exist_ok=True)
-    with (folder / "campaign.jsonl").open("wb") as lines:
+    directory.mkdir(parents=True, exist_ok=True)
+    with (directory / "campaign.jsonl").open("wb") as lines:
         for plan in plans:
-            outcome, record = trio.run(_observe, _peaceful(plan))
+            outcome, record = trio.run(_observe, _without_faults(plan))
             if outcome.verdict != "valid":
-                save_run(folder / f"seed-{plan.seed}", outcome, record)
+                save_run(directory / f"seed-{plan.seed}", outcome, record)
             lines.write(msgspec.json.encode(outcome) + b"\n")
             lines.flush()
             yield outcome
 
 
-def _peaceful(plan: Plan) -> Plan:
-    return written_out(
+def _without_faults(plan: Plan) -> Plan:
+    return resolve_plan(
         msgspec.structs.replace(
             plan,
-            profile=plan.profile or stream(plan.seed, "observe").choice(_HARMLESS),
+            profile=plan.profile or stream(plan.seed, "observe").choice(_SAFE_WORKLOADS),
             pause_ms=plan.pause_ms or _PAUSE_MS,
             schedule=(),
             sizes={},
@@ -102,17 +102,17 @@ async def _observe(plan: Plan) -> tuple[RunResult, Record]:
         workload.recorder.header = msgspec.structs.replace(
             workload.recorder.header, closed=False, start_revision=revision
         )
-        urls = [await _own_proxy(nursery, url, prefix) for url in plan.endpoints]
+        urls = [await _start_proxy(nursery, url, prefix) for url in plan.endpoints]
         try:
             stop = trio.Event()
             async with trio.open_nursery() as clients:
                 for number in range(plan.clients):
-                    setting = RealSetting(lambda: tuple(urls), number, plan.clients, stop, began)
+                    setting = RealClientContext(lambda: tuple(urls), number, plan.clients, stop, began)
                     clients.start_soon(workload.client, cast(Any, setting))
                 await trio.sleep(plan.seconds)
                 stop.set()
                 clients.cancel_scope.deadline = trio.current_time() + _FINISH_SECONDS
-            problems += await _differences(client, plan.endpoints)
+            problems += await _compare_hashes(client, plan.endpoints)
         finally:
             with trio.CancelScope(shield=True, deadline=trio.current_time() + _FINISH_SECONDS):
                 await _remove(client, prefix)
@@ -123,7 +123,7 @@ async def _observe(plan: Plan) -> tuple[RunResult, Record]:
         cpu_seconds=time.process_time() - used, operations=workload.operations, events=0, faults_fired={},
         points={}, problems=problems, schedule=(), bands=[], compactions=[], offices=[],
     )  # fmt: skip
-    outcome, record = conclude(plan, workload, result)
+    outcome, record = check_run(plan, workload, result)
     return msgspec.structs.replace(outcome, version=version), record
 
 
@@ -138,7 +138,7 @@ async def _remove(client: RpcClient, prefix: bytes) -> None:
             await client.txn((unchanged,), (Delete(one.key),), (Get(one.key),))
 
 
-async def _own_proxy(nursery: trio.Nursery, url: str, prefix: bytes) -> str:
+async def _start_proxy(nursery: trio.Nursery, url: str, prefix: bytes) -> str:
     """Start a proxy for ``url`` that adds ``prefix`` to all keys, and return its URL."""
     front = MemberConfig(listen_client_urls=(f"http://{HOST}:0",))
     config = ProxyConfig(endpoints=(url,), namespace=prefix, front=front)
@@ -147,7 +147,7 @@ async def _own_proxy(nursery: trio.Nursery, url: str, prefix: bytes) -> str:
     return f"http://{running.address}"
 
 
-async def _differences(client: RpcClient, endpoints: tuple[str, ...]) -> list[str]:
+async def _compare_hashes(client: RpcClient, endpoints: tuple[str, ...]) -> list[str]:
     """Report members that have the same compaction revision but different hashes at one revision."""
     found: dict[str, tuple[int, int]] = {}
     for _ in range(_COMPARISONS):
@@ -156,14 +156,14 @@ async def _differences(client: RpcClient, endpoints: tuple[str, ...]) -> list[st
         for url in endpoints:
             async with open_client(client.world, (url,)) as member:
                 try:
-                    asked = rpc.HashKVRequest(revision=at)
-                    answer = await member.call(_HASH, asked, rpc.HashKVResponse.FromString)
+                    request = rpc.HashKVRequest(revision=at)
+                    response = await member.call(_HASH, request, rpc.HashKVResponse.FromString)
                 except TercetError:
                     continue  # the member lags, or permission is denied
-                found[url] = answer.compact_revision, answer.hash
+                found[url] = response.compact_revision, response.hash
         compacted = {revision for revision, _ in found.values()}
         if len(compacted) != 1 or len(set(found.values())) == 1:
             return []
         await trio.sleep(1)
-    said = ", ".join(f"{url} hash {value:08x}" for url, (_, value) in found.items())
-    return [f"data differ at revision {at}: {said}"]
+    hashes = ", ".join(f"{url} hash {value:08x}" for url, (_, value) in found.items())
+    return [f"data differ at revision {at}: {hashes}"]

@@ -17,7 +17,7 @@ from .world import Members, Processes
 
 __all__ = ["ProcessFaultAtlas"]
 
-_LOOK_SECONDS: Final = 2.0
+_TRIAL_SECONDS: Final = 2.0
 _POLL_SECONDS: Final = 0.05
 
 
@@ -28,17 +28,17 @@ class ProcessFaultAtlas(FaultAtlas):
         super().__init__(cast(Any, world), cast(Any, members))
         self._world, self._members = world, members
 
-    async def finds(self, name: str, kind: str) -> bool:
+    async def detects_corruption(self, name: str, kind: str) -> bool:
         """Corrupt an admitted member's disk and run it briefly. Return True if it must be replaced."""
         host = self._world.host(name)
         if not host.disk.damage(kind, stream(self._world.seed, "damage", name)):
             return False
-        host.alone = True
+        host.isolated = True
         self._members.start_one(name)
         host.disk.failed = True  # an exit is expected
-        with trio.move_on_after(_LOOK_SECONDS):
+        with trio.move_on_after(_TRIAL_SECONDS):
             while self._world.running(name):  # noqa: ASYNC110 - a process has no event
                 await trio.sleep(_POLL_SECONDS)
         self._world.kill(name)
-        host.alone = False
+        host.isolated = False
         return True

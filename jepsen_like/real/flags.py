@@ -15,7 +15,7 @@ from typing import Final
 
 from tercet.sim.engine.seeds import stream
 
-__all__ = ["FLAGS", "SMALL", "draw_flags", "entries_kept", "flags_of_fields", "words_of"]
+__all__ = ["FLAGS", "SMALL", "entries_retained", "flags_of_fields", "format_flags", "generate_flags"]
 
 _OLD: Final = "experimental-"
 #: The candidate values of each flag. A flag that etcd renamed has a row for each name; a run uses only one.
@@ -32,15 +32,15 @@ _ALWAYS: Final[Mapping[str, int]] = MappingProxyType({"bcrypt-cost": 4})
 #: Every flag that a plan may contain.
 FLAGS: Final = (*SMALL, *_ALWAYS)
 _SNAPSHOT_COUNT, _CATCHUP_ENTRIES = 100_000, 5_000  # etcd's defaults
-_SHARE: Final = 0.5  # the probability that a flag is randomized
+_PROBABILITY: Final = 0.5  # the probability that a flag is randomized
 _HELP_SECONDS: Final = 30.0
 
 
-def draw_flags(seed: int, program: Sequence[str]) -> dict[str, int]:
+def generate_flags(seed: int, program: Sequence[str]) -> dict[str, int]:
     """Return the flags for one run, determined by the seed and by the flags that ``program`` supports."""
-    draw = stream(seed, "against/flags")
+    rng = stream(seed, "against/flags")
     known = _flags_of(tuple(program))
-    drawn = {name: (draw.random() < _SHARE, draw.choice(values)) for name, values in SMALL.items()}
+    drawn = {name: (rng.random() < _PROBABILITY, rng.choice(values)) for name, values in SMALL.items()}
     chosen = {**_ALWAYS, **{name: value for name, (small, value) in drawn.items() if small}}
     return {
         name: value
@@ -49,7 +49,7 @@ def draw_flags(seed: int, program: Sequence[str]) -> dict[str, int]:
     }
 
 
-def entries_kept(flags: Mapping[str, int]) -> int:
+def entries_retained(flags: Mapping[str, int]) -> int:
     """Return how many log entries a leader retains. A follower that lags further may need a snapshot."""
     catchup = [value for name, value in flags.items() if name.endswith("snapshot-catchup-entries")]
     return flags.get("snapshot-count", _SNAPSHOT_COUNT) + max(catchup, default=_CATCHUP_ENTRIES)
@@ -68,7 +68,7 @@ def flags_of_fields(fields: Mapping[str, object], program: Sequence[str]) -> tup
     return tuple(found)
 
 
-def words_of(flags: Mapping[str, int]) -> tuple[str, ...]:
+def format_flags(flags: Mapping[str, int]) -> tuple[str, ...]:
     """Format flags as command-line arguments."""
     return tuple(f"--{name}={value}" for name, value in flags.items())
 
@@ -77,7 +77,7 @@ def words_of(flags: Mapping[str, int]) -> tuple[str, ...]:
 def _flags_of(program: tuple[str, ...]) -> frozenset[str]:
     """Return the flags listed by ``--help``; empty if the program fails to start or times out."""
     try:
-        said = subprocess.run([*program, "--help"], capture_output=True, text=True, timeout=_HELP_SECONDS)
+        result = subprocess.run([*program, "--help"], capture_output=True, text=True, timeout=_HELP_SECONDS)
     except (OSError, subprocess.TimeoutExpired):
         return frozenset()
-    return frozenset(re.findall(r"--([a-z][a-z0-9-]+)", said.stdout + said.stderr))
+    return frozenset(re.findall(r"--([a-z][a-z0-9-]+)", result.stdout + result.stderr))

@@ -26,7 +26,7 @@ from ..history.format import History, Operation, Response
 from ..workloads.kv import Workload, WorkloadSpec
 from .processes import ProcessCluster
 
-__all__ = ["Load", "RealSetting", "Report"]
+__all__ = ["Load", "RealClientContext", "Report"]
 
 _PROFILE = WorkloadSpec(
     weights={"put": 40, "get": 25, "delete": 5, "cas": 10, "swap": 10, "range": 5},
@@ -50,7 +50,7 @@ class Report(msgspec.Struct, kw_only=True):
     numbers: dict[str, float] = {}  # measurements specific to the scenario
 
 
-class RealSetting:
+class RealClientContext:
     """The counterpart of ``sim.run.ClientContext`` for real clients. Time is relative to ``began_ns``."""
 
     patience = 5.0  # the host may be busy with other work
@@ -99,8 +99,8 @@ class RealSetting:
 class Load:
     """An async context manager that runs workload clients against a ``ProcessCluster``."""
 
-    def __init__(self, fleet: ProcessCluster, clients: int = 8) -> None:
-        self._fleet = fleet
+    def __init__(self, cluster: ProcessCluster, clients: int = 8) -> None:
+        self._cluster = cluster
         self._clients = clients
         self._workload = Workload(0, _PROFILE)
         self._stop = trio.Event()
@@ -114,8 +114,8 @@ class Load:
             found = await client.put(key.encode(), data)
             return Response(found.header.revision)
 
-        asked = Operation(process, "put", 0, key=key, value=key)
-        await self._workload.recorder.call(asked, action, time.monotonic_ns)
+        operation = Operation(process, "put", 0, key=key, value=key)
+        await self._workload.recorder.call(operation, action, time.monotonic_ns)
 
     async def __aenter__(self) -> Load:
         self._started = time.monotonic()
@@ -123,8 +123,8 @@ class Load:
         self._manager = trio.open_nursery()
         nursery = await self._manager.__aenter__()
         for number in range(self._clients):
-            setting = RealSetting(lambda: self._fleet.urls, number, self._clients, self._stop)
-            nursery.start_soon(self._workload.client, cast(Any, setting))
+            context = RealClientContext(lambda: self._cluster.urls, number, self._clients, self._stop)
+            nursery.start_soon(self._workload.client, cast(Any, context))
         return self
 
     async def __aexit__(self, *exc: Any) -> None:

@@ -8,12 +8,12 @@ import msgspec
 
 from tercet.sim.world.host import LogLine
 
-__all__ = ["lines_of"]
+__all__ = ["parse_log"]
 
-_UNTOLD = ("level", "ts", "msg", "caller", "logger")
+_STANDARD_FIELDS = ("level", "ts", "msg", "caller", "logger")
 
 
-def lines_of(text: bytes, began: int) -> list[LogLine]:
+def parse_log(text: bytes, began: int) -> list[LogLine]:
     """Return the log lines that have a timestamp. ``began`` is the start of the run, in ns since 1970."""
     found: list[LogLine] = []
     for line in text.splitlines():
@@ -22,7 +22,7 @@ def lines_of(text: bytes, began: int) -> list[LogLine]:
             when = datetime.fromisoformat(str(fields["ts"]))
         except (msgspec.MsgspecError, KeyError, ValueError):
             continue  # another format, or a truncated line
-        rest = {name: value for name, value in fields.items() if name not in _UNTOLD}
+        rest = {name: value for name, value in fields.items() if name not in _STANDARD_FIELDS}
         time = round(when.timestamp() * 1e9) - began
         found.append((time, str(fields.get("level", "")), str(fields.get("msg", "")), rest))
     return found

@@ -20,7 +20,7 @@ from tercet.sim.world.link import Link
 
 from .tcp_relay import Relay, RelayConnection
 
-__all__ = ["CLIENTS", "Machine", "ProxyNetwork", "Time"]
+__all__ = ["CLIENTS", "ProxyNetwork", "RealHost", "RunClock"]
 
 CLIENTS: Final = "clients"
 _POLL_SECONDS: Final = 0.01  # polling interval while a link is partitioned
@@ -29,7 +29,7 @@ _ETCD_SNAPSHOT: Final = b"POST /raft/snapshot "
 _ETCD_SENDER: Final = re.compile(rb"\r\nX-PeerURLs: *([^\r,]+)", re.IGNORECASE)
 
 
-class Time:
+class RunClock:
     """Real time since ``begin``, with the engine interface that links use. ``seed`` seeds the links."""
 
     def __init__(self, seed: int = 0) -> None:
@@ -48,19 +48,19 @@ class Time:
         return time.monotonic_ns() - self._began
 
 
-class Machine:
+class RealHost:
     """A host, with the interface that the fault injectors use."""
 
     stalled_until = 0  # for ``Link``
 
-    def __init__(self, name: str, clock: Time) -> None:
+    def __init__(self, name: str, clock: RunClock) -> None:
         self.name = name
         self.engine = clock
         self.up = True
         self.paused = False
         self.refuses = False
         self.in_service = True  # False: only the operator may start its member
-        self.alone = False  # all traffic to and from the host is blocked
+        self.isolated = False  # all traffic to and from the host is blocked
         self.disk: Any = None  # a ``ProcessDisk``; clients have none
 
     def disarm(self, operation: str | None = None) -> None:
@@ -74,16 +74,16 @@ class ProxyNetwork:
         clock: The run's clock.
     """
 
-    def __init__(self, clock: Time) -> None:
+    def __init__(self, clock: RunClock) -> None:
         self.clock = clock
-        self.hosts: dict[str, Machine] = {CLIENTS: Machine(CLIENTS, clock)}
+        self.hosts: dict[str, RealHost] = {CLIENTS: RealHost(CLIENTS, clock)}
         self._links: dict[tuple[str, str], Link] = {}
         self._relays: list[Relay] = []
         self._names: dict[int, str] = {}  # member names by advertised peer port
 
-    def host(self, name: str) -> Machine:
+    def host(self, name: str) -> RealHost:
         """Return the host called ``name``, creating it if necessary."""
-        return self.hosts.setdefault(name, Machine(name, self.clock))
+        return self.hosts.setdefault(name, RealHost(name, self.clock))
 
     def links(self, sources: Iterable[str], targets: Iterable[str]) -> list[Link]:
         """Return every link from a host in ``sources`` to a different host in ``targets``."""
@@ -100,19 +100,19 @@ class ProxyNetwork:
 
     # Relays.
 
-    def before_peers(self, name: str, port: int) -> Relay:
+    def peer_relay(self, name: str, port: int) -> Relay:
         """Create the relay that peers must dial instead of the member's peer port."""
         relay = self._relay(name, port, self._sender)
         self._names[relay.port] = name
         return relay
 
-    def before_clients(self, name: str, port: int) -> Relay:
+    def client_relay(self, name: str, port: int) -> Relay:
         """Create the relay that clients must dial instead of the member's client port."""
         return self._relay(name, port, lambda data: CLIENTS)
 
     def _relay(self, target: str, port: int, sender: Callable[[bytes], str]) -> Relay:
         host = self.host(target)
-        relay = Relay(port, lambda: _Judge(self, host, sender))
+        relay = Relay(port, lambda: _LinkFilter(self, host, sender))
         self._relays.append(relay)
         return relay
 
@@ -121,65 +121,69 @@ class ProxyNetwork:
 
     # Connections.
 
-    def reset_between(self, one: Machine, other: Machine) -> int:
+    def reset_between(self, one: RealHost, other: RealHost) -> int:
         """Reset every connection between two hosts at both ends, and return their number."""
         found = self._between(one, other)
-        for _, line in found:
-            line.reset()
+        for _, connection in found:
+            connection.reset()
         return len(found)
 
-    def halve_between(self, one: Machine, other: Machine) -> int:
+    def halve_between(self, one: RealHost, other: RealHost) -> int:
         """Make the connections between two hosts half-open by resetting ``one``'s end; return their
         number.
         """
         found = self._between(one, other)
-        for judge, line in found:
-            line.halve(client=judge.source == one.name)
+        for link_filter, connection in found:
+            connection.make_half_open(client=link_filter.source == one.name)
         return len(found)
 
-    def _between(self, one: Machine, other: Machine) -> list[tuple[_Judge, RelayConnection]]:
-        lines = [line for relay in self._relays for line in relay.lines]
-        judged = [(line.passage, line) for line in lines if isinstance(line.passage, _Judge)]
+    def _between(self, one: RealHost, other: RealHost) -> list[tuple[_LinkFilter, RelayConnection]]:
+        connections = [connection for relay in self._relays for connection in relay.lines]
+        filtered = [
+            (connection.chunk_filter, connection)
+            for connection in connections
+            if isinstance(connection.chunk_filter, _LinkFilter)
+        ]
         return [
-            found for found in judged if {found[0].source, found[0].target.name} == {one.name, other.name}
+            found for found in filtered if {found[0].source, found[0].target.name} == {one.name, other.name}
         ]
 
 
-class _Judge:
-    """A ``Passage`` that applies the state of the links to the chunks of one connection."""
+class _LinkFilter:
+    """A ``ChunkFilter`` that applies the state of the links to the chunks of one connection."""
 
-    def __init__(self, wires: ProxyNetwork, target: Machine, sender: Callable[[bytes], str]) -> None:
+    def __init__(self, network: ProxyNetwork, target: RealHost, sender: Callable[[bytes], str]) -> None:
         self.source = ""  # unknown until the first chunk identifies it
         self.target = target
-        self._wires, self._sender = wires, sender
+        self._network, self._sender = network, sender
         self._links: tuple[Link, ...] = ()  # backward, forward
         self._snapshot = 0  # snapshot chunks forwarded; 0: not a snapshot connection
 
-    async def __call__(self, data: bytes, forth: bool) -> bool:
+    async def __call__(self, data: bytes, forward: bool) -> bool:
         if not self._links:
             if self.target.refuses:
                 return False
-            if not forth or not self._learn(data):
+            if not forward or not self._identify_sender(data):
                 return True
-        link, ends = self._links[forth], (self._wires.host(self.source), self.target)
-        while link.cut or link.clogged or ends[0].alone or ends[1].alone:  # noqa: ASYNC110 - no event
+        link, ends = self._links[forward], (self._network.host(self.source), self.target)
+        while link.cut or link.clogged or ends[0].isolated or ends[1].isolated:  # noqa: ASYNC110 - no event
             await trio.sleep(_POLL_SECONDS)
-        late = link.arrival(len(data)) - self._wires.clock.now
-        if late > 0:
-            await trio.sleep(late / 1e9)
-        if self._snapshot and forth:
+        delay = link.arrival(len(data)) - self._network.clock.now
+        if delay > 0:
+            await trio.sleep(delay / 1e9)
+        if self._snapshot and forward:
             self._snapshot += 1
             return link.proxy is None or not 0 < link.proxy.snapshot_frames < self._snapshot - 1
         return True
 
-    def _learn(self, data: bytes) -> bool:
+    def _identify_sender(self, data: bytes) -> bool:
         """Identify the sender from the first chunk. Return whether it is another known host."""
         self.source = self._sender(data)
         if self.source == self.target.name:
             self.source = ""
         if self.source:
             ends = [self.source], [self.target.name]
-            self._links = (*self._wires.links(*reversed(ends)), *self._wires.links(*ends))
+            self._links = (*self._network.links(*reversed(ends)), *self._network.links(*ends))
             self._snapshot = int(data.startswith(_ETCD_SNAPSHOT) or getattr(_hello(data), "snapshot", False))
         return bool(self.source)
 
@@ -192,10 +196,10 @@ def _hello(data: bytes) -> Hello | None:
 
 def _port_of_sender(data: bytes) -> int:
     """Return the peer port that the sender advertises in a connection's first chunk, or 0."""
-    hello, said = _hello(data), _ETCD_SENDER.search(data)
+    hello, header = _hello(data), _ETCD_SENDER.search(data)
     if hello is not None:
         return _port(hello.peer_urls[0]) if hello.peer_urls else 0
-    return _port(said[1].decode()) if said else 0
+    return _port(header[1].decode()) if header else 0
 
 
 def _port(url: str) -> int:

@@ -20,9 +20,9 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.real.world import real_world
 from tercet.net.world import World
-from tercet.sim.faults.operator import LOGIN, logged_in
+from tercet.sim.faults.operator import LOGIN, with_login
 
-from ..workloads.kv import PROFILES, is_limited
+from ..workloads.kv import WORKLOADS, is_limited
 from .port_reservation import HOST, held_ports
 
 __all__ = ["TOKEN", "ClusterFailed", "NeverStarted", "ProcessCluster", "require_whole_api"]
@@ -33,7 +33,7 @@ _POLL_SECONDS = 0.05
 _LOG_BYTES = 1 << 20
 _DIFFER_SECONDS = 5.0  # hashes that differ this long at one revision will not converge
 #: Timeout for a member to start, exit or become leader. It is generous so that a slow host fails no run.
-_PATIENCE = 90.0
+_TIMEOUT_SECONDS = 90.0
 
 
 class ClusterFailed(RuntimeError):
@@ -49,7 +49,7 @@ async def require_whole_api(client: RpcClient, profile: str, prefix: bytes = b""
 
     ``prefix`` must be a key prefix that no other client uses.
     """
-    if profile not in PROFILES or is_limited(profile):
+    if profile not in WORKLOADS or is_limited(profile):
         return
     try:
         await client.delete(prefix + b"nothing")
@@ -61,7 +61,7 @@ async def require_whole_api(client: RpcClient, profile: str, prefix: bytes = b""
             ) from error
 
 
-class _Line(msgspec.Struct):
+class _LogLine(msgspec.Struct):
     msg: str = ""
 
 
@@ -77,9 +77,9 @@ class ProcessCluster:
     """
 
     def __init__(
-        self, folder: Path, size: int, flags: Sequence[str] = (), program: Sequence[str] = ()
+        self, directory: Path, size: int, flags: Sequence[str] = (), program: Sequence[str] = ()
     ) -> None:
-        self.folder = folder
+        self.directory = directory
         self.names: tuple[str, ...] = ()
         self._held = ExitStack()
         self.client_ports: dict[str, int] = {}
@@ -92,10 +92,10 @@ class ProcessCluster:
         self._flags = tuple(flags)
         self.program = tuple(program) or (sys.executable, "-m", "tercet")
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
-        self._rosters: dict[str, tuple[Sequence[str], bool]] = {}  # initial cluster and its state
+        self._initial_clusters: dict[str, tuple[Sequence[str], bool]] = {}  # initial cluster and its state
 
     def __enter__(self) -> ProcessCluster:
-        self.folder.mkdir(parents=True, exist_ok=True)
+        self.directory.mkdir(parents=True, exist_ok=True)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -131,25 +131,25 @@ class ProcessCluster:
 
         A member that already has data ignores the initial cluster. ``flags`` follow the common flags.
         """
-        self._rosters[name] = cluster, existing
+        self._initial_clusters[name] = cluster, existing
         listen = f"http://{HOST}:{self.peer_ports[name]}"
-        roster = ",".join(f"{other}={self.peer_url(other)}" for other in cluster)
+        initial_cluster = ",".join(f"{other}={self.peer_url(other)}" for other in cluster)
         argv = [
-            *self.program, "--name", name, "--data-dir", str(self.folder / name),
+            *self.program, "--name", name, "--data-dir", str(self.directory / name),
             "--listen-client-urls", self.url(name), "--advertise-client-urls", self.url(name),
             "--listen-peer-urls", listen, "--initial-advertise-peer-urls", self.peer_url(name),
-            "--initial-cluster", roster, "--initial-cluster-token", TOKEN,
+            "--initial-cluster", initial_cluster, "--initial-cluster-token", TOKEN,
             "--initial-cluster-state", "existing" if existing else "new", *self._flags, *flags,
         ]  # fmt: skip
         environment = {key: value for key, value in os.environ.items() if not key.startswith("ETCD")}
-        with open(self.folder / f"{name}.log", "ab") as log:
+        with open(self.directory / f"{name}.log", "ab") as log:
             self._processes[name] = subprocess.Popen(
                 argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment
             )
 
     def restart(self, name: str, flags: Sequence[str] = ()) -> None:
         """Restart a stopped member with its previous initial cluster and with ``flags``."""
-        cluster, existing = self._rosters[name]
+        cluster, existing = self._initial_clusters[name]
         self.start(name, cluster, existing=existing, flags=flags)
 
     def pid(self, name: str) -> int:
@@ -166,9 +166,9 @@ class ProcessCluster:
 
     def wipe(self, name: str) -> None:
         """Delete the data directory of a stopped member."""
-        shutil.rmtree(self.folder / name, ignore_errors=True)
+        shutil.rmtree(self.directory / name, ignore_errors=True)
 
-    async def ended(self, name: str, seconds: float = _PATIENCE) -> int:
+    async def wait_exited(self, name: str, seconds: float = _TIMEOUT_SECONDS) -> int:
         """Wait for a process to exit, and return its exit status."""
         process = self._processes[name]
         with trio.move_on_after(seconds):
@@ -179,14 +179,14 @@ class ProcessCluster:
             raise ClusterFailed(f"{name} did not exit within {seconds} s")
         return status
 
-    async def healthy(self, name: str, seconds: float = _PATIENCE) -> None:
+    async def healthy(self, name: str, seconds: float = _TIMEOUT_SECONDS) -> None:
         """Wait until a member serves linearizable reads."""
         reason = ""
         with trio.move_on_after(seconds):
             while True:
                 try:
                     async with self.client(name) as client:
-                        await logged_in(client, lambda: client.get(b"health", timeout=2))
+                        await with_login(client, lambda: client.get(b"health", timeout=2))
                     return
                 except TercetError as error:
                     reason = str(error)
@@ -202,7 +202,7 @@ class ProcessCluster:
 
     async def leader(self) -> str:
         """Return the name of a member that reports itself as the leader."""
-        with trio.move_on_after(_PATIENCE):
+        with trio.move_on_after(_TIMEOUT_SECONDS):
             while True:
                 for name in self.running():
                     try:
@@ -213,14 +213,14 @@ class ProcessCluster:
                     if status.leader == status.header.member_id:
                         return name
                 await trio.sleep(_POLL_SECONDS)
-        raise ClusterFailed(f"no leader within {_PATIENCE:.0f} s")
+        raise ClusterFailed(f"no leader within {_TIMEOUT_SECONDS:.0f} s")
 
     def running(self) -> list[str]:
         """Return the names of the running members, in order."""
         found = self._processes
         return [name for name in self.names if name in found and found[name].poll() is None]
 
-    async def agree(self, names: Sequence[str] = (), seconds: float = 60.0) -> None:
+    async def wait_converged(self, names: Sequence[str] = (), seconds: float = 60.0) -> None:
         """Wait until the members ``names`` (default: all running members) have the same revision and hash.
 
         Raises:
@@ -229,31 +229,31 @@ class ProcessCluster:
         """
         if len(names or self.running()) == 1:
             return  # nothing to compare
-        answers: dict[str, tuple[int, int]] = {}
-        same, since = answers, trio.current_time()
+        hashes: dict[str, tuple[int, int]] = {}
+        same, since = hashes, trio.current_time()
         with trio.move_on_after(seconds):
             while True:
-                answers = {}
+                hashes = {}
                 for name in names or self.running():
                     with suppress(TercetError):
-                        answers[name] = await self._hash(name)
-                if len(answers) == len(names or self.running()):
-                    if len(dict.fromkeys(answers.values())) == 1:
+                        hashes[name] = await self._hash(name)
+                if len(hashes) == len(names or self.running()):
+                    if len(dict.fromkeys(hashes.values())) == 1:
                         return
-                    behind = len({at for at, _ in answers.values()}) > 1
-                    if behind or answers != same:
-                        same, since = answers, trio.current_time()
+                    behind = len({at for at, _ in hashes.values()}) > 1
+                    if behind or hashes != same:
+                        same, since = hashes, trio.current_time()
                     elif trio.current_time() - since > _DIFFER_SECONDS:
                         break
                 await trio.sleep(0.1)
-        found = ", ".join(f"{name} revision {at} hash {value:08x}" for name, (at, value) in answers.items())
+        found = ", ".join(f"{name} revision {at} hash {value:08x}" for name, (at, value) in hashes.items())
         raise ClusterFailed(f"data differ: {found or 'no member responded'}")
 
     async def _hash(self, name: str) -> tuple[int, int]:
         async with self.client(name) as client:
-            path, answer = "/etcdserverpb.Maintenance/HashKV", rpc.HashKVResponse.FromString
-            asked = rpc.HashKVRequest()
-            found = await logged_in(client, lambda: client.call(path, asked, answer, timeout=10))
+            path, parse = "/etcdserverpb.Maintenance/HashKV", rpc.HashKVResponse.FromString
+            request = rpc.HashKVRequest()
+            found = await with_login(client, lambda: client.call(path, request, parse, timeout=10))
         return found.header.revision, found.hash
 
     def memory_bytes(self, name: str) -> int:
@@ -261,14 +261,14 @@ class ProcessCluster:
         status = Path(f"/proc/{self._processes[name].pid}/status").read_text()
         return next(int(line.split()[1]) * 1024 for line in status.splitlines() if line.startswith("RssAnon"))
 
-    def said(self, name: str, message: str) -> int:
+    def count_logged(self, name: str, message: str) -> int:
         """Return how many times a member has logged ``message``."""
-        lines = (self.folder / f"{name}.log").read_bytes().splitlines()
+        lines = (self.directory / f"{name}.log").read_bytes().splitlines()
         return sum(_message(line) == message for line in lines)
 
     def log(self, name: str) -> bytes:
         """Return the last megabyte of a member's log; empty if the member never started."""
-        path = self.folder / f"{name}.log"
+        path = self.directory / f"{name}.log"
         return path.read_bytes()[-_LOG_BYTES:] if path.exists() else b""
 
     def tail(self, name: str) -> str:
@@ -279,6 +279,6 @@ class ProcessCluster:
 
 def _message(line: bytes) -> str:
     try:
-        return msgspec.json.decode(line, type=_Line).msg
+        return msgspec.json.decode(line, type=_LogLine).msg
     except msgspec.MsgspecError:
         return ""

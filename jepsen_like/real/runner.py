@@ -20,29 +20,36 @@ import trio
 
 from tercet.sim.cluster import member_names
 from tercet.sim.engine.seeds import stream
-from tercet.sim.faults.catalog import LEADER, Fault, Schedule, draw_schedule, kinds_named
+from tercet.sim.faults.catalog import LEADER, Fault, Schedule, generate_schedule, parse_kinds
 from tercet.sim.faults.nemesis import Nemesis
 from tercet.sim.faults.operator import Operator
 from tercet.sim.run import Result
 
-from ..campaign.plan import Plan, Record, RunResult, conclude, workload_for, written_out
+from ..campaign.plan import Plan, Record, RunResult, check_run, resolve_plan, workload_for
 from ..campaign.store import save_run
 from ..workloads.features.registry import FEATURES, faults_for
 from ..workloads.kv import Workload, is_limited
 from ..workloads.user import UserWorkload
 from .disk import DAMAGES
 from .fault_atlas import ProcessFaultAtlas
-from .flags import draw_flags, entries_kept, flags_of_fields, words_of
-from .load import RealSetting
-from .logs import lines_of
+from .flags import entries_retained, flags_of_fields, format_flags, generate_flags
+from .load import RealClientContext
+from .logs import parse_log
 from .processes import ClusterFailed, NeverStarted, ProcessCluster, require_whole_api
 from .world import Members, Processes
 
-__all__ = ["POSSIBLE", "RealRun", "carry_out_for_real", "program_named", "require_possible", "run_against"]
+__all__ = [
+    "SUPPORTED_FAULTS",
+    "RealRun",
+    "parse_program",
+    "require_supported",
+    "run_against",
+    "run_plan_on_processes",
+]
 
 #: The kinds in ``sim.faults.catalog.KINDS`` that can be injected into processes on one host. docs/faults.md
 #: explains why the others cannot.
-POSSIBLE: Final = (
+SUPPORTED_FAULTS: Final = (
     "partition", "isolate", "isolate-leader", "one-way", "deaf", "mute", "bridge", "ring",
     "latency", "wan-latency", "loss", "bandwidth", "clog", "reset", "half-open", "refuse",
     "kill", "pause",
@@ -68,129 +75,134 @@ class RealRun(NamedTuple):
     logs: dict[str, bytes]
 
 
-def _silent(doing: str) -> None:
+def _ignore_progress(message: str) -> None:
     """Discard a progress message."""
 
 
-def program_named(text: str) -> list[str]:
+def parse_program(text: str) -> list[str]:
     """Split a command line into arguments. Raise ``ValueError`` if the program does not exist."""
-    words = shlex.split(text)
-    if not words or shutil.which(words[0]) is None:
+    args = shlex.split(text)
+    if not args or shutil.which(args[0]) is None:
         raise ValueError(f"program {text!r} not found; expected a command that accepts etcd's flags")
-    return words
+    return args
 
 
-def require_possible(plan: Plan) -> None:
+def require_supported(plan: Plan) -> None:
     """Raise ``ValueError`` if the plan cannot run on real processes of ``plan.against``."""
-    program_named(plan.against)
+    parse_program(plan.against)
     if plan.faults != "none" and not _kinds(plan):
         raise ValueError(
-            f"--faults {plan.faults}: real processes support {', '.join(POSSIBLE)}, all and none"
+            f"--faults {plan.faults}: real processes support {', '.join(SUPPORTED_FAULTS)}, all and none"
         )
     if plan.mutation:
         raise ValueError("--mutation: bugs can be planted only in the simulator")
-    options = workload_for(_possible(plan)).options
+    options = workload_for(_supported_plan(plan)).options
     if not options.keys() <= _FLAGS:
         raise ValueError(f"--workload {plan.profile} needs member options that --against does not support")
-    if not _knows(program_named(plan.against), options):
+    if not _supports_options(parse_program(plan.against), options):
         flags = ", ".join(f"--{name.replace('_', '-')}" for name in options)
         raise ValueError(f"--features {','.join(plan.features or ())} need members with {flags}")
 
 
 def run_against(
-    plans: Iterable[Plan], folder: Path, tell: Callable[[str], None] = _silent
+    plans: Iterable[Plan], directory: Path, progress: Callable[[str], None] = _ignore_progress
 ) -> Generator[RunResult, None, None]:
-    """Run the plans in order, and save every run that is not valid in ``folder``.
+    """Run the plans in order, and save every run that is not valid in ``directory``.
 
-    ``tell`` receives short progress messages.
+    ``progress`` receives short progress messages.
 
     Raises:
         NeverStarted: The program did not start serving before any fault was injected.
     """
-    folder.mkdir(parents=True, exist_ok=True)
-    with (folder / "campaign.jsonl").open("wb") as lines:
+    directory.mkdir(parents=True, exist_ok=True)
+    with (directory / "campaign.jsonl").open("wb") as lines:
         for plan in plans:
-            outcome, record, logs = carry_out_for_real(_possible(plan), tell)
+            outcome, record, logs = run_plan_on_processes(_supported_plan(plan), progress)
             if outcome.verdict != "valid":
-                save_run(folder / f"seed-{plan.seed}", outcome, record, logs=logs)
+                save_run(directory / f"seed-{plan.seed}", outcome, record, logs=logs)
             lines.write(msgspec.json.encode(outcome) + b"\n")
             lines.flush()
             yield outcome
 
 
 def _kinds(plan: Plan) -> tuple[str, ...]:
-    return tuple(kind for kind in kinds_named(plan.faults) if kind in POSSIBLE)
+    return tuple(kind for kind in parse_kinds(plan.faults) if kind in SUPPORTED_FAULTS)
 
 
-def _possible(plan: Plan) -> Plan:
+def _supported_plan(plan: Plan) -> Plan:
     """Return the fully specified plan, restricted to faults that real processes support."""
-    schedule = _draw_schedule(plan) if plan.schedule is None else plan.schedule
+    schedule = _generate_schedule(plan) if plan.schedule is None else plan.schedule
     features = plan.features
     if features is None:
-        features = () if plan.profile else (_ALWAYS, _draw_feature(plan.seed, program_named(plan.against)))
+        features = () if plan.profile else (_ALWAYS, _pick_feature(plan.seed, parse_program(plan.against)))
     if plan.schedule is None and plan.faults == "all":
         schedule = faults_for(features, schedule, plan.seconds)
-    return written_out(
+    return resolve_plan(
         msgspec.structs.replace(
             plan,
             profile=plan.profile or "mix",
             features=features,
             pause_ms=plan.pause_ms or _PAUSE_MS,
             schedule=schedule,
-            sizes=draw_flags(plan.seed, program_named(plan.against)) if plan.sizes is None else plan.sizes,
+            sizes=generate_flags(plan.seed, parse_program(plan.against))
+            if plan.sizes is None
+            else plan.sizes,
         )
     )
 
 
-def _draw_schedule(plan: Plan) -> Schedule:
+def _generate_schedule(plan: Plan) -> Schedule:
     """Generate a schedule as for the simulator. With all faults, add kills, the most realistic fault here."""
     kinds, nodes = _kinds(plan), member_names(plan.nodes)
-    drawn = draw_schedule(plan.seed, nodes, plan.seconds, kinds) if kinds else ()
+    drawn = generate_schedule(plan.seed, nodes, plan.seconds, kinds) if kinds else ()
     if plan.faults != "all":
         return drawn
-    draw, total = stream(plan.seed, "against/kills"), round(plan.seconds * 1000)
+    rng, total = stream(plan.seed, "against/kills"), round(plan.seconds * 1000)
     kills = (
-        Fault(draw.randrange(total), "kill", draw.randint(*_DOWN_MS), (draw.choice((LEADER, *nodes)),))
-        for _ in range(draw.randint(*_KILLS))
+        Fault(rng.randrange(total), "kill", rng.randint(*_DOWN_MS), (rng.choice((LEADER, *nodes)),))
+        for _ in range(rng.randint(*_KILLS))
     )
     return tuple(sorted((*drawn, *kills)))
 
 
-def _draw_feature(seed: int, program: Sequence[str]) -> str:
+def _pick_feature(seed: int, program: Sequence[str]) -> str:
     """Pick a feature workload that needs only flags that both etcd and this program have."""
     undemanding = [
         name
         for name, one in FEATURES.items()
-        if one.drawn and one.options.keys() <= _FLAGS and not one.fault and _knows(program, one.options)
+        if one.drawn
+        and one.options.keys() <= _FLAGS
+        and not one.fault
+        and _supports_options(program, one.options)
     ]
     return stream(seed, "against/features").choice(undemanding)
 
 
-def _knows(program: Sequence[str], options: Mapping[str, object]) -> bool:
+def _supports_options(program: Sequence[str], options: Mapping[str, object]) -> bool:
     """Return whether the program has a flag for each of these fields."""
     return len(flags_of_fields(options, program)) == len(options)
 
 
 def _flags(plan: Plan, workload: Workload | UserWorkload) -> tuple[str, ...]:
     """Return the plan's randomized flags and the flags that its workloads need."""
-    return (*words_of(plan.sizes or {}), *flags_of_fields(workload.options, program_named(plan.against)))
+    return (*format_flags(plan.sizes or {}), *flags_of_fields(workload.options, parse_program(plan.against)))
 
 
-def carry_out_for_real(plan: Plan, tell: Callable[[str], None] = _silent) -> RealRun:
+def run_plan_on_processes(plan: Plan, progress: Callable[[str], None] = _ignore_progress) -> RealRun:
     """Run and check a fully specified plan. Raise ``NeverStarted`` if the members do not start."""
     workload = workload_for(plan)
     started, used = time.monotonic(), time.process_time()
-    run = _Run(plan, workload, tell)
+    run = _Run(plan, workload, progress)
     with (
-        tempfile.TemporaryDirectory(prefix="tercet-") as folder,
+        tempfile.TemporaryDirectory(prefix="tercet-") as directory,
         ProcessCluster(
-            Path(folder), plan.nodes, _flags(plan, workload), program_named(plan.against)
-        ) as fleet,
+            Path(directory), plan.nodes, _flags(plan, workload), parse_program(plan.against)
+        ) as cluster,
     ):
-        trio.run(run.main, fleet)
+        trio.run(run.main, cluster)
         if run.never_started is not None:
             raise run.never_started
-        logs = {name: fleet.log(name) for name in fleet.names}
+        logs = {name: cluster.log(name) for name in cluster.names}
     result = Result(
         seed=plan.seed,
         nodes=plan.nodes,
@@ -199,104 +211,106 @@ def carry_out_for_real(plan: Plan, tell: Callable[[str], None] = _silent) -> Rea
         cpu_seconds=time.process_time() - used,
         operations=workload.operations,
         events=0,
-        faults_fired=dict(sorted(run.chaos.fired.items())),
+        faults_fired=dict(sorted(run.nemesis.fired.items())),
         points={},
         problems=run.problems,
         schedule=plan.schedule or (),
-        bands=run.chaos.bands,
+        bands=run.nemesis.intervals,
         compactions=run.operator.compactions,
         offices=[],
-        logs={name: lines_of(text, run.began) for name, text in logs.items()},
+        logs={name: parse_log(text, run.began) for name, text in logs.items()},
     )
-    tell("checking the history")
-    outcome, record = conclude(plan, workload, result)
+    progress("checking the history")
+    outcome, record = check_run(plan, workload, result)
     return RealRun(msgspec.structs.replace(outcome, version=run.members.version), record, logs)
 
 
 class _Run:
     """One run, with the phases of ``sim.run`` in real time."""
 
-    chaos: Nemesis
+    nemesis: Nemesis
     operator: Operator
     world: Processes
     members: Members
 
-    def __init__(self, plan: Plan, workload: Workload | UserWorkload, tell: Callable[[str], None]) -> None:
-        self.plan, self.workload, self.tell = plan, workload, tell
+    def __init__(
+        self, plan: Plan, workload: Workload | UserWorkload, progress: Callable[[str], None]
+    ) -> None:
+        self.plan, self.workload, self.progress = plan, workload, progress
         self.problems: list[str] = []
         self.never_started: NeverStarted | None = None
         self.began = 0  # the start of the run, in ns since 1970
 
-    async def main(self, fleet: ProcessCluster) -> None:
+    async def main(self, cluster: ProcessCluster) -> None:
         """Run the clients under faults, heal all faults, and check the final state."""
         async with trio.open_nursery() as nursery:
-            self.world = world = Processes(fleet, nursery, self.plan.seed)
-            self.members = members = Members(world, nursery, entries_kept(self.plan.sizes or {}))
+            self.world = world = Processes(cluster, nursery, self.plan.seed)
+            self.members = members = Members(world, nursery, entries_retained(self.plan.sizes or {}))
             # For the kinds in POSSIBLE, the operator and the nemesis use only what these classes provide.
             self.operator = Operator(cast(Any, world), cast(Any, members))
-            self.operator.ward = ProcessFaultAtlas(world, members)
-            self.chaos = Nemesis(
+            self.operator.atlas = ProcessFaultAtlas(world, members)
+            self.nemesis = Nemesis(
                 cast(Any, world), members.names, members.leader, self.operator, members.left_behind
             )
             try:
-                self.tell(f"starting {self.plan.nodes} members")
+                self.progress(f"starting {self.plan.nodes} members")
                 await members.start()
-                await self._get_acquainted(fleet)
-                await self._live()
-                await self._judge(fleet)
+                await self._probe_server(cluster)
+                await self._run_faults()
+                await self._check_final_state(cluster)
             except NeverStarted as error:
                 self.never_started = error
             except ClusterFailed as error:
-                self._note(error)
-            self._judge_ends()
+                self._record_problem(error)
+            self._check_exits()
             nursery.cancel_scope.cancel()
 
-    async def _get_acquainted(self, fleet: ProcessCluster) -> None:
+    async def _probe_server(self, cluster: ProcessCluster) -> None:
         """Probe the server's API. A server with only a subset of it may also write its own keys."""
-        async with fleet.client() as client:
+        async with cluster.client() as client:
             await require_whole_api(client, self.plan.profile)
             if is_limited(self.plan.profile):
                 start = (await client.get(b"\0")).header.revision
                 recorder = self.workload.recorder
                 recorder.header = msgspec.structs.replace(recorder.header, closed=False, start_revision=start)
 
-    async def _live(self) -> None:
+    async def _run_faults(self) -> None:
         """Run the clients during the faults and until all faults are healed."""
         stop, began = trio.Event(), self.world.engine.begin()
         self.began = time.time_ns()
         async with trio.open_nursery() as clients:
             for number in range(self.plan.clients):
-                clients.start_soon(self.workload.client, cast(Any, self._setting(number, stop, began)))
-            self.tell(f"{len(self.plan.schedule or ())} faults in {self.plan.seconds:g} s")
-            self.chaos.play(self.plan.schedule or ())
+                clients.start_soon(self.workload.client, cast(Any, self._client_context(number, stop, began)))
+            self.progress(f"{len(self.plan.schedule or ())} faults in {self.plan.seconds:g} s")
+            self.nemesis.play(self.plan.schedule or ())
             await trio.sleep(self.plan.seconds)
-            self._judge_ends()
-            self.tell("healing all faults")
-            self.chaos.heal()
+            self._check_exits()
+            self.progress("healing all faults")
+            self.nemesis.heal()
             await self._settle()
             stop.set()
             clients.cancel_scope.deadline = trio.current_time() + _FINISH_SECONDS
 
-    async def _judge(self, fleet: ProcessCluster) -> None:
+    async def _check_final_state(self, cluster: ProcessCluster) -> None:
         """Check that all members have the same data and serve requests."""
-        self.tell("waiting for members to converge")
+        self.progress("waiting for members to converge")
         try:
-            await fleet.agree(self.members.names)
+            await cluster.wait_converged(self.members.names)
         except ClusterFailed as error:
-            self._note(error, first=True)  # it may be the cause of the other problems
+            self._record_problem(error, first=True)  # it may be the cause of the other problems
         for name in self.members.names:
-            await fleet.healthy(name)
+            await cluster.healthy(name)
 
-    def _note(self, error: ClusterFailed, first: bool = False) -> None:
+    def _record_problem(self, error: ClusterFailed, first: bool = False) -> None:
         """Record the error's first line. The members' logs are saved with the run."""
         self.problems.insert(0 if first else len(self.problems), str(error).partition("\n")[0])
 
-    def _setting(self, number: int, stop: trio.Event, began: int) -> RealSetting:
-        return RealSetting(lambda: self.members.endpoints, number, self.plan.clients, stop, began)
+    def _client_context(self, number: int, stop: trio.Event, began: int) -> RealClientContext:
+        return RealClientContext(lambda: self.members.endpoints, number, self.plan.clients, stop, began)
 
-    def _judge_ends(self) -> None:
+    def _check_exits(self) -> None:
         for name in self.members.names:
-            self.world.see_end(name)
+            self.world.check_exit(name)
         self.problems += self.world.failures
         self.world.failures.clear()
 

@@ -15,26 +15,33 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from .load import Load, Report
 from .port_reservation import HOST
 from .processes import ClusterFailed, ProcessCluster
-from .tcp_relay import Passage, Relay
+from .tcp_relay import ChunkFilter, Relay
 
 __all__ = ["catch_up", "grow", "move_leaders", "replace"]
 
 #: etcdctl's default timeouts of 2 s and 5 s can be too short under load or during an election.
-_PATIENT = ("--dial-timeout", "20s", "--command-timeout", "20s")
+_LONG_TIMEOUTS = ("--dial-timeout", "20s", "--command-timeout", "20s")
 _STRICT = "etcdserver: unhealthy cluster"
 #: Snapshot early, and do not elect a new leader just because a busy host stalled for a second.
-_SMALL_SCENE = ("--snapshot-count", "100", "--snapshot-catchup-entries", "50", "--election-timeout", "5000")
+_SMALL_SNAPSHOT_FLAGS = (
+    "--snapshot-count",
+    "100",
+    "--snapshot-catchup-entries",
+    "50",
+    "--election-timeout",
+    "5000",
+)
 #: Retryable errors of a promotion: the learner has not caught up, or etcdctl connected to the learner.
-_NOT_YET = ("in sync with leader", "not supported for learner")
+_RETRYABLE_PROMOTE_ERRORS = ("in sync with leader", "not supported for learner")
 
 
-async def grow(folder: Path, *, largest: int = 5, etcdctl: str = "etcdctl") -> Report:
+async def grow(directory: Path, *, largest: int = 5, etcdctl: str = "etcdctl") -> Report:
     """Grow from 1 member to ``largest`` and shrink to 3, using etcdctl and strict reconfiguration checks.
 
     Raises:
         ClusterFailed: A member did not start, did not catch up, or did not exit after its removal.
     """
-    with ProcessCluster(folder, largest) as fleet:
+    with ProcessCluster(directory, largest) as fleet:
         names = fleet.names
         fleet.start(names[0], names[:1])
         await fleet.healthy(names[0])
@@ -48,24 +55,24 @@ async def grow(folder: Path, *, largest: int = 5, etcdctl: str = "etcdctl") -> R
             stopped = []
             for name in names[: max(0, largest - 3)]:  # remove the oldest members, including the leader
                 await _etcdctl(fleet, etcdctl, "member", "remove", await _member_id(fleet, name))
-                stopped.append(await fleet.ended(name))
-        await fleet.agree()
+                stopped.append(await fleet.wait_exited(name))
+        await fleet.wait_converged()
         return load.report("grow", {"members": len(fleet.running()), "exit_statuses": sum(stopped)})
 
 
 async def move_leaders(
-    folder: Path, *, seconds: float = 60.0, every: float = 1.0, wanted: int | None = None
+    directory: Path, *, seconds: float = 60.0, every: float = 1.0, wanted: int | None = None
 ) -> Report:
     """Transfer leadership repeatedly among 3 members.
 
     Args:
-        folder: The directory for the members' data and logs.
+        directory: The directory for the members' data and logs.
         seconds: The duration of the scenario.
         every: The minimum number of seconds between transfers.
         wanted: If set, make this many transfers and ignore ``seconds``.
     """
     moves, longest = 0, 0.0
-    with ProcessCluster(folder, 3) as fleet:
+    with ProcessCluster(directory, 3) as fleet:
         await _start_all(fleet)
         load = Load(fleet)
         async with load:
@@ -77,11 +84,11 @@ async def move_leaders(
                 started = time.monotonic()
                 await _move(fleet, leader, target)
                 moves, longest = moves + 1, max(longest, time.monotonic() - started)
-        await fleet.agree()
+        await fleet.wait_converged()
         return load.report("moves", {"moves": moves, "slowest_move_ms": round(longest * 1000, 1)})
 
 
-async def replace(folder: Path, *, etcdctl: str = "etcdctl") -> Report:
+async def replace(directory: Path, *, etcdctl: str = "etcdctl") -> Report:
     """In a cluster of 3, kill and wipe a follower and then the leader, and replace each.
 
     Each replacement is a learner with a new ID at the same address. It is promoted as soon as the leader
@@ -92,7 +99,7 @@ async def replace(folder: Path, *, etcdctl: str = "etcdctl") -> Report:
         ClusterFailed: A member did not start or catch up, or a membership change failed permanently.
     """
     numbers: dict[str, float] = {}
-    with ProcessCluster(folder, 3) as fleet:
+    with ProcessCluster(directory, 3) as fleet:
         await _start_all(fleet)
         load = Load(fleet)
         async with load:
@@ -101,14 +108,14 @@ async def replace(folder: Path, *, etcdctl: str = "etcdctl") -> Report:
                 dead = leader if role == "leader" else next(name for name in fleet.names if name != leader)
                 begun = time.monotonic_ns()
                 await trio.sleep(1)
-                refused = await _replace(fleet, etcdctl, dead)
+                rejections = await _replace(fleet, etcdctl, dead)
                 numbers |= {
                     f"{role}_unavailable_ms": load.unavailable_ms(begun),
                     f"{role}_replaced_seconds": round((time.monotonic_ns() - begun) / 1e9 - 1, 2),
-                    f"{role}_promotions_refused": refused,
+                    f"{role}_promotions_refused": rejections,
                 }
                 await trio.sleep(1)
-        await fleet.agree()
+        await fleet.wait_converged()
         return load.report("replace", numbers)
 
 
@@ -116,7 +123,7 @@ async def _replace(fleet: ProcessCluster, etcdctl: str, dead: str) -> int:
     """Kill a member and replace it with a new voter. Return how often the promotion was rejected."""
     old_id = await _member_id(fleet, dead)
     fleet.kill(dead)
-    await fleet.ended(dead)
+    await fleet.wait_exited(dead)
     fleet.wipe(dead)
     await fleet.leader()
     await _etcdctl(fleet, etcdctl, "member", "remove", old_id)
@@ -126,54 +133,58 @@ async def _replace(fleet: ProcessCluster, etcdctl: str, dead: str) -> int:
     new_id = await _learner_id(fleet)
     if new_id == old_id:
         raise ClusterFailed(f"{dead} should have a new ID, but has {old_id} again")
-    refused = await _etcdctl(fleet, etcdctl, "member", "promote", new_id, later=_NOT_YET)
+    rejections = await _etcdctl(
+        fleet, etcdctl, "member", "promote", new_id, retry_on=_RETRYABLE_PROMOTE_ERRORS
+    )
     await fleet.healthy(dead)
-    return refused
+    return rejections
 
 
-async def catch_up(folder: Path, *, megabytes: int = 100, cut: bool = True) -> Report:
+async def catch_up(directory: Path, *, megabytes: int = 100, cut: bool = True) -> Report:
     """Stop a follower until it needs a snapshot, restart it, and cut the snapshot transfer partway."""
     numbers: dict[str, float] = {}
-    flags = _SMALL_SCENE if megabytes < 64 else ()
-    with ProcessCluster(folder, 3, flags) as fleet:
-        away = fleet.names[2]
+    flags = _SMALL_SNAPSHOT_FLAGS if megabytes < 64 else ()
+    with ProcessCluster(directory, 3, flags) as fleet:
+        lagging = fleet.names[2]
         load = Load(fleet)
         async with trio.open_nursery() as nursery:
             cutter = _Cutter(megabytes * 300_000 if cut else 0)
-            relay = Relay(fleet.peer_ports[away], cutter.passage)
-            fleet.advertised[away] = relay.port
+            relay = Relay(fleet.peer_ports[lagging], cutter.passage)
+            fleet.advertised[lagging] = relay.port
             nursery.start_soon(relay.run)
             await _start_all(fleet)
-            if await fleet.leader() == away:
-                await _move(fleet, away, fleet.names[0])
-            fleet.kill(away)
-            await fleet.ended(away)
+            if await fleet.leader() == lagging:
+                await _move(fleet, lagging, fleet.names[0])
+            fleet.kill(lagging)
+            await fleet.wait_exited(lagging)
             await _fill(fleet, load, megabytes)
             before = {name: fleet.memory_bytes(name) for name in fleet.running()}
             peaks: dict[str, int] = {}
             async with load:
                 started = time.monotonic()
                 cutter.armed = True
-                fleet.start(away, fleet.names)
+                fleet.start(lagging, fleet.names)
                 nursery.start_soon(_watch_memory, fleet, peaks)
-                await fleet.healthy(away, 120)
+                await fleet.healthy(lagging, 120)
                 took = time.monotonic() - started
                 await trio.sleep(1)
-            await fleet.agree()
-            leader = next(name for name in fleet.running() if fleet.said(name, "sent database snapshot"))
-            other = next(name for name in fleet.names if name not in (leader, away))
+            await fleet.wait_converged()
+            leader = next(
+                name for name in fleet.running() if fleet.count_logged(name, "sent database snapshot")
+            )
+            other = next(name for name in fleet.names if name not in (leader, lagging))
             numbers = {
                 "snapshot_megabytes": megabytes,
                 "caught_up_seconds": round(took, 2),
                 "cuts": cutter.cuts,
-                "snapshots_begun": fleet.said(away, "receiving database snapshot"),
-                "snapshots_received": fleet.said(away, "received and saved database snapshot"),
+                "snapshots_begun": fleet.count_logged(lagging, "receiving database snapshot"),
+                "snapshots_received": fleet.count_logged(lagging, "received and saved database snapshot"),
                 "interruptions": sum(
-                    fleet.said(name, "sending a snapshot was interrupted") for name in (leader, other)
+                    fleet.count_logged(name, "sending a snapshot was interrupted") for name in (leader, other)
                 ),
                 "leader_memory_grew_megabytes": _megabytes(peaks[leader] - before[leader]),
                 "other_follower_memory_grew_megabytes": _megabytes(peaks[other] - before[other]),
-                "follower_memory_peak_megabytes": _megabytes(peaks[away]),
+                "follower_memory_peak_megabytes": _megabytes(peaks[lagging]),
             }
             nursery.cancel_scope.cancel()
     return load.report("catch-up", numbers)
@@ -226,12 +237,12 @@ async def _learner_id(fleet: ProcessCluster) -> str:
 async def _move(fleet: ProcessCluster, leader: str, target: str, seconds: float = 30.0) -> None:
     """Transfer leadership. Retry if the leader aborts the transfer because the target is slow."""
     wanted = int(await _member_id(fleet, target), 16)
-    path, answer = "/etcdserverpb.Maintenance/MoveLeader", rpc.MoveLeaderResponse.FromString
+    path, parse = "/etcdserverpb.Maintenance/MoveLeader", rpc.MoveLeaderResponse.FromString
     end = time.monotonic() + seconds
     while True:
         try:
             async with fleet.client(leader) as client:
-                await client.call(path, rpc.MoveLeaderRequest(targetID=wanted), answer, timeout=10)
+                await client.call(path, rpc.MoveLeaderRequest(targetID=wanted), parse, timeout=10)
             return
         except TercetError as error:
             if await fleet.leader() != leader:
@@ -241,29 +252,33 @@ async def _move(fleet: ProcessCluster, leader: str, target: str, seconds: float 
 
 
 async def _etcdctl(
-    fleet: ProcessCluster, program: str, *arguments: str, later: tuple[str, ...] = (), seconds: float = 30.0
+    fleet: ProcessCluster,
+    program: str,
+    *arguments: str,
+    retry_on: tuple[str, ...] = (),
+    seconds: float = 30.0,
 ) -> int:
     """Run etcdctl against the running members, and return the number of rejected attempts.
 
-    Retry while the cluster is reported unhealthy, or if the error contains a text in ``later``.
+    Retry while the cluster is reported unhealthy, or if the error contains a text in ``retry_on``.
     """
     if shutil.which(program) is None:
         raise ClusterFailed(f"{program} is not installed")
     endpoints = ",".join(f"{HOST}:{fleet.client_ports[name]}" for name in fleet.running())
-    argv = [program, "--endpoints", endpoints, *_PATIENT, *arguments]
+    argv = [program, "--endpoints", endpoints, *_LONG_TIMEOUTS, *arguments]
     end = time.monotonic() + seconds
-    refused = 0
+    rejections = 0
     while True:
         run = await trio.run_process(
             argv, capture_stdout=True, capture_stderr=True, check=False, env={"ETCDCTL_API": "3"}
         )
         if run.returncode == 0:
-            return refused
-        said = run.stderr.decode()
-        if not any(reason in said for reason in (_STRICT, *later)) or time.monotonic() > end:
-            raise ClusterFailed(f"{subprocess.list2cmdline(argv)}: {said}")
-        refused += 1
-        await trio.sleep(0.1 if later else 0.5)
+            return rejections
+        stderr = run.stderr.decode()
+        if not any(reason in stderr for reason in (_STRICT, *retry_on)) or time.monotonic() > end:
+            raise ClusterFailed(f"{subprocess.list2cmdline(argv)}: {stderr}")
+        rejections += 1
+        await trio.sleep(0.1 if retry_on else 0.5)
 
 
 class _Cutter:
@@ -274,12 +289,12 @@ class _Cutter:
         self.armed = False
         self.cuts = 0
 
-    def passage(self) -> Passage:
+    def passage(self) -> ChunkFilter:
         carried = {True: 0, False: 0}
 
-        async def passes(data: bytes, forth: bool) -> bool:
-            carried[forth] += len(data)
-            if self.armed and not self.cuts and 0 < self._after_bytes <= carried[forth]:
+        async def passes(data: bytes, forward: bool) -> bool:
+            carried[forward] += len(data)
+            if self.armed and not self.cuts and 0 < self._after_bytes <= carried[forward]:
                 self.cuts += 1
                 return False
             return True

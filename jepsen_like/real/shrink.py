@@ -15,27 +15,27 @@ from ..campaign.plan import Plan, RunResult
 from ..campaign.shrink import shrink_plan
 from ..campaign.store import save_run
 from .processes import NeverStarted
-from .runner import RealRun, carry_out_for_real
+from .runner import RealRun, run_plan_on_processes
 
-__all__ = ["TRIES", "shrink_for_real"]
+__all__ = ["TRIES", "shrink_on_processes"]
 
 #: How many runs of a plan must pass before it counts as passing.
 TRIES: Final = 3
 _DIFFER: Final = "data differ"
 
 
-def shrink_for_real(
+def shrink_on_processes(
     plan: Plan,
     found: RunResult,
     target: Path,
     *,
     seconds: float,
-    tell: Callable[[str], None],
-    carry_out: Callable[[Plan], RealRun] = carry_out_for_real,
+    progress: Callable[[str], None],
+    carry_out: Callable[[Plan], RealRun] = run_plan_on_processes,
 ) -> RealRun | None:
     """Shrink for about ``seconds`` or until Ctrl-C, and save the smallest equivalent failure in ``target``.
 
-    ``tell`` receives the result of each candidate plan.
+    ``progress`` receives the result of each candidate plan.
 
     Returns:
         The saved run, or None if the failure was never reproduced.
@@ -47,15 +47,15 @@ def shrink_for_real(
             if time.monotonic() > end:
                 return False
             try:
-                kept = carry_out(candidate)
+                result = carry_out(candidate)
             except NeverStarted as error:
-                tell(f"{_size(candidate)}: {str(error).partition(chr(10))[0]}")
+                progress(f"{_size(candidate)}: {str(error).partition(chr(10))[0]}")
                 return False
-            if _alike(kept.outcome, found):
-                best.append(kept)
-                tell(f"{_size(candidate)}: still fails")
+            if _same_failure(result.outcome, found):
+                best.append(result)
+                progress(f"{_size(candidate)}: still fails")
                 return True
-        tell(f"{_size(candidate)}: passed {TRIES} runs")
+        progress(f"{_size(candidate)}: passed {TRIES} runs")
         return False
 
     try:
@@ -75,7 +75,7 @@ def _size(plan: Plan) -> str:
     return f"{faults} in {plan.seconds:g} s, {plan.clients} clients, {len(plan.sizes or ())} flags"
 
 
-def _alike(one: RunResult, other: RunResult) -> bool:
+def _same_failure(one: RunResult, other: RunResult) -> bool:
     """Return whether both runs failed the same checker, or both found diverged members."""
     if one.verdict != "invalid":
         return False

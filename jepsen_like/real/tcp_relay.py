@@ -12,12 +12,12 @@ import trio
 
 from .port_reservation import HOST
 
-__all__ = ["Passage", "Relay", "RelayConnection"]
+__all__ = ["ChunkFilter", "Relay", "RelayConnection"]
 
 #: Called with each chunk of a connection, and whether it goes to the server. False cuts the connection.
-Passage: TypeAlias = Callable[[bytes, bool], Awaitable[bool]]
+ChunkFilter: TypeAlias = Callable[[bytes, bool], Awaitable[bool]]
 
-_ENDED: Final = (OSError, trio.BrokenResourceError, trio.ClosedResourceError)
+_CLOSED_ERRORS: Final = (OSError, trio.BrokenResourceError, trio.ClosedResourceError)
 _RESET: Final = struct.pack("ii", 1, 0)  # SO_LINGER: closing sends a reset
 _BACKLOG: Final = 128
 
@@ -27,12 +27,12 @@ class Relay:
 
     Args:
         port: The server's port.
-        passage: Creates the ``Passage`` for each new connection.
+        passage: Creates the ``ChunkFilter`` for each new connection.
     """
 
-    def __init__(self, port: int, passage: Callable[[], Passage]) -> None:
+    def __init__(self, port: int, chunk_filter: Callable[[], ChunkFilter]) -> None:
         self._server_port = port
-        self._passage = passage
+        self._chunk_filter = chunk_filter
         self._listening = socket.create_server((HOST, 0), backlog=_BACKLOG)
         self._listening.setblocking(False)
         #: The port that clients must dial.
@@ -45,48 +45,48 @@ class Relay:
         await trio.serve_listeners(self._serve, [listener])
 
     async def _serve(self, client: trio.SocketStream) -> None:
-        line = RelayConnection(client, self._passage())
-        self.lines[line] = None
+        connection = RelayConnection(client, self._chunk_filter())
+        self.lines[connection] = None
         try:
-            await line.carry(self._server_port)
+            await connection.run(self._server_port)
         finally:
-            del self.lines[line]
+            del self.lines[connection]
 
 
 class RelayConnection:
     """One relayed connection. The server is dialed after the client's first chunk is allowed through."""
 
-    def __init__(self, client: trio.SocketStream, passage: Passage) -> None:
-        self.passage = passage
+    def __init__(self, client: trio.SocketStream, chunk_filter: ChunkFilter) -> None:
+        self.chunk_filter = chunk_filter
         self._client = client
         self._server: trio.SocketStream | None = None
-        self._halved = False
+        self._half_open = False
 
-    async def carry(self, port: int) -> None:
+    async def run(self, port: int) -> None:
         """Forward data in both directions until one end closes."""
-        with suppress(*_ENDED):
+        with suppress(*_CLOSED_ERRORS):
             async with self._client:
                 first = bytes(await self._client.receive_some())
-                if not first or not await self.passage(first, True):
+                if not first or not await self.chunk_filter(first, True):
                     return
                 self._server = server = await trio.open_tcp_stream(HOST, port)
                 async with server:
                     await server.send_all(first)
                     async with trio.open_nursery() as nursery:
-                        nursery.start_soon(self._pass, self._client, server, True, nursery.cancel_scope)
-                        await self._pass(server, self._client, False, nursery.cancel_scope)
+                        nursery.start_soon(self._forward, self._client, server, True, nursery.cancel_scope)
+                        await self._forward(server, self._client, False, nursery.cancel_scope)
 
-    async def _pass(
-        self, source: trio.SocketStream, target: trio.SocketStream, forth: bool, scope: trio.CancelScope
+    async def _forward(
+        self, source: trio.SocketStream, target: trio.SocketStream, forward: bool, scope: trio.CancelScope
     ) -> None:
-        with suppress(*_ENDED):
+        with suppress(*_CLOSED_ERRORS):
             async for data in source:
-                if not await self.passage(bytes(data), forth):
+                if not await self.chunk_filter(bytes(data), forward):
                     break
                 await target.send_all(data)
-        if self._halved and source.socket.fileno() < 0:
+        if self._half_open and source.socket.fileno() < 0:
             return  # the other end gets a reset when it next sends
-        if self._halved:
+        if self._half_open:
             _reset(source)
         scope.cancel()
 
@@ -96,11 +96,11 @@ class RelayConnection:
             if stream is not None:
                 _reset(stream)
 
-    def halve(self, *, client: bool) -> None:
+    def make_half_open(self, *, client: bool) -> None:
         """Make the connection half-open: reset one end. The other end finds out when it next sends."""
         stream = self._client if client else self._server
         if stream is not None and self._server is not None:
-            self._halved = True
+            self._half_open = True
             _reset(stream)
 
 

@@ -21,18 +21,18 @@ from tercet.net.world import World
 
 from .disk import ProcessDisk
 from .flags import flags_of_fields
-from .network import Machine, ProxyNetwork, Time
+from .network import ProxyNetwork, RealHost, RunClock
 from .port_reservation import HOST
 from .processes import ClusterFailed, NeverStarted, ProcessCluster
 
 __all__ = ["Members", "Processes"]
 
-_ASK_SECONDS: Final = 0.3  # between two status requests
+_STATUS_SECONDS: Final = 0.3  # between two status requests
 _FRESH_SECONDS: Final = 1.5  # how long a status stays valid
 _JOIN_SECONDS: Final = 0.5  # between two attempts to join
 
 
-class Scheduler(Time):
+class Scheduler(RunClock):
     """Calls functions at given times, like ``sim.engine.engine.Engine``."""
 
     def __init__(self, seed: int, nursery: trio.Nursery) -> None:
@@ -61,12 +61,12 @@ class Processes:
         seed: The seed for the links.
     """
 
-    def __init__(self, fleet: ProcessCluster, nursery: trio.Nursery, seed: int) -> None:
+    def __init__(self, processes: ProcessCluster, nursery: trio.Nursery, seed: int) -> None:
         self.engine = Scheduler(seed, nursery)
         self.network = ProxyNetwork(self.engine)
         # never called: there are no crash points
         self.on_crash_point: Callable[[str, str], None] | None = None
-        self.fleet = fleet
+        self.processes = processes
         self._nursery = nursery
         self.retired: dict[str, None] = {}  # removed members, which are not restarted
         self.failures: list[str] = []  # unexpected exits of members
@@ -80,10 +80,10 @@ class Processes:
         return self.engine.now / 1e9
 
     @property
-    def hosts(self) -> dict[str, Machine]:
+    def hosts(self) -> dict[str, RealHost]:
         return self.network.hosts
 
-    def host(self, name: str) -> Machine:
+    def host(self, name: str) -> RealHost:
         return self.network.host(name)
 
     async def sleep(self, seconds: float) -> None:
@@ -104,18 +104,18 @@ class Processes:
         del self._programs[name]
 
     def running(self, name: str) -> bool:
-        return name in self._programs or name in self.fleet.running()
+        return name in self._programs or name in self.processes.running()
 
     def kill(self, name: str) -> bool:
         """Kill a member with SIGKILL, or cancel a program. Return False if it was not running."""
         if name in self._programs:
             self._programs[name].cancel()
             return True
-        if name not in self.fleet.running():
+        if name not in self.processes.running():
             return False
         self._killed[name] = None
-        self.fleet.kill(name)
-        self.fleet.reap(name)
+        self.processes.kill(name)
+        self.processes.reap(name)
         self.host(name).paused = False
         return True
 
@@ -126,35 +126,35 @@ class Processes:
     def restart(self, name: str) -> bool:
         """Restart a member. Return False if it is running, was removed, or is out of service."""
         host = self.host(name)
-        if name in self.fleet.running() or name in self.retired or not host.in_service:
+        if name in self.processes.running() or name in self.retired or not host.in_service:
             return False
-        self.see_end(name)
-        self.begin_anew(name)
+        self.check_exit(name)
+        self.force_start(name)
         return True
 
-    def begin_anew(self, name: str, flags: Sequence[str] = ()) -> None:
+    def force_start(self, name: str, flags: Sequence[str] = ()) -> None:
         """Start a stopped member unconditionally."""
         self._killed.pop(name, None)
         self.host(name).disk.failed = False
-        self.fleet.restart(name, flags)
+        self.processes.restart(name, flags)
 
-    def see_end(self, name: str) -> None:
+    def check_exit(self, name: str) -> None:
         """Record a failure if a member has exited without being killed and without a disk fault."""
-        if name in self.fleet.running() or name in self._killed or self.host(name).disk.failed:
+        if name in self.processes.running() or name in self._killed or self.host(name).disk.failed:
             return
         self._killed[name] = None
-        last = self.fleet.tail(name).rpartition("\n")[2]
+        last = self.processes.tail(name).rpartition("\n")[2]
         self.failures.append(f"{name} exited at {self.now:.3f} s or earlier: {last[:500]}")
 
     def pause(self, name: str) -> None:
         self.host(name).paused = True
-        self.fleet.kill(name, signal.SIGSTOP)
+        self.processes.kill(name, signal.SIGSTOP)
 
     def resume(self, name: str) -> None:
         """Resume a paused member. Does nothing if it was killed in the meantime."""
         if self.host(name).paused:
             self.host(name).paused = False
-            self.fleet.kill(name, signal.SIGCONT)
+            self.processes.kill(name, signal.SIGCONT)
 
 
 class MemberStatus(msgspec.Struct, frozen=True):
@@ -172,9 +172,14 @@ class Members:
         kept: The minimum number of entries that a leader retains in its log.
     """
 
-    def __init__(self, world: Processes, nursery: trio.Nursery, kept: int) -> None:
-        self._world, self._fleet, self._nursery, self._kept = world, world.fleet, nursery, kept
-        self.names = self._fleet.names
+    def __init__(self, world: Processes, nursery: trio.Nursery, retained: int) -> None:
+        self._world, self._processes, self._nursery, self._retained = (
+            world,
+            world.processes,
+            nursery,
+            retained,
+        )
+        self.names = self._processes.names
         self.states: dict[str, MemberStatus] = {}
         self.nodes: dict[str, int] = {}  # the process ID of each member that has responded
         self.version = ""  # as reported by the members
@@ -183,32 +188,32 @@ class Members:
         self.options_of: dict[str, Mapping[str, object]] = {}
         self._client_ports: dict[str, int] = {}
         #: Each member's advertised peer port: the current one, and the one after its next move.
-        self._doors: dict[str, tuple[int, int]] = {}
+        self._peer_ports: dict[str, tuple[int, int]] = {}
         for name in self.names:
             self._connect(name)
 
     async def start(self) -> None:
         """Start every member and wait until all serve. Raise ``NeverStarted`` if one does not."""
         for name in self.names:
-            self._fleet.start(name, self.names)
+            self._processes.start(name, self.names)
         for name in self.names:
             try:
-                await self._fleet.healthy(name)
+                await self._processes.healthy(name)
             except ClusterFailed as error:
-                program = shlex.join(self._fleet.program)
+                program = shlex.join(self._processes.program)
                 raise NeverStarted(
                     f"{program} failed to serve in a cluster of {len(self.names)} before any fault was "
                     f"injected. It must accept etcd's flags. {error}"
                 ) from error
 
     def _connect(self, name: str) -> None:
-        network, port = self._world.network, self._fleet.peer_ports[name]
-        here, there = network.before_peers(name, port), network.before_peers(name, port)
-        clients = network.before_clients(name, self._fleet.client_ports[name])
-        self._doors[name] = here.port, there.port
-        self._fleet.advertised[name], self._client_ports[name] = here.port, clients.port
-        self._world.host(name).disk = ProcessDisk(self._fleet, name)
-        for function in (here.run, there.run, clients.run, lambda: self._ask(name)):
+        network, port = self._world.network, self._processes.peer_ports[name]
+        current, alternate = network.peer_relay(name, port), network.peer_relay(name, port)
+        clients = network.client_relay(name, self._processes.client_ports[name])
+        self._peer_ports[name] = current.port, alternate.port
+        self._processes.advertised[name], self._client_ports[name] = current.port, clients.port
+        self._world.host(name).disk = ProcessDisk(self._processes, name)
+        for function in (current.run, alternate.run, clients.run, lambda: self._poll_status(name)):
             self._nursery.start_soon(function)
 
     # Addresses.
@@ -227,39 +232,39 @@ class Members:
 
         With ``moved``, return the URL after its next move.
         """
-        if name not in self._fleet.names:
-            self._fleet.add(name)
+        if name not in self._processes.names:
+            self._processes.add(name)
             self._connect(name)
-        return f"http://{HOST}:{self._doors[name][moved]}"
+        return f"http://{HOST}:{self._peer_ports[name][moved]}"
 
     def move(self, name: str) -> None:
         """Switch a member to its other peer URL after a MemberUpdate. Both URLs keep working."""
-        self._doors[name] = self._doors[name][::-1]
-        self._fleet.advertised[name] = self._doors[name][0]
+        self._peer_ports[name] = self._peer_ports[name][::-1]
+        self._processes.advertised[name] = self._peer_ports[name][0]
 
     def host_at(self, url: str) -> str:
         """Return the member that has or had this peer URL."""
         port = int(url.rpartition(":")[2])
-        return next((name for name, doors in self._doors.items() if port in doors), url)
+        return next((name for name, ports in self._peer_ports.items() if port in ports), url)
 
     # Membership.
 
     def start_one(self, name: str) -> None:
         """Start a stopped member with its own options."""
-        self._world.begin_anew(name, flags_of_fields(self.options_of.get(name, {}), self._fleet.program))
+        self._world.force_start(name, flags_of_fields(self.options_of.get(name, {}), self._processes.program))
 
-    def join(self, name: str, beside: Sequence[str]) -> None:
+    def join(self, name: str, peers: Sequence[str]) -> None:
         """Start a new member after a client has added it to the cluster."""
         self.names = (*self.names, name)
         self._world.retired.pop(name, None)
         self.states.pop(name, None)
-        self._fleet.start(name, (*(other for other in beside if other != name), name), existing=True)
-        self._nursery.start_soon(self._see_it_join, name)
+        self._processes.start(name, (*(other for other in peers if other != name), name), existing=True)
+        self._nursery.start_soon(self._restart_until_joined, name)
 
-    async def _see_it_join(self, name: str) -> None:
+    async def _restart_until_joined(self, name: str) -> None:
         """Restart a joining member until it responds. It exits if its peers do not know of it yet."""
         while name in self.names and name not in self.states:
-            if name not in self._fleet.running():
+            if name not in self._processes.running():
                 self.start_one(name)
             await trio.sleep(_JOIN_SECONDS)
 
@@ -271,26 +276,28 @@ class Members:
     def leader(self) -> str | None:
         """Return the member that recently reported leadership in the highest term, or None."""
         late = trio.current_time() - _FRESH_SECONDS
-        found = [(seen.term, name) for name, seen in self.states.items() if seen.term and seen.when > late]
+        found = [
+            (status.term, name) for name, status in self.states.items() if status.term and status.when > late
+        ]
         return max(found)[1] if found else None
 
     def left_behind(self, name: str) -> bool:
         """Return whether the leader may have compacted log entries that the member lacks."""
-        leader, seen = self.leader(), self.states.get(name)
-        if leader is None or seen is None:
+        leader, status = self.leader(), self.states.get(name)
+        if leader is None or status is None:
             return False
-        return self.states[leader].persisted_index - seen.persisted_index > self._kept
+        return self.states[leader].persisted_index - status.persisted_index > self._retained
 
-    async def _ask(self, name: str) -> None:
+    async def _poll_status(self, name: str) -> None:
         """Poll a member's status until cancelled, bypassing its relay."""
         while True:
-            if name in self._fleet.running():
-                async with self._fleet.client(name, 1.0) as client:
-                    await self._listen(name, client)
-            await trio.sleep(_ASK_SECONDS)
+            if name in self._processes.running():
+                async with self._processes.client(name, 1.0) as client:
+                    await self._poll_while_reachable(name, client)
+            await trio.sleep(_STATUS_SECONDS)
 
-    async def _listen(self, name: str, client: RpcClient) -> None:
-        while name in self._fleet.running():
+    async def _poll_while_reachable(self, name: str, client: RpcClient) -> None:
+        while name in self._processes.running():
             try:
                 status = await client.status(timeout=1)
             except TercetError:
@@ -299,5 +306,5 @@ class Members:
             leads = status.leader == status.header.member_id
             term = status.raft_term if leads else 0
             self.states[name] = MemberStatus(status.raft_applied_index, term, trio.current_time())
-            self.nodes[name] = self._fleet.pid(name)
-            await trio.sleep(_ASK_SECONDS)
+            self.nodes[name] = self._processes.pid(name)
+            await trio.sleep(_STATUS_SECONDS)

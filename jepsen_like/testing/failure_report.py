@@ -7,23 +7,26 @@ from tercet.sim.testbed.world import TimelineEvent
 
 from .runs import SimulationResult
 
-__all__ = ["tell"]
+__all__ = ["format_failure"]
 
-_MOST_LINES = 40
+_TIMELINE_LINES_MAX = 40
 
 
-def tell(ran: SimulationResult, commands: list[str], found: SimulationResult) -> str:
+def format_failure(result: SimulationResult, commands: list[str], found: SimulationResult) -> str:
     """Return the note that is added to the error: the faults, the timeline and the replay commands.
 
     Args:
         commands: The commands that reproduce the run.
-        found: The first run of the same plan. If ``ran`` differs from it, the test is nondeterministic.
+        found: The first run of the same plan. If ``result`` differs from it, the test is nondeterministic.
     """
-    lines = ["", f"Fails {_faults(ran)}"]
-    lines += [f"  {line.strip()}" for line in describe_schedule(ran.plan.schedule)]
-    if ran.happenings:
-        lines += ["Timeline, in virtual seconds since the test started:", *_happenings(ran.happenings)]
-    if (found.digest, found.seconds, found.happenings) != (ran.digest, ran.seconds, ran.happenings):
+    lines = ["", f"Fails {_faults(result)}"]
+    lines += [f"  {line.strip()}" for line in describe_schedule(result.plan.schedule)]
+    if result.happenings:
+        lines += [
+            "Timeline, in virtual seconds since the test started:",
+            *_format_timeline(result.happenings),
+        ]
+    if (found.digest, found.seconds, found.happenings) != (result.digest, result.seconds, result.happenings):
         lines += [
             "The test is nondeterministic: the same plan produced a different run.",
             "Check for state shared between runs, set iteration order, or use of id().",
@@ -31,19 +34,19 @@ def tell(ran: SimulationResult, commands: list[str], found: SimulationResult) ->
     return "\n".join([*lines, "To reproduce:", *(f"  {command}" for command in commands)])
 
 
-def _faults(ran: SimulationResult) -> str:
-    if not ran.plan.schedule:
+def _faults(result: SimulationResult) -> str:
+    if not result.plan.schedule:
         return "without any injected fault."
     return (
         "with 1 injected fault:"
-        if len(ran.plan.schedule) == 1
-        else f"with {len(ran.plan.schedule)} injected faults:"
+        if len(result.plan.schedule) == 1
+        else f"with {len(result.plan.schedule)} injected faults:"
     )
 
 
-def _happenings(happenings: list[TimelineEvent]) -> list[str]:
-    left_out = len(happenings) - _MOST_LINES
-    last = happenings[max(0, left_out) :]
+def _format_timeline(timeline: list[TimelineEvent]) -> list[str]:
+    omitted = len(timeline) - _TIMELINE_LINES_MAX
+    last = timeline[max(0, omitted) :]
     width = max((len(line.host) for line in last), default=0)
-    told = [f"  {line.at:9.3f}  {line.host:<{width}}  {line.text}" for line in last]
-    return [f"  ... {left_out} earlier lines omitted", *told] if left_out > 0 else told
+    lines = [f"  {line.at:9.3f}  {line.host:<{width}}  {line.text}" for line in last]
+    return [f"  ... {omitted} earlier lines omitted", *lines] if omitted > 0 else lines

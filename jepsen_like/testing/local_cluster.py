@@ -14,17 +14,17 @@ from tempfile import TemporaryDirectory
 from types import TracebackType
 
 from tercet.core.errors import TercetError
-from tercet.core.suggest import no_such
+from tercet.core.suggest import unknown_name_message
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.sim.testbed.fault_handle import FaultHandle
 
-from ..real.network import ProxyNetwork, Time
+from ..real.network import ProxyNetwork, RunClock
 from ..real.processes import ClusterFailed, ProcessCluster
 from .trio_thread import TrioThread
 
 __all__ = ["LocalCluster", "SpareCluster"]
 
-_EVERYTHING = b"\0"
+_ALL_KEYS = b"\0"
 
 
 class LocalCluster:
@@ -51,25 +51,25 @@ class LocalCluster:
         self.members = tuple(f"n{number + 1}" for number in range(members))
         self._flags, self._program = tuple(flags), tuple(program)
         self._stack = ExitStack()
-        self._fleet: ProcessCluster
+        self._processes: ProcessCluster
         self._loop: TrioThread
-        self._wires = ProxyNetwork(Time())
-        self._broken: list[FaultHandle] = []
+        self._network = ProxyNetwork(RunClock())
+        self._faults: list[FaultHandle] = []
         self._killed: dict[str, None] = {}
 
     def __enter__(self) -> LocalCluster:
         with ExitStack() as stack:
-            folder = Path(stack.enter_context(TemporaryDirectory(prefix="tercet-")))
+            directory = Path(stack.enter_context(TemporaryDirectory(prefix="tercet-")))
             self._loop = stack.enter_context(TrioThread())
-            self._fleet = stack.enter_context(
-                ProcessCluster(folder, len(self.members), self._flags, self._program)
+            self._processes = stack.enter_context(
+                ProcessCluster(directory, len(self.members), self._flags, self._program)
             )
             for name in self.members:
-                relay = self._wires.before_peers(name, self._fleet.peer_ports[name])
-                self._fleet.advertised[name] = relay.port
-                self._loop.leave(relay.run)
+                relay = self._network.peer_relay(name, self._processes.peer_ports[name])
+                self._processes.advertised[name] = relay.port
+                self._loop.start_soon(relay.run)
             for name in self.members:
-                self._fleet.start(name, self.members)
+                self._processes.start(name, self.members)
             self._wait_for(self.members)
             self._stack = stack.pop_all()
         return self
@@ -88,20 +88,20 @@ class LocalCluster:
     @property
     def endpoints(self) -> str:
         """The client URLs of all members, separated by commas as in ``ETCDCTL_ENDPOINTS``."""
-        return ",".join(self._fleet.urls)
+        return ",".join(self._processes.urls)
 
     def endpoint(self, member: str) -> str:
         """Return the client URL of one member."""
-        return self._fleet.url(self._known(member))
+        return self._processes.url(self._check_member(member))
 
     @property
     def leader(self) -> str:
         """The name of the current leader. Waits up to 20 s for one to be elected."""
-        return self._loop.call(self._fleet.leader)
+        return self._loop.call(self._processes.leader)
 
     def log(self, member: str) -> str:
         """Return the last lines of a member's log."""
-        return self._fleet.tail(self._known(member))
+        return self._processes.tail(self._check_member(member))
 
     # Faults.
 
@@ -111,27 +111,30 @@ class LocalCluster:
         Returns:
             A handle that heals the partition.
         """
-        near, far = [self._known(member)], [self._known(name) for name in others or self.members]
-        links = self._wires.links(near, far) + self._wires.links(far, near)
+        near, far = (
+            [self._check_member(member)],
+            [self._check_member(name) for name in others or self.members],
+        )
+        links = self._network.links(near, far) + self._network.links(far, near)
 
         def cut(times: int) -> None:
             for link in links:
                 link.cut += times
 
         cut(1)
-        return self._breakage(lambda: cut(-1))
+        return self._add_fault(lambda: cut(-1))
 
     def pause(self, member: str) -> FaultHandle:
         """Suspend a member's process with SIGSTOP. Healing the returned handle resumes it."""
-        self._fleet.kill(self._known(member), signal.SIGSTOP)
-        return self._breakage(lambda: self._fleet.kill(member, signal.SIGCONT))
+        self._processes.kill(self._check_member(member), signal.SIGSTOP)
+        return self._add_fault(lambda: self._processes.kill(member, signal.SIGCONT))
 
     def crash(self, member: str) -> FaultHandle:
         """Kill a member with SIGKILL. Healing the returned handle restarts it and waits until it serves."""
-        self._killed[self._known(member)] = None
-        self._fleet.kill(member)
-        self._loop.call(self._fleet.ended, member)
-        return self._breakage(lambda: self._restart(member))
+        self._killed[self._check_member(member)] = None
+        self._processes.kill(member)
+        self._loop.call(self._processes.wait_exited, member)
+        return self._add_fault(lambda: self._restart(member))
 
     def heal(self) -> None:
         """Heal all faults, and wait until every member serves requests.
@@ -140,9 +143,9 @@ class LocalCluster:
             ClusterFailed: A member does not serve, or exited unexpectedly. The message includes the end of
                 its log.
         """
-        for breakage in reversed(self._broken):
-            breakage.heal()
-        self._broken.clear()
+        for fault in reversed(self._faults):
+            fault.heal()
+        self._faults.clear()
         self._wait_for(self.members)
 
     # Reuse between tests.
@@ -157,18 +160,18 @@ class LocalCluster:
             ClusterFailed: A member exited unexpectedly, does not serve, or has diverged.
         """
         self.heal()
-        self._loop.call(self._fleet.agree)
-        return self._loop.call(self._cleared)
+        self._loop.call(self._processes.wait_converged)
+        return self._loop.call(self._try_clear)
 
-    async def _cleared(self) -> bool:
+    async def _try_clear(self) -> bool:
         try:
             return await self._clear()
         except TercetError:
             return False
 
     async def _clear(self) -> bool:
-        async with self._fleet.client() as client:
-            await client.delete(_EVERYTHING, range_end=_EVERYTHING)
+        async with self._processes.client() as client:
+            await client.delete(_ALL_KEYS, range_end=_ALL_KEYS)
             leases = rpc.LeaseLeasesRequest(), rpc.LeaseLeasesResponse.FromString
             for lease in (await client.call("/etcdserverpb.Lease/LeaseLeases", *leases)).leases:
                 revoke = rpc.LeaseRevokeRequest(ID=lease.ID), rpc.LeaseRevokeResponse.FromString
@@ -178,25 +181,25 @@ class LocalCluster:
 
     # Internals.
 
-    def _known(self, member: str) -> str:
+    def _check_member(self, member: str) -> str:
         if member not in self.members:
-            raise ValueError(no_such("member", member, self.members))
+            raise ValueError(unknown_name_message("member", member, self.members))
         return member
 
-    def _breakage(self, mend: Callable[[], object]) -> FaultHandle:
-        self._broken.append(FaultHandle(mend))
-        return self._broken[-1]
+    def _add_fault(self, heal: Callable[[], object]) -> FaultHandle:
+        self._faults.append(FaultHandle(heal))
+        return self._faults[-1]
 
     def _restart(self, member: str) -> None:
-        self._fleet.start(member, self.members)
+        self._processes.start(member, self.members)
         del self._killed[member]
         self._wait_for([member])
 
     def _wait_for(self, members: Sequence[str]) -> None:
         for name in members:
-            if name not in self._fleet.running():
-                raise ClusterFailed(f"{name} exited unexpectedly:\n{self._fleet.tail(name)}")
-            self._loop.call(self._fleet.healthy, name)
+            if name not in self._processes.running():
+                raise ClusterFailed(f"{name} exited unexpectedly:\n{self._processes.tail(name)}")
+            self._loop.call(self._processes.healthy, name)
 
 
 class SpareCluster:

@@ -11,7 +11,7 @@ import re
 
 import msgspec
 
-from tercet.core.suggest import no_such
+from tercet.core.suggest import unknown_name_message
 from tercet.sim.faults.catalog import KINDS, Fault, Schedule
 
 __all__ = ["TestPlan", "read_plan"]
@@ -31,10 +31,10 @@ class TestPlan(msgspec.Struct, frozen=True):
     pct: bool = False
 
     def __str__(self) -> str:
-        return ",".join([str(self.seed), *(["pct"] * self.pct), *map(_written, self.schedule)])
+        return ",".join([str(self.seed), *(["pct"] * self.pct), *map(_format_fault, self.schedule)])
 
 
-def _written(fault: Fault) -> str:
+def _format_fault(fault: Fault) -> str:
     duration = f"+{fault.duration}" if fault.duration else ""
     targets = f":{'/'.join(fault.targets)}" if fault.targets else ""
     amount = f"={fault.amount}" if fault.amount else ""
@@ -51,15 +51,15 @@ def read_plan(text: str) -> TestPlan:
     if not seed.isdecimal():
         raise ValueError(f"a plan must start with a seed, as in 7,pause@120+400:c1; got {seed!r}")
     pct = parts[:1] == ["pct"]
-    return TestPlan(int(seed), tuple(sorted(map(_read, parts[pct:]))), pct)
+    return TestPlan(int(seed), tuple(sorted(map(_parse_fault, parts[pct:]))), pct)
 
 
-def _read(text: str) -> Fault:
+def _parse_fault(text: str) -> Fault:
     found = _FAULT.fullmatch(text)
     if found is None:
         raise ValueError(f"expected KIND@BEGIN+DURATION:HOSTS=AMOUNT with times in ms, got {text!r}")
     if found["kind"] not in KINDS:
-        raise ValueError(no_such("fault", found["kind"], KINDS))
+        raise ValueError(unknown_name_message("fault", found["kind"], KINDS))
     targets = tuple(found["targets"].split("/")) if found["targets"] else ()
     duration, amount = int(found["duration"] or 0), int(found["amount"] or 0)
     return Fault(int(found["at"]), found["kind"], duration, targets, amount)

@@ -16,11 +16,11 @@ from .plan import TestPlan
 
 __tracebackhide__ = True  # pytest shows only the test's frames
 
-__all__ = ["NotAwaited", "Setup", "SimulatedTest", "SimulationResult", "carry_out"]
+__all__ = ["NotAwaited", "Setup", "SimulatedTest", "SimulationResult", "run_test"]
 
 SimulatedTest: TypeAlias = Callable[[SimulatedWorld], Awaitable[object]]
 
-_FORGOTTEN = "coroutine .* was never awaited"
+_NEVER_AWAITED = "coroutine .* was never awaited"
 
 
 class Setup(msgspec.Struct, frozen=True, kw_only=True):
@@ -47,20 +47,20 @@ class NotAwaited(AssertionError):
     """The test called an async function without awaiting it, so the call had no effect."""
 
 
-def _forgotten(caught: list[warnings.WarningMessage]) -> NotAwaited | None:
+def _find_unawaited(caught: list[warnings.WarningMessage]) -> NotAwaited | None:
     """Return an error for the first coroutine that was never awaited. Re-emit all other warnings."""
     found = None
     for warning in caught:
         text = str(warning.message)
-        if re.match(_FORGOTTEN, text):
-            place = f"{warning.filename}:{warning.lineno}"
-            found = found or NotAwaited(f"{text}: add `await` at {place}")
+        if re.match(_NEVER_AWAITED, text):
+            location = f"{warning.filename}:{warning.lineno}"
+            found = found or NotAwaited(f"{text}: add `await` at {location}")
         else:
             warnings.warn_explicit(warning.message, warning.category, warning.filename, warning.lineno)
     return found
 
 
-def carry_out(
+def run_test(
     test: SimulatedTest, setup: Setup, plan: TestPlan, trace: Callable[[bytes], None] | None = None
 ) -> SimulationResult:
     """Run the test once. For a deterministic test, the result depends only on ``plan``.
@@ -79,14 +79,14 @@ def carry_out(
     )
     error: BaseException | None = None
     with warnings.catch_warnings(record=True) as caught:
-        warnings.filterwarnings("always", message=_FORGOTTEN, category=RuntimeWarning)
+        warnings.filterwarnings("always", message=_NEVER_AWAITED, category=RuntimeWarning)
         try:
             world.run(test)
         except (KeyboardInterrupt, SystemExit):
             raise
         except BaseException as raised:  # pytest.fail raises a BaseException
             error = raised
-    error = error or _forgotten(caught)
+    error = error or _find_unawaited(caught)
     return SimulationResult(
         plan=plan,
         error=error,

@@ -21,21 +21,21 @@ from hypothesis import is_hypothesis_test
 
 from tercet.core.errors import TercetError
 from tercet.core.statemachine.declare import StateMachine
-from tercet.core.suggest import no_such
+from tercet.core.suggest import unknown_name_message
 from tercet.sim.faults.catalog import LEADER
 
-from .failure_report import tell
+from .failure_report import format_failure
 from .plan import TestPlan, read_plan
-from .runs import Setup, SimulationResult, carry_out
-from .search import by_hypothesis, by_seeds, faults_for, for_simulations
+from .runs import Setup, SimulationResult, run_test
+from .search import faults_for, for_simulations, search_seeds, search_with_hypothesis
 
 __tracebackhide__ = True  # pytest shows only the test's frames
 
-__all__ = ["Simulation", "make_known", "simulate"]
+__all__ = ["Simulation", "register_with_hypothesis", "simulate"]
 
-_SEEDS_OF_EXAMPLE = range(2)
-_ON_PURPOSE = (TercetError, trio.TooSlowError, trio.BrokenResourceError, trio.ClosedResourceError)
-_INNER = ("tercet.", "trio.", "outcome.", "contextlib")
+_SEEDS_PER_EXAMPLE = range(2)
+_EXPECTED_ERRORS = (TercetError, trio.TooSlowError, trio.BrokenResourceError, trio.ClosedResourceError)
+_INTERNAL_MODULES = ("tercet.", "trio.", "outcome.", "contextlib")
 
 AsyncTest: TypeAlias = Callable[..., Awaitable[object]]
 
@@ -110,7 +110,7 @@ class Simulation:
 
     def run(self, test: AsyncTest, settings: hypothesis.settings) -> None:
         """Search for a failure and raise its error, with the failure report as the last note."""
-        play = partial(carry_out, test, self.setup)
+        play = partial(run_test, test, self.setup)
         found = self._find(play, settings)
         if found is None:
             return
@@ -119,8 +119,8 @@ class Simulation:
         shown = found if is_one_of_many else play(found.plan, trace=trace.append)
         error = shown.error or found.error
         assert error is not None
-        error.add_note(tell(shown, self._commands(shown.plan, trace), found))
-        raise error.with_traceback(_own_part(error))
+        error.add_note(format_failure(shown, self._commands(shown.plan, trace), found))
+        raise error.with_traceback(_trim_traceback(error))
 
     def _commands(self, plan: TestPlan, trace: list[bytes]) -> list[str]:
         """Return the commands that replay the failure and, if there is a trace, open it in the player."""
@@ -136,45 +136,47 @@ class Simulation:
         self, play: Callable[[TestPlan], SimulationResult], settings: hypothesis.settings
     ) -> SimulationResult | None:
         if self.replay is not None:
-            ran = play(read_plan(self.replay))
-            if ran.error is not None:
-                return ran
-            _refuse_strangers(ran)
+            result = play(read_plan(self.replay))
+            if result.error is not None:
+                return result
+            _check_fault_targets(result)
             return None
-        calm = play(TestPlan())
-        if calm.error is not None:
-            return calm
+        baseline = play(TestPlan())
+        if baseline.error is not None:
+            return baseline
         if self.seeds is not None or hypothesis.currently_in_test_context():
-            return by_seeds(play, calm, self.kinds, _SEEDS_OF_EXAMPLE if self.seeds is None else self.seeds)
-        return by_hypothesis(play, calm, self.kinds, self.setup.members, settings)
+            return search_seeds(
+                play, baseline, self.kinds, _SEEDS_PER_EXAMPLE if self.seeds is None else self.seeds
+            )
+        return search_with_hypothesis(play, baseline, self.kinds, self.setup.members, settings)
 
 
-def _refuse_strangers(ran: SimulationResult) -> None:
+def _check_fault_targets(result: SimulationResult) -> None:
     """Reject a plan with an unknown host. Its fault would do nothing, and the test would appear fixed."""
-    there = {LEADER, *ran.hosts}
-    for fault in ran.plan.schedule:
-        if unknown := [name for name in fault.targets if name not in there]:
-            raise ValueError(f"{fault.kind}: {no_such('host', unknown[0], ran.hosts)}")
+    known = {LEADER, *result.hosts}
+    for fault in result.plan.schedule:
+        if unknown := [name for name in fault.targets if name not in known]:
+            raise ValueError(f"{fault.kind}: {unknown_name_message('host', unknown[0], result.hosts)}")
 
 
-def _own_part(error: BaseException) -> TracebackType | None:
+def _trim_traceback(error: BaseException) -> TracebackType | None:
     """Return the traceback from the test's first frame on. For expected errors, end it at its last frame."""
     frames = []
     trace = error.__traceback__
     while trace is not None:
         frames.append(trace)
         trace = trace.tb_next
-    own = [frame for frame in frames if not _is_inner(frame)]
-    if not own:
+    user_frames = [frame for frame in frames if not _is_internal_frame(frame)]
+    if not user_frames:
         return error.__traceback__
-    if isinstance(error, _ON_PURPOSE):
-        own[-1].tb_next = None
+    if isinstance(error, _EXPECTED_ERRORS):
+        user_frames[-1].tb_next = None
         error.__suppress_context__ |= isinstance(error.__context__, trio.Cancelled)
-    return own[0]
+    return user_frames[0]
 
 
-def _is_inner(trace: TracebackType) -> bool:
-    return str(trace.tb_frame.f_globals.get("__name__")).startswith(_INNER)
+def _is_internal_frame(trace: TracebackType) -> bool:
+    return str(trace.tb_frame.f_globals.get("__name__")).startswith(_INTERNAL_MODULES)
 
 
 def _wrapped(test: AsyncTest, simulation: Simulation) -> Callable[..., None]:
@@ -191,8 +193,8 @@ def _wrapped(test: AsyncTest, simulation: Simulation) -> Callable[..., None]:
         simulation.run(once, settings)
 
     # pytest shows the outermost function's source, so point that at the test.
-    place = {"co_filename": test.__code__.co_filename, "co_firstlineno": test.__code__.co_firstlineno}
-    run.__code__ = run.__code__.replace(**place)  # type: ignore[attr-defined]
+    location = {"co_filename": test.__code__.co_filename, "co_firstlineno": test.__code__.co_firstlineno}
+    run.__code__ = run.__code__.replace(**location)  # type: ignore[attr-defined]
     signature = inspect.signature(test)
     if "world" not in signature.parameters:
         raise TypeError(f"{test.__qualname__} must have a parameter named world")
@@ -202,14 +204,14 @@ def _wrapped(test: AsyncTest, simulation: Simulation) -> Callable[..., None]:
     return run
 
 
-def make_known(test: Any) -> None:
+def register_with_hypothesis(test: Any) -> None:
     """Mark a simulated test as a Hypothesis test, or adjust its settings if it already uses ``@given``.
 
     This must run after decoration; otherwise Hypothesis would reject the user's ``@given`` as a duplicate.
     """
     if is_hypothesis_test(test):
-        own = test._hypothesis_internal_use_settings
-        test._hypothesis_internal_use_settings = for_simulations(own)
+        user_settings = test._hypothesis_internal_use_settings
+        test._hypothesis_internal_use_settings = for_simulations(user_settings)
     else:
         test.is_hypothesis_test = True
         test.hypothesis = SimpleNamespace(inner_test=test)

@@ -43,15 +43,17 @@ class TrioThread:
     def call(self, function: Callable[..., Awaitable[T]], *args: Any) -> T:
         """Run ``await function(*args)`` on the loop, and block until it returns or raises."""
         done: Future[T] = Future()
-        self._token.run_sync_soon(self._nursery.start_soon, _carry, done, function, args)
+        self._token.run_sync_soon(self._nursery.start_soon, _run_into_future, done, function, args)
         return done.result()
 
-    def leave(self, function: Callable[[], Awaitable[object]]) -> None:
+    def start_soon(self, function: Callable[[], Awaitable[object]]) -> None:
         """Start a background task that runs until the loop ends."""
         self._token.run_sync_soon(self._nursery.start_soon, function)
 
 
-async def _carry(done: Future[T], function: Callable[..., Awaitable[T]], args: tuple[Any, ...]) -> None:
+async def _run_into_future(
+    done: Future[T], function: Callable[..., Awaitable[T]], args: tuple[Any, ...]
+) -> None:
     try:
         done.set_result(await function(*args))
     except Exception as error:

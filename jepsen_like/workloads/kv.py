@@ -1,6 +1,6 @@
 """The key-value workload: clients issue concurrent reads and writes with unique values.
 
-A ``WorkloadSpec`` gives the weight of each operation kind. Campaigns choose from the specs in ``PROFILES``,
+A ``WorkloadSpec`` gives the weight of each operation kind. Campaigns choose from the specs in ``WORKLOADS``,
 and ``generator`` builds the requests. Some clients also keep watches open. Their events are checked and serve
 as evidence for operations whose responses were lost.
 """
@@ -17,30 +17,30 @@ import trio
 
 from tercet.core import rpc_errors
 from tercet.core.statemachine.definition import definition_of
-from tercet.sim.faults.operator import USER, logged_in
+from tercet.sim.faults.operator import USER, with_login
 
 from ..history.format import Header, History, Operation, Response
-from .admin import keep_up
+from .admin import run_maintenance
 from .clients.gateway import GatewayClient
 from .clients.operations import perform
-from .features.registry import options_for, receive_features, upgrade_for
-from .generator import DRAWS, PREFIX, PREFIX_END, ClientView
+from .features.registry import options_for, run_features, upgrade_for
+from .generator import GENERATORS, PREFIX, PREFIX_END, ClientView
 from .leases import hold_leases
-from .quota_recovery import make_room
+from .quota_recovery import recover_from_quota
 from .recorder import Recorder
-from .registers import Registers, use_registers
-from .v2 import use_v2
+from .registers import Registers, run_registers
+from .v2 import run_v2
 from .watch import WatchClient
 
 if TYPE_CHECKING:
     from tercet.net.client.rpc import RpcClient
     from tercet.sim.run import ClientContext
 
-__all__ = ["PROFILES", "Workload", "WorkloadSpec", "is_limited"]
+__all__ = ["WORKLOADS", "Workload", "WorkloadSpec", "is_limited"]
 
 CHECKPOINT_SECONDS: Final = 0.5
-_PAUSES: Final = 0.5  # fraction of bursts that are followed by a pause
-_REFUSED_SECONDS: Final = 0.1  # backoff after a failed operation
+_PAUSE_FRACTION: Final = 0.5  # fraction of bursts that are followed by a pause
+_BACKOFF_SECONDS: Final = 0.1  # backoff after a failed operation
 
 
 class WorkloadSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -68,7 +68,7 @@ class WorkloadSpec(msgspec.Struct, frozen=True, kw_only=True):
     scenarios: tuple[str, ...] = ()  # the ``scenarios.SCENARIOS`` that exercise it best
 
 
-PROFILES: Final[Mapping[str, WorkloadSpec]] = MappingProxyType(
+WORKLOADS: Final[Mapping[str, WorkloadSpec]] = MappingProxyType(
     {
         "mix": WorkloadSpec(
             weights={
@@ -114,7 +114,7 @@ PROFILES: Final[Mapping[str, WorkloadSpec]] = MappingProxyType(
 
 def is_limited(profile: str) -> bool:
     """Return whether the workload uses only the API subset that Kubernetes needs."""
-    return profile in PROFILES and PROFILES[profile].limited
+    return profile in WORKLOADS and WORKLOADS[profile].limited
 
 
 class Workload:
@@ -150,97 +150,97 @@ class Workload:
     @property
     def operations(self) -> int:
         """The number of operations invoked so far."""
-        return self.recorder.asked
+        return self.recorder.invoked
 
     def history(self) -> History:
         """Return the recorded history."""
         return self.recorder.history()
 
-    async def client(self, setting: ClientContext) -> None:
-        """Run one client until ``setting.stop``, and finish its in-flight operation."""
-        self.recorder.tries_again = setting.tries_again
+    async def client(self, context: ClientContext) -> None:
+        """Run one client until ``context.stop``, and finish its in-flight operation."""
+        self.recorder.tries_again = context.should_retry
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(receive_features, self.recorder.header.features, self.recorder, setting)
-            await self._own_calls(setting)
+            nursery.start_soon(run_features, self.recorder.header.features, self.recorder, context)
+            await self._run_main(context)
 
-    async def _own_calls(self, setting: ClientContext) -> None:
+    async def _run_main(self, context: ClientContext) -> None:
         if self.profile.v2:
-            watches = setting.number < self.profile.watchers
+            watches = context.number < self.profile.watchers
             pause_ms = self.profile.pause_ms
-            await use_v2(self.recorder, setting, keys=self.profile.keys, pause_ms=pause_ms, watches=watches)
+            await run_v2(self.recorder, context, keys=self.profile.keys, pause_ms=pause_ms, watches=watches)
             return
         async with (
-            setting.client(request_timeout=self.profile.request_seconds, login=USER) as client,
-            self._listener(setting) as listener,
-            trio.open_nursery() as beside,
+            context.client(request_timeout=self.profile.request_seconds, login=USER) as client,
+            self._watch_client(context) as listener,
+            trio.open_nursery() as background,
         ):
-            beside.start_soon(self._notice_healing, setting)
-            follower = None
-            if setting.number < self.profile.watchers:
+            background.start_soon(self._record_healing, context)
+            watcher = None
+            if context.number < self.profile.watchers:
                 span = (PREFIX, PREFIX_END)
-                follower = WatchClient(listener, self.recorder, setting, span, scribe=setting.number == 0)
-                follower.limited = self.profile.limited
-                beside.start_soon(follower.follow)
+                watcher = WatchClient(listener, self.recorder, context, span, scribe=context.number == 0)
+                watcher.limited = self.profile.limited
+                background.start_soon(watcher.run)
             async with trio.open_nursery() as work:
-                if self.profile.upkeep and setting.number == 1:
-                    work.start_soon(keep_up, self.recorder, setting)
-                await self._work(setting, client)
-            if follower is not None:
-                await follower.finish(self.recorder.newest)
-            beside.cancel_scope.cancel()
+                if self.profile.upkeep and context.number == 1:
+                    work.start_soon(run_maintenance, self.recorder, context)
+                await self._work(context, client)
+            if watcher is not None:
+                await watcher.finish(self.recorder.newest)
+            background.cancel_scope.cancel()
 
-    def _listener(self, setting: ClientContext) -> RpcClient:
+    def _watch_client(self, context: ClientContext) -> RpcClient:
         """Return the client to use for watches."""
-        client = setting.client(login=USER)
-        return GatewayClient(client, USER) if self.profile.gateway and setting.number == 1 else client
+        client = context.client(login=USER)
+        return GatewayClient(client, USER) if self.profile.gateway and context.number == 1 else client
 
-    async def _work(self, setting: ClientContext, client: RpcClient) -> None:
-        """Run the workload's operations until ``setting.stop``."""
+    async def _work(self, context: ClientContext, client: RpcClient) -> None:
+        """Run the workload's operations until ``context.stop``."""
         if self.profile.machine:
-            await use_registers(self.recorder, setting, client, self.profile.pause_ms)
+            await run_registers(self.recorder, context, client, self.profile.pause_ms)
         elif self.profile.leases:
-            await hold_leases(self.recorder, setting, client, PREFIX, PREFIX_END, self.profile.ttls)
-        elif self.profile.gateway and setting.number == 2:
+            await hold_leases(self.recorder, context, client, PREFIX, PREFIX_END, self.profile.ttls)
+        elif self.profile.gateway and context.number == 2:
             async with GatewayClient(client, USER) as other:
-                await _Caller(self, setting, other).run()
+                await _Caller(self, context, other).run()
         else:
-            await _Caller(self, setting, client).run()
+            await _Caller(self, context, client).run()
 
-    async def _notice_healing(self, setting: ClientContext) -> None:
-        await setting.stop.wait()
-        self.recorder.healed(setting.now())
+    async def _record_healing(self, context: ClientContext) -> None:
+        await context.stop.wait()
+        self.recorder.mark_healed(context.now())
 
 
 class _Caller:
     """One process: generates and executes operations, tracks what it observed, and pauses occasionally."""
 
-    def __init__(self, workload: Workload, setting: ClientContext, client: RpcClient) -> None:
-        self.recorder, self.setting, self.client = workload.recorder, setting, client
+    def __init__(self, workload: Workload, context: ClientContext, client: RpcClient) -> None:
+        self.recorder, self.context, self.client = workload.recorder, context, client
         self.profile = workload.profile
-        self.draw = setting.world.rng.stream("calls")
-        self.memory = ClientView(self.draw, str(setting.number), self.profile.keys, plain=self.profile.plain)
+        self.rng = context.world.rng.stream("calls")
+        self.view = ClientView(self.rng, str(context.number), self.profile.keys, plain=self.profile.plain)
         self.kinds = list(self.profile.weights)
         self.weights = list(self.profile.weights.values())
 
     async def run(self) -> None:
         """Issue bursts of concurrent operations, each after the previous burst has completed."""
-        setting, draw = self.setting, self.draw
-        while not setting.stop.is_set():
+        context, rng = self.context, self.rng
+        while not context.stop.is_set():
             async with trio.open_nursery() as nursery:
-                for _ in range(draw.choice(self.profile.volleys)):
+                for _ in range(rng.choice(self.profile.volleys)):
                     nursery.start_soon(self._call)
-            if draw.random() < _PAUSES:
-                await setting.world.clock.sleep(draw.randrange(1, self.profile.pause_ms + 1) / 1000)
+            if rng.random() < _PAUSE_FRACTION:
+                await context.world.clock.sleep(rng.randrange(1, self.profile.pause_ms + 1) / 1000)
 
     async def _call(self) -> None:
-        setting = self.setting
-        kind = self.draw.choices(self.kinds, self.weights)[0]
-        asked = DRAWS[kind](self.memory, Operation(setting.number, kind, 0, key=self.memory.key()))
-        action = partial(logged_in, self.client, partial(perform, self.client, asked))
-        answer = await self.recorder.call(asked, action, setting.now)
-        if isinstance(answer, Response):
-            self.memory.learn(asked, answer)
+        context = self.context
+        kind = self.rng.choices(self.kinds, self.weights)[0]
+        operation = GENERATORS[kind](self.view, Operation(context.number, kind, 0, key=self.view.key()))
+        action = partial(with_login, self.client, partial(perform, self.client, operation))
+        response = await self.recorder.call(operation, action, context.now)
+        if isinstance(response, Response):
+            self.view.observe(operation, response)
             return
         if self.recorder.last_error == rpc_errors.NO_SPACE.message:
-            await make_room(setting, self.recorder)
-        await setting.world.clock.sleep(_REFUSED_SECONDS)
+            await recover_from_quota(context, self.recorder)
+        await context.world.clock.sleep(_BACKOFF_SECONDS)

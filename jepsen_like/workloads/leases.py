@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from tercet.sim.faults.operator import logged_in
+from tercet.sim.faults.operator import with_login
 
 from ..history.format import Operation, Response
 from .clients.operations import perform
@@ -30,49 +30,49 @@ _RENEWALS: Final = (0, 0, 0, 1, 2, 4, 8)
 
 async def hold_leases(
     recorder: Recorder,
-    setting: ClientContext,
+    context: ClientContext,
     client: RpcClient,
     prefix: str,
     prefix_end: str,
     ttls: tuple[int, int],
 ) -> None:
-    """Run one client until ``setting.stop``, then do a final read.
+    """Run one client until ``context.stop``, then do a final read.
 
     Args:
         ttls: Half-open range of lease TTLs in seconds.
     """
-    holder = _Holder(recorder, setting, client, prefix, ttls)
-    while not setting.stop.is_set():
+    holder = _Holder(recorder, context, client, prefix, ttls)
+    while not context.stop.is_set():
         await holder.one_lease()
         await holder.pause(300)
-    await setting.world.clock.sleep(LINGER_SECONDS)
-    last = Operation(setting.number, "get", 0, key=prefix, range_end=prefix_end)
-    await recorder.call(last, partial(perform, client, last), setting.now)
+    await context.world.clock.sleep(LINGER_SECONDS)
+    last = Operation(context.number, "get", 0, key=prefix, range_end=prefix_end)
+    await recorder.call(last, partial(perform, client, last), context.now)
 
 
 class _Holder:
     def __init__(
         self,
         recorder: Recorder,
-        setting: ClientContext,
+        context: ClientContext,
         client: RpcClient,
         prefix: str,
         ttls: tuple[int, int],
     ) -> None:
-        self.recorder, self.setting, self.client, self.prefix = recorder, setting, client, prefix
+        self.recorder, self.context, self.client, self.prefix = recorder, context, client, prefix
         self.ttls = ttls
-        self.draw = setting.world.rng.stream("leases")
+        self.rng = context.world.rng.stream("leases")
         self.serial = 0
 
-    async def pause(self, most_ms: int) -> None:
-        await self.setting.world.clock.sleep(self.draw.randrange(1, most_ms) / 1000)
+    async def pause(self, max_ms: int) -> None:
+        await self.context.world.clock.sleep(self.rng.randrange(1, max_ms) / 1000)
 
     async def one_lease(self) -> None:
         """Grant a lease, attach a key, renew it a few times, and revoke or abandon it."""
-        number, now = self.setting.number, self.setting.now
+        number, now = self.context.number, self.context.now
         self.serial += 1
-        asked = Operation(number, "grant", 0, value=self.draw.randrange(*self.ttls))
-        granted = await self.recorder.call(asked, self._as_user(partial(self._grant, asked)), now)
+        operation = Operation(number, "grant", 0, value=self.rng.randrange(*self.ttls))
+        granted = await self.recorder.call(operation, self._as_user(partial(self._grant, operation)), now)
         if not isinstance(granted, tuple) or not isinstance(granted[0], int):
             return
         lease = granted[0]
@@ -81,27 +81,27 @@ class _Holder:
         key = f"{self.prefix}{number}.{self.serial}"
         put = Operation(number, "put", 0, key=key, value=f"{number}.{self.serial}", lease=lease)
         await self.recorder.call(put, self._as_user(partial(perform, self.client, put)), now)
-        for _ in range(self.draw.choice(_RENEWALS)):
-            if not self.setting.stop.is_set():
+        for _ in range(self.rng.choice(_RENEWALS)):
+            if not self.context.stop.is_set():
                 await self.pause(1200)
-            if self.setting.stop.is_set() or not await self._renew(lease):
+            if self.context.stop.is_set() or not await self._renew(lease):
                 return
-        if self.draw.random() < 0.4:
+        if self.rng.random() < 0.4:
             revoke = Operation(number, "revoke", 0, lease=lease)
             await self.recorder.call(revoke, self._as_user(partial(self._revoke, lease)), now)
 
     def _as_user(self, call: Callable[[], Awaitable[Any]]) -> Callable[[], Awaitable[Any]]:
-        return partial(logged_in, self.client, call)
+        return partial(with_login, self.client, call)
 
-    async def _grant(self, asked: Operation) -> tuple[int, int]:
-        assert isinstance(asked.value, int)
-        lease = await self.client.lease_grant(asked.value)
+    async def _grant(self, operation: Operation) -> tuple[int, int]:
+        assert isinstance(operation.value, int)
+        lease = await self.client.lease_grant(operation.value)
         return lease.id, lease.ttl
 
     async def _renew(self, lease: int) -> bool:
-        renew = Operation(self.setting.number, "keepalive", 0, lease=lease)
+        renew = Operation(self.context.number, "keepalive", 0, lease=lease)
         left = await self.recorder.call(
-            renew, self._as_user(partial(self._keep_alive, lease)), self.setting.now
+            renew, self._as_user(partial(self._keep_alive, lease)), self.context.now
         )
         return not isinstance(left, int) or left > 0
 

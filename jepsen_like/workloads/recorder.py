@@ -19,7 +19,7 @@ from ..history.format import Header, History, Operation, Response, Result, Watch
 __all__ = ["Recorder", "WatchRecord"]
 
 #: Maximum number of attempts by a client that retries indeterminate operations.
-REPEATS_MAX: Final = 5
+ATTEMPTS_MAX: Final = 5
 
 
 def _never() -> bool:
@@ -36,7 +36,7 @@ class Recorder:
 
     def __init__(self, header: Header) -> None:
         self.header = header
-        self.asked = 0
+        self.invoked = 0
         self.last_error = ""  # error of the last finished operation; "" after a success
         self.shared: dict[str, Any] = {}  # state shared between cooperating clients
         self.newest = 0  # the highest revision in any response
@@ -54,26 +54,26 @@ class Recorder:
         return self._last
 
     async def call(
-        self, asked: Operation, action: Callable[[], Awaitable[Result]], now: Callable[[], int]
+        self, invoked: Operation, action: Callable[[], Awaitable[Result]], now: Callable[[], int]
     ) -> Result | None:
         """Execute and record an operation. Return its result, or None if it has none.
 
         ``Rejected`` is recorded as fail and ``OutcomeUnknown`` as info. Any other exception leaves the
         operation open. An indeterminate operation is retried a few times while ``tries_again`` returns true.
         """
-        for _ in range(REPEATS_MAX):
-            result, is_known = await self.once(asked, action, now)
+        for _ in range(ATTEMPTS_MAX):
+            result, is_known = await self.call_once(invoked, action, now)
             if is_known or not self.tries_again():
                 break
         return result
 
-    async def once(
-        self, asked: Operation, action: Callable[[], Awaitable[Result]], now: Callable[[], int]
+    async def call_once(
+        self, invoked: Operation, action: Callable[[], Awaitable[Result]], now: Callable[[], int]
     ) -> tuple[Result | None, bool]:
         """Execute and record an operation without retries. Return its result and whether it is definite."""
-        self.asked += 1
-        number = self.asked
-        operation = msgspec.structs.replace(asked, invoke=self.time(now()))
+        self.invoked += 1
+        number = self.invoked
+        operation = msgspec.structs.replace(invoked, invoke=self.time(now()))
         self._open[number] = operation
         try:
             result = await action()
@@ -94,21 +94,23 @@ class Recorder:
     def _close(self, number: int, **known: object) -> None:
         self._done.append(msgspec.structs.replace(self._open.pop(number), **known))
 
-    def complain(self, asked: Operation, now: int, text: str) -> None:
+    def report_anomaly(self, invoked: Operation, now: int, text: str) -> None:
         """Complete the process's open operation and mark its result as an anomaly."""
-        number = next(n for n, one in self._open.items() if (one.process, one.f) == (asked.process, asked.f))
+        number = next(
+            n for n, one in self._open.items() if (one.process, one.f) == (invoked.process, invoked.f)
+        )
         self._close(number, outcome="ok", returned=self.time(now), error=text)
 
-    def healed(self, now: int) -> None:
+    def mark_healed(self, now: int) -> None:
         """Record the time at which all faults healed. The last call wins."""
         self.header = msgspec.structs.replace(self.header, healed=now)
 
-    def compacting(self, asked: Iterable[tuple[int, int]]) -> None:
+    def add_compactions(self, invoked: Iterable[tuple[int, int]]) -> None:
         """Record (time in ns, revision) of compactions that are not operations of the history."""
-        both = sorted((*self.header.compactions, *asked))
+        both = sorted((*self.header.compactions, *invoked))
         self.header = msgspec.structs.replace(self.header, compactions=tuple(both))
 
-    def led(self, offices: Iterable[int], handover_seconds: float) -> None:
+    def add_leader_changes(self, offices: Iterable[int], handover_seconds: float) -> None:
         """Record the times (ns) at which new leaders took over. See ``history.Header``."""
         self.header = msgspec.structs.replace(
             self.header, offices=tuple(offices), handover_seconds=handover_seconds
@@ -126,12 +128,12 @@ class Recorder:
 
     def history(self) -> History:
         """Return the history so far. Open operations have the outcome info."""
-        unheard = (
+        pending = (
             msgspec.structs.replace(operation, error="no response received")
             for operation in self._open.values()
         )
         return History(
-            (*self._done, *unheard),
+            (*self._done, *pending),
             tuple(record.finished() for record in self._watches),
             self.header,
         )
@@ -152,7 +154,7 @@ class WatchRecord:
         """Record that the server canceled the watch because its start revision was compacted."""
         self._watch = msgspec.structs.replace(self._watch, compact_revision=revision)
 
-    def owes(self, revision: int) -> None:
+    def mark_missing(self, revision: int) -> None:
         """Record that the watch failed to deliver this revision in time."""
         self._watch = msgspec.structs.replace(self._watch, owed=revision)
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from tercet.core.statemachine.declare import StateMachine, command, query
 from tercet.net.client.state_machines import call_machine
-from tercet.sim.faults.operator import logged_in
+from tercet.sim.faults.operator import with_login
 
 from ..history.format import Operation
 from .recorder import Recorder
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from tercet.net.client.rpc import RpcClient
     from tercet.sim.run import ClientContext
 
-__all__ = ["Registers", "use_registers"]
+__all__ = ["Registers", "run_registers"]
 
 _NAMES = ("x", "y")
 
@@ -52,27 +52,27 @@ class Registers(StateMachine):
         return self.values.get(name)
 
 
-async def use_registers(recorder: Recorder, setting: ClientContext, client: RpcClient, pause_ms: int) -> None:
+async def run_registers(recorder: Recorder, context: ClientContext, client: RpcClient, pause_ms: int) -> None:
     """Run one client until ``setting.stop``."""
-    draw = setting.world.rng.stream("registers")
+    rng = context.world.rng.stream("registers")
     seen: dict[str, Any] = {}
-    serial = setting.number
-    while not setting.stop.is_set():
-        name, kind = draw.choice(_NAMES), draw.choice(("read", "read", "write", "cas", "cas"))
-        serial += setting.count  # keeps values unique
+    serial = context.number
+    while not context.stop.is_set():
+        name, kind = rng.choice(_NAMES), rng.choice(("read", "read", "write", "cas", "cas"))
+        serial += context.count  # keeps values unique
         value = {"read": None, "write": serial, "cas": (seen.get(name), serial)}[kind]
-        asked = Operation(setting.number, kind, 0, key=name, value=value)
-        call = partial(logged_in, client, partial(_perform, client, asked))
-        answer = await recorder.call(asked, call, setting.now)
+        operation = Operation(context.number, kind, 0, key=name, value=value)
+        call = partial(with_login, client, partial(_perform, client, operation))
+        result = await recorder.call(operation, call, context.now)
         if kind == "read" and not recorder.last_error:
-            seen[name] = answer
-        await setting.world.clock.sleep(draw.randrange(1, pause_ms + 1) / 1000)
+            seen[name] = result
+        await context.world.clock.sleep(rng.randrange(1, pause_ms + 1) / 1000)
 
 
-async def _perform(client: RpcClient, asked: Operation) -> Any:
-    if asked.f == "read":
-        return await call_machine(client, Registers.read, (asked.key,), {})
-    if asked.f == "write":
-        return await call_machine(client, Registers.write, (asked.key, asked.value), {})
-    assert isinstance(asked.value, tuple)
-    return await call_machine(client, Registers.cas, (asked.key, *asked.value), {})
+async def _perform(client: RpcClient, operation: Operation) -> Any:
+    if operation.f == "read":
+        return await call_machine(client, Registers.read, (operation.key,), {})
+    if operation.f == "write":
+        return await call_machine(client, Registers.write, (operation.key, operation.value), {})
+    assert isinstance(operation.value, tuple)
+    return await call_machine(client, Registers.cas, (operation.key, *operation.value), {})

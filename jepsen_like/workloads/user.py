@@ -32,7 +32,7 @@ from .recorder import Recorder
 if TYPE_CHECKING:
     from tercet.sim.run import ClientContext
 
-__all__ = ["UserWorkload", "load_workload", "own_faults"]
+__all__ = ["UserWorkload", "load_workload", "user_faults"]
 
 _RETRY_SECONDS = 0.2
 
@@ -59,7 +59,7 @@ def load_workload(file: str) -> ModuleType:
     return module
 
 
-def own_faults(file: str, seed: int, members: tuple[str, ...]) -> Schedule:
+def user_faults(file: str, seed: int, members: tuple[str, ...]) -> Schedule:
     """Return the file's faults for this seed, or () if it defines no ``faults``."""
     make = getattr(load_workload(file), "faults", None)
     return () if make is None else tuple(sorted(make(stream(seed, "schedule/own"), members)))
@@ -91,7 +91,7 @@ class UserWorkload:
     @property
     def operations(self) -> int:
         """The number of ``client`` calls started so far."""
-        return self.recorder.asked
+        return self.recorder.invoked
 
     def history(self) -> History:
         """Return the recorded history, including the result of the file's own checker."""
@@ -100,53 +100,53 @@ class UserWorkload:
         if judge is None:
             return found
         now = self.recorder.time(0)
-        complaint = judge(found.operations)
+        anomaly = judge(found.operations)
         self.recorder.note(
-            Operation(0, "judge", now, returned=self.recorder.time(0), outcome="ok", error=complaint or "")
+            Operation(0, "judge", now, returned=self.recorder.time(0), outcome="ok", error=anomaly or "")
         )
         return self.recorder.history()
 
-    async def client(self, setting: ClientContext) -> None:
+    async def client(self, context: ClientContext) -> None:
         """Run one client until ``setting.stop``. Client 0 runs the setup; the last to finish runs the
         check.
         """
-        draw = setting.world.rng.stream("own")
-        async with Client(setting.client()) as db:
-            if setting.number == 0:
-                await self._prepare(db, setting)
+        rng = context.world.rng.stream("own")
+        async with Client(context.client()) as db:
+            if context.number == 0:
+                await self._prepare(db, context)
             await self._ready.wait()
-            while not setting.stop.is_set():
-                await self._call("client", partial(self.module.client, db, draw), setting)
-                await setting.world.clock.sleep(draw.randrange(1, self._pause_ms + 1) / 1000)
+            while not context.stop.is_set():
+                await self._call("client", partial(self.module.client, db, rng), context)
+                await context.world.clock.sleep(rng.randrange(1, self._pause_ms + 1) / 1000)
             self._ended += 1
-            if self._ended == setting.count:
-                await self._call("check", partial(self.module.check, db), setting)
+            if self._ended == context.count:
+                await self._call("check", partial(self.module.check, db), context)
 
-    async def _prepare(self, db: Client, setting: ClientContext) -> None:
+    async def _prepare(self, db: Client, context: ClientContext) -> None:
         """Retry ``setup`` until it succeeds, because faults may already be active."""
         while hasattr(self.module, "setup"):
             try:
                 await self.module.setup(db)
                 break
             except TercetError:
-                await setting.world.clock.sleep(_RETRY_SECONDS)
+                await context.world.clock.sleep(_RETRY_SECONDS)
         self._ready.set()
 
-    async def _call(self, name: str, call: Callable[[], Awaitable[object]], setting: ClientContext) -> None:
-        asked = Operation(setting.number, name, 0)
+    async def _call(self, name: str, call: Callable[[], Awaitable[object]], context: ClientContext) -> None:
+        operation = Operation(context.number, name, 0)
 
         async def act() -> str | None:
             result = await call()
             return None if result is None else str(result)
 
         try:
-            await self.recorder.call(asked, act, setting.now)
+            await self.recorder.call(operation, act, context.now)
         except Exception as error:  # a failed assertion or a bug in the file; both count as anomalies
-            self.recorder.complain(asked, setting.now(), self._complaint(error))
+            self.recorder.report_anomaly(operation, context.now(), self._describe_error(error))
 
-    def _complaint(self, error: Exception) -> str:
+    def _describe_error(self, error: Exception) -> str:
         """Format the error with the line of the workload file that raised it."""
         name = Path(self._file).name
         frames = [one for one in traceback.extract_tb(error.__traceback__) if Path(one.filename).name == name]
-        place = f" at {name}:{frames[-1].lineno}: {frames[-1].line}" if frames else ""
-        return f"{type(error).__name__}{f': {error}' if str(error) else ''}{place}"
+        location = f" at {name}:{frames[-1].lineno}: {frames[-1].line}" if frames else ""
+        return f"{type(error).__name__}{f': {error}' if str(error) else ''}{location}"

@@ -37,9 +37,9 @@ if TYPE_CHECKING:
 __all__ = ["WatchClient"]
 
 _PATH: Final = "/etcdserverpb.Watch/Watch"
-_LIBRARY: Final = 0.2  # fraction of watches that use the client library
-_PATIENCE: Final = (2, 12)  # lifetime of a stream in seconds
-_FOR_EVER: Final = 1000
+_LIBRARY_FRACTION: Final = 0.2  # fraction of watches that use the client library
+_STREAM_SECONDS: Final = (2, 12)  # lifetime of a stream in seconds
+_FOREVER: Final = 1000
 _SILENCE_SECONDS: Final = 3.0
 _LAST_SECONDS: Final = 8.0  # for the latest revision to arrive after healing
 _CANCEL_MS: Final = 2000
@@ -56,53 +56,54 @@ class WatchClient:
         self,
         client: RpcClient,
         recorder: Recorder,
-        setting: ClientContext,
+        context: ClientContext,
         span: tuple[str, str],
         *,
         scribe: bool = False,
     ) -> None:
-        self.client, self.recorder, self.setting = client, recorder, setting
-        self.draw: random.Random = setting.world.rng.stream("watch")
+        self.client, self.recorder, self.context = client, recorder, context
+        self.rng: random.Random = context.world.rng.stream("watch")
         self.key, self.range_end = span
         self.scribe = scribe
         self.limited = False  # use only the client library's watches; the server may support no others
         self.next = 1 if scribe else 0  # 0: nothing received yet
         self.last: WatchRecord | None = None  # the first watch of the latest stream
         self._due = 0  # the revision that must arrive before the end; 0: not finishing yet
-        self._heard = trio.Event()
-        self._leave = trio.CancelScope()  # cancels the current stream
+        self._caught_up = trio.Event()
+        self._stream_scope = trio.CancelScope()  # cancels the current stream
 
-    async def follow(self) -> None:
+    async def run(self) -> None:
         """Watch until canceled."""
-        draw = self.draw
+        rng = self.rng
         while True:
-            patience = _FOR_EVER if self.scribe or self._due else draw.randrange(*_PATIENCE)
+            lifetime = _FOREVER if self.scribe or self._due else rng.randrange(*_STREAM_SECONDS)
             try:
-                with self.setting.world.clock.timeout(patience) as self._leave:
-                    if self.limited or (draw.random() < _LIBRARY and not (self.scribe or self._due)):
+                with self.context.world.clock.timeout(lifetime) as self._stream_scope:
+                    if self.limited or (rng.random() < _LIBRARY_FRACTION and not (self.scribe or self._due)):
                         await self._library_watch()
                     else:
                         await self._stream()
             except TercetError as error:
-                await self._sign_in(str(error))
+                await self._reauthenticate(str(error))
             self.client.rotate()
-            await self.setting.world.clock.sleep(draw.randrange(1, 300) / 1000)
+            await self.context.world.clock.sleep(rng.randrange(1, 300) / 1000)
 
     async def finish(self, revision: int) -> None:
         """Reconnect and wait for ``revision``. If it does not arrive, report the latest watch as stalled."""
         self._due = revision
-        self._go_on()  # a watch that resumes after the newest revision receives nothing, not even progress
-        self._leave.cancel()
-        with self.setting.world.clock.timeout(_LAST_SECONDS * self.setting.patience) as scope:
-            await self._heard.wait()
+        # a watch that resumes after the newest revision receives nothing, not even progress
+        self._check_caught_up()
+        self._stream_scope.cancel()
+        with self.context.world.clock.timeout(_LAST_SECONDS * self.context.timeout_factor) as scope:
+            await self._caught_up.wait()
         if scope.cancelled_caught and self.last is not None:
-            self.last.owes(revision)
+            self.last.mark_missing(revision)
 
-    def _go_on(self) -> None:
+    def _check_caught_up(self) -> None:
         if self._due and self.next > self._due:
-            self._heard.set()
+            self._caught_up.set()
 
-    async def _sign_in(self, reason: str) -> None:
+    async def _reauthenticate(self, reason: str) -> None:
         """Renew the token if the watch was rejected for lack of a valid one."""
         if any(text in reason for text in ("user name", "permission denied", "token")):
             with suppress(TercetError):
@@ -115,97 +116,97 @@ class WatchClient:
         connection = await self.client.connection()
         call = connection.start(_PATH, self.client.metadata)
         try:
-            asked = self.recorder.time(self.setting.now())
+            invoked = self.recorder.time(self.context.now())
             wanted = {1: self._request(1)}
             if not self.scribe:
-                for number in range(2, self.draw.choice((2, 2, 3, 5))):
+                for number in range(2, self.rng.choice((2, 2, 3, 5))):
                     wanted[number] = self._request(number)
             for request in wanted.values():
                 call.send(rpc.WatchRequest(create_request=request).SerializeToString())
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._ask_for_progress, call)
+                nursery.start_soon(self._request_progress, call)
                 if len(wanted) > 2:
                     nursery.start_soon(self._cancel, call, 2)
                 try:
-                    await self._listen(call, wanted, asked)
+                    await self._listen(call, wanted, invoked)
                 except TercetError as error:
-                    await self._sign_in(str(error))
+                    await self._reauthenticate(str(error))
                 nursery.cancel_scope.cancel()
         finally:
             call.cancel()
 
     def _request(self, number: int) -> rpc.WatchCreateRequest:
         """Build a create request. Watch 1 resumes the previous stream; the others are random."""
-        draw = self.draw
+        rng = self.rng
         key, end = (self.key, self.range_end) if number == 1 else self._span()
-        filters = [draw.choice((rpc.WatchCreateRequest.NOPUT, rpc.WatchCreateRequest.NODELETE))]
+        filters = [rng.choice((rpc.WatchCreateRequest.NOPUT, rpc.WatchCreateRequest.NODELETE))]
         return rpc.WatchCreateRequest(
             key=key.encode(),
             range_end=end.encode(),
             start_revision=self._first() if number == 1 else self._start(),
-            prev_kv=draw.random() < 0.5,
+            prev_kv=rng.random() < 0.5,
             progress_notify=True,
             watch_id=number,
-            fragment=draw.random() < 0.3,
-            filters=filters if number > 1 and draw.random() < 0.4 else [],
+            fragment=rng.random() < 0.3,
+            filters=filters if number > 1 and rng.random() < 0.4 else [],
         )
 
     def _span(self) -> tuple[str, str]:
-        first = f"{self.key}{self.draw.randrange(4)}"
-        return self.draw.choice(
+        first = f"{self.key}{self.rng.randrange(4)}"
+        return self.rng.choice(
             ((first, ""), (first, self.range_end), (self.key, self.range_end), (first, "\0"))
         )
 
     def _first(self) -> int:
-        if self.scribe or self._due or not self.next or self.draw.random() < 0.7:
+        if self.scribe or self._due or not self.next or self.rng.random() < 0.7:
             return self.next
-        return max(self.next - self.draw.randrange(200), 2)
+        return max(self.next - self.rng.randrange(200), 2)
 
     def _start(self) -> int:
         """Pick a start revision: the current one, an old one, the compaction boundary, or a future one.
 
         The final stream has no future watch, which would suppress requested progress for the whole stream.
         """
-        draw, newest = self.draw, self.recorder.newest
-        gone = self.recorder.oldest
-        past = max(newest - draw.randrange(100), 1)
-        start = draw.choice((0, 0, past, gone + draw.randrange(2), newest + 5))
+        rng, newest = self.rng, self.recorder.newest
+        compacted = self.recorder.oldest
+        past = max(newest - rng.randrange(100), 1)
+        start = rng.choice((0, 0, past, compacted + rng.randrange(2), newest + 5))
         return min(start, self._due) if self._due else start
 
-    async def _ask_for_progress(self, call: Call) -> None:
-        pause = 0 if self.draw.random() < 0.3 else self.draw.randrange(50, 2000)
+    async def _request_progress(self, call: Call) -> None:
+        pause = 0 if self.rng.random() < 0.3 else self.rng.randrange(50, 2000)
         while True:
-            await self.setting.world.clock.sleep(min(pause, 300 if self._due else pause) / 1000)
-            pause = self.draw.randrange(50, 1000)
+            await self.context.world.clock.sleep(min(pause, 300 if self._due else pause) / 1000)
+            pause = self.rng.randrange(50, 1000)
             with suppress(TercetError):  # the stream has ended; its receiver handles that
                 call.send(rpc.WatchRequest(progress_request=rpc.WatchProgressRequest()).SerializeToString())
 
     async def _cancel(self, call: Call, number: int) -> None:
-        await self.setting.world.clock.sleep(self.draw.randrange(_CANCEL_MS) / 1000)
+        await self.context.world.clock.sleep(self.rng.randrange(_CANCEL_MS) / 1000)
         with suppress(TercetError):
             cancel = rpc.WatchCancelRequest(watch_id=number)
             call.send(rpc.WatchRequest(cancel_request=cancel).SerializeToString())
 
-    async def _listen(self, call: Call, wanted: dict[int, rpc.WatchCreateRequest], asked: int) -> None:
+    async def _listen(self, call: Call, wanted: dict[int, rpc.WatchCreateRequest], invoked: int) -> None:
         """Record responses until the stream or its first watch ends."""
         records: dict[int, WatchRecord] = {}
         fragments: dict[int, list[Event]] = {}
-        slow = not self.scribe and self.draw.random() < 0.15
+        slow = not self.scribe and self.rng.random() < 0.15
         while (data := await self._next_message(call, begun=bool(records))) is not None:
             message = rpc.WatchResponse.FromString(data)
             number = message.watch_id
             if message.created:
                 if message.canceled:  # rejected; the response has no watch ID
-                    await self._sign_in(message.cancel_reason)
+                    await self._reauthenticate(message.cancel_reason)
                     return
-                self._created(message, wanted[number], asked, records)
+                self._created(message, wanted[number], invoked, records)
             elif message.canceled:
                 if message.compact_revision and number in records:
                     records[number].compacted(message.compact_revision)
                     if number == 1:
                         self.next = max(self.next, message.compact_revision)
                 elif number == 1:
-                    await self._sign_in(message.cancel_reason)
+                    await self._reauthenticate(message.cancel_reason)
                 records.pop(number, None)
                 wanted.pop(number, None)
                 if number == 1:
@@ -214,13 +215,13 @@ class WatchClient:
                 parts = fragments.setdefault(number, [])
                 parts += map(event_of, message.events)
                 if not message.fragment:
-                    self._note(records[number], message.header.revision, parts, own=number == 1)
+                    self._record_batch(records[number], message.header.revision, parts, is_main=number == 1)
                     del fragments[number]
             elif number < 0:  # progress notification for all watches of the stream
                 for other, record in records.items() if len(records) == len(wanted) else ():
-                    self._note(record, message.header.revision, [], own=other == 1)
+                    self._record_batch(record, message.header.revision, [], is_main=other == 1)
             if slow and not self._due:
-                await self.setting.world.clock.sleep(self.draw.randrange(100) / 1000)
+                await self.context.world.clock.sleep(self.rng.randrange(100) / 1000)
 
     async def _next_message(self, call: Call, *, begun: bool) -> bytes | None:
         """Return the next message, or None if the stream has ended.
@@ -232,7 +233,7 @@ class WatchClient:
         if not self.scribe and (begun or not self._due):
             return await call.receive()
         data: bytes | None = None
-        with self.setting.world.clock.timeout(_SILENCE_SECONDS):
+        with self.context.world.clock.timeout(_SILENCE_SECONDS):
             data = await call.receive()
         return data
 
@@ -240,30 +241,32 @@ class WatchClient:
         self,
         message: rpc.WatchResponse,
         request: rpc.WatchCreateRequest,
-        asked: int,
+        invoked: int,
         records: dict[int, WatchRecord],
     ) -> None:
         number, newest = message.watch_id, message.header.revision
-        record = self.recorder.watch(_described(self.setting.number, request, asked, newest))
+        record = self.recorder.watch(_to_watch(self.context.number, request, invoked, newest))
         records[number] = record
         if number == 1:
             self.last = record
             self.next = self.next or request.start_revision or newest + 1
 
-    def _note(self, record: WatchRecord, revision: int, told: list[Event], *, own: bool) -> None:
-        events = tuple(map(_event, told))
-        record.add(WatchBatch(self.recorder.time(self.setting.now()), revision, events))
-        if own:
-            heard = events[-1].kv.mod_revision if events else revision
-            self.next = max(self.next, heard + 1)
-            self._go_on()
+    def _record_batch(
+        self, record: WatchRecord, revision: int, received: list[Event], *, is_main: bool
+    ) -> None:
+        events = tuple(map(_event, received))
+        record.add(WatchBatch(self.recorder.time(self.context.now()), revision, events))
+        if is_main:
+            reached = events[-1].kv.mod_revision if events else revision
+            self.next = max(self.next, reached + 1)
+            self._check_caught_up()
 
     # -- client library watches -------------------------------------------------------------------
 
     async def _library_watch(self) -> None:
         """Run one client library watch across reconnects. No event may be missing or duplicated."""
-        start = self.next if self.scribe or self._due or self.draw.random() < 0.5 else 0
-        asked = self.recorder.time(self.setting.now())
+        start = self.next if self.scribe or self._due or self.rng.random() < 0.5 else 0
+        invoked = self.recorder.time(self.context.now())
         watch = self.client.watch(
             self.key.encode(), range_end=self.range_end.encode(), start_revision=start,
             progress_notify=True,
@@ -275,28 +278,28 @@ class WatchClient:
                     key=self.key.encode(), range_end=self.range_end.encode(),
                     start_revision=watch.next_revision,
                 )  # fmt: skip
-                record = self.last = self.recorder.watch(_described(self.setting.number, request, asked, 0))
+                record = self.last = self.recorder.watch(_to_watch(self.context.number, request, invoked, 0))
                 async for batch in watch:
-                    told = tuple(_event(event) for event in batch.events)
-                    record.add(WatchBatch(self.recorder.time(self.setting.now()), batch.revision, told))
+                    received = tuple(_event(event) for event in batch.events)
+                    record.add(WatchBatch(self.recorder.time(self.context.now()), batch.revision, received))
                     self.next = max(self.next, watch.next_revision)
-                    self._go_on()
+                    self._check_caught_up()
         except Compacted as error:
             self.next = max(self.next, error.compact_revision)
             if record is not None:
                 record.compacted(error.compact_revision)
         except WatchCancelled as error:
-            await self._sign_in(str(error))
+            await self._reauthenticate(str(error))
 
 
-def _described(process: int, request: rpc.WatchCreateRequest, asked: int, created: int) -> Watch:
+def _to_watch(process: int, request: rpc.WatchCreateRequest, invoked: int, created: int) -> Watch:
     names: dict[int, Literal["put", "delete"]] = {
         rpc.WatchCreateRequest.NOPUT: "put", rpc.WatchCreateRequest.NODELETE: "delete",
     }  # fmt: skip
     return Watch(
         process,
         request.key.decode(),
-        asked,
+        invoked,
         range_end=request.range_end.decode(),
         start_revision=request.start_revision,
         created_revision=created,

@@ -1,7 +1,7 @@
 """Authenticate and authorize the calls that one member receives.
 
 While auth is disabled, the authenticator only rejects invalid tokens, as etcd 3.4 does; hot paths check
-``concerns`` first. While it is enabled, a call's token or client certificate is resolved to an identity. A
+``needs_check`` first. While it is enabled, a call's token or client certificate is resolved to an identity. A
 read is authorized atomically with its execution. A write is wrapped with the identity, and every member
 authorizes it again when it applies the entry (``core.auth``).
 
@@ -21,14 +21,14 @@ from tercet.core import rpc_errors
 from tercet.core.auth.authorize import check_admin, check_keys, check_lease_keys, check_user
 from tercet.core.auth.commands import AS_USER, wrap
 from tercet.core.auth.store import AuthStore
-from tercet.core.auth.values import NOBODY, READ, WRITE, Identity
+from tercet.core.auth.values import ANONYMOUS, READ, WRITE, Identity
 from tercet.core.machine import Machine
 from tercet.core.rpc_errors import RpcError, RpcRejected, Status
 
 from ..world import Clock
 from .tokens import SWEEP_SECONDS, TokenProvider
 
-__all__ = ["Authenticator", "Call", "Credentials", "GuardedMember", "credentials", "in_auths_words"]
+__all__ = ["AuthNode", "Authenticator", "Call", "Credentials", "as_maintenance_error", "credentials"]
 
 Done: TypeAlias = Callable[[Any], None]
 Check: TypeAlias = Callable[[AuthStore, Identity], "RpcError | None"]
@@ -46,7 +46,7 @@ class Call(Protocol):
     def fail(self, code: int, message: str) -> None: ...
 
 
-class GuardedMember(Protocol):
+class AuthNode(Protocol):
     """The part of ``net.node.node.Node`` that the authenticator uses."""
 
     machine: Machine
@@ -72,7 +72,7 @@ def credentials(call: Any) -> Credentials:
     return found
 
 
-def in_auths_words(error: RpcError) -> RpcError:
+def as_maintenance_error(error: RpcError) -> RpcError:
     """Convert an error to the form of etcd's Maintenance service: status UNKNOWN and the prefix ``auth:``."""
     return RpcRejected(Status.UNKNOWN, error.message.replace("etcdserver: ", "auth: ", 1))
 
@@ -83,7 +83,7 @@ class Authenticator:
     """
 
     def __init__(
-        self, member: GuardedMember, tokens: TokenProvider, clock: Clock, *, client_cert_auth: bool
+        self, member: AuthNode, tokens: TokenProvider, clock: Clock, *, client_cert_auth: bool
     ) -> None:
         self._member = member
         self._tokens = tokens
@@ -91,17 +91,17 @@ class Authenticator:
         self._client_cert_auth = client_cert_auth
 
     @property
-    def on(self) -> bool:
+    def auth_enabled(self) -> bool:
         """Whether auth is enabled."""
         return self._member.machine.auth.enabled
 
-    def concerns(self, call: Any) -> bool:
+    def needs_check(self, call: Any) -> bool:
         """Return whether the call needs a check: auth is enabled, or the call has a token."""
         metadata = call.metadata
         return self._member.machine.auth.enabled or "token" in metadata or "authorization" in metadata
 
     @property
-    def stamp(self) -> int:
+    def permissions_version(self) -> int:
         """A value that changes whenever permissions may have changed; 0 while auth is disabled."""
         auth = self._member.machine.auth
         return auth.revision if auth.enabled else 0
@@ -115,7 +115,7 @@ class Authenticator:
     # ---- authentication
 
     def identify(self, call: Call, then: Callable[[Identity], None]) -> None:
-        """Call ``then`` with the caller's identity (``NOBODY`` if anonymous), or fail the call.
+        """Call ``then`` with the caller's identity (``ANONYMOUS`` if anonymous), or fail the call.
 
         This happens synchronously unless the token is newer than this member's applied index.
         """
@@ -127,15 +127,15 @@ class Authenticator:
         failed: list[RpcError] = []
         finished = trio.Event()
 
-        def identified(who: Identity) -> None:
-            found.append(who)
+        def identified(user: Identity) -> None:
+            found.append(user)
             finished.set()
 
-        def refused(error: RpcError) -> None:
+        def rejected(error: RpcError) -> None:
             failed.append(error)
             finished.set()
 
-        self._find(call, None, identified, refused)
+        self._find(call, None, identified, rejected)
         await finished.wait()
         if failed:
             raise failed[0].with_traceback(None)
@@ -146,52 +146,52 @@ class Authenticator:
         call: Any,
         deadline: float | None,
         then: Callable[[Identity], None],
-        refuse: Callable[[RpcError], None],
+        reject: Callable[[RpcError], None],
     ) -> None:
         auth = self._member.machine.auth
         token = _token_of(call.metadata)
         if token is None:
             certified = auth.enabled and self._client_cert_auth
             name = getattr(call, "client_common_name", "") if certified else ""
-            then(Identity(name, auth.revision) if name else NOBODY)
+            then(Identity(name, auth.revision) if name else ANONYMOUS)
         elif self._tokens.index_of(token) > self._member.applied_index:
-            self._member.read_index(partial(self._arrived, token, then, refuse), deadline)
+            self._member.read_index(partial(self._after_read_index, token, then, reject), deadline)
         else:
-            self._resolve(token, then, refuse)
+            self._resolve(token, then, reject)
 
-    def _arrived(
+    def _after_read_index(
         self,
         token: str,
         then: Callable[[Identity], None],
-        refuse: Callable[[RpcError], None],
+        reject: Callable[[RpcError], None],
         error: RpcError | None,
     ) -> None:
         if error is not None:
-            refuse(error)
+            reject(error)
         else:
-            self._resolve(token, then, refuse)
+            self._resolve(token, then, reject)
 
     def _resolve(
-        self, token: str, then: Callable[[Identity], None], refuse: Callable[[RpcError], None]
+        self, token: str, then: Callable[[Identity], None], reject: Callable[[RpcError], None]
     ) -> None:
-        who = self._tokens.look_up(token)
-        if who is None:
-            refuse(rpc_errors.INVALID_AUTH_TOKEN)
+        user = self._tokens.look_up(token)
+        if user is None:
+            reject(rpc_errors.INVALID_AUTH_TOKEN)
         else:
-            then(who if self._member.machine.auth.enabled else NOBODY)
+            then(user if self._member.machine.auth.enabled else ANONYMOUS)
 
     # ---- authorization
 
     def propose(self, call: Call, kind: int, payload: bytes, done: Done) -> None:
         """Propose a command on behalf of the caller."""
-        if self.concerns(call):
+        if self.needs_check(call):
             self.identify(call, partial(self._propose_for, call, kind, payload, done))
         else:
             self._member.propose(kind, payload, done, call.deadline)
 
-    def _propose_for(self, call: Call, kind: int, payload: bytes, done: Done, who: Identity) -> None:
-        if who.revision:
-            kind, payload = AS_USER, wrap(who, kind, payload)
+    def _propose_for(self, call: Call, kind: int, payload: bytes, done: Done, user: Identity) -> None:
+        if user.revision:
+            kind, payload = AS_USER, wrap(user, kind, payload)
         self._member.propose(kind, payload, done, call.deadline)
 
     def check(self, call: Call, check: Check, then: Callable[[], None], *, plain: bool = False) -> None:
@@ -200,15 +200,15 @@ class Authenticator:
         No entry is applied between ``check`` and ``then``. With ``plain``, errors have the form of the
         Maintenance service.
         """
-        refuse = partial(_fail_plainly if plain else _fail, call)
-        self._find(call, call.deadline, partial(self._checked, check, then, refuse), refuse)
+        reject = partial(_fail_maintenance if plain else _fail, call)
+        self._find(call, call.deadline, partial(self._checked, check, then, reject), reject)
 
     def _checked(
-        self, check: Check, then: Callable[[], None], refuse: Callable[[RpcError], None], who: Identity
+        self, check: Check, then: Callable[[], None], reject: Callable[[RpcError], None], user: Identity
     ) -> None:
-        error = check(self._member.machine.auth, who)
+        error = check(self._member.machine.auth, user)
         if error is not None:
-            refuse(error)
+            reject(error)
         else:
             then()
 
@@ -222,34 +222,34 @@ class Authenticator:
 
     async def require_admin_stream(self, call: Any, *, plain: bool = False) -> None:
         """The async form of ``require_admin``. Raises ``RpcError``."""
-        if not self.concerns(call):
+        if not self.needs_check(call):
             return
         try:
             error = check_admin(self._member.machine.auth, await self.identity(call))
         except RpcError as problem:
             error = problem
         if error is not None:
-            raise (in_auths_words(error) if plain else error).with_traceback(None)
+            raise (as_maintenance_error(error) if plain else error).with_traceback(None)
 
     async def require_renewal(self, call: Any, lease_id: int) -> None:
         """Raise ``RpcError`` unless the caller may write every key of the lease, by this member's state."""
-        if not self.concerns(call):
+        if not self.needs_check(call):
             return
-        who = await self.identity(call)
+        user = await self.identity(call)
         machine = self._member.machine
-        error = check_user(machine.auth, who) or check_lease_keys(
-            machine.auth, self._by_name(who), lease_id, machine.lessor, WRITE
+        error = check_user(machine.auth, user) or check_lease_keys(
+            machine.auth, self._at_current_revision(user), lease_id, machine.lessor, WRITE
         )
         if error is not None:
             raise error.with_traceback(None)
 
-    def may_read(self, who: Identity, key: bytes, range_end: bytes) -> RpcError | None:
+    def check_read(self, user: Identity, key: bytes, range_end: bytes) -> RpcError | None:
         """Return an error unless the user may read the range now, regardless of the token's auth revision."""
-        return check_keys(self._member.machine.auth, self._by_name(who), key, range_end, READ)
+        return check_keys(self._member.machine.auth, self._at_current_revision(user), key, range_end, READ)
 
-    def _by_name(self, who: Identity) -> Identity:
+    def _at_current_revision(self, user: Identity) -> Identity:
         """Return the same user at the current auth revision, because streams outlive revisions."""
-        return Identity(who.name, self._member.machine.auth.revision if who.name else 0)
+        return Identity(user.name, self._member.machine.auth.revision if user.name else 0)
 
 
 def _token_of(metadata: Mapping[str, str]) -> str | None:
@@ -264,5 +264,5 @@ def _fail(call: Call, error: RpcError) -> None:
     call.fail(error.code, error.message)
 
 
-def _fail_plainly(call: Call, error: RpcError) -> None:
-    _fail(call, in_auths_words(error))
+def _fail_maintenance(call: Call, error: RpcError) -> None:
+    _fail(call, as_maintenance_error(error))

@@ -41,7 +41,7 @@ _CURVES: Final[Mapping[str, str]] = {"ES256": "secp256r1", "ES384": "secp384r1",
 _VERIFY_ONLY = RpcRejected(Status.UNKNOWN, "auth: token signing attempted with verify-only key")
 _UNCHECKED = ("exp", "aud", "iss", "iat", "nbf", "sub", "jti")  # exp is checked against the world's clock
 _CHECKS: Any = {f"verify_{claim}": False for claim in _UNCHECKED}
-_REMEMBERED = 1000
+_CACHE_MAX = 1000
 
 
 class JwtTokens:
@@ -70,13 +70,13 @@ class JwtTokens:
         private = read(options["priv-key"]) if options.get("priv-key") else b""
         self._verify, self._sign = _keys(self._method, public, private)
         self._wall = wall
-        self._known: dict[str, tuple[Identity, float]] = {}
+        self._verified: dict[str, tuple[Identity, float]] = {}
 
-    def draw(self) -> tuple[str, bytes]:
+    def generate_secret(self) -> tuple[str, bytes]:
         """Return empty values: signed tokens need no random secret."""
         return "", b""
 
-    def issue(self, letters: str, index: str, name: str, revision: int) -> str:
+    def issue(self, secret: str, index: str, name: str, revision: int) -> str:
         """Sign a token for a user at an auth revision. Raises ``RpcError`` without a private key."""
         self.require_signing()
         claims = {"username": name, "revision": revision, "exp": int(self._wall() + self._ttl)}
@@ -96,19 +96,19 @@ class JwtTokens:
 
     def look_up(self, token: str) -> Identity | None:
         """Return the token's identity; None if it is invalid or expired."""
-        known = self._known.get(token)
+        known = self._verified.get(token)
         if known is None:
             known = self._check(token)
             if known is None:
                 return None
-            if len(self._known) >= _REMEMBERED:
-                self._known.clear()
-            self._known[token] = known
-        who, end = known
+            if len(self._verified) >= _CACHE_MAX:
+                self._verified.clear()
+            self._verified[token] = known
+        identity, end = known
         if end <= self._wall():
-            self._known.pop(token, None)
+            self._verified.pop(token, None)
             return None
-        return who
+        return identity
 
     def _check(self, token: str) -> tuple[Identity, float] | None:
         try:

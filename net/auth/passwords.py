@@ -22,7 +22,7 @@ COST_DEFAULT: Final = 10
 
 _BYTES_MAX = 72  # bcrypt ignores the rest; etcd 3.4 accepts longer passwords
 #: Translates the standard base64 alphabet to bcrypt's.
-_LETTERS = bytes.maketrans(
+_BCRYPT_ALPHABET = bytes.maketrans(
     b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/",
     b"./ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789",
 )
@@ -44,7 +44,7 @@ class Passwords:
         """Return the base64-encoded hash, as requests carry it."""
         secret = password.encode()[:_BYTES_MAX]
         raw = self._salts.getrandbits(128).to_bytes(16, "big")
-        salt = b"$2a$%02d$" % self._cost + b64encode(raw)[:22].translate(_LETTERS)
+        salt = b"$2a$%02d$" % self._cost + b64encode(raw)[:22].translate(_BCRYPT_ALPHABET)
         hashed = await self._compute.run(partial(bcrypt.hashpw, secret, salt))
         return b64encode(hashed).decode()
 

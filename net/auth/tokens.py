@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from tercet.core.auth.store import AuthStore
-from tercet.core.auth.tokens import LETTERS, SimpleTokens, digest_of, split_token
+from tercet.core.auth.tokens import SECRET_LENGTH, SimpleTokens, digest_of, split_token
 from tercet.core.auth.values import Identity
 
 from ..world import World
@@ -30,10 +30,10 @@ class TokenProvider(Protocol):
     def require_signing(self) -> None:
         """Raise ``RpcError`` if this member cannot issue tokens."""
 
-    def draw(self) -> tuple[str, bytes]:
+    def generate_secret(self) -> tuple[str, bytes]:
         """Generate a token secret and its digest for the log. Both are empty for signed tokens."""
 
-    def issue(self, letters: str, index: str, name: str, revision: int) -> str:
+    def issue(self, secret: str, index: str, name: str, revision: int) -> str:
         """Return the token that the entry at ``index`` issued to a user at an auth revision."""
 
     def index_of(self, token: str) -> int:
@@ -51,19 +51,19 @@ class SimpleProvider:
 
     def __init__(self, world: World, auth: Callable[[], AuthStore], lifetime: float) -> None:
         self._clock = world.clock
-        self._letters = world.rng.stream("secret/auth-tokens")
+        self._rng = world.rng.stream("secret/auth-tokens")
         self._auth = auth
         self._tokens = SimpleTokens(lifetime)
 
     def require_signing(self) -> None:
         """Do nothing: every member can issue simple tokens."""
 
-    def draw(self) -> tuple[str, bytes]:
-        letters = "".join(self._letters.choice(_ALPHABET) for _ in range(LETTERS))
-        return letters, digest_of(letters)
+    def generate_secret(self) -> tuple[str, bytes]:
+        secret = "".join(self._rng.choice(_ALPHABET) for _ in range(SECRET_LENGTH))
+        return secret, digest_of(secret)
 
-    def issue(self, letters: str, index: str, name: str, revision: int) -> str:
-        return f"{letters}.{index}"
+    def issue(self, secret: str, index: str, name: str, revision: int) -> str:
+        return f"{secret}.{index}"
 
     def index_of(self, token: str) -> int:
         parts = split_token(token)
@@ -72,8 +72,8 @@ class SimpleProvider:
     def look_up(self, token: str) -> Identity | None:
         auth = self._auth()
         now = self._clock.monotonic()
-        if auth.has_notices:
-            self._tokens.take(auth.take_notices(), now)
+        if auth.has_token_events:
+            self._tokens.take(auth.take_token_events(), now)
         parts = split_token(token)
         name = self._tokens.use(*parts, now) if parts is not None else None
         return Identity(name, auth.revision) if name is not None else None
@@ -81,8 +81,8 @@ class SimpleProvider:
     def sweep(self) -> None:
         auth = self._auth()
         now = self._clock.monotonic()
-        if auth.has_notices:
-            self._tokens.take(auth.take_notices(), now)
+        if auth.has_token_events:
+            self._tokens.take(auth.take_token_events(), now)
         if len(self._tokens):
             self._tokens.sweep(now)
 

@@ -31,7 +31,7 @@ from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.state_hash import Capture, ComponentHash, hash_capture
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
-from ..node.cooperative import in_turns, restarting
+from ..node.cooperative import restarting, run_cooperatively
 from ..world import World
 
 __all__ = ["DEFAULT_SECONDS", "PAUSE_FACTOR", "CorruptionCheck", "dissenters"]
@@ -70,7 +70,7 @@ class _Member(Protocol):
 
     async def propose_and_wait(self, kind: int, payload: bytes) -> ApplyResult: ...
 
-    async def wait_read_point(self) -> None: ...
+    async def wait_read_index(self) -> None: ...
 
 
 class _Hash(msgspec.Struct, frozen=True, array_like=True):
@@ -120,7 +120,7 @@ class CorruptionCheck:
         self._compaction_seconds = compaction_seconds
         self._checked = 0  # newest compaction on which all voters agreed
         self._hashing_seconds = 0.0  # spent since the last periodic check began
-        member.calls[_METHOD] = self._answer
+        member.calls[_METHOD] = self._serve_kv_hash
         member.calls[_STATE_METHOD] = self._serve_state_hash
 
     async def check_at_start(self) -> None:
@@ -142,7 +142,7 @@ class CorruptionCheck:
         while True:
             mine = await self._hash(0)
             found = {member.member_id: mine.hash}
-            for other, theirs in await self._ask_all(_METHOD, mine.revision, _Hash):
+            for other, theirs in await self._query_peers(_METHOD, mine.revision, _Hash):
                 if theirs.compacted == mine.compacted:
                     found[other] = theirs.hash
             decided = dissenters(found, voters) is not None or found.keys() >= {*voters}
@@ -166,7 +166,7 @@ class CorruptionCheck:
             if own in (dissenters(one.hashes, self._voters()) or ()):
                 raise Corruption(
                     f"{own:x} found data inconsistency with peers: the majority has a different hash of "
-                    f"{one.component} at {one.position} ({_shown(one.hashes)})"
+                    f"{one.component} at {one.position} ({_format_hashes(one.hashes)})"
                 )
 
     async def run(self) -> None:
@@ -214,8 +214,8 @@ class CorruptionCheck:
         """
         member = self._member
         before = await self._hash(0)
-        answers = await self._ask_all(_METHOD, before.revision, _Hash)
-        await member.wait_read_point()
+        responses = await self._query_peers(_METHOD, before.revision, _Hash)
+        await member.wait_read_index()
         after = await self._hash(0)
         position = f"revision {before.revision}"
         if (before.revision, before.compacted) == (after.revision, after.compacted) and before != after:
@@ -226,7 +226,7 @@ class CorruptionCheck:
             await self._raise_alarm(member.member_id)
             return
         found: dict[int, int] = {member.member_id: before.hash}
-        for member_id, theirs in answers:
+        for member_id, theirs in responses:
             if theirs.revision > after.revision or theirs.compacted > after.compacted:
                 found[member_id] = _AHEAD
             elif theirs.compacted == before.compacted:
@@ -244,7 +244,7 @@ class CorruptionCheck:
         if compacted <= self._checked:
             return
         mine = await self._hash(compacted)
-        others = await self._ask_all(_METHOD, compacted, _Hash)
+        others = await self._query_peers(_METHOD, compacted, _Hash)
         found = {member.member_id: mine.hash}
         found.update((one, theirs.hash) for one, theirs in others if theirs.compacted == mine.compacted)
         await self._report([_Comparison(_KEYS, f"compacted revision {compacted}", found)])
@@ -262,20 +262,20 @@ class CorruptionCheck:
             return []  # a rolling upgrade is in progress, and some member cannot apply the entry
         outcome = await member.propose_and_wait(Command.CAPTURE_STATE, b"")
         index = int.from_bytes(b"".join((outcome.body, *outcome.parts)), "big")
-        answers: list[tuple[int, _StateHashes]] = []
+        responses: list[tuple[int, _StateHashes]] = []
 
         async def query_peers() -> None:
-            answers.extend(await self._ask_all(_STATE_METHOD, index, _StateHashes, _STATE_CALL_SECONDS))
+            responses.extend(await self._query_peers(_STATE_METHOD, index, _StateHashes, _STATE_CALL_SECONDS))
 
         capture = self._take_capture(index)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(query_peers)
-            answers.append((member.member_id, await self._timed(hash_capture(capture))))
+            responses.append((member.member_id, await self._timed(hash_capture(capture))))
         groups: dict[tuple[str, str], dict[int, int]] = {}
-        for member_id, hashes in answers:
+        for member_id, hashes in responses:
             for component, one in hashes.items():
                 groups.setdefault((component, one.layout), {})[member_id] = one.value
-        self._world.probe.log("debug", "compared state hashes", index=index, number_of_members=len(answers))
+        self._world.probe.log("debug", "compared state hashes", index=index, number_of_members=len(responses))
         return [_Comparison(name, f"index {index}", found) for (name, _), found in sorted(groups.items())]
 
     async def _report(self, comparisons: Iterable[_Comparison]) -> None:
@@ -289,10 +289,13 @@ class CorruptionCheck:
         wrong = dissenters(comparison.hashes, self._voters())
         if wrong != ():
             self._world.probe.log(
-                "error", "found hash mismatch" if wrong else "found hash mismatch, and no majority agrees",
-                component=comparison.component, at=comparison.position,
-                members=", ".join(f"{one:x}" for one in wrong or ()), hashes=_shown(comparison.hashes),
-            )  # fmt: skip
+                "error",
+                "found hash mismatch" if wrong else "found hash mismatch, and no majority agrees",
+                component=comparison.component,
+                at=comparison.position,
+                members=", ".join(f"{one:x}" for one in wrong or ()),
+                hashes=_format_hashes(comparison.hashes),
+            )
         return (0,) if wrong is None else wrong
 
     def _voters(self) -> list[int]:
@@ -312,7 +315,7 @@ class CorruptionCheck:
 
     async def _timed(self, steps: Steps[T]) -> T:
         began = self._world.clock.monotonic()
-        result = await in_turns(steps)
+        result = await run_cooperatively(steps)
         self._hashing_seconds += self._world.clock.monotonic() - began
         return result
 
@@ -323,7 +326,7 @@ class CorruptionCheck:
             raise RpcError(Status.UNAVAILABLE, f"etcdserver: the state at index {index} is not available")
         return capture
 
-    async def _answer(self, payload: bytes) -> bytes:
+    async def _serve_kv_hash(self, payload: bytes) -> bytes:
         return msgspec.msgpack.encode(await self._hash(_decode_request(payload)))
 
     async def _serve_state_hash(self, payload: bytes) -> bytes:
@@ -331,29 +334,29 @@ class CorruptionCheck:
         with clock.timeout(_CATCH_UP_SECONDS):
             while self._member.machine.applied_index < index:
                 await clock.sleep(_POLL_SECONDS)
-        return msgspec.msgpack.encode(await in_turns(hash_capture(self._take_capture(index))))
+        return msgspec.msgpack.encode(await run_cooperatively(hash_capture(self._take_capture(index))))
 
-    async def _ask_all(
+    async def _query_peers(
         self, method: str, position: int, response: type[T], timeout: float = _CALL_SECONDS
     ) -> list[tuple[int, T]]:
         """Request the hash at a revision or index from all peers; return the responses by member ID."""
-        answers: dict[int, T] = {}
+        responses: dict[int, T] = {}
         payload = msgspec.msgpack.encode(position)
 
         async def query(member_id: int) -> None:
             try:
                 row = await self._member.call_member(member_id, method, payload, timeout)
-                answers[member_id] = msgspec.msgpack.decode(row, type=response)
-            except (RpcError, msgspec.MsgspecError) as problem:
+                responses[member_id] = msgspec.msgpack.decode(row, type=response)
+            except (RpcError, msgspec.MsgspecError) as error:
                 self._world.probe.log(
-                    "warn", "failed to get hash from a peer", member=f"{member_id:x}", error=str(problem)
+                    "warn", "failed to get hash from a peer", member=f"{member_id:x}", error=str(error)
                 )
 
         async with trio.open_nursery() as nursery:
             for member in self._member.machine.members.all():
                 if member.id != self._member.member_id:
                     nursery.start_soon(query, member.id)
-        return sorted(answers.items())
+        return sorted(responses.items())
 
 
 def _decode_request(payload: bytes) -> int:
@@ -381,7 +384,7 @@ def dissenters(found: Mapping[int, int], voters: Collection[int]) -> tuple[int, 
     return None
 
 
-def _shown(found: Mapping[int, int]) -> str:
+def _format_hashes(found: Mapping[int, int]) -> str:
     """Format the hash of each member."""
     shown = {one: "ahead" if value == _AHEAD else str(value) for one, value in sorted(found.items())}
     return ", ".join(f"{one:x}: {value}" for one, value in shown.items())

@@ -86,23 +86,23 @@ class LeaseExpirer:
         self._next_checkpoint = 0.0
         self.renewals = 0  # acknowledged by this member as leader
         self.expired = 0  # leases expired by this member as leader
-        member.calls["lease/renew"] = self._answer_renew
-        member.calls["lease/time-to-live"] = self._answer_time_to_live
-        member.on_soft_state.append(lambda _: self._follow_role())
-        self._follow_role()
+        member.calls["lease/renew"] = self._serve_renew
+        member.calls["lease/time-to-live"] = self._serve_time_to_live
+        member.on_soft_state.append(lambda _: self._sync_role())
+        self._sync_role()
 
     async def run(self) -> None:
         """Propose the expiry of overdue leases until cancelled."""
         while True:
             await self._clock.sleep(self._until_sweep())
-            if self._counting():
+            if self._refresh():
                 self._expire()
                 if self._checkpoint_interval is not None:
                     self._checkpoint(self._checkpoint_interval)
 
     def _until_sweep(self) -> float:
         """Return the clamped seconds until the next deadline; the maximum if one is already overdue."""
-        end = self._deadlines.next_end() if self._term else None
+        end = self._deadlines.next_deadline() if self._term else None
         left = _SWEEP_SECONDS if end is None else end - self._clock.monotonic()
         return _SWEEP_SECONDS if left <= 0 else min(max(left, _SWEEP_SECONDS_MIN), _SWEEP_SECONDS)
 
@@ -115,12 +115,12 @@ class LeaseExpirer:
         Raises:
             RpcError: This member is not the leader or could not confirm its leadership.
         """
-        self._require_counting()
+        self._require_leader()
         term = self._term
         if self._has_checkpoint(lease_id):  # the next leader must not resume from a stale checkpoint
             await self._clear_checkpoint(lease_id)
-        await _read_point(self._member)
-        if not self._counting() or self._term != term or self._has_checkpoint(lease_id):
+        await _wait_read_index(self._member)
+        if not self._refresh() or self._term != term or self._has_checkpoint(lease_id):
             raise rpc_errors.NOT_LEADER.with_traceback(None)
         lease = self._member.machine.lessor.get(lease_id)
         end = self._deadlines.get(lease_id)
@@ -128,7 +128,7 @@ class LeaseExpirer:
         if lease is None or end is None:
             return 0
         if end <= now:
-            await self._see_end(lease_id)
+            await self._wait_expired(lease_id)
             return 0
         self._deadlines.set(lease_id, now + lease.ttl)
         self.renewals += 1
@@ -140,7 +140,7 @@ class LeaseExpirer:
         Raises:
             RpcError: This member is not the leader.
         """
-        self._require_counting()
+        self._require_leader()
         end = self._deadlines.get(lease_id)
         left = -1.0 if end is None else end - self._clock.monotonic()
         lease = self._member.machine.lessor.get(lease_id)
@@ -148,20 +148,20 @@ class LeaseExpirer:
 
     def ids(self) -> list[int]:
         """Return all lease IDs, sorted by deadline on the leader and by ID on other members."""
-        self._counting()
+        self._refresh()
         return self._deadlines.in_order(lease.id for lease in self._member.machine.lessor)
 
-    def notice_grant(self) -> None:
+    def on_grant(self) -> None:
         """Start tracking newly granted leases now instead of at the next sweep."""
-        self._counting()
+        self._refresh()
 
-    def _require_counting(self) -> None:
-        if not self._counting():
+    def _require_leader(self) -> None:
+        if not self._refresh():
             raise rpc_errors.NOT_LEADER.with_traceback(None)
 
-    def _counting(self) -> bool:
+    def _refresh(self) -> bool:
         """Update the deadlines. Return False if this member is not the leader."""
-        self._follow_role()
+        self._sync_role()
         if not self._term:
             return False
         lessor = self._member.machine.lessor
@@ -170,7 +170,7 @@ class LeaseExpirer:
             self._deadlines.set(lease.id, now + lease.ttl)
         return True
 
-    def _follow_role(self) -> None:
+    def _sync_role(self) -> None:
         """Start or stop tracking. It starts once all entries of earlier terms are applied."""
         member = self._member
         term = member.term if member.is_leader and member.machine.applied_term >= member.term else 0
@@ -199,27 +199,27 @@ class LeaseExpirer:
             if lease_id not in self._member.machine.lessor:
                 self._deadlines.drop(lease_id)
             elif lease_id not in self._expiring:
-                self._propose_end(lease_id)
+                self._propose_expiry(lease_id)
 
-    def _propose_end(self, lease_id: int) -> trio.Event:
+    def _propose_expiry(self, lease_id: int) -> trio.Event:
         """Propose a lease's expiry and return an event that is set when the proposal completes."""
-        known = self._expiring[lease_id] = trio.Event()
+        finished = self._expiring[lease_id] = trio.Event()
         request = internal.LeaseExpire(ID=lease_id, term=self._term)
         self._member.propose(
             Command.LEASE_EXPIRE, request.SerializeToString(), self._expiry_done(lease_id, self._term)
         )
-        return known
+        return finished
 
-    async def _see_end(self, lease_id: int) -> None:
+    async def _wait_expired(self, lease_id: int) -> None:
         """Wait until an overdue lease is deleted; until then, a new leader could revive it.
 
         Raises:
             RpcError: The expiry failed, so the lease may still be revived.
         """
-        known = self._expiring.get(lease_id)
-        if known is None:
-            known = self._propose_end(lease_id)
-        await known.wait()
+        finished = self._expiring.get(lease_id)
+        if finished is None:
+            finished = self._propose_expiry(lease_id)
+        await finished.wait()
         if lease_id in self._member.machine.lessor:
             raise rpc_errors.NOT_LEADER.with_traceback(None)
 
@@ -290,25 +290,25 @@ class LeaseExpirer:
 
     # ---- peer calls served by the leader
 
-    async def _answer_renew(self, payload: bytes) -> bytes:
+    async def _serve_renew(self, payload: bytes) -> bytes:
         lease_id = rpc.LeaseKeepAliveRequest.FromString(payload).ID
         ttl = await self.renew(lease_id)
         return rpc.LeaseKeepAliveResponse(ID=lease_id, TTL=ttl).SerializeToString()
 
-    async def _answer_time_to_live(self, payload: bytes) -> bytes:
+    async def _serve_time_to_live(self, payload: bytes) -> bytes:
         request = rpc.LeaseTimeToLiveRequest.FromString(payload)
-        self._require_counting()
-        await _read_point(self._member)
+        self._require_leader()
+        await _wait_read_index(self._member)
         left = self.remaining(request.ID)
         lease = self._member.machine.lessor.get(request.ID)
         if left is None or lease is None:
             return rpc.LeaseTimeToLiveResponse(ID=request.ID, TTL=-1).SerializeToString()
         keys = sorted(lease.keys) if request.keys else []
-        answer = rpc.LeaseTimeToLiveResponse(ID=request.ID, TTL=left, grantedTTL=lease.ttl, keys=keys)
-        return answer.SerializeToString()
+        response = rpc.LeaseTimeToLiveResponse(ID=request.ID, TTL=left, grantedTTL=lease.ttl, keys=keys)
+        return response.SerializeToString()
 
 
-async def _read_point(member: LeaseMember) -> None:
+async def _wait_read_index(member: LeaseMember) -> None:
     """Wait for ReadIndex to confirm leadership. Raises ``RpcError`` on timeout."""
     reached = trio.Event()
     failed: list[RpcError] = []

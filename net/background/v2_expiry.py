@@ -26,7 +26,7 @@ from ..world import World
 
 __all__ = ["V2Expiry"]
 
-_EXPIRED_AT_ONCE: Final = 500  # keys per entry
+_EXPIRED_PER_ENTRY: Final = 500  # keys per entry
 #: Tolerated number of stale deadlines (keys deleted with their directory); the leader drops them when due.
 _STALE_MAX: Final = 1000
 _END_BYTES: Final = 16  # maximum encoding overhead per path
@@ -41,13 +41,13 @@ class V2Expiry:
         self._clock = world.clock
         self._node = node
         self._deadlines = Deadlines[str]()
-        self._counted: dict[str, int] = {}  # expiration time of each tracked key
-        self._counting = False  # whether keys that existed at startup are tracked
+        self._tracked: dict[str, int] = {}  # expiration time of each tracked key
+        self._tracking = False  # whether keys that existed at startup are tracked
         self._proposed: dict[str, None] = {}
-        self._refused = False  # the last proposal failed, so delay the next one
+        self._failed = False  # the last proposal failed, so delay the next one
         self._changed = trio.Event()
-        node.subscribe_v2(self._follow)
-        node.on_installed.append(lambda _: self._count_all())
+        node.subscribe_v2(self._on_events)
+        node.on_installed.append(lambda _: self._track_all())
         node.on_soft_state.append(lambda _: self._changed.set())
 
     async def run(self) -> None:
@@ -56,71 +56,71 @@ class V2Expiry:
             self._changed = trio.Event()
             with self._clock.timeout(self._pause()):
                 await self._changed.wait()
-            self._refused = False
-            if self._leads():
+            self._failed = False
+            if self._is_ready_leader():
                 self._expire()
 
-    def _leads(self) -> bool:
+    def _is_ready_leader(self) -> bool:
         """Return whether this member is the leader and has applied all entries of earlier terms."""
         node = self._node
         if not node.is_leader or node.machine.applied_term < node.term:
             return False
-        if not self._counting:
-            self._count_all()
+        if not self._tracking:
+            self._track_all()
         return True
 
     def _pause(self) -> float:
         """Return the seconds until the next check."""
         if not self._node.is_leader:
             return _IDLE_SECONDS
-        if self._proposed or self._refused or not self._leads():
+        if self._proposed or self._failed or not self._is_ready_leader():
             return _RETRY_SECONDS
-        end = self._deadlines.next_end()
+        end = self._deadlines.next_deadline()
         return _IDLE_SECONDS if end is None else max(0.0, end - self._clock.monotonic())
 
-    def _count_all(self) -> None:
+    def _track_all(self) -> None:
         """Track all keys by wall-clock expiration time. Unchanged keys keep their deadline."""
-        self._counting = True
+        self._tracking = True
         now, date = self._clock.monotonic(), int(self._clock.wall() * SECOND)
-        for path, end in self._node.machine.v2.tree.ends.items():
-            if self._counted.get(path) != end:
-                self._count(path, end, now + max(0.0, (end - date) / SECOND))
+        for path, end in self._node.machine.v2.tree.expirations.items():
+            if self._tracked.get(path) != end:
+                self._track(path, end, now + max(0.0, (end - date) / SECOND))
         self._changed.set()
 
-    def _count(self, path: str, end: int, deadline: float) -> None:
-        self._counted[path] = end
+    def _track(self, path: str, end: int, deadline: float) -> None:
+        self._tracked[path] = end
         self._deadlines.set(path, deadline)
 
     def _forget(self, path: str) -> None:
-        self._counted.pop(path, None)
+        self._tracked.pop(path, None)
         self._deadlines.drop(path)
 
-    def _follow(self, events: Sequence[Event], old: bool) -> None:
-        ends = self._node.machine.v2.tree.ends
-        if old or not (ends or self._counted):
+    def _on_events(self, events: Sequence[Event], old: bool) -> None:
+        ends = self._node.machine.v2.tree.expirations
+        if old or not (ends or self._tracked):
             return
         now = self._clock.monotonic()
         last = {event.node.key: event.node for event in events}  # the last TTL wins
         for path, node in last.items():
             end = ends.get(path)
             if end is None:
-                if path in self._counted:
+                if path in self._tracked:
                     self._forget(path)
-            elif self._counted.get(path) != end and node.expiration is not None:
-                self._count(path, end, now + node.ttl)
+            elif self._tracked.get(path) != end and node.expiration is not None:
+                self._track(path, end, now + node.ttl)
                 self._changed.set()
-        if len(self._counted) > 2 * len(ends) + _STALE_MAX:
-            for path in [path for path, end in self._counted.items() if ends.get(path) != end]:
+        if len(self._tracked) > 2 * len(ends) + _STALE_MAX:
+            for path in [path for path, end in self._tracked.items() if ends.get(path) != end]:
                 self._forget(path)
-        if not self._counting:
-            self._count_all()
+        if not self._tracking:
+            self._track_all()
 
     def _expire(self) -> None:
-        ends = self._node.machine.v2.tree.ends
+        ends = self._node.machine.v2.tree.expirations
         due: list[tuple[str, int]] = []
         room = self._node.limits.max_request_bytes // 2
-        for path in self._deadlines.due(self._clock.monotonic(), _EXPIRED_AT_ONCE):
-            end = self._counted[path]
+        for path in self._deadlines.due(self._clock.monotonic(), _EXPIRED_PER_ENTRY):
+            end = self._tracked[path]
             if ends.get(path) != end:  # deleted with its directory
                 self._forget(path)
             elif path not in self._proposed:
@@ -140,6 +140,6 @@ class V2Expiry:
             if isinstance(outcome, ApplyResult) and outcome.error is None:
                 self._changed.set()
             else:
-                self._refused = True
+                self._failed = True
 
         return done

@@ -73,7 +73,7 @@ class VersionMonitor:
         self._member = member
         self._reported = reported
         self._seconds = seconds
-        member.calls[_METHOD] = self._answer
+        member.calls[_METHOD] = self._serve_version
 
     async def run(self) -> None:
         """Check the members' versions periodically until cancelled."""
@@ -81,18 +81,18 @@ class VersionMonitor:
             await self._world.clock.sleep(self._seconds)
             if self._member.is_leader and self._member.machine.cluster_version:
                 try:
-                    await self.look()
+                    await self.check()
                 except RpcError as error:
                     self._world.probe.log("warn", "failed to move the cluster version", error=error.message)
 
-    async def look(self) -> None:
+    async def check(self) -> None:
         """Poll the members and update the cluster version if needed. Raises ``RpcError``."""
         machine = self._member.machine
         ours, now = minor_version(self._reported), minor_version(machine.cluster_version)
         target = minor_version(machine.downgrade)
         if ours is None or now is None or (target is None and ours <= now):
             return
-        found = await self._ask_all()
+        found = await self._query_members()
         if found is None:
             return
         if target is not None:
@@ -116,10 +116,10 @@ class VersionMonitor:
         fields = {"from": before, "to": after}
         self._world.probe.log("info", "updated cluster version", **fields)
 
-    async def _answer(self, payload: bytes) -> bytes:
+    async def _serve_version(self, payload: bytes) -> bytes:
         return self._reported.encode()
 
-    async def _ask_all(self) -> list[tuple[int, int]] | None:
+    async def _query_members(self) -> list[tuple[int, int]] | None:
         """Return every member's version, or None if any member fails to report one."""
         responses = await call_other_members(self._member, _METHOD)
         texts = [(response or b"").decode("ascii", "replace") for response in responses.values()]

@@ -57,30 +57,30 @@ class Client:
     """
 
     def __init__(self, client: RpcClient) -> None:
-        self._unentered = client
+        self._rpc = client
         self._entered = False
-        self._visit: AsyncioScope | None = None
+        self._asyncio_scope: AsyncioScope | None = None
 
     @property
     def _client(self) -> RpcClient:
         if not self._entered:
             raise RuntimeError("not connected: use the client inside `async with tercet.connect(...) as db:`")
-        return self._unentered
+        return self._rpc
 
     async def __aenter__(self) -> Client:
         if not trio.lowlevel.in_trio_run():
             from ..real.asyncio_bridge import AsyncioScope  # imported lazily: Trio programs never need it
 
-            self._visit = AsyncioScope(self)
-            self._unentered.ping_application = self._visit.thread.ping
-            return cast("Client", await self._visit.__aenter__())
-        await self._unentered.__aenter__()
+            self._asyncio_scope = AsyncioScope(self)
+            self._rpc.ping_application = self._asyncio_scope.thread.ping
+            return cast("Client", await self._asyncio_scope.__aenter__())
+        await self._rpc.__aenter__()
         self._entered = True
         try:
-            await self._unentered.renew_token()
+            await self._rpc.renew_token()
         except BaseException:
             self._entered = False
-            await self._unentered.__aexit__(None, None, None)
+            await self._rpc.__aexit__(None, None, None)
             raise
         return self
 
@@ -88,11 +88,11 @@ class Client:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if not trio.lowlevel.in_trio_run():
-            assert self._visit is not None
-            await self._visit.__aexit__(kind, error, trace)
+            assert self._asyncio_scope is not None
+            await self._asyncio_scope.__aexit__(kind, error, trace)
             return
         self._entered = False
-        await self._unentered.__aexit__(kind, error, trace)
+        await self._rpc.__aexit__(kind, error, trace)
 
     async def put(
         self,
@@ -128,8 +128,8 @@ class Client:
             done = await self._client.put(put.key, put.value, lease=put.lease, idempotent=idempotent)
             return done.header.revision
         conditions = [] if if_revision is None else [Compare.mod_revision(put.key, "=", if_revision)]
-        again = idempotent and not conditions
-        revision = await write_if(self._client, conditions, [put], held, idempotent=again)
+        retry = idempotent and not conditions
+        revision = await write_if(self._client, conditions, [put], held, idempotent=retry)
         if not revision:
             raise Conflict(f"{key!r} is not at revision {if_revision}; read it again and retry")
         return revision
@@ -224,11 +224,11 @@ class Client:
         """
         span, _ = span_of(None, prefix)
 
-        async def look() -> tuple[dict[AnyStr, AnyStr], int]:
+        async def load() -> tuple[dict[AnyStr, AnyStr], int]:
             found = await self.range(prefix=prefix)
             return found.as_dict(), found.revision
 
-        return Observer(self._client, span, look)
+        return Observer(self._client, span, load)
 
     async def txn(
         self, *, when: Sequence[Compare] = (), then: Sequence[TxnOp] = (), otherwise: Sequence[TxnOp] = ()

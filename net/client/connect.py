@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..real.client_world import quiet_world
+from ..real.client_world import client_world
 from ..tls.settings import ClientTls
 from ..world import CURRENT_WORLD, World
 from .client import Client
@@ -52,7 +52,7 @@ def connect(
     if timeout <= 0:
         raise ValueError(f"timeout must be > 0 seconds, got {timeout}")
     if world is None:
-        world = CURRENT_WORLD.get(None) or quiet_world("client")
+        world = CURRENT_WORLD.get(None) or client_world("client")
     given = ",".join(endpoints) or world.environment.get("ETCDCTL_ENDPOINTS") or DEFAULT_ENDPOINT
     urls = [part.strip() for part in given.split(",") if part.strip()]
     login = (user, password) if user else None

@@ -25,9 +25,9 @@ from ..member import RunningMember, run_member
 from ..proxies.v2.server import starts_as_proxy
 from ..real.member_world import member_world
 from ..real.stuck_calls import log_stuck_calls
-from ..startup.recovery_hints import describe, way_out
+from ..startup.recovery_hints import describe, recovery_steps
 from ..startup.state_machine_loader import find_machines
-from ..tasks import beside
+from ..tasks import in_background
 from ..world import CURRENT_WORLD, World
 from .client import Client
 from .rpc.in_process import LocalClient
@@ -107,56 +107,62 @@ async def member(
         )
     if timeout <= 0:
         raise ValueError(f"timeout must be > 0 seconds, got {timeout}")
-    here = CURRENT_WORLD.get(None)
-    own = _open({"name": name, "log_level": "warn", **flags}, tuple(map(definition_of, machines)), here)
-    with log_stuck_calls(own.world.probe) if own.config.machines and here is None else nullcontext():
-        async with beside(own.run):
-            running = await own.begun()
+    current_world = CURRENT_WORLD.get(None)
+    embedded = _open(
+        {"name": name, "log_level": "warn", **flags}, tuple(map(definition_of, machines)), current_world
+    )
+    with (
+        log_stuck_calls(embedded.world.probe)
+        if embedded.config.machines and current_world is None
+        else nullcontext()
+    ):
+        async with in_background(embedded.run):
+            running = await embedded.wait_ready()
             client = LocalClient(
-                own.world, running.methods, own.config.advertise_client_urls,
+                embedded.world, running.methods, embedded.config.advertise_client_urls,
                 request_timeout=timeout, login=(user, password) if user else None,
             )  # fmt: skip
             async with Client(client) as db:
                 try:
                     yield db
                 except Exception as error:
-                    if running.node.is_ending and _is_answer(error):
+                    if running.node.is_stopping and _is_client_error(error):
                         await trio.sleep_forever()  # the member's task is about to raise the real cause
                     raise
 
 
-def _is_answer(error: Exception) -> bool:
+def _is_client_error(error: Exception) -> bool:
     """Return whether ``error`` is a client error, or a group that contains only client errors."""
     return isinstance(error, TercetError) or (
         isinstance(error, ExceptionGroup) and error.split(TercetError)[1] is None
     )
 
 
-def _open(flags: dict[str, object], machines: tuple[Definition, ...], world: World | None) -> _Own:
+def _open(flags: dict[str, object], machines: tuple[Definition, ...], world: World | None) -> _EmbeddedMember:
     """Parse the flags and create the member without starting it. ``world`` None: the real host."""
-    words = _command_line(flags)
-    startup = parse(words, {})
+    args = _command_line(flags)
+    startup = parse(args, {})
     config = replace(startup.config, machines=(*machines, *find_machines(startup.machines)))
     try:
         world = world or member_world(config)
     except OSError as problem:
         raise MemberStopped(describe(problem)) from problem
     if startup.show or starts_as_proxy(world, config):
-        raise ValueError(f"these flags do not start a member: {shlex.join(words)}")
+        raise ValueError(f"these flags do not start a member: {shlex.join(args)}")
     for warning in startup.warnings:
         world.probe.log("warn", warning)
     seed = config.seed or world.rng.stream("member").getrandbits(56) | 1
-    return _Own(world, replace(config, seed=seed), words)
+    return _EmbeddedMember(world, replace(config, seed=seed), args)
 
 
 def _command_line(flags: dict[str, object]) -> list[str]:
     """Convert keyword flags to command-line arguments, and derive defaults for the URL flags."""
     texts = {flag: _text(value) for flag, value in flags.items() if value is not None}
-    places = [part.strip().partition("=") for part in texts.get("initial_cluster", "").split(",")]
-    own = [url for one, _, url in places if one == texts["name"]]
-    if own:
-        texts.setdefault("initial_advertise_peer_urls", ",".join(own))
-        texts.setdefault("listen_peer_urls", ",".join(own))
+    entries = [part.strip().partition("=") for part in texts.get("initial_cluster", "").split(",")]
+    peer_urls = [url for one, _, url in entries if one == texts["name"]]
+    if peer_urls:
+        texts.setdefault("initial_advertise_peer_urls", ",".join(peer_urls))
+        texts.setdefault("listen_peer_urls", ",".join(peer_urls))
     clients = texts.get("listen_client_urls", "")
     if clients and "//0.0.0.0:" not in clients and "//[::]:" not in clients:
         texts.setdefault("advertise_client_urls", clients)
@@ -171,19 +177,19 @@ def _text(value: object) -> str:
     return str(value)
 
 
-class _Own:
+class _EmbeddedMember:
     """The lifecycle of an embedded member."""
 
-    def __init__(self, world: World, config: MemberConfig, words: list[str]) -> None:
+    def __init__(self, world: World, config: MemberConfig, args: list[str]) -> None:
         self.world = world
         self.config = config
-        self._words = words
+        self._args = args
         self._running: RunningMember | None = None
         self._ready = trio.Event()
         #: In a new cluster, state machines can be called only after all members have started.
-        self._waits_for_all = bool(config.machines) and not world.disk.exists(config.log_folder)
+        self._waits_for_all = bool(config.machines) and not world.disk.exists(config.wal_directory)
 
-    async def begun(self) -> RunningMember:
+    async def wait_ready(self) -> RunningMember:
         """Wait until the member is ready and has a state at least as new as before its restart."""
         await self._ready.wait()
         assert self._running is not None
@@ -194,14 +200,14 @@ class _Own:
         """Implement ``trio.TaskStatus.started``."""
         assert value is not None
         self._running = value
-        value.node.on_members.append(self._look)
-        self._look()
+        value.node.on_members.append(self._check_ready)
+        self._check_ready()
 
-    def _look(self) -> None:
+    def _check_ready(self) -> None:
         assert self._running is not None
         members = self._running.node.members()
-        have_come = bool(members) and all(one.client_urls for one in members)
-        if have_come or not self._waits_for_all:
+        all_started = bool(members) and all(one.client_urls for one in members)
+        if all_started or not self._waits_for_all:
             self._ready.set()
 
     async def run(self) -> None:
@@ -209,7 +215,7 @@ class _Own:
         try:
             await run_member(self.world, self.config, task_status=self)
         except (OSError, TercetError) as problem:
-            steps = way_out(problem, self.world.disk, self.config, command, self._words)
+            steps = recovery_steps(problem, self.world.disk, self.config, command, self._args)
             raise MemberStopped("\n".join(filter(None, (describe(problem), steps)))) from problem
         finally:
             gc.unfreeze()  # let the member's objects, frozen by ``storage.gc_freeze``, be collected

@@ -11,7 +11,7 @@ from typing import AnyStr, cast
 
 from .rpc.prefix import prefix_end
 
-__all__ = ["Reader", "Span", "below", "decode", "encode", "reader_of", "span_of"]
+__all__ = ["Reader", "Span", "decode", "encode", "prefix_span", "reader_of", "span_of"]
 
 #: Converts stored bytes to the type that the caller used: ``str`` or ``bytes``.
 Reader = Callable[[bytes], AnyStr]
@@ -33,9 +33,9 @@ def decode(data: bytes) -> str:
     return data.decode("utf-8", "surrogateescape")
 
 
-def reader_of(question: AnyStr) -> Reader[AnyStr]:
-    """Return the function that converts stored bytes to the type of ``question``."""
-    return cast("Reader[AnyStr]", decode if isinstance(question, str) else bytes)
+def reader_of(sample: AnyStr) -> Reader[AnyStr]:
+    """Return the function that converts stored bytes to the type of ``sample``."""
+    return cast("Reader[AnyStr]", decode if isinstance(sample, str) else bytes)
 
 
 def span_of(key: AnyStr | None, prefix: AnyStr | None) -> tuple[Span, Reader[AnyStr]]:
@@ -43,10 +43,10 @@ def span_of(key: AnyStr | None, prefix: AnyStr | None) -> tuple[Span, Reader[Any
     given = key if prefix is None else prefix
     if given is None or (key is not None and prefix is not None):
         raise TypeError(f"pass either a key or prefix=..., got key={key!r} and prefix={prefix!r}")
-    return (encode(given), b"") if prefix is None else below(given), reader_of(given)
+    return (encode(given), b"") if prefix is None else prefix_span(given), reader_of(given)
 
 
-def below(prefix: str | bytes) -> Span:
+def prefix_span(prefix: str | bytes) -> Span:
     """Return the range of all keys that start with ``prefix``."""
     data = encode(prefix)
     return data or b"\0", prefix_end(data)

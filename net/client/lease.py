@@ -22,10 +22,10 @@ from .rpc.retry import RETRY_SECONDS
 
 __all__ = ["Lease", "LeaseLost", "hold_by_lease", "open_lease"]
 
-Gain = TypeVar("Gain")
+Resource = TypeVar("Resource")
 
 #: Timeout for revoking the lease at exit. If it passes, the lease is left to expire.
-GOODBYE_SECONDS = 1.0
+REVOKE_SECONDS = 1.0
 
 
 class LeaseLost(OutcomeUnknown):
@@ -82,9 +82,9 @@ async def open_lease(client: RpcClient, ttl: int) -> AsyncIterator[Lease]:
         raise ValueError(f"ttl must be a whole number of seconds >= 1, got {ttl!r}")
     clock = client.world.clock
     await client.wait_for_application()
-    asked_at = clock.monotonic()
+    requested_at = clock.monotonic()
     granted = await client.lease_grant(ttl, idempotent=True)
-    until = trusted_until(asked_at, granted.ttl)
+    until = trusted_until(requested_at, granted.ttl)
     body = trio.CancelScope()
     alive = KeepAlive(client, granted.id, alive_until=until, on_lost=body.cancel)
     existed = True
@@ -94,7 +94,7 @@ async def open_lease(client: RpcClient, ttl: int) -> AsyncIterator[Lease]:
                 yield Lease(granted.id, granted.ttl, clock, alive)
         finally:
             if not alive.lost.is_set():
-                existed = await _say_goodbye(client, granted.id)
+                existed = await _revoke(client, granted.id)
     if alive.lost.is_set() or not existed:
         raise LeaseLost(
             f"lease {granted.id:x} was lost: it was revoked, or not renewed within its {granted.ttl} s"
@@ -103,8 +103,8 @@ async def open_lease(client: RpcClient, ttl: int) -> AsyncIterator[Lease]:
 
 @asynccontextmanager
 async def hold_by_lease(
-    client: RpcClient, ttl: int, gain: Callable[[Lease], Awaitable[Gain]], until: float = inf
-) -> AsyncIterator[Gain]:
+    client: RpcClient, ttl: int, acquire: Callable[[Lease], Awaitable[Resource]], until: float = inf
+) -> AsyncIterator[Resource]:
     """Acquire a resource under a lease, and hold it while the body runs.
 
     If the lease is lost before the resource is acquired, the acquisition is retried with a new lease.
@@ -112,29 +112,31 @@ async def hold_by_lease(
     Args:
         client: An entered client.
         ttl: The lease's TTL in seconds.
-        gain: Acquires the resource and returns it. It is cancelled if the lease is lost.
+        acquire: Acquires the resource and returns it. It is cancelled if the lease is lost.
         until: The deadline for requesting a new lease, on the client's monotonic clock.
     """
     clock = client.world.clock
     lease: Lease | None = None
-    gained = False
+    acquired = False
     while True:
         try:
             async with open_lease(client, ttl) as lease:
-                found = await gain(lease)
-                gained = True
+                found = await acquire(lease)
+                acquired = True
                 yield found
             return
         except (OutcomeUnknown, Unreachable, RpcRejected) as error:
-            refused = isinstance(error, RpcRejected) and error != LEASE_NOT_FOUND  # not found: it was revoked
-            if refused or gained or lease is None or clock.monotonic() >= until:
+            rejected = (
+                isinstance(error, RpcRejected) and error != LEASE_NOT_FOUND
+            )  # not found: it was revoked
+            if rejected or acquired or lease is None or clock.monotonic() >= until:
                 raise
             await clock.sleep(RETRY_SECONDS)
 
 
-async def _say_goodbye(client: RpcClient, lease_id: int) -> bool:
+async def _revoke(client: RpcClient, lease_id: int) -> bool:
     """Revoke the lease, so that waiters need not wait for it to expire. Return False if it was gone."""
-    with trio.CancelScope(shield=True), client.world.clock.timeout(GOODBYE_SECONDS):
+    with trio.CancelScope(shield=True), client.world.clock.timeout(REVOKE_SECONDS):
         try:
             await client.lease_revoke(lease_id)
         except TercetError as error:

@@ -42,11 +42,11 @@ class Observer(Generic[View]):
     """
 
     def __init__(
-        self, client: RpcClient, span: Span, look: Callable[[], Awaitable[tuple[View, int]]]
+        self, client: RpcClient, span: Span, load: Callable[[], Awaitable[tuple[View, int]]]
     ) -> None:
         self._client = client
         self._span = span
-        self._look = look
+        self._load = load
         self._last: list[View] = []  # the last state returned; empty before the first
         #: The revision of the last read and the connection that was current before it; None: read again.
         self._read_at: tuple[int, GrpcChannel] | None = None
@@ -59,10 +59,10 @@ class Observer(Generic[View]):
         while True:
             try:
                 if self._read_at is not None:
-                    await self._change(*self._read_at)
+                    await self._wait_for_change(*self._read_at)
                     self._read_at = None
                 connection = await self._client.connection()
-                view, revision = await self._look()
+                view, revision = await self._load()
             except TercetError as error:
                 self._read_at = None
                 if not _is_transient(error):
@@ -74,7 +74,7 @@ class Observer(Generic[View]):
                     self._last = [view]
                     return view
 
-    async def _change(self, revision: int, connection: GrpcChannel) -> None:
+    async def _wait_for_change(self, revision: int, connection: GrpcChannel) -> None:
         """Wait until a key may have changed since the read at ``revision``.
 
         The revision is valid only on the same connection: another one may lead to a restored cluster.

@@ -24,37 +24,39 @@ async def call_machine(
     """Call a method, given as an object or as ``machine.method``, and return its result."""
     if isinstance(method, Method):
         if named:  # pass all arguments by name; invalid ones raise TypeError before anything is sent
-            named, args = _bound(method, args, named), ()
+            named, args = _bind_arguments(method, args, named), ()
         arguments = msgspec.json.encode(named or args).decode()
-        read = _reader(method.function)
+        read = _result_decoder(method.function)
         if not method.is_query:
             return read(await client.command(method.machine, method.name, arguments))
         request = rpc.CallRequest(machine=method.machine, method=method.name, arguments=arguments)
     elif isinstance(method, str) and "." in method:
-        name, _, name_of_method = method.partition(".")
+        name, _, method_name = method.partition(".")
         if args and named:
             raise TypeError(f"{method}: pass the arguments either all by name or all by position")
         read = msgspec.json.decode
         arguments = msgspec.json.encode(named or args).decode()
-        request = rpc.CallRequest(machine=name, method=name_of_method, arguments=arguments)
+        request = rpc.CallRequest(machine=name, method=method_name, arguments=arguments)
     else:
         raise TypeError(f"expected a command or query such as Counter.add, or its name, got {method!r}")
-    answer = await client.call(
+    response = await client.call(
         CALL, request, rpc.CallResponse.FromString, idempotent=isinstance(method, Method)
     )
-    return read(answer.result)
+    return read(response.result)
 
 
-def _bound(method: Method[..., Any], args: Sequence[Any], named: Mapping[str, Any]) -> Mapping[str, Any]:
+def _bind_arguments(
+    method: Method[..., Any], args: Sequence[Any], named: Mapping[str, Any]
+) -> Mapping[str, Any]:
     """Return all arguments by name. Raise ``TypeError`` if they do not match the method's signature."""
     try:
         found = signature(method.function).bind(None, *args, **named).arguments
-    except TypeError as problem:
-        raise TypeError(f"{method.function.__qualname__}: {problem}") from None
+    except TypeError as error:
+        raise TypeError(f"{method.function.__qualname__}: {error}") from None
     return dict(list(found.items())[1:])  # without self
 
 
 @cache
-def _reader(function: Callable[..., Any]) -> Callable[[str], Any]:
+def _result_decoder(function: Callable[..., Any]) -> Callable[[str], Any]:
     """Return a JSON decoder for the function's declared return type."""
     return msgspec.json.Decoder(get_type_hints(function).get("return", Any)).decode

@@ -49,7 +49,7 @@ class Transaction:
         self._client = client
         self._held = held
         self._revision = 0  # the snapshot revision; 0 before the first read
-        self._seen: dict[tuple[bytes, bytes], GetResult] = {}
+        self._reads: dict[tuple[bytes, bytes], GetResult] = {}
         self._writes: dict[bytes, Operation] = {}
 
     async def get(self, key: AnyStr) -> AnyStr | None:
@@ -80,11 +80,11 @@ class Transaction:
         self._writes[data] = Delete(data)
 
     async def _read(self, start: bytes, end: bytes) -> GetResult:
-        found = self._seen.get((start, end))
+        found = self._reads.get((start, end))
         if found is None:
             found = await self._client.get(start, range_end=end, revision=self._revision)
             self._revision = self._revision or found.header.revision
-            self._seen[start, end] = found
+            self._reads[start, end] = found
         return found
 
     async def commit(self) -> bool:
@@ -100,7 +100,9 @@ class Transaction:
         """
         if not self._writes:
             return True  # read-only: all reads used one revision
-        compares = [compare for span, found in self._seen.items() for compare in self._unchanged(span, found)]
+        compares = [
+            compare for span, found in self._reads.items() for compare in self._unchanged(span, found)
+        ]
         return await write_if(self._client, compares, list(self._writes.values()), self._held) > 0
 
     def _unchanged(self, span: tuple[bytes, bytes], found: GetResult) -> list[Compare]:
@@ -116,7 +118,7 @@ async def run_transaction(
     client: RpcClient, function: Callable[[Transaction], Awaitable[Result]], held: LockHandle | None
 ) -> Result:
     """Run ``function`` until it commits without a conflict; see ``Client.transaction``."""
-    clock, chance = client.world.clock, client.world.rng.stream("transactions")
+    clock, rng = client.world.clock, client.world.rng.stream("transactions")
     for attempt in range(ATTEMPTS_MAX):
         transaction = Transaction(client, held)
         try:
@@ -134,5 +136,5 @@ async def run_transaction(
                 ) from error
             if error != COMPACTED:  # retry if the snapshot revision was compacted
                 raise
-        await clock.sleep(chance.random() * min(PAUSE_SECONDS_MAX, 0.001 * 2**attempt))
+        await clock.sleep(rng.random() * min(PAUSE_SECONDS_MAX, 0.001 * 2**attempt))
     raise Conflict(f"the transaction conflicted with concurrent writes {ATTEMPTS_MAX} times in a row")

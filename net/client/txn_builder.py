@@ -137,8 +137,8 @@ class TxnResult:
         return self.succeeded
 
     def __repr__(self) -> str:
-        side = "then" if self.succeeded else "otherwise"
-        return f"<{side} at revision {self.revision}: {self.results!r}>"
+        branch = "then" if self.succeeded else "otherwise"
+        return f"<{branch} at revision {self.revision}: {self.results!r}>"
 
 
 async def run_txn(
@@ -148,12 +148,12 @@ async def run_txn(
     for condition in when:
         if not isinstance(condition, Compare):
             raise TypeError(f"expected a condition such as Key('a').value == '1', got {condition!r}")
-    for step in (*then, *otherwise):
-        if not isinstance(step, TxnOp):
-            raise TypeError(f"expected an operation such as Key('a').put('1'), got {step!r}")
-    done = await client.txn(when, [step.operation for step in then], [step.operation for step in otherwise])
-    steps = then if done.succeeded else otherwise
-    results = tuple(_result(result, step.read) for result, step in zip(done.responses, steps, strict=True))
+    for op in (*then, *otherwise):
+        if not isinstance(op, TxnOp):
+            raise TypeError(f"expected an operation such as Key('a').put('1'), got {op!r}")
+    done = await client.txn(when, [op.operation for op in then], [op.operation for op in otherwise])
+    ops = then if done.succeeded else otherwise
+    results = tuple(_result(result, op.read) for result, op in zip(done.responses, ops, strict=True))
     return TxnResult(done.succeeded, done.header.revision, results)
 
 

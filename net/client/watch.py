@@ -31,7 +31,7 @@ class WatchStream(Generic[AnyStr]):
     def __init__(self, watch: Watch, read: Reader[AnyStr]) -> None:
         self._watch = watch
         self._read: Reader[AnyStr] = read
-        self._waiting: deque[Event[AnyStr]] = deque()
+        self._buffered: deque[Event[AnyStr]] = deque()
 
     async def __aenter__(self) -> WatchStream[AnyStr]:
         await self._watch.__aenter__()
@@ -53,7 +53,7 @@ class WatchStream(Generic[AnyStr]):
             ClusterRestored: The cluster was restored or replaced. Recover in the same way.
             WatchCancelled: The server ended the watch, for example because the user lost read permission.
         """
-        while not self._waiting:
+        while not self._buffered:
             batch = await self._watch.receive()
-            self._waiting.extend(event_of(event, self._read) for event in batch.events)
-        return self._waiting.popleft()
+            self._buffered.extend(event_of(event, self._read) for event in batch.events)
+        return self._buffered.popleft()

@@ -52,16 +52,16 @@ class Applier:
         self.waiting_bytes = 0
         self.subscribers: list[Subscriber] = []
         self.v2_subscribers: list[V2Subscriber] = []
-        self.refused: list[int] = []  # indexes of rejected configuration changes
+        self.rejected: list[int] = []  # indexes of rejected configuration changes
         self._member_id = member_id
         self._replayed = replayed  # 0 once the replay is complete
         self._queue: deque[Entry] = deque()
-        self._long: Steps[ApplyResult] | None = None  # remaining steps of the first queued entry
+        self._remaining_steps: Steps[ApplyResult] | None = None  # remaining steps of the first queued entry
 
     @property
-    def has_begun(self) -> bool:
+    def is_mid_entry(self) -> bool:
         """Whether the first queued entry is partially applied."""
-        return self._long is not None
+        return self._remaining_steps is not None
 
     @property
     def has_work(self) -> bool:
@@ -72,12 +72,12 @@ class Applier:
         """Queue committed entries, in log order."""
         self._queue.extend(committed)
 
-    def forget_queue(self) -> None:
+    def clear_queue(self) -> None:
         """Discard the queued entries because a snapshot supersedes them."""
         self._queue.clear()
-        if self._long is not None:
-            self._long.close()
-            self._long = None
+        if self._remaining_steps is not None:
+            self._remaining_steps.close()
+            self._remaining_steps = None
 
     def replace(self, machine: Machine) -> None:
         """Switch to a state machine restored from a snapshot.
@@ -96,20 +96,20 @@ class Applier:
             count = min(count, self._replayed - self.applied_index)
         begin, waiters, member_id = self.machine.begin, self.waiters, self._member_id
         events: list[Any] = []
-        untold = self.machine.v2.untold
+        untold = self.machine.v2.unpublished
         custom = self.machine.custom
-        enough = custom.done_together + CHUNK_CALLS
+        call_limit = custom.batched_calls + CHUNK_CALLS
         revision = applied = 0
         while (
             applied < count
             and len(events) < CHUNK_EVENTS
             and len(untold) < CHUNK_EVENTS
-            and custom.done_together < enough
+            and custom.batched_calls < call_limit
         ):
             entry = queue[0]
-            result = begin(entry) if self._long is None else self._long
+            result = begin(entry) if self._remaining_steps is None else self._remaining_steps
             if type(result) is not ApplyResult:
-                outcome = self._go_on(result)  # type: ignore[arg-type]  # steps
+                outcome = self._run_step(result)  # type: ignore[arg-type]  # steps
                 if outcome is None:
                     break
             else:
@@ -121,14 +121,14 @@ class Applier:
                 events += outcome.events
                 revision = outcome.revision
             if outcome.error is not None and entry.kind == EntryKind.CONF_CHANGE:
-                self.refused.append(entry.index)
+                self.rejected.append(entry.index)
             if outcome.member == member_id:
                 waiter = waiters.pop(outcome.sequence, None)
                 if waiter is not None:
                     self.waiting_bytes -= waiter[2]
                     waiter[0](outcome)
         if untold:
-            self._tell_of_v2(untold)
+            self._notify_v2(untold)
         if self._replayed and self.applied_index >= self._replayed:
             self._replayed = 0
             self.machine.tally.clear()
@@ -137,39 +137,39 @@ class Applier:
                 subscriber(events, revision)
         return applied
 
-    def _tell_of_v2(self, untold: deque[V2Event]) -> None:
+    def _notify_v2(self, untold: deque[V2Event]) -> None:
         events = tuple(untold)
         untold.clear()
         for subscriber in self.v2_subscribers:
             subscriber(events, self._replayed > 0)
 
-    def _go_on(self, steps: Steps[ApplyResult]) -> ApplyResult | None:
+    def _run_step(self, steps: Steps[ApplyResult]) -> ApplyResult | None:
         """Run one step of the first entry. Return its result, or None if steps remain."""
         try:
             next(steps)
         except StopIteration as end:
-            self._long = None
+            self._remaining_steps = None
             outcome: ApplyResult = end.value
             return outcome
-        self._long = steps
+        self._remaining_steps = steps
         return None
 
     def sweep(self, now: float, error: RpcError) -> int:
         """Fail timed-out proposals, which may still commit, and return the count. Called every tick."""
-        late = [sequence for sequence, waiter in self.waiters.items() if waiter[1] <= now]
-        for sequence in late:
+        expired = [sequence for sequence, waiter in self.waiters.items() if waiter[1] <= now]
+        for sequence in expired:
             done, _, size = self.waiters.pop(sequence)
             self.waiting_bytes -= size
             done(error)
-        return len(late)
+        return len(expired)
 
-    def give_up(self, sequences: Iterable[int], now: float, error: RpcError) -> int:
+    def expire_unproposed(self, sequences: Iterable[int], now: float, error: RpcError) -> int:
         """Fail the timed-out ones among these never-appended proposals and return the count."""
         waiters = self.waiters
-        late = [number for number in sequences if number in waiters and waiters[number][1] <= now]
-        return self.refuse(late, error)
+        expired = [number for number in sequences if number in waiters and waiters[number][1] <= now]
+        return self.reject(expired, error)
 
-    def refuse(self, sequences: Iterable[int], error: RpcError) -> int:
+    def reject(self, sequences: Iterable[int], error: RpcError) -> int:
         """Fail proposals that will never commit and return how many were still pending."""
         found = [self.waiters.pop(sequence) for sequence in sequences if sequence in self.waiters]
         for done, _, size in found:

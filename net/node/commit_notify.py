@@ -1,8 +1,8 @@
 """Delay commit-index notifications briefly so that they can piggyback on the next AppendEntries.
 
 Most clients send another request as soon as they get a response, so another append usually follows a commit.
-Piggybacking saves each follower a frame and a loop iteration. If no append follows within ``TURNS``
-iterations (tens of microseconds each), the notification is sent separately.
+Piggybacking saves each follower a frame and a loop iteration. If no append follows within
+``DELAY_ITERATIONS`` iterations (tens of microseconds each), the notification is sent separately.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ __all__ = ["CommitNotifier"]
 
 #: Loop iterations to wait on the leader: the first holds the notification, the clients' next requests arrive
 #: before the second, and the third proposes them at the latest.
-TURNS: Final = 3
+DELAY_ITERATIONS: Final = 3
 
 
 class CommitNotifier:
@@ -23,7 +23,7 @@ class CommitNotifier:
 
     def __init__(self) -> None:
         self._held: dict[int, HeartbeatRequest] = {}
-        self._turns = 0
+        self._iterations = 0
 
     def __bool__(self) -> bool:
         return bool(self._held)
@@ -31,24 +31,24 @@ class CommitNotifier:
     def hold(self, messages: list[Message]) -> list[Message]:
         """Hold back commit notifications, drop those that an append covers, and return the rest."""
         held = self._held
-        leaving: list[Message] = []
+        outgoing: list[Message] = []
         for message in messages:
             if type(message) is HeartbeatRequest and message.quiet and not message.lost:
                 if not held:
-                    self._turns = 0
+                    self._iterations = 0
                 held[message.to] = message
                 continue
             if held and type(message) is AppendRequest:
                 notice = held.get(message.to)
                 if notice is not None and notice.leader_commit <= message.leader_commit:
                     del held[message.to]
-            leaving.append(message)
-        return leaving
+            outgoing.append(message)
+        return outgoing
 
-    def turned(self) -> list[Message]:
+    def end_iteration(self) -> list[Message]:
         """Count a loop iteration and return the notifications that are due."""
-        self._turns += 1
-        return [] if self._turns < TURNS else self.release()
+        self._iterations += 1
+        return [] if self._iterations < DELAY_ITERATIONS else self.release()
 
     def release(self) -> list[Message]:
         """Remove and return all held notifications."""

@@ -14,12 +14,12 @@ import trio
 from tercet.core.machine import Machine
 from tercet.core.mvcc.incremental import Steps
 
-__all__ = ["in_turns", "restarting"]
+__all__ = ["restarting", "run_cooperatively"]
 
 T = TypeVar("T")
 
 
-async def in_turns(steps: Steps[T]) -> T:
+async def run_cooperatively(steps: Steps[T]) -> T:
     """Run all steps, yielding to the scheduler between them, and return the result."""
     try:
         while True:

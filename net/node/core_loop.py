@@ -62,7 +62,7 @@ __all__ = ["CoreLoop", "Limits"]
 #: Tolerance for floating-point error, in ticks.
 ROUNDING: Final = 1e-6
 #: The core's rule ID for dropped proposals that must not be retried.
-TOO_MUCH_WAITS: Final = "propose/uncommitted-limit"
+UNCOMMITTED_LIMIT_RULE: Final = "propose/uncommitted-limit"
 
 
 @dataclass(slots=True, kw_only=True)
@@ -78,7 +78,7 @@ class Limits:
     propose_bytes: int = 1 << 20  # size of one Propose event
 
 
-def _nothing() -> None:
+def _noop() -> None:
     """Do nothing; the default for a callback that is set later."""
 
 
@@ -118,7 +118,7 @@ class CoreLoop:
         #: Called in the node's task after a membership change.
         self.on_members: list[Callable[[], None]] = []
         #: Flushes the dirty client connections; set once the client server exists.
-        self.flush: Callable[[], None] = _nothing
+        self.flush: Callable[[], None] = _noop
         #: Called in the node's task after entries are applied.
         self.on_applied: list[Callable[[], None]] = []
         #: Called in the node's task after the role, leader or term changes.
@@ -131,24 +131,24 @@ class CoreLoop:
         self._state = state
         self._outbox = outbox
         self._tick_seconds = tick_seconds
-        self._hurry = True  # at startup, a sole voter skips the election timeout
+        self._fast_start = True  # at startup, a sole voter skips the election timeout
         self._members_version = -1
         self._applier = Applier(machine, member_id, state.log.last_index)
         self._reads = ReadIndexQueue(incarnation << 40)
         self._sequence = incarnation << 40
-        self._proposing = ProposalQueue(member_id, self._applier, limits.propose_bytes)
+        self._proposals = ProposalQueue(member_id, self._applier, limits.propose_bytes)
         self._persister = Persister(storage, self._on_durable)
-        self.disk_watch = DiskMonitor(world.probe, self._persister, tick_seconds)
-        self._installing = SnapshotInstaller(world.clock, self._persister)
+        self.disk_monitor = DiskMonitor(world.probe, self._persister, tick_seconds)
+        self._installer = SnapshotInstaller(world.clock, self._persister)
         self._now = world.clock.monotonic()
-        self._latest = self._now + limits.request_timeout  # deadline for requests that arrive now
-        self._room = limits.max_request_bytes  # current proposal size limit; -1 rejects all
+        self._default_deadline = self._now + limits.request_timeout  # deadline for requests that arrive now
+        self._proposal_limit = limits.max_request_bytes  # current proposal size limit; -1 rejects all
         self._last_leader = 0  # most recent known leader, even if it was lost
         self._leader_replaced_at = float("-inf")  # time of the last leader change
         self._stopped = False
         self._lease = state.config.read_only_lease
         self._ticked_until = self._now  # time accounted for by ticks (a lower bound)
-        self._bed = Waker()
+        self._waker = Waker()
         # Queued inputs other than proposals and reads.
         self._tick_due = False
         self._durable: list[WalBatch] = []
@@ -157,7 +157,7 @@ class CoreLoop:
         # Collected during one iteration.
         self._send: list[Message] = []
         self._soft_state: SoftState | None = None
-        self._notices = CommitNotifier()
+        self._commit_notifier = CommitNotifier()
 
     def deliver(self, messages: tuple[Message, ...]) -> None:
         """Queue messages from a peer, dropping those that exceed the inbox limit."""
@@ -167,20 +167,20 @@ class CoreLoop:
             self._world.probe.count("tercet_peer_messages_dropped_total", len(messages) - room)
             messages = messages[:room]
         inbox.extend(messages)
-        if self._bed.task is not None:
-            self._bed.wake()
+        if self._waker.task is not None:
+            self._waker.wake()
 
-    def happen(self, event: Event) -> None:
+    def post_event(self, event: Event) -> None:
         """Queue a driver event, such as a lost connection, for the next loop iteration.
 
         A fully received snapshot is also posted this way, as ``Receive(SnapshotRequest)``.
         """
         self._events.append(event)
-        if self._bed.task is not None:
-            self._bed.wake()
+        if self._waker.task is not None:
+            self._waker.wake()
 
     @property
-    def is_ending(self) -> bool:
+    def is_stopping(self) -> bool:
         """Whether the member has stopped, or is about to stop because it was removed."""
         return self._stopped or self.removed.is_set()
 
@@ -190,16 +190,16 @@ class CoreLoop:
         record = self._world.probe.step
         if record is not None:  # a trace starts with the initial state
             record(None, raft.NO_EFFECTS, self._state)
-        self._note_members()
+        self._on_members_changed()
         self._step(Tick())
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._persister.run)
                 nursery.start_soon(self._ticks)
-                nursery.start_soon(self._installing.run, self._install)
+                nursery.start_soon(self._installer.run, self._install)
                 await self._loop()
         finally:
-            self._stopped, self._room = True, -1
+            self._stopped, self._proposal_limit = True, -1
             self._applier.fail_all(rpc_errors.STOPPED)
             self._reads.fail_all(rpc_errors.STOPPED)
             self.flush()
@@ -208,17 +208,17 @@ class CoreLoop:
 
     async def _loop(self) -> None:
         while True:
-            if self._idle() and not (self._hurry and self._hurry_up()):
-                await self._bed.sleep()
+            if self._idle() and not (self._fast_start and self._campaign_if_sole_voter()):
+                await self._waker.sleep()
             else:
                 await trio.lowlevel.checkpoint()
-            self._turn()
-            if self._notices:
-                self._outbox.send(self._notices.turned())
+            self._iterate()
+            if self._commit_notifier:
+                self._outbox.send(self._commit_notifier.end_iteration())
 
-    def _hurry_up(self) -> bool:
+    def _campaign_if_sole_voter(self) -> bool:
         """Campaign immediately if this member is the sole voter. Called once the log is replayed."""
-        self._hurry = False
+        self._fast_start = False
         state = self._state
         if state.leader_id or state.configuration.voters != (self.member_id,):
             return False
@@ -228,7 +228,7 @@ class CoreLoop:
                 return True
         return False
 
-    def _note_members(self) -> None:
+    def _on_members_changed(self) -> None:
         """Handle a possible membership change."""
         members = self.machine.members
         self._members_version = members.version
@@ -237,7 +237,7 @@ class CoreLoop:
         if self.member_id in members.removed and not self.removed.is_set():
             self.led_when_removed = self.role == Role.LEADER
             self.removed.set()
-        self._outbox.send(self._notices.release())  # notify a removed member before disconnecting
+        self._outbox.send(self._commit_notifier.release())  # notify a removed member before disconnecting
         for listener in self.on_members:
             listener()
 
@@ -247,13 +247,13 @@ class CoreLoop:
             or self._durable
             or self._tick_due
             or self._events
-            or (self.leader_id and self._proposing.ready)
+            or (self.leader_id and self._proposals.ready)
             or (self._reads.has_waiting and self.leader_id)
             or self._applier.has_work
-            or self._notices
+            or self._commit_notifier
         )
 
-    def _turn(self) -> None:
+    def _iterate(self) -> None:
         if self._lease and self.role == Role.LEADER:
             self._tick_by_clock()
         elif self._tick_due:
@@ -262,7 +262,7 @@ class CoreLoop:
             self._sweep()
         self._tick_due = False
         if self._durable:
-            self._take_durable()
+            self._process_durable()
         if self._inbox:
             inbox, self._inbox = self._inbox, []
             for message in inbox:
@@ -271,16 +271,16 @@ class CoreLoop:
             events, self._events = self._events, []
             for event in events:
                 self._step(event)
-                if type(event) is Receive and not self._installing.wanted and self.snapshots is not None:
+                if type(event) is Receive and not self._installer.pending and self.snapshots is not None:
                     self.snapshots.forget()  # Raft ignored the snapshot
-        if self.leader_id and self._proposing.ready:
-            for event in self._proposing.take():
+        if self.leader_id and self._proposals.ready:
+            for event in self._proposals.take():
                 self._step(event)
         if self._reads.has_waiting and self.leader_id:
             self._step(ReadIndex(self._reads.start_round(self._now)))
-        self._discharge()
+        self._execute_effects()
 
-    def _discharge(self) -> None:
+    def _execute_effects(self) -> None:
         """Execute the collected effects: send, start the WAL write, apply, release reads, flush."""
         if self._send:
             self._send_now()
@@ -289,15 +289,15 @@ class CoreLoop:
         if applier.has_work:
             self._apply()
         if self.machine.members.version != self._members_version:
-            self._note_members()
-            self._tell_of_applied()
+            self._on_members_changed()
+            self._notify_applied()
         if self._send:
             self._send_now()
         # Check even if nothing was applied: the local disk may lag behind a quorum of other members.
         behind = self._state.commit_index > applier.applied_index + self.limits.apply_gap
-        self._room = -1 if behind or self.is_learner else self.limits.max_request_bytes
+        self._proposal_limit = -1 if behind or self.is_learner else self.limits.max_request_bytes
         if self._soft_state is not None:
-            self._tell_soft_state()
+            self._notify_soft_state()
         self._reads.release(applier.applied_index)
         self.flush()
 
@@ -307,18 +307,18 @@ class CoreLoop:
         self._world.probe.point("loop.applied")
         took = self._world.clock.monotonic() - began
         if took > self.limits.slow_apply_seconds:
-            self._warn_of_slow_apply(entries, took)
+            self._warn_slow_apply(entries, took)
         if self.machine.members.version == self._members_version:  # else notify removed members first
-            self._tell_of_applied()
+            self._notify_applied()
 
-    def _tell_of_applied(self) -> None:
+    def _notify_applied(self) -> None:
         applier = self._applier
-        refused, applier.refused = tuple(applier.refused), []
+        refused, applier.rejected = tuple(applier.rejected), []
         self._step(Applied(applier.applied_index, refused))
         for listener in self.on_applied:
             listener()
 
-    def _warn_of_slow_apply(self, entries: int, took: float) -> None:
+    def _warn_slow_apply(self, entries: int, took: float) -> None:
         self._world.probe.count("etcd_server_slow_apply_total")
         self._world.probe.log(
             "warn", "apply request took too long", took=f"{took * 1000:.3f}ms", entries=entries,
@@ -333,11 +333,11 @@ class CoreLoop:
         if record is not None:
             record(event, effects, transition.state)
         if effects is not raft.NO_EFFECTS:
-            self._gather(effects)
+            self._collect_effects(effects)
 
-    def _gather(self, effects: Effects) -> None:
+    def _collect_effects(self, effects: Effects) -> None:
         if effects.hard_state is not None or effects.entries:
-            self._persister.owe(effects.hard_state, effects.entries, self._state.current_term)
+            self._persister.enqueue(effects.hard_state, effects.entries, self._state.current_term)
         if effects.send:
             self._send += effects.send
         if effects.send_after_persist:
@@ -345,38 +345,38 @@ class CoreLoop:
         if effects.committed:
             self._applier.enqueue(effects.committed)
         if effects.soft_state is not None:
-            self._note_soft_state(effects.soft_state)
+            self._update_soft_state(effects.soft_state)
         if effects.reads:
             self._reads.confirm(effects.reads)
         if effects.dropped_reads:
             self._reads.drop(effects.dropped_reads)
         if effects.dropped or effects.dropped_conf_changes:
-            self._take_back(effects)
+            self._handle_dropped(effects)
         if effects.install is not None:
-            self._applier.forget_queue()  # superseded by the snapshot
-            self._installing.want(effects.install)
+            self._applier.clear_queue()  # superseded by the snapshot
+            self._installer.schedule(effects.install)
 
-    def _take_back(self, effects: Effects) -> None:
+    def _handle_dropped(self, effects: Effects) -> None:
         """Requeue dropped proposals for a retry, or reject them if the uncommitted limit was hit.
 
         A step accepts or drops all of its entries, so the reported rule applies to all of them.
         """
         dropped = effects.dropped
-        if any(refusal.rule == TOO_MUCH_WAITS for refusal in effects.refusals):
-            self.failed_proposals += self._proposing.refuse(dropped, rpc_errors.TOO_MANY_REQUESTS)
+        if any(rejection.rule == UNCOMMITTED_LIMIT_RULE for rejection in effects.refusals):
+            self.failed_proposals += self._proposals.reject(dropped, rpc_errors.TOO_MANY_REQUESTS)
             dropped = ()
         if dropped or effects.dropped_conf_changes:
-            self._proposing.hold(dropped, effects.dropped_conf_changes, self._now)
+            self._proposals.requeue(dropped, effects.dropped_conf_changes, self._now)
 
     def _send_now(self) -> None:
         """Send the collected messages; requeue proposals and reads that could not be forwarded."""
-        send, self._send = self._notices.hold(self._send), []
+        send, self._send = self._commit_notifier.hold(self._send), []
         if any(type(message) is SnapshotRequest for message in send):
             send = self._divert_snapshots(send)
         for message in self._outbox.send(send):
             if isinstance(message, ProposeRequest):
                 changes = tuple(map(decode_conf_change, message.conf_changes))
-                self._proposing.hold(message.entries, changes, self._now)
+                self._proposals.requeue(message.entries, changes, self._now)
             elif isinstance(message, ReadIndexRequest):
                 self._reads.drop((message.context,))
 
@@ -389,7 +389,7 @@ class CoreLoop:
             elif self.snapshots is not None:
                 self.snapshots.send(message)
             else:
-                self.happen(SnapshotSent(message.to, False))
+                self.post_event(SnapshotSent(message.to, False))
         return rest
 
     async def _install(self, meta: SnapshotMeta) -> None:
@@ -401,10 +401,10 @@ class CoreLoop:
         self.machine = await self.snapshots.install(meta, hard_state)
         self._applier.replace(self.machine)
         old.let_go()
-        self._note_members()
+        self._on_members_changed()
         for listener in self.on_installed:
             listener(before)
-        self.happen(SnapshotInstalled(meta.index))
+        self.post_event(SnapshotInstalled(meta.index))
 
     def _send_when_durable(self, messages: tuple[Message, ...]) -> None:
         if not self._persister.after(messages):
@@ -414,10 +414,10 @@ class CoreLoop:
 
     def _on_durable(self, batch: WalBatch) -> None:
         self._durable.append(batch)
-        if self._bed.task is not None:
-            self._bed.wake()
+        if self._waker.task is not None:
+            self._waker.wake()
 
-    def _take_durable(self) -> None:
+    def _process_durable(self) -> None:
         finished, self._durable = self._durable, []
         for batch in finished:
             self._send += batch.messages
@@ -439,9 +439,9 @@ class CoreLoop:
             if due <= now:  # more than one tick late: drop the missed ticks
                 due = now + self._tick_seconds
             self._tick_due = True
-            if self.disk_watch.tick() and self.role == Role.LEADER:
-                self.happen(TransferLeader(0))
-            self._bed.wake()
+            if self.disk_monitor.tick() and self.role == Role.LEADER:
+                self.post_event(TransferLeader(0))
+            self._waker.wake()
 
     def _tick_by_clock(self) -> None:
         """Deliver every elapsed tick before serving reads, because the leader lease is counted in ticks.
@@ -460,19 +460,19 @@ class CoreLoop:
 
     def _sweep(self) -> None:
         self._now = now = self._world.clock.monotonic()
-        self._latest = now + self.limits.request_timeout
-        somebody = bool(self._applier.waiters) or self._reads.readers > 0
-        error = self._why_late(now - self.limits.request_timeout) if somebody else rpc_errors.TIMEOUT
-        proposing = self._proposing
-        if proposing.entries and not self.leader_id:
-            self.failed_proposals += self._applier.give_up(
-                proposing.sequences(), now, rpc_errors.NOT_PROPOSED
+        self._default_deadline = now + self.limits.request_timeout
+        has_waiters = bool(self._applier.waiters) or self._reads.readers > 0
+        error = self._timeout_error(now - self.limits.request_timeout) if has_waiters else rpc_errors.TIMEOUT
+        proposals = self._proposals
+        if proposals.entries and not self.leader_id:
+            self.failed_proposals += self._applier.expire_unproposed(
+                proposals.sequences(), now, rpc_errors.NOT_PROPOSED
             )
         self.failed_proposals += self._applier.sweep(now, error)
         self._reads.sweep(now, error)
-        proposing.sweep(now)
+        proposals.sweep(now)
 
-    def _why_late(self, began: float) -> RpcError:
+    def _timeout_error(self, began: float) -> RpcError:
         """Return etcd's timeout error for a request that started at ``began``."""
         if self._leader_replaced_at > began:
             return rpc_errors.TIMEOUT_LEADER_FAIL
@@ -483,16 +483,16 @@ class CoreLoop:
     def _connected_since(self, moment: float) -> bool:
         """Return whether the leader (on a leader: a quorum) has been connected since ``moment``."""
 
-        def whole(member_id: int) -> bool:
+        def connected(member_id: int) -> bool:
             since = self._outbox.connected_since(member_id)
             return member_id == self.member_id or (since is not None and since <= moment)
 
         if self.role != Role.LEADER:
-            return whole(self.leader_id)
+            return connected(self.leader_id)
         configuration = self._state.configuration
-        return bool(reached(configuration, [whole(member) for member in configuration.members]))
+        return bool(reached(configuration, [connected(member) for member in configuration.members]))
 
-    def _note_soft_state(self, soft_state: SoftState) -> None:
+    def _update_soft_state(self, soft_state: SoftState) -> None:
         if soft_state.leader_id != self.leader_id:
             if soft_state.leader_id:
                 if self._last_leader:
@@ -500,13 +500,13 @@ class CoreLoop:
                 self._last_leader = soft_state.leader_id
                 self.leader_changes += 1
             self._reads.leader_changed()
-            self._proposing.held = False
+            self._proposals.held = False
         self.role = soft_state.role
         self.leader_id = soft_state.leader_id
         self.term = soft_state.current_term
         self._soft_state = soft_state
 
-    def _tell_soft_state(self) -> None:
+    def _notify_soft_state(self) -> None:
         soft_state, self._soft_state = self._soft_state, None
         assert soft_state is not None
         for listener in self.on_soft_state:

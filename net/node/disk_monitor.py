@@ -14,10 +14,10 @@ from typing import Final
 from ..world import Probe
 from .persist import Persister, WalBatch
 
-__all__ = ["LATE_SECONDS", "DiskMonitor"]
+__all__ = ["STALL_SECONDS", "DiskMonitor"]
 
 #: Warn when a write is pending for this long, and again each time the duration doubles.
-LATE_SECONDS: Final = 3.0
+STALL_SECONDS: Final = 3.0
 
 
 class DiskMonitor:
@@ -28,26 +28,26 @@ class DiskMonitor:
         self._persister = persister
         self._tick_seconds = tick_seconds
         self._write: WalBatch | None = None  # in flight at the last tick
-        self._due = LATE_SECONDS
+        self._due = STALL_SECONDS
         #: Seconds for which the current write has been pending.
-        self.silence = 0.0
+        self.stalled_seconds = 0.0
 
     @property
-    def complaint(self) -> str:
+    def stall_message(self) -> str:
         """A description of the stall, or "" if the disk is healthy."""
-        if self.silence < LATE_SECONDS:
+        if self.stalled_seconds < STALL_SECONDS:
             return ""
-        return f"disk stalled: WAL write pending for {self.silence:.0f}s"
+        return f"disk stalled: WAL write pending for {self.stalled_seconds:.0f}s"
 
     def tick(self) -> bool:
         """Advance one tick. Return True if the disk is stalled and a leader should step down."""
         write = self._persister.writing
         if write is None or write is not self._write:
-            self._write, self.silence, self._due = write, 0.0, LATE_SECONDS
+            self._write, self.stalled_seconds, self._due = write, 0.0, STALL_SECONDS
             return False
-        self.silence += self._tick_seconds
-        if self.silence < self._due:
+        self.stalled_seconds += self._tick_seconds
+        if self.stalled_seconds < self._due:
             return False
         self._due *= 2
-        self._probe.log("warn", self.complaint)
+        self._probe.log("warn", self.stall_message)
         return True

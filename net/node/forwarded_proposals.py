@@ -15,8 +15,8 @@ from .interfaces import COMMAND_HEADER
 
 __all__ = ["ForwardedProposals", "proposer_of"]
 
-KEPT_SECONDS: Final = 5.0
-KEPT_MAX: Final = 10_000
+RETENTION_SECONDS: Final = 5.0
+PROPOSALS_MAX: Final = 10_000
 
 
 def proposer_of(data: bytes) -> tuple[int, int]:
@@ -42,12 +42,12 @@ class ForwardedProposals:
     def keep(self, proposals: Iterable[bytes], changes: Iterable[ConfChange], now: float) -> None:
         """Store the proposals that came from other members. ``now`` is in monotonic seconds."""
         if not self:
-            self._until = now + KEPT_SECONDS
+            self._until = now + RETENTION_SECONDS
         mine = (self._member_id, 0)  # 0: proposed by Raft itself
         found = [data for data in proposals if proposer_of(data)[0] not in mine]
-        asked = [change for change in changes if proposer_of(change.context)[0] not in mine]
-        self.proposals += found[: KEPT_MAX - len(self.proposals)]
-        self.changes += asked[: KEPT_MAX - len(self.changes)]
+        foreign_changes = [change for change in changes if proposer_of(change.context)[0] not in mine]
+        self.proposals += found[: PROPOSALS_MAX - len(self.proposals)]
+        self.changes += foreign_changes[: PROPOSALS_MAX - len(self.changes)]
 
     def sweep(self, now: float) -> None:
         """Discard the proposals if they have expired."""

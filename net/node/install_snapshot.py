@@ -27,17 +27,17 @@ class SnapshotInstaller:
     def __init__(self, clock: Clock, persister: Persister) -> None:
         self._clock = clock
         self._persister = persister
-        self._wanted: SnapshotMeta | None = None
+        self._pending: SnapshotMeta | None = None
         self._due = trio.Event()
 
     @property
-    def wanted(self) -> bool:
+    def pending(self) -> bool:
         """Whether an installation is pending or in progress."""
-        return self._wanted is not None
+        return self._pending is not None
 
-    def want(self, meta: SnapshotMeta) -> None:
+    def schedule(self, meta: SnapshotMeta) -> None:
         """Schedule the installation of the received snapshot."""
-        self._wanted = meta
+        self._pending = meta
         self._due.set()
 
     async def run(self, install: Callable[[SnapshotMeta], Awaitable[None]]) -> None:
@@ -46,11 +46,11 @@ class SnapshotInstaller:
         while True:
             await self._due.wait()
             self._due = trio.Event()
-            meta = self._wanted
+            meta = self._pending
             assert meta is not None
             while not persister.idle:
                 await self._clock.sleep(POLL_SECONDS)
-            persister.held = True
+            persister.paused = True
             await install(meta)
-            persister.held = False
-            self._wanted = None
+            persister.paused = False
+            self._pending = None

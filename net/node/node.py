@@ -35,7 +35,7 @@ __all__ = ["CALL_SECONDS", "Limits", "MemberView", "Node"]
 CALL_SECONDS: Final = 5.0
 
 
-def _nothing_on_disk() -> tuple[int, int]:
+def _zero_database_size() -> tuple[int, int]:
     return 0, 0
 
 
@@ -69,9 +69,9 @@ class Node(CoreLoop):
         )
         self.cluster_id = cluster_id
         #: Returns the database's size on disk and its size in use, in bytes. Set during startup.
-        self.database_size: Callable[[], tuple[int, int]] = _nothing_on_disk
+        self.database_size: Callable[[], tuple[int, int]] = _zero_database_size
         #: Persists the applied state; None if it is not persisted.
-        self.keeper: Committer | None = None
+        self.committer: Committer | None = None
         #: Records recent core steps; None if recording is off.
         self.recorder: FlightRecorder | None = None
         #: Set by the ``StartupGate`` once clients may be served from ``machine``.
@@ -87,7 +87,7 @@ class Node(CoreLoop):
     @property
     def applies_in_steps(self) -> bool:
         """Whether the entry after ``applied_index`` is partially applied."""
-        return self._applier.has_begun
+        return self._applier.is_mid_entry
 
     @property
     def commit_index(self) -> int:
@@ -143,17 +143,17 @@ class Node(CoreLoop):
         if kind in INTRODUCED_IN and (error := self.machine.apply_version.rejection(kind)):
             done(error)
             return
-        if size > self._room or applier.waiting_bytes + size > self.limits.waiting_bytes:
-            done(self._refusal(size))
+        if size > self._proposal_limit or applier.waiting_bytes + size > self.limits.waiting_bytes:
+            done(self._rejection(size))
             return
         self._sequence = sequence = self._sequence + 1
-        if deadline is None or deadline > self._latest:
-            deadline = self._latest
+        if deadline is None or deadline > self._default_deadline:
+            deadline = self._default_deadline
         applier.waiters[sequence] = (done, deadline, size)
         applier.waiting_bytes += size
-        self._proposing.entries.append(COMMAND_HEADER.pack(kind, self.member_id, sequence) + payload)
-        if self._bed.task is not None:
-            self._bed.wake()
+        self._proposals.entries.append(COMMAND_HEADER.pack(kind, self.member_id, sequence) + payload)
+        if self._waker.task is not None:
+            self._waker.wake()
 
     def extend(self, done: Done, payload: bytes) -> bool:
         """Append to the newest proposal if it belongs to ``done`` and is unsent; return whether it did.
@@ -162,19 +162,22 @@ class Node(CoreLoop):
         payload must be a valid request: protobuf parses concatenated messages as one merged message.
         """
         size = len(payload)
-        entries, applier = self._proposing.entries, self._applier
-        sequence = self._proposing.sequence_of(entries[-1]) if entries else 0
+        entries, applier = self._proposals.entries, self._applier
+        sequence = self._proposals.sequence_of(entries[-1]) if entries else 0
         waiter = applier.waiters.get(sequence)
-        if waiter is None or waiter[0] != done or waiter[1] != self._latest:
+        if waiter is None or waiter[0] != done or waiter[1] != self._default_deadline:
             return False
-        if waiter[2] + size > self._room or applier.waiting_bytes + size > self.limits.waiting_bytes:
+        if (
+            waiter[2] + size > self._proposal_limit
+            or applier.waiting_bytes + size > self.limits.waiting_bytes
+        ):
             return False
         entries[-1] += payload
         applier.waiters[sequence] = (done, waiter[1], waiter[2] + size)
         applier.waiting_bytes += size
         return True
 
-    def _refusal(self, size: int) -> RpcError:
+    def _rejection(self, size: int) -> RpcError:
         """Return the error with which to reject a proposal of ``size`` bytes."""
         if size > self.limits.max_request_bytes:
             return rpc_errors.REQUEST_TOO_LARGE
@@ -190,37 +193,37 @@ class Node(CoreLoop):
         A cluster processes one change at a time. Other changes wait until their deadline.
         """
         size = len(payload)
-        if size > self._room:
-            done(self._refusal(size))
+        if size > self._proposal_limit:
+            done(self._rejection(size))
             return
         header = self._register(command, size, done, deadline)
-        self._proposing.changes.append(conf_change(command, payload, header))
-        if self._bed.task is not None:
-            self._bed.wake()
+        self._proposals.changes.append(conf_change(command, payload, header))
+        if self._waker.task is not None:
+            self._waker.wake()
 
     def _register(self, kind: int, size: int, done: Done, deadline: float | None) -> bytes:
         """Register a pending proposal and return the header for its entry."""
         self._sequence = sequence = self._sequence + 1
-        if deadline is None or deadline > self._latest:
-            deadline = self._latest
+        if deadline is None or deadline > self._default_deadline:
+            deadline = self._default_deadline
         self._applier.waiters[sequence] = (done, deadline, size)
         self._applier.waiting_bytes += size
         return COMMAND_HEADER.pack(kind, self.member_id, sequence)
 
     def transfer_leadership(self, target: int) -> None:
         """Request a leadership transfer to ``target`` (0: the most up-to-date voter). Best effort."""
-        self.happen(TransferLeader(target))
+        self.post_event(TransferLeader(target))
 
     def read_index(self, done: ReadDone, deadline: float | None = None) -> None:
         """Call ``done(None)`` once all previously committed entries are applied, or ``done(error)``."""
         if self._stopped or self.is_learner:
             done(rpc_errors.STOPPED if self._stopped else rpc_errors.NOT_SUPPORTED_FOR_LEARNER)
             return
-        if deadline is None or deadline > self._latest:
-            deadline = self._latest
-        self._reads.ask(done, deadline)
-        if self._bed.task is not None:
-            self._bed.wake()
+        if deadline is None or deadline > self._default_deadline:
+            deadline = self._default_deadline
+        self._reads.enqueue(done, deadline)
+        if self._waker.task is not None:
+            self._waker.wake()
 
     async def propose_and_wait(self, kind: int, payload: bytes) -> Any:
         """Replicate an internal command and return its result. Also allowed on a learner.
@@ -239,9 +242,9 @@ class Node(CoreLoop):
             raise rpc_errors.STOPPED.with_traceback(None)
         if rejection := self.machine.apply_version.rejection(kind):
             raise rejection
-        self._proposing.entries.append(self._register(kind, len(payload), done, None) + payload)
-        if self._bed.task is not None:
-            self._bed.wake()
+        self._proposals.entries.append(self._register(kind, len(payload), done, None) + payload)
+        if self._waker.task is not None:
+            self._waker.wake()
         await finished.wait()
         outcome = box[0]
         error = outcome if isinstance(outcome, RpcError) else outcome.error
@@ -280,7 +283,7 @@ class Node(CoreLoop):
         """Call ``method`` on another member, with ``timeout`` in seconds. Raises ``RpcError``."""
         return await self._outbox.call(member_id, method, payload, timeout)
 
-    async def wait_read_point(self) -> None:
+    async def wait_read_index(self) -> None:
         """Wait until all entries committed before this call are applied. Raises ``RpcError``."""
         finished = trio.Event()
         errors: list[RpcError] = []
@@ -301,10 +304,10 @@ class Node(CoreLoop):
         if leader_id == 0:
             raise rpc_errors.NO_LEADER.with_traceback(None)
         if leader_id == self.member_id:
-            return await self.answer_call(method, payload)
+            return await self.handle_call(method, payload)
         return await self._outbox.call(leader_id, method, payload, CALL_SECONDS)
 
-    async def answer_call(self, method: str, payload: bytes) -> bytes:
+    async def handle_call(self, method: str, payload: bytes) -> bytes:
         """Dispatch a local or remote peer call to its handler. Raises ``RpcError``."""
         handler = self.calls.get(method)
         if handler is None:

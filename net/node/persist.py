@@ -1,7 +1,7 @@
 """Group commit: collect hard state and entries during one fsync, and write them as the next WAL record.
 
-The Raft task calls ``owe`` and ``after`` without waiting. A separate task writes one batch at a time, in a
-disk thread, so batches grow with the load and a hung disk never blocks the event loop.
+The Raft task calls ``enqueue`` and ``after`` without waiting. A separate task writes one batch at a time, in
+a disk thread, so batches grow with the load and a hung disk never blocks the event loop.
 
 Invariant: a message passed to ``after`` is sent only when everything queued before it is durable. A
 follower's AppendEntries response and a granted vote are such messages (Raft paper, figure 2).
@@ -41,11 +41,11 @@ class WalBatch:
 
     def add_entries(self, entries: tuple[Entry, ...]) -> None:
         """Append entries, replacing any existing entries from the first new index onward."""
-        mine = self.entries
-        if mine and entries[0].index <= mine[-1].index:
-            del mine[max(0, entries[0].index - mine[0].index) :]
-        assert not mine or mine[-1].index + 1 == entries[0].index, "gap in the entries to persist"
-        mine.extend(entries)
+        existing = self.entries
+        if existing and entries[0].index <= existing[-1].index:
+            del existing[max(0, entries[0].index - existing[0].index) :]
+        assert not existing or existing[-1].index + 1 == entries[0].index, "gap in the entries to persist"
+        existing.extend(entries)
 
 
 class Persister:
@@ -55,18 +55,18 @@ class Persister:
         self._storage = storage
         self._durable = durable
         self._next: WalBatch | None = None
-        self._bed = Waker()
+        self._waker = Waker()
         #: The batch whose fsync has not returned yet; None: no write is in flight.
         self.writing: WalBatch | None = None
         #: While true, writes are queued but not started, because the log is being replaced.
-        self.held = False
+        self.paused = False
 
     @property
     def idle(self) -> bool:
         """Whether no write is queued or in flight."""
         return self._next is None and self.writing is None
 
-    def owe(self, hard_state: HardState | None, entries: tuple[Entry, ...], term: int) -> None:
+    def enqueue(self, hard_state: HardState | None, entries: tuple[Entry, ...], term: int) -> None:
         """Add hard state and entries to the next batch. ``term`` is the core's current term."""
         batch = self._next
         if batch is None:
@@ -87,15 +87,15 @@ class Persister:
 
     def start(self) -> None:
         """Wake the writer task if a batch is queued."""
-        if self._next is not None and not self.held:
-            self._bed.wake()
+        if self._next is not None and not self.paused:
+            self._waker.wake()
 
     async def run(self) -> None:
         """Write batches until cancelled. Disk errors propagate and must stop the node."""
         while True:
             batch = self._next
-            if batch is None or self.held:
-                await self._bed.sleep()
+            if batch is None or self.paused:
+                await self._waker.sleep()
                 continue
             self._next, self.writing = None, batch
             await self._storage.append(batch.hard_state, tuple(batch.entries))

@@ -4,7 +4,7 @@ The core accepts proposals only when it knows a leader, and drops them during a 
 another membership change is pending. A dropped proposal can never commit, so it is safe to retry at the next
 tick or leader change. It is removed once its client has a response, at its deadline at the latest. Dropped
 proposals of other members go to ``ForwardedProposals``. Proposals that exceed the limit on uncommitted
-entries are rejected immediately (``refuse``).
+entries are rejected immediately (``reject``).
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class ProposalQueue:
             size += len(data)
         yield Propose(tuple(batch))
 
-    def hold(self, entries: Sequence[bytes], changes: Sequence[ConfChange], now: float) -> None:
+    def requeue(self, entries: Sequence[bytes], changes: Sequence[ConfChange], now: float) -> None:
         """Requeue proposals that the core dropped or could not forward. ``now`` is in monotonic seconds.
 
         Other members' proposals are dropped during a leadership transfer. Their senders keep no copy, so this
@@ -81,14 +81,14 @@ class ProposalQueue:
         self.changes = [change for change in changes if self._awaited(change.context)] + self.changes
         self._forwarded.keep(entries, changes, now)
 
-    def refuse(self, entries: Sequence[bytes], error: RpcError) -> int:
+    def reject(self, entries: Sequence[bytes], error: RpcError) -> int:
         """Fail permanently dropped proposals and return the count.
 
         Other members are not notified about their proposals, so their clients time out.
         """
-        return self._applier.refuse(map(self.sequence_of, entries), error)
+        return self._applier.reject(map(self.sequence_of, entries), error)
 
-    def forget_answered(self) -> None:
+    def drop_completed(self) -> None:
         """Remove the queued proposals whose clients already have a response."""
         if self.entries:
             self.entries = [data for data in self.entries if self._awaited(data)]
@@ -99,7 +99,7 @@ class ProposalQueue:
         """Allow a retry and remove expired proposals. Called every tick."""
         self.held = False
         self._forwarded.sweep(now)
-        self.forget_answered()
+        self.drop_completed()
 
     def sequences(self) -> Iterator[int]:
         """Return the sequence numbers of the queued writes."""

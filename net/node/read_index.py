@@ -25,11 +25,11 @@ Done = Callable[[RpcError | None], None]
 
 
 class _Round:
-    __slots__ = ("asked_at", "readers")
+    __slots__ = ("readers", "started_at")
 
     def __init__(self, readers: list[tuple[Done, float]], asked_at: float) -> None:
         self.readers = readers
-        self.asked_at = asked_at
+        self.started_at = asked_at
 
 
 class ReadIndexQueue:
@@ -60,7 +60,7 @@ class ReadIndexQueue:
         rounds = [len(found.readers) for found in self._rounds.values()]
         return len(self._waiting) + sum(rounds) + sum([len(readers) for _, readers in self._confirmed])
 
-    def ask(self, done: Done, deadline: float) -> None:
+    def enqueue(self, done: Done, deadline: float) -> None:
         """Queue a read: call ``done(None)`` when it is safe, or ``done(error)``. ``deadline`` is
         monotonic.
         """
@@ -95,37 +95,37 @@ class ReadIndexQueue:
 
     def drop(self, contexts: tuple[int, ...]) -> None:
         """Requeue the reads of rounds that the core dropped, for a retry at the next tick."""
-        self._give_up([c for c in contexts if c in self._rounds])
+        self._abandon([c for c in contexts if c in self._rounds])
         self._held = True
 
     def leader_changed(self) -> None:
         """Abandon all rounds and retry immediately with the new leader."""
-        self._give_up(list(self._rounds))
+        self._abandon(list(self._rounds))
         self._held = False
 
-    def _give_up(self, contexts: list[int]) -> None:
+    def _abandon(self, contexts: list[int]) -> None:
         for context in reversed(contexts):
             self._waiting = self._rounds.pop(context).readers + self._waiting
 
     def sweep(self, now: float, error: RpcError) -> None:
         """Abandon stale rounds and fail timed-out reads. Called every tick."""
         self._held = False
-        old = [c for c, r in self._rounds.items() if r.asked_at + RETRY_SECONDS <= now]
-        self._give_up(old)
+        old = [c for c, r in self._rounds.items() if r.started_at + RETRY_SECONDS <= now]
+        self._abandon(old)
         self.slow += len(old)
-        late = [done for done, deadline in self._waiting if deadline <= now]
+        expired = [done for done, deadline in self._waiting if deadline <= now]
         self._waiting = [row for row in self._waiting if row[1] > now]
         for index, (read_index, readers) in enumerate(self._confirmed):
-            late += [done for done, deadline in readers if deadline <= now]
+            expired += [done for done, deadline in readers if deadline <= now]
             self._confirmed[index] = (read_index, [row for row in readers if row[1] > now])
-        self.failed += len(late)
-        for done in late:
+        self.failed += len(expired)
+        for done in expired:
             done(error)
 
     def fail_all(self, error: RpcError) -> None:
         """Fail all pending reads with ``error``, at shutdown."""
-        self._give_up(list(self._rounds))
-        everybody = self._waiting + [row for _, readers in self._confirmed for row in readers]
+        self._abandon(list(self._rounds))
+        pending = self._waiting + [row for _, readers in self._confirmed for row in readers]
         self._waiting, self._confirmed = [], []
-        for done, _ in everybody:
+        for done, _ in pending:
             done(error)

@@ -1,7 +1,7 @@
 """The sending half of a peer connection: non-blocking, with a bounded buffer.
 
-``send`` writes directly to the socket, and the ``write_rest`` task sends whatever the kernel did not accept.
-Data that would overflow the buffer is rejected, and the caller drops it.
+``send`` writes directly to the socket, and the ``write_pending`` task sends whatever the kernel did not
+accept. Data that would overflow the buffer is rejected, and the caller drops it.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Channel:
 
     def __init__(self, connection: Connection, pending_max: int) -> None:
         self.connection = connection
-        self.taken_bytes = 0  # total accepted by ``send``
+        self.accepted_bytes = 0  # total accepted by ``send``
         self._pending_max = pending_max
         self._pending: list[bytes] = []
         self._pending_bytes = 0
@@ -57,17 +57,17 @@ class Channel:
                 taken = self.connection.try_send(data)
             except (OSError, trio.ClosedResourceError):
                 return False
-            self.taken_bytes += taken
+            self.accepted_bytes += taken
             if taken == len(data):
                 return True
             data = data[taken:]
-        self.taken_bytes += len(data)
+        self.accepted_bytes += len(data)
         self._pending.append(data)
         self._pending_bytes += len(data)
         self._more.set()
         return True
 
-    async def write_rest(self) -> None:
+    async def write_pending(self) -> None:
         """Send buffered data until cancelled. Raises ``OSError`` if the connection fails."""
         while True:
             await self._more.wait()

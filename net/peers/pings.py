@@ -24,32 +24,32 @@ PING_SECONDS: Final = 1.0
 #: Maximum number of unacknowledged pings per connection.
 PINGS_MAX: Final = 64
 #: Send an unsolicited pong after both this much time and this much data; a trickle does not prove liveness.
-UNASKED_SECONDS: Final = 1.5 * PING_SECONDS
-UNASKED_BYTES: Final = 8 << 10
+UNSOLICITED_SECONDS: Final = 1.5 * PING_SECONDS
+UNSOLICITED_BYTES: Final = 8 << 10
 
 
 class Pings:
-    """The dialing side. ``heard_at`` is when the peer last proved to be alive."""
+    """The dialing side. ``alive_at`` is when the peer last proved to be alive."""
 
     def __init__(self, clock: Clock, channel: Channel) -> None:
         self._clock = clock
         self._channel = channel
-        self._open: deque[tuple[int, float]] = deque()  # (end offset, send time), oldest first
-        self.heard_at = clock.monotonic()
+        self._in_flight: deque[tuple[int, float]] = deque()  # (end offset, send time), oldest first
+        self.alive_at = clock.monotonic()
 
     def send(self) -> None:
         """Send a ping, unless too many are unacknowledged or the channel is full."""
-        if len(self._open) < PINGS_MAX and self._channel.send(encode(Ping())):
-            self._open.append((self._channel.taken_bytes, self._clock.monotonic()))
+        if len(self._in_flight) < PINGS_MAX and self._channel.send(encode(Ping())):
+            self._in_flight.append((self._channel.accepted_bytes, self._clock.monotonic()))
 
-    def hear(self, pong: Pong) -> float | None:
+    def on_pong(self, pong: Pong) -> float | None:
         """Process a pong. Return the round-trip time in seconds, or None if it matches no ping."""
-        if self._open and pong.read_bytes >= self._open[0][0]:
+        if self._in_flight and pong.read_bytes >= self._in_flight[0][0]:
             return None
-        self.heard_at = self._clock.monotonic()
-        if pong.read_bytes or not self._open:
+        self.alive_at = self._clock.monotonic()
+        if pong.read_bytes or not self._in_flight:
             return None
-        return self.heard_at - self._open.popleft()[1]
+        return self.alive_at - self._in_flight.popleft()[1]
 
 
 class Pongs:
@@ -61,16 +61,16 @@ class Pongs:
         self._read_bytes = 0
         self._last_bytes, self._last_at = 0, clock.monotonic()  # at the last pong
 
-    def answer(self) -> None:
+    def on_ping(self) -> None:
         """Respond to a ping."""
         self._send(Pong())
 
-    def note_read(self, size: int) -> bool:
+    def record_read(self, size: int) -> bool:
         """Record ``size`` processed bytes and return whether an unsolicited pong was sent."""
         self._read_bytes += size
         due = (
-            self._read_bytes - self._last_bytes >= UNASKED_BYTES
-            and self._clock.monotonic() - self._last_at >= UNASKED_SECONDS
+            self._read_bytes - self._last_bytes >= UNSOLICITED_BYTES
+            and self._clock.monotonic() - self._last_at >= UNSOLICITED_SECONDS
         )
         if due:
             self._send(Pong(self._read_bytes))

@@ -50,13 +50,13 @@ __all__ = ["PeerServer"]
 CALLS_MAX: Final = 256  # in flight per peer
 MEMBER_CONNECTIONS_MAX: Final = 4  # active connections per member
 HELLO_SECONDS: Final = 5.0
-SILENCE_SECONDS: Final = 10.0  # close a connection that is idle for this long
+IDLE_SECONDS: Final = 10.0  # close a connection that is idle for this long
 
 #: Exceptions raised by a closed connection.
-_GONE: Final = (OSError, trio.BrokenResourceError, trio.ClosedResourceError)
+_CONNECTION_ERRORS: Final = (OSError, trio.BrokenResourceError, trio.ClosedResourceError)
 
 #: Message types that need validation beyond decoding.
-_TO_BE_CHECKED: Final = (AppendRequest, ProposeRequest, SnapshotRequest)
+_VALIDATED_TYPES: Final = (AppendRequest, ProposeRequest, SnapshotRequest)
 
 #: Serves HTTP on the peer port; receives the bytes that were already read.
 HttpHandler = Callable[[Connection, bytes], Awaitable[None]]
@@ -77,7 +77,7 @@ class PeerServer:
         *,
         admit: Admission,
         deliver: Callable[[tuple[Message, ...]], None],
-        answer: CallHandler,
+        call_handler: CallHandler,
         http_handler: HttpHandler | None = None,
         snapshot_handler: SnapshotHandler | None = None,
     ) -> None:
@@ -86,30 +86,30 @@ class PeerServer:
         self._may = admit
         self._snapshot_handler = snapshot_handler
         self._deliver = deliver
-        self._answer = answer
+        self._call_handler = call_handler
         self._http_handler = http_handler
         self._accepted: dict[int, list[Connection]] = {}  # by member, most recently active last
-        self._strangers: dict[Connection, None] = {}  # not yet admitted, oldest first
+        self._unadmitted: dict[Connection, None] = {}  # not yet admitted, oldest first
         self.received_bytes: dict[int, int] = {}  # by sender, from its first frame
         self.received = Traffic()
 
     async def serve(self, connection: Connection) -> None:
         """Serve a connection until it ends. Peer misbehavior never raises an exception."""
-        self._strangers[connection] = None
+        self._unadmitted[connection] = None
         try:
             await self._serve(connection)
         except PeerProtocolError as error:
             self._log("closing a peer connection", connection, str(error))
-        except _GONE:
+        except _CONNECTION_ERRORS:
             pass
         finally:
-            self._strangers.pop(connection, None)
+            self._unadmitted.pop(connection, None)
             connection.close()
 
-    def drop_a_stranger(self) -> bool:
+    def drop_unadmitted(self) -> bool:
         """Close the oldest connection that is not yet admitted. Return False if there is none."""
-        for connection in self._strangers:
-            del self._strangers[connection]
+        for connection in self._unadmitted:
+            del self._unadmitted[connection]
             connection.close()
             return True
         return False
@@ -144,7 +144,7 @@ class PeerServer:
         if hello is None:
             return
         if not hello.snapshot:
-            await self._accepted_peer(hello.sender, connection, decoder)
+            await self._serve_peer(hello.sender, connection, decoder)
         elif self._snapshot_handler is not None:
             decoder.bytes_max = FRAME_BYTES_MAX
             await self._snapshot_handler(hello.sender, connection, decoder)
@@ -160,7 +160,7 @@ class PeerServer:
         if not isinstance(hello, Hello) or len(frames) != 1:
             raise PeerProtocolError("expected one hello")
         mine = self._identity
-        reason, refusal = "", None
+        reason, rejection = "", None
         if hello.format_version != FORMAT_VERSION:
             reason = (
                 f"peer protocol version mismatch: got {hello.format_version}, this is {FORMAT_VERSION}; "
@@ -171,102 +171,102 @@ class PeerServer:
         elif hello.to != mine.member_id:
             reason = f"member ID mismatch: dialed {hello.to:x}, this is {mine.member_id:x}"
         else:
-            refusal = self._may(hello.sender, hello.peer_urls)
+            rejection = self._may(hello.sender, hello.peer_urls)
         if reason:
-            refusal = HelloReject(reason)
-        if refusal is not None:
-            self._log("rejected a peer connection", connection, refusal.reason)
-            await connection.send_all(encode(refusal))
+            rejection = HelloReject(reason)
+        if rejection is not None:
+            self._log("rejected a peer connection", connection, rejection.reason)
+            await connection.send_all(encode(rejection))
             return None
-        self._strangers.pop(connection, None)
+        self._unadmitted.pop(connection, None)
         await connection.send_all(encode(HelloAck(mine.member_id)))
         return hello
 
-    async def _accepted_peer(self, sender: int, connection: Connection, decoder: FrameDecoder) -> None:
+    async def _serve_peer(self, sender: int, connection: Connection, decoder: FrameDecoder) -> None:
         decoder.bytes_max = FRAME_BYTES_MAX
         channel = Channel(connection, PENDING_BYTES_MAX)
-        heard, pongs = _Heard(), Pongs(self._world.clock, channel)
-        broken: Exception | None = None
+        activity, pongs = _Activity(), Pongs(self._world.clock, channel)
+        failure: Exception | None = None
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(until_error, channel.write_rest, nursery.cancel_scope)
-                nursery.start_soon(self._close_when_silent, heard, nursery.cancel_scope)
-                calls = _Calls(self._answer, channel, nursery)
+                nursery.start_soon(until_error, channel.write_pending, nursery.cancel_scope)
+                nursery.start_soon(self._close_when_idle, activity, nursery.cancel_scope)
+                calls = _Calls(self._call_handler, channel, nursery)
                 counted = decoder.fed_bytes
 
                 def take(data: bytes) -> bool:
                     nonlocal counted
                     frames = decoder.feed(data)
                     if frames:
-                        heard.something = True
-                        self._note_received(sender, frames, decoder.fed_bytes - counted)
+                        activity.something = True
+                        self._count_received(sender, frames, decoder.fed_bytes - counted)
                         counted = decoder.fed_bytes
                         for frame in frames:
-                            self._take(frame, sender, pongs, calls)
-                        self._note_spoken(sender, connection)
-                    if pongs.note_read(len(data)):
-                        heard.something = True
+                            self._dispatch(frame, sender, pongs, calls)
+                        self._mark_active(sender, connection)
+                    if pongs.record_read(len(data)):
+                        activity.something = True
                     return bool(data)
 
                 try:
-                    await connection.hear(take, urgent=True)
-                except (*_GONE, PeerProtocolError) as error:
-                    broken = error  # re-raised below, to avoid an ExceptionGroup
+                    await connection.receive_each(take, urgent=True)
+                except (*_CONNECTION_ERRORS, PeerProtocolError) as error:
+                    failure = error  # re-raised below, to avoid an ExceptionGroup
                 nursery.cancel_scope.cancel()
         finally:
             self._forget(sender, connection)
-        if broken is not None:
-            raise broken
+        if failure is not None:
+            raise failure
 
-    def _note_received(self, sender: int, frames: list[Frame], size: int) -> None:
+    def _count_received(self, sender: int, frames: list[Frame], size: int) -> None:
         """Update the traffic counters for these frames."""
         self.received_bytes[sender] = self.received_bytes.get(sender, 0) + size
         if any(map(_has_append, frames)):
-            self.received.note(self._world.clock.monotonic(), size)
+            self.received.record(self._world.clock.monotonic(), size)
 
-    def _note_spoken(self, sender: int, connection: Connection) -> None:
+    def _mark_active(self, sender: int, connection: Connection) -> None:
         """Mark the connection as active. A handshake alone does not count, because it can be replayed."""
-        spoken = self._accepted.setdefault(sender, [])
-        if spoken[-1:] != [connection]:
-            if connection in spoken:
-                spoken.remove(connection)
-            spoken.append(connection)
-            if len(spoken) > MEMBER_CONNECTIONS_MAX:
-                spoken.pop(0).close()
+        active = self._accepted.setdefault(sender, [])
+        if active[-1:] != [connection]:
+            if connection in active:
+                active.remove(connection)
+            active.append(connection)
+            if len(active) > MEMBER_CONNECTIONS_MAX:
+                active.pop(0).close()
 
     def _forget(self, sender: int, connection: Connection) -> None:
-        spoken = self._accepted.get(sender, [])
-        if connection in spoken:
-            spoken.remove(connection)
-            if not spoken:
+        active = self._accepted.get(sender, [])
+        if connection in active:
+            active.remove(connection)
+            if not active:
                 del self._accepted[sender]
 
-    def _take(self, frame: Frame, sender: int, pongs: Pongs, calls: _Calls) -> None:
+    def _dispatch(self, frame: Frame, sender: int, pongs: Pongs, calls: _Calls) -> None:
         if isinstance(frame, Batch):
             me = self._identity.member_id
             for message in frame.messages:
                 if message.sender != sender or message.to != me:
                     raise PeerProtocolError("message sender or receiver does not match the connection")
-                if not _plausible(message):
+                if not _is_valid(message):
                     raise PeerProtocolError(f"invalid {type(message).__name__}")
             self._deliver(frame.messages)
         elif isinstance(frame, Ping):
-            pongs.answer()
+            pongs.on_ping()
         elif isinstance(frame, Call):
             calls.start(frame)
         else:
             raise PeerProtocolError(f"unexpected {type(frame).__name__} from the dialing member")
 
-    async def _close_when_silent(self, heard: _Heard, scope: trio.CancelScope) -> None:
+    async def _close_when_idle(self, activity: _Activity, scope: trio.CancelScope) -> None:
         while True:
-            heard.something = False
-            await self._world.clock.sleep(SILENCE_SECONDS)
-            if not heard.something:
+            activity.something = False
+            await self._world.clock.sleep(IDLE_SECONDS)
+            if not activity.something:
                 scope.cancel()
                 return
 
 
-class _Heard:
+class _Activity:
     """Whether anything was received since the last idle check."""
 
     __slots__ = ("something",)
@@ -286,7 +286,7 @@ class _Calls:
 
     def start(self, call: Call) -> None:
         if self._running >= CALLS_MAX:
-            self._channel.send(encode(_refusal(call.number, rpc_errors.TOO_MANY_REQUESTS)))
+            self._channel.send(encode(_error_response(call.number, rpc_errors.TOO_MANY_REQUESTS)))
             return
         self._running += 1
         self._nursery.start_soon(self._run, call)
@@ -294,27 +294,27 @@ class _Calls:
     async def _run(self, call: Call) -> None:
         try:
             payload = await self._handler(call.method, call.payload)
-            answer = CallResponse(call.number, 0, "", payload)
+            response = CallResponse(call.number, 0, "", payload)
         except RpcError as error:
-            answer = _refusal(call.number, error)
+            response = _error_response(call.number, error)
         except DecodeError:
-            answer = _refusal(call.number, rpc_errors.undecodable(f"request of {call.method}"))
+            response = _error_response(call.number, rpc_errors.undecodable(f"request of {call.method}"))
         finally:
             self._running -= 1
-        self._channel.send(encode(answer))
+        self._channel.send(encode(response))
 
 
 def _has_append(frame: Frame) -> bool:
     return type(frame) is Batch and bool(frame.messages) and type(frame.messages[-1]) is AppendRequest
 
 
-def _plausible(message: Message) -> bool:
+def _is_valid(message: Message) -> bool:
     """Return whether a decoded message is valid. Invalid messages must not reach the core or the log.
 
     A proposal that is not a known command, or a malformed change, would stop every member that applies it. A
     newer member proposes a new command only after all members support it.
     """
-    if type(message) not in _TO_BE_CHECKED:
+    if type(message) not in _VALIDATED_TYPES:
         return True
     if isinstance(message, AppendRequest):
         entries, first = message.entries, message.prev_log_index + 1
@@ -336,5 +336,5 @@ def _is_change(data: bytes) -> bool:
     return not change.context or is_known_command(change.context)
 
 
-def _refusal(number: int, error: RpcError) -> CallResponse:
+def _error_response(number: int, error: RpcError) -> CallResponse:
     return CallResponse(number, int(error.code), error.message, b"", isinstance(error, RpcRejected))

@@ -36,9 +36,9 @@ from .channel import RECEIVE_BYTES, until_error
 __all__ = ["SnapshotReceiver"]
 
 #: Idle timeout for the sender.
-SILENCE_SECONDS: Final = 10.0
+IDLE_SECONDS: Final = 10.0
 #: Interval of keepalive acknowledgments, which continue while the disk is slow.
-HELD_SECONDS: Final = 1.0
+ACK_SECONDS: Final = 1.0
 #: Chunks written per commit.
 COMMIT_CHUNKS: Final = 8
 
@@ -57,7 +57,7 @@ class _Partial:
         self.complete = False
         self.connection: Connection | None = None  # the current connection
         self.pending: list[tuple[Row, ...]] = []  # rows not yet written to the backend
-        self._speaking = trio.Lock()
+        self._send_lock = trio.Lock()
 
     def add(self, chunk: SnapshotChunk) -> None:
         self.pending.append(chunk.rows)
@@ -65,13 +65,13 @@ class _Partial:
         self.bytes += sum(len(key) + len(value) for _, key, value in chunk.rows)
         self.checksum = rows_checksum(chunk.rows, self.checksum)
 
-    async def say(self, connection: Connection, frame: Frame) -> None:
+    async def send(self, connection: Connection, frame: Frame) -> None:
         """Send a frame, serialized with other senders on this transfer."""
-        async with self._speaking:
+        async with self._send_lock:
             await connection.send_all(encode(frame))
 
-    async def say_held(self, connection: Connection) -> None:
-        await self.say(connection, SnapshotAck(self.offer.snapshot_id, self.chunks))
+    async def send_ack(self, connection: Connection) -> None:
+        await self.send(connection, SnapshotAck(self.offer.snapshot_id, self.chunks))
 
     async def write(self) -> None:
         pending, self.pending = self.pending, []
@@ -102,7 +102,7 @@ class SnapshotReceiver:
         self._discard = discard
         self._deliver = deliver
         self._partial: _Partial | None = None
-        self._whole: SnapshotOffer | None = None  # offer of the last completed snapshot
+        self._last_completed: SnapshotOffer | None = None  # offer of the last completed snapshot
         self._busy = trio.Lock()  # held while committing or replacing a snapshot
 
     async def serve(self, sender: int, connection: Connection, decoder: FrameDecoder) -> None:
@@ -110,24 +110,24 @@ class SnapshotReceiver:
 
         Raises ``PeerProtocolError`` or ``OSError`` if the connection fails. Received chunks are kept.
         """
-        broken: Exception | None = None
+        failure: Exception | None = None
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(until_error, bound(self._stay_heard, connection), nursery.cancel_scope)
+            nursery.start_soon(until_error, bound(self._keep_alive, connection), nursery.cancel_scope)
             try:
                 await self._receive(sender, connection, decoder)
             except (OSError, trio.ClosedResourceError, PeerProtocolError) as error:
-                broken = error  # re-raised below, to avoid an ExceptionGroup
+                failure = error  # re-raised below, to avoid an ExceptionGroup
             nursery.cancel_scope.cancel()
-        if broken is not None:
-            raise broken
+        if failure is not None:
+            raise failure
 
-    async def _stay_heard(self, connection: Connection) -> None:
+    async def _keep_alive(self, connection: Connection) -> None:
         """Acknowledge periodically so that the sender does not time out and reconnect."""
         while True:
-            await self._world.clock.sleep(HELD_SECONDS)
-            present = self._partial
-            if present is not None and present.connection is connection and not present.complete:
-                await present.say_held(connection)
+            await self._world.clock.sleep(ACK_SECONDS)
+            current = self._partial
+            if current is not None and current.connection is connection and not current.complete:
+                await current.send_ack(connection)
 
     async def _receive(self, sender: int, connection: Connection, decoder: FrameDecoder) -> None:
         partial: _Partial | None = None
@@ -141,14 +141,14 @@ class SnapshotReceiver:
                     elif partial is None or partial is not self._partial:
                         raise PeerProtocolError("superseded by another snapshot")
                     elif isinstance(frame, SnapshotChunk):
-                        await self._take(partial, frame)
+                        await self._add_chunk(partial, frame)
                     elif isinstance(frame, SnapshotEnd):
-                        await self._end(partial, connection, frame)
+                        await self._finish(partial, connection, frame)
                         return
                     else:
                         raise PeerProtocolError(f"unexpected {type(frame).__name__} in a snapshot")
                 if partial is not None:
-                    await partial.say_held(connection)
+                    await partial.send_ack(connection)
         finally:
             if partial is not None and partial.connection is connection:
                 partial.connection = None
@@ -178,7 +178,7 @@ class SnapshotReceiver:
         """Return the next frames, however slowly they arrive, or [] on EOF or idle timeout."""
         while True:
             data = b""
-            with self._world.clock.timeout(SILENCE_SECONDS):
+            with self._world.clock.timeout(IDLE_SECONDS):
                 data = await connection.receive(RECEIVE_BYTES)
             frames = decoder.feed(data)
             if frames or not data:
@@ -189,40 +189,40 @@ class SnapshotReceiver:
         request = offer.request
         if request.sender != sender or request.to != self._member_id:
             raise PeerProtocolError("snapshot sender or receiver does not match the connection")
-        present = self._partial
+        current = self._partial
         # Resume without waiting for a commit in progress, or the sender would time out.
-        if present is None or present.complete or present.offer != offer:
+        if current is None or current.complete or current.offer != offer:
             async with self._busy:
-                verdict = self._judge(offer)
-                if verdict is None:
-                    present = await self._make_room(offer)
-            if verdict is not None:
-                await connection.send_all(encode(verdict))
+                result = self._check_offer(offer)
+                if result is None:
+                    current = await self._stage(offer)
+            if result is not None:
+                await connection.send_all(encode(result))
                 return None
-        assert present is not None
-        if present.connection is not None:
-            present.connection.close()
-        present.connection = connection
-        return present
+        assert current is not None
+        if current.connection is not None:
+            current.connection.close()
+        current.connection = connection
+        return current
 
-    def _judge(self, offer: SnapshotOffer) -> SnapshotResult | None:
+    def _check_offer(self, offer: SnapshotOffer) -> SnapshotResult | None:
         """Return the immediate result for an offer, or None if the transfer should proceed."""
-        present = self._partial
-        if offer == self._whole:  # the sender disconnected before it got the result
+        current = self._partial
+        if offer == self._last_completed:  # the sender disconnected before it got the result
             return SnapshotResult("")
-        if present is not None and present.complete:
+        if current is not None and current.complete:
             return SnapshotResult("another snapshot is being installed")
-        if present is not None and offer.request.term < present.offer.request.term:
-            return SnapshotResult(f"a snapshot of term {present.offer.request.term} is being received")
+        if current is not None and offer.request.term < current.offer.request.term:
+            return SnapshotResult(f"a snapshot of term {current.offer.request.term} is being received")
         return None
 
-    async def _make_room(self, offer: SnapshotOffer) -> _Partial:
+    async def _stage(self, offer: SnapshotOffer) -> _Partial:
         """Return the transfer state for this offer, discarding any other partial snapshot."""
-        present = self._partial
-        if present is not None and present.offer == offer:
-            return present
-        if present is not None:
-            self._drop(present)
+        current = self._partial
+        if current is not None and current.offer == offer:
+            return current
+        if current is not None:
+            self._drop(current)
         sender = offer.request.sender
         self._partial = _Partial(offer, sender, await self._create(), self._world.clock.monotonic())
         self._world.probe.point("snapshot.receive.begun")
@@ -235,7 +235,7 @@ class SnapshotReceiver:
         self._partial = None
         self._discard(partial.backend)
 
-    async def _take(self, partial: _Partial, chunk: SnapshotChunk) -> None:
+    async def _add_chunk(self, partial: _Partial, chunk: SnapshotChunk) -> None:
         if chunk.number < partial.chunks:
             return  # duplicate after a reconnect
         if chunk.number > partial.chunks or partial.complete:
@@ -253,8 +253,8 @@ class SnapshotReceiver:
                     started = clock.monotonic()
                     try:
                         await partial.write()
-                    except OSError as problem:  # rows were lost, so the transfer must restart
-                        self._world.probe.log("warn", "failed to save a snapshot", error=str(problem))
+                    except OSError as error:  # rows were lost, so the transfer must restart
+                        self._world.probe.log("warn", "failed to save a snapshot", error=str(error))
                         self._drop(partial)
                         raise
                     self._world.probe.point("snapshot.receive.written")
@@ -262,7 +262,7 @@ class SnapshotReceiver:
                         "etcd_snap_db_fsync_duration_seconds", clock.monotonic() - started
                     )
 
-    async def _end(self, partial: _Partial, connection: Connection, end: SnapshotEnd) -> None:
+    async def _finish(self, partial: _Partial, connection: Connection, end: SnapshotEnd) -> None:
         probe, sender, offer = self._world.probe, f"{partial.sender:x}", partial.offer
         await self._write(partial)
         if partial is not self._partial:
@@ -271,13 +271,13 @@ class SnapshotReceiver:
         if (end.chunks, end.checksum) != (partial.chunks, partial.checksum):
             probe.log("warn", "received snapshot failed verification", sender=sender)
             self.forget()
-            await partial.say(connection, SnapshotResult("snapshot checksum mismatch"))
+            await partial.send(connection, SnapshotResult("snapshot checksum mismatch"))
             return
         probe.count("etcd_network_snapshot_receive_success", From=sender)
         taken = self._world.clock.monotonic() - partial.began
         probe.observe("etcd_snap_db_save_total_duration_seconds", taken)
         probe.log("info", "received and saved database snapshot", sender=sender, bytes=partial.bytes)
         probe.point("snapshot.receive.whole")
-        self._whole = offer
+        self._last_completed = offer
         self._deliver(offer.request)
-        await partial.say(connection, SnapshotResult(""))
+        await partial.send(connection, SnapshotResult(""))

@@ -40,16 +40,16 @@ CHUNK_BYTES: Final = 256 << 10
 #: Maximum number of unacknowledged chunks, which are kept in memory.
 WINDOW_CHUNKS: Final = 16
 #: Maximum number of concurrent transfers.
-SENDINGS_MAX: Final = 2
+TRANSFERS_MAX: Final = 2
 #: Rate limit per transfer.
 BYTES_PER_SECOND: Final = 64 << 20
 #: Give up after this many consecutive connections without progress.
 ATTEMPTS_MAX: Final = 5
 RETRY_SECONDS: Final = 0.2
 #: Idle timeout for the receiver, which acknowledges every second even if its disk is slow.
-SILENCE_SECONDS: Final = 5.0
+IDLE_SECONDS: Final = 5.0
 #: Timeout for a receiver that acknowledges but makes no progress.
-VERDICT_SECONDS: Final = 120.0
+PROGRESS_SECONDS: Final = 120.0
 
 #: Errors that end a connection but not the transfer.
 _INTERRUPTED: Final = (OSError, trio.ClosedResourceError, PeerProtocolError)
@@ -86,7 +86,7 @@ class SnapshotSender:
         self._report = report
         self._ids = world.rng.stream("snapshot")
         self._tasks = Tasks()
-        self._limit = trio.CapacityLimiter(SENDINGS_MAX)
+        self._limit = trio.CapacityLimiter(TRANSFERS_MAX)
         self._sending: dict[int, None] = {}
 
     async def run(self) -> None:
@@ -105,42 +105,42 @@ class SnapshotSender:
     async def _send(self, request: SnapshotRequest) -> None:
         probe, clock, to = self._world.probe, self._world.clock, f"{request.to:x}"
         started = clock.monotonic()
-        sending: _Sending | None = None
+        transfer: _Transfer | None = None
         ok: bool | None = None
         try:
             while ok is None:
                 async with self._limit:  # released between attempts, so that other transfers can run
-                    if sending is None:
-                        started, sending = clock.monotonic(), self._begin(request)
-                    ok = await sending.attempt()
+                    if transfer is None:
+                        started, transfer = clock.monotonic(), self._begin(request)
+                    ok = await transfer.attempt()
                 if ok is None:
-                    await clock.sleep(RETRY_SECONDS * sending.attempts)
-            if ok and sending is not None:
-                taken = clock.monotonic() - started
+                    await clock.sleep(RETRY_SECONDS * transfer.attempts)
+            if ok and transfer is not None:
+                elapsed = clock.monotonic() - started
                 probe.count("etcd_network_snapshot_send_success", To=to)
-                probe.observe("etcd_network_snapshot_send_total_duration_seconds", taken, To=to)
-                probe.log("info", "sent database snapshot", to=to, bytes=sending.bytes, seconds=taken)
-        except (OSError, _Unreadable) as problem:  # attempt() handles connection errors
-            probe.log("warn", "cannot read the snapshot to be sent", to=to, error=str(problem))
+                probe.observe("etcd_network_snapshot_send_total_duration_seconds", elapsed, To=to)
+                probe.log("info", "sent database snapshot", to=to, bytes=transfer.bytes, seconds=elapsed)
+        except (OSError, _Unreadable) as error:  # attempt() handles connection errors
+            probe.log("warn", "cannot read the snapshot to be sent", to=to, error=str(error))
         finally:
-            if sending is not None:
-                sending.close()
+            if transfer is not None:
+                transfer.close()
             del self._sending[request.to]
             if not ok:
                 probe.count("etcd_network_snapshot_send_failures", To=to)
-            index = sending.offer.request.meta.index if ok and sending is not None else 0
+            index = transfer.offer.request.meta.index if ok and transfer is not None else 0
             self._report(SnapshotSent(request.to, bool(ok), index))
 
-    def _begin(self, request: SnapshotRequest) -> _Sending:
+    def _begin(self, request: SnapshotRequest) -> _Transfer:
         probe, number = self._world.probe, self._ids.getrandbits(63)
-        sending = _Sending(self._world, self._peers, request, self._open_view(request.to), number)
-        index = sending.offer.request.meta.index
+        transfer = _Transfer(self._world, self._peers, request, self._open_view(request.to), number)
+        index = transfer.offer.request.meta.index
         probe.log("info", "sending database snapshot", to=f"{request.to:x}", index=index)
         probe.point("snapshot.send.begun")
-        return sending
+        return transfer
 
 
-class _Sending:
+class _Transfer:
     """One snapshot transfer to one member, possibly over several connections."""
 
     def __init__(
@@ -159,9 +159,9 @@ class _Sending:
         self.offer = SnapshotOffer(snapshot_id, replace(request, meta=meta))
         self.bytes = 0  # key and value bytes read so far
         self.attempts = 0  # connections since the last progress
-        self._held_most = 0  # highest acknowledged chunk count
-        self._heard = trio.Event()  # set on each acknowledgment
-        self._greeted = False  # the first acknowledgment arrived on this connection
+        self._max_acked = 0  # highest acknowledged chunk count
+        self._ack_received = trio.Event()  # set on each acknowledgment
+        self._resumed = False  # the first acknowledgment arrived on this connection
         self._ended = False  # all chunks were sent on this connection
         self._begin_reading()
 
@@ -182,53 +182,53 @@ class _Sending:
         try:
             connection, decoder = await self._peers.open_for_snapshot(self._to)
             try:
-                return await self._over(connection, decoder)
+                return await self._transfer_over(connection, decoder)
             finally:
                 connection.close()
-        except _INTERRUPTED as problem:
+        except _INTERRUPTED as error:
             self._probe.log(
-                "warn", "sending a snapshot was interrupted", to=f"{self._to:x}", error=str(problem)
+                "warn", "sending a snapshot was interrupted", to=f"{self._to:x}", error=str(error)
             )
-        held = self._next - len(self._window)
-        self.attempts = 1 if held > self._held_most else self.attempts + 1
-        self._held_most = max(held, self._held_most)
+        acked = self._next - len(self._window)
+        self.attempts = 1 if acked > self._max_acked else self.attempts + 1
+        self._max_acked = max(acked, self._max_acked)
         return None if self.attempts < ATTEMPTS_MAX else False
 
-    async def _over(self, connection: Connection, decoder: FrameDecoder) -> bool:
+    async def _transfer_over(self, connection: Connection, decoder: FrameDecoder) -> bool:
         """Send the missing chunks and return whether the snapshot was accepted. Raises on failure."""
-        verdict: SnapshotResult | None = None
-        broken: Exception | None = None
+        result: SnapshotResult | None = None
+        failure: Exception | None = None
         async with trio.open_nursery() as nursery:
 
             async def listen() -> None:
-                nonlocal verdict, broken
+                nonlocal result, failure
                 try:
-                    verdict = await self._listen(connection, decoder)
-                except _INTERRUPTED as problem:
-                    broken = problem  # re-raised below, to avoid an ExceptionGroup
+                    result = await self._receive_acks(connection, decoder)
+                except _INTERRUPTED as error:
+                    failure = error  # re-raised below, to avoid an ExceptionGroup
                 nursery.cancel_scope.cancel()
 
-            self._greeted, self._ended = False, False
+            self._resumed, self._ended = False, False
             nursery.start_soon(listen)
             try:
-                await self._speak(connection)
+                await self._send_chunks(connection)
                 await trio.sleep_forever()
-            except (*_INTERRUPTED, _Unreadable) as problem:
-                broken = problem
+            except (*_INTERRUPTED, _Unreadable) as error:
+                failure = error
             nursery.cancel_scope.cancel()
-        if verdict is None:
-            raise broken or ConnectionAbortedError("snapshot was not sent")
-        if not verdict.reason:
+        if result is None:
+            raise failure or ConnectionAbortedError("snapshot was not sent")
+        if not result.reason:
             return True
         if not self._ended:  # a later offer may be accepted
-            raise PeerProtocolError(verdict.reason)
-        self._probe.log("warn", "peer rejected a snapshot", to=f"{self._to:x}", error=verdict.reason)
+            raise PeerProtocolError(result.reason)
+        self._probe.log("warn", "peer rejected a snapshot", to=f"{self._to:x}", error=result.reason)
         return False
 
-    async def _speak(self, connection: Connection) -> None:
+    async def _send_chunks(self, connection: Connection) -> None:
         """Send the offer, chunks and end marker. The receiving task enforces the timeouts."""
         await connection.send_all(encode(self.offer))
-        await self._until(lambda: self._greeted)
+        await self._until(lambda: self._resumed)
         for waiting in list(self._window):
             await connection.send_all(encode(waiting))
         started, sent = self._clock.monotonic(), 0
@@ -254,49 +254,51 @@ class _Sending:
         """Return the next chunk or None. A read error must not look like the end or a disconnect."""
         try:
             return next(self._chunks, None)
-        except OSError as problem:
-            raise _Unreadable(str(problem)) from problem
+        except OSError as error:
+            raise _Unreadable(str(error)) from error
 
     async def _until(self, condition: Callable[[], bool]) -> None:
         while not condition():
-            await self._heard.wait()
+            await self._ack_received.wait()
 
-    async def _listen(self, connection: Connection, decoder: FrameDecoder) -> SnapshotResult:
+    async def _receive_acks(self, connection: Connection, decoder: FrameDecoder) -> SnapshotResult:
         """Process acknowledgments and return the result. Raises if the receiver is idle or stalled."""
-        held, since = -1, self._clock.monotonic()
-        while self._clock.monotonic() - since < VERDICT_SECONDS:
-            answer = await self._answer(connection, decoder)
-            if isinstance(answer, SnapshotResult):
-                return answer
-            if answer.chunks > held:
-                held, since = answer.chunks, self._clock.monotonic()
-            if self._greeted:
-                self._acknowledge(held)
+        acked, since = -1, self._clock.monotonic()
+        while self._clock.monotonic() - since < PROGRESS_SECONDS:
+            frame = await self._receive_frame(connection, decoder)
+            if isinstance(frame, SnapshotResult):
+                return frame
+            if frame.chunks > acked:
+                acked, since = frame.chunks, self._clock.monotonic()
+            if self._resumed:
+                self._acknowledge(acked)
             else:
-                self._resume(held)
-                self._greeted = True
-            self._heard.set()
-            self._heard = trio.Event()
+                self._resume(acked)
+                self._resumed = True
+            self._ack_received.set()
+            self._ack_received = trio.Event()
         raise ConnectionAbortedError("the receiver is making no progress")
 
-    def _resume(self, held: int) -> None:
-        """Resume after ``held`` chunks, or restart if the receiver has lost its data."""
-        if self._next - len(self._window) <= held <= self._next:
-            self._acknowledge(held)
-        elif held == 0:
+    def _resume(self, acked: int) -> None:
+        """Resume after ``acked`` chunks, or restart if the receiver has lost its data."""
+        if self._next - len(self._window) <= acked <= self._next:
+            self._acknowledge(acked)
+        elif acked == 0:
             self._chunks.close()
             self._begin_reading()
         else:
-            raise PeerProtocolError(f"receiver reports {held} chunks, but {self._next} were sent")
+            raise PeerProtocolError(f"receiver reports {acked} chunks, but {self._next} were sent")
 
-    def _acknowledge(self, held: int) -> None:
-        while self._window and self._window[0].number < held:
+    def _acknowledge(self, acked: int) -> None:
+        while self._window and self._window[0].number < acked:
             self._window.popleft()
 
-    async def _answer(self, connection: Connection, decoder: FrameDecoder) -> SnapshotAck | SnapshotResult:
+    async def _receive_frame(
+        self, connection: Connection, decoder: FrameDecoder
+    ) -> SnapshotAck | SnapshotResult:
         """Return the receiver's newest frame. Raises on EOF or idle timeout."""
         frames = []
-        with self._clock.timeout(SILENCE_SECONDS):
+        with self._clock.timeout(IDLE_SECONDS):
             frames = await read_frames(connection, decoder)
         if not frames:
             raise ConnectionAbortedError("the receiver timed out or closed the connection")

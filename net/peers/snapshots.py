@@ -19,10 +19,10 @@ from .snapshot_send import PeerDialer, SnapshotSender
 __all__ = ["SnapshotDriver"]
 
 
-class _Keeper(Protocol):
+class _Committer(Protocol):
     """The part of ``net.storage.committer.Committer`` that the driver uses."""
 
-    def lend(self, member_id: int) -> tuple[SnapshotMeta, BackendView]: ...
+    def view_for_peer(self, member_id: int) -> tuple[SnapshotMeta, BackendView]: ...
 
     async def receive(self) -> Backend: ...
 
@@ -43,15 +43,19 @@ class SnapshotDriver:
         self,
         world: World,
         member_id: int,
-        happen: Callable[[Event], None],
+        post_event: Callable[[Event], None],
         connections: PeerDialer,
-        keeper: _Keeper,
+        committer: _Committer,
     ) -> None:
         self._probe = world.probe
-        self._keeper = keeper
-        self._sender = SnapshotSender(world, connections, keeper.lend, happen)
+        self._committer = committer
+        self._sender = SnapshotSender(world, connections, committer.view_for_peer, post_event)
         self._receiver = SnapshotReceiver(
-            world, member_id, keeper.receive, keeper.discard, lambda request: happen(Receive(request))
+            world,
+            member_id,
+            committer.receive,
+            committer.discard,
+            lambda request: post_event(Receive(request)),
         )
         #: Serves an incoming snapshot connection.
         self.serve: Callable[[int, Connection, FrameDecoder], Awaitable[None]] = self._receiver.serve
@@ -67,7 +71,7 @@ class SnapshotDriver:
     async def install(self, meta: SnapshotMeta, hard_state: HardState) -> Machine:
         """Durably replace state and log with the received snapshot; return the new state machine."""
         self._probe.gauge("etcd_server_snapshot_apply_in_progress_total", 1.0)
-        machine = await self._keeper.install(self._receiver.take(meta), hard_state)
+        machine = await self._committer.install(self._receiver.take(meta), hard_state)
         self._probe.gauge("etcd_server_snapshot_apply_in_progress_total", 0.0)
         self._receiver.forget(taken=True)
         self._probe.log("info", "applied snapshot", index=meta.index, term=meta.term)

@@ -5,9 +5,9 @@ responds to calls and pings (``net.peers.server``). Sending never blocks: if the
 buffer is full, messages are dropped and Raft retransmits. Both sides close idle connections, so half-open
 ones do not linger.
 
-The set of peers tracks the cluster membership (``follow``). An unknown peer may be a member whose addition is
-not yet applied locally, so it is dialed back at its advertised URLs (``meet``). Otherwise a lagging member
-could never catch up from a newly added leader.
+The set of peers tracks the cluster membership (``set_members``). An unknown peer may be a member whose
+addition is not yet applied locally, so it is dialed back at its advertised URLs (``add_unknown``). Otherwise
+a lagging member could never catch up from a newly added leader.
 """
 
 from __future__ import annotations
@@ -47,12 +47,12 @@ __all__ = ["Peer", "Peers"]
 
 CONNECT_SECONDS: Final = 5.0
 HELLO_SECONDS: Final = 5.0
-SILENCE_SECONDS: Final = 3.0  # redial if nothing is received for this long
+IDLE_SECONDS: Final = 3.0  # redial if nothing is received for this long
 #: Maximum number of unknown peers that are dialed back at a time.
-STRANGERS_MAX: Final = 16
+UNKNOWN_PEERS_MAX: Final = 16
 #: Size limit of the advertised URLs in a hello.
 OWN_URLS_BYTES_MAX: Final = 600
-NO_GREETING: Final = (
+NO_HANDSHAKE: Final = (
     "no handshake response; check that a member listens there and that the URL scheme matches its "
     "TLS settings"
 )
@@ -67,7 +67,7 @@ class Peer:
         self.channel: Channel | None = None
         self.connected_since: float | None = None  # monotonic seconds; None if disconnected
         self.scope = trio.CancelScope()  # cancels the dial task
-        self.stranger = False  # not in the local membership
+        self.unknown = False  # not in the local membership
         self.said: tuple[str, ...] = ()  # URLs from its hello, possibly newer than the membership
         self.sent_bytes = 0  # message bytes since startup
         self.sent_appends = 0  # batches that end with an append
@@ -100,24 +100,24 @@ class Peer:
 
 
 class _PendingCall:
-    """A call in flight. ``answer`` stays None if the connection is lost."""
+    """A call in flight. ``response`` stays None if the connection is lost."""
 
-    __slots__ = ("answer", "finished")
+    __slots__ = ("finished", "response")
 
     def __init__(self) -> None:
         self.finished = trio.Event()
-        self.answer: CallResponse | None = None
+        self.response: CallResponse | None = None
 
-    def finish(self, answer: CallResponse | None) -> None:
-        self.answer = answer
+    def finish(self, response: CallResponse | None) -> None:
+        self.response = response
         self.finished.set()
 
 
-def _nobody(member_id: int) -> None:
+def _ignore_lost(member_id: int) -> None:
     """Do nothing; the default ``on_lost``."""
 
 
-def _nothing() -> None:
+def _ignore_removed() -> None:
     """Do nothing; the default ``on_removed``."""
 
 
@@ -145,12 +145,12 @@ class Peers:
         self.peers: dict[int, Peer] = {}
         self.sent = Traffic()
         #: Called with the member ID when a connection is lost.
-        self.on_lost: Callable[[int], None] = _nobody
+        self.on_lost: Callable[[int], None] = _ignore_lost
         #: Called when a peer reports that this member was removed.
-        self.on_removed: Callable[[], None] = _nothing
+        self.on_removed: Callable[[], None] = _ignore_removed
         self._nursery: trio.Nursery | None = None
         self._call_number = 0
-        self.follow(peer_urls)
+        self.set_members(peer_urls)
 
     @property
     def own_id(self) -> int:
@@ -159,14 +159,14 @@ class Peers:
 
     # Membership.
 
-    def follow(self, peer_urls: Mapping[int, tuple[str, ...]], removed: Collection[int] = ()) -> None:
+    def set_members(self, peer_urls: Mapping[int, tuple[str, ...]], removed: Collection[int] = ()) -> None:
         """Set the members to dial and their URLs, and disconnect from former members.
 
         Args:
             removed: IDs of permanently removed members. These are dropped even if they are unknown peers.
         """
         for member_id, peer in list(self.peers.items()):
-            if member_id not in peer_urls and (not peer.stranger or member_id in removed):
+            if member_id not in peer_urls and (not peer.unknown or member_id in removed):
                 del self.peers[member_id]
                 peer.scope.cancel()
         for member_id, urls in sorted(peer_urls.items()):
@@ -176,13 +176,13 @@ class Peers:
             if known is None:
                 self._add(member_id, urls)
             else:
-                known.urls, known.stranger = urls, False
+                known.urls, known.unknown = urls, False
 
-    def meet(self, member_id: int, urls: tuple[str, ...]) -> bool:
+    def add_unknown(self, member_id: int, urls: tuple[str, ...]) -> bool:
         """Dial back an unknown peer. Return False if there are too many unknown peers."""
-        if sum(peer.stranger for peer in self.peers.values()) >= STRANGERS_MAX:
+        if sum(peer.unknown for peer in self.peers.values()) >= UNKNOWN_PEERS_MAX:
             return False
-        self._add(member_id, urls).stranger = True
+        self._add(member_id, urls).unknown = True
         return True
 
     def connected_since(self, member_id: int) -> float | None:
@@ -193,7 +193,7 @@ class Peers:
     def _add(self, member_id: int, urls: tuple[str, ...]) -> Peer:
         peer = self.peers[member_id] = Peer(member_id, urls)
         if self._nursery is not None:
-            self._nursery.start_soon(self._dial_until_let_go, peer)
+            self._nursery.start_soon(self._dial_until_removed, peer)
         return peer
 
     # Sending.
@@ -215,7 +215,7 @@ class Peers:
                 peer.sent_bytes += len(data)
                 if type(batch[-1]) is AppendRequest:
                     peer.sent_appends += 1
-                    self.sent.note(self._world.clock.monotonic(), len(data))
+                    self.sent.record(self._world.clock.monotonic(), len(data))
             else:
                 if peer is not None and type(batch[-1]) is AppendRequest:
                     peer.lost_appends += 1
@@ -237,12 +237,12 @@ class Peers:
         with self._world.clock.timeout(timeout):
             await pending.finished.wait()
         peer.calls.pop(number, None)
-        answer = pending.answer
-        if answer is None:
+        response = pending.response
+        if response is None:
             raise rpc_errors.TIMEOUT.with_traceback(None)
-        if answer.code:
-            raise (RpcRejected if answer.definite else RpcUnknown)(Status(answer.code), answer.text)
-        return answer.payload
+        if response.code:
+            raise (RpcRejected if response.definite else RpcUnknown)(Status(response.code), response.text)
+        return response.payload
 
     # Dialing.
 
@@ -250,21 +250,21 @@ class Peers:
         """Maintain a connection to every peer until cancelled."""
         async with trio.open_nursery() as nursery:
             for peer in self.peers.values():
-                nursery.start_soon(self._dial_until_let_go, peer)
+                nursery.start_soon(self._dial_until_removed, peer)
             self._nursery = nursery
             try:
                 await trio.sleep_forever()
             finally:
                 self._nursery = None
 
-    async def _dial_until_let_go(self, peer: Peer) -> None:
+    async def _dial_until_removed(self, peer: Peer) -> None:
         with peer.scope:
-            await self._keep_dialled(peer)
+            await self._reconnect_loop(peer)
 
-    async def _keep_dialled(self, peer: Peer) -> None:
+    async def _reconnect_loop(self, peer: Peer) -> None:
         clock = self._world.clock
-        chance = self._world.rng.stream("peers")
-        outage = Backoff(clock)
+        rng = self._world.rng.stream("peers")
+        backoff = Backoff(clock)
         while True:
             url, reason, refused = peer.next_url(), "timed out", False
             try:
@@ -272,25 +272,25 @@ class Peers:
                 with clock.timeout(CONNECT_SECONDS):
                     connection = await self._dialer.dial(url)
                 if connection is not None:
-                    reason = NO_GREETING
+                    reason = NO_HANDSHAKE
                     try:
-                        await self._dialled(peer, connection)
+                        await self._run_connection(peer, connection)
                     finally:
                         since, peer.connected_since, peer.channel = peer.connected_since, None, None
                         connection.close()
                         peer.fail_calls()
                         if since is not None:
                             reason = "connection closed by peer"
-                            outage.interrupt(since)
+                            backoff.reset_if_stable(since)
                             self._count_lost(peer)
                             self.on_lost(peer.member_id)
             except (OSError, trio.ClosedResourceError) as error:
                 reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
             except PeerProtocolError as error:
                 refused, reason = True, str(error)
-            level = "warn" if outage.is_to_be_told() else "debug"
+            level = "warn" if backoff.should_warn() else "debug"
             self._log(level, "cannot reach peer", peer, url=url, error=reason)
-            await clock.sleep(outage.next_wait(refused=refused) * (0.5 + chance.random() / 2))
+            await clock.sleep(backoff.next_delay(refused=refused) * (0.5 + rng.random() / 2))
 
     def _count_lost(self, peer: Peer) -> None:
         ends = {"Local": f"{self.own_id:x}", "Remote": f"{peer.member_id:x}"}
@@ -299,7 +299,7 @@ class Peers:
     def _log(self, level: str, what: str, peer: Peer, **fields: str) -> None:
         self._world.probe.log(level, what, peer=f"{peer.member_id:x}", **fields)
 
-    async def _greet(
+    async def _handshake(
         self, peer: Peer, connection: Connection, *, snapshot: bool = False
     ) -> FrameDecoder | None:
         """Perform the handshake and return the decoder, or None on timeout or EOF."""
@@ -340,7 +340,7 @@ class Peers:
         if connection is None:
             raise ConnectionAbortedError("timed out")
         try:
-            decoder = await self._greet(peer, connection, snapshot=True)
+            decoder = await self._handshake(peer, connection, snapshot=True)
             if decoder is None:
                 raise ConnectionAbortedError("no handshake response")
         except BaseException:
@@ -348,10 +348,10 @@ class Peers:
             raise
         return connection, decoder
 
-    async def _dialled(self, peer: Peer, connection: Connection) -> None:
+    async def _run_connection(self, peer: Peer, connection: Connection) -> None:
         """Run an outgoing connection until it fails or times out."""
         clock = self._world.clock
-        decoder = await self._greet(peer, connection)
+        decoder = await self._handshake(peer, connection)
         if decoder is None:
             return
         channel = Channel(connection, PENDING_BYTES_MAX)
@@ -359,10 +359,10 @@ class Peers:
         peer.channel, peer.connected_since = channel, clock.monotonic()
         self._log("info", "established connection to peer", peer)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(until_error, channel.write_rest, nursery.cancel_scope)
+            nursery.start_soon(until_error, channel.write_pending, nursery.cancel_scope)
             nursery.start_soon(self._ping, pings, nursery.cancel_scope)
             try:
-                await self._read_answers(peer, connection, decoder, pings)
+                await self._read_responses(peer, connection, decoder, pings)
             except (OSError, trio.ClosedResourceError):
                 pass
             except PeerProtocolError as error:
@@ -370,24 +370,24 @@ class Peers:
             nursery.cancel_scope.cancel()
         self._log("warn", "lost connection to peer", peer)
 
-    async def _read_answers(
+    async def _read_responses(
         self, peer: Peer, connection: Connection, decoder: FrameDecoder, pings: Pings
     ) -> None:
         while frames := await read_frames(connection, decoder):
             for frame in frames:
                 if isinstance(frame, CallResponse):
-                    pings.heard_at = self._world.clock.monotonic()
+                    pings.alive_at = self._world.clock.monotonic()
                     call = peer.calls.pop(frame.number, None)
                     if call is not None:
                         call.finish(frame)
                 elif isinstance(frame, Pong):
-                    if (seconds := pings.hear(frame)) is not None:
-                        self._note_round_trip(peer, seconds)
+                    if (seconds := pings.on_pong(frame)) is not None:
+                        self._record_round_trip(peer, seconds)
                 else:
                     raise PeerProtocolError(f"unexpected {type(frame).__name__} from the dialed member")
 
-    def _note_round_trip(self, peer: Peer, seconds: float) -> None:
-        peer.latency.note(seconds)
+    def _record_round_trip(self, peer: Peer, seconds: float) -> None:
+        peer.latency.record(seconds)
         to = f"{peer.member_id:x}"
         self._world.probe.observe("etcd_network_peer_round_trip_time_seconds", seconds, To=to)
 
@@ -396,6 +396,6 @@ class Peers:
         while True:
             pings.send()
             await clock.sleep(PING_SECONDS)
-            if clock.monotonic() - pings.heard_at > SILENCE_SECONDS:
+            if clock.monotonic() - pings.alive_at > IDLE_SECONDS:
                 scope.cancel()
                 return

@@ -23,7 +23,7 @@ class Traffic:
         self.batches = 0
         self._recent: deque[tuple[float, int]] = deque(maxlen=_RECENT)
 
-    def note(self, now: float, size: int) -> None:
+    def record(self, now: float, size: int) -> None:
         """Record a batch of ``size`` bytes."""
         self.batches += 1
         self._recent.append((now, size))
@@ -47,7 +47,7 @@ class Latency:
         self.current = self.minimum = self.maximum = 0.0
         self._total = self._squares = 0.0
 
-    def note(self, seconds: float) -> None:
+    def record(self, seconds: float) -> None:
         """Record a round-trip time."""
         self.minimum = min(self.minimum, seconds) if self.count else seconds
         self.maximum = max(self.maximum, seconds)

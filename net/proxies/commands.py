@@ -14,7 +14,7 @@ import click
 import trio
 
 from ..cli.goflags.values import FlagError, parse_duration
-from ..connection_limits import share_out
+from ..connection_limits import divide_descriptors
 from ..dial import Address, Dialer, listen, read_url
 from ..real.fd_limit import raise_open_files_limit
 from ..real.world import real_world
@@ -59,7 +59,7 @@ def gateway(
     """
     try:
         retry_seconds = parse_duration(retry_delay)
-        place = read_url(listen_addr)
+        listen_address = read_url(listen_addr)
         given = [read_url(endpoint) for endpoint in endpoints.split(",")]
     except (FlagError, ValueError) as problem:
         raise click.ClickException(str(problem)) from None
@@ -71,8 +71,13 @@ def gateway(
         found = given
         if discovery_srv:
             found = await discover_members(world, discovery_srv, discovery_srv_name, tls)
-        proxy = TcpProxy(world, found, retry_seconds=retry_seconds, most=share_out(world.descriptors).relayed)
-        listener = await listen(world, place)
+        proxy = TcpProxy(
+            world,
+            found,
+            retry_seconds=retry_seconds,
+            max_clients=divide_descriptors(world.descriptors).relayed,
+        )
+        listener = await listen(world, listen_address)
         with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(proxy.run, listener)
@@ -102,13 +107,13 @@ async def discover_members(world: World, domain: str, name: str, tls: ClientTls 
             continue
         found += [Address(scheme == "https", host, port) for host, port in records]
     if tls is not None:
-        found = [address for address in found if await _proves_itself(world, address, tls)]
+        found = [address for address in found if await _verify_endpoint(world, address, tls)]
     if not found:
         raise ValueError(f"no endpoints discovered in {domain}")
     return found
 
 
-async def _proves_itself(world: World, address: Address, tls: ClientTls) -> bool:
+async def _verify_endpoint(world: World, address: Address, tls: ClientTls) -> bool:
     if not address.secure:
         world.probe.log("warn", "ignored an insecure endpoint", address=address.authority)
         return False

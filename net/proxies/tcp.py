@@ -19,7 +19,7 @@ from ..world import Connection, Listener, World
 
 __all__ = ["TcpProxy"]
 
-PIECE_BYTES: Final = 64 * 1024
+CHUNK_BYTES: Final = 64 * 1024
 DIAL_SECONDS: Final = 5.0  # a dial timeout counts as a refused connection
 
 
@@ -45,24 +45,24 @@ class TcpProxy:
         endpoints: Sequence[Address],
         *,
         retry_seconds: float = 60.0,
-        most: int = CLIENTS_MAX,
+        max_clients: int = CLIENTS_MAX,
     ) -> None:
         if not endpoints:
             raise ValueError("need at least one endpoint")
         self._world = world
         self._endpoints = [_Endpoint(address) for address in endpoints]
         self._retry_seconds = retry_seconds
-        self._places = ConnectionLimiter(world, "client", most)
-        self._turn = 0
+        self._limiter = ConnectionLimiter(world, "client", max_clients)
+        self._cursor = 0
 
     async def run(self, listener: Listener) -> None:
         """Serve until canceled, then close the listener."""
         shown = [endpoint.address.authority for endpoint in self._endpoints]
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._ask_again)
+                nursery.start_soon(self._retry_inactive)
                 self._world.probe.log("info", "ready to proxy client requests", endpoints=shown)
-                await self._places.fill(listener, self._serve)
+                await self._limiter.accept_loop(listener, self._serve)
         finally:
             listener.close()
 
@@ -102,8 +102,8 @@ class TcpProxy:
         """Return the next untried endpoint in round-robin order; an inactive one only as a last resort."""
         last_resort = None
         for _ in self._endpoints:
-            endpoint = self._endpoints[self._turn % len(self._endpoints)]
-            self._turn += 1
+            endpoint = self._endpoints[self._cursor % len(self._endpoints)]
+            self._cursor += 1
             if endpoint in tried:
                 continue
             if endpoint.active:
@@ -124,7 +124,7 @@ class TcpProxy:
             return await self._world.net.connect(address.host, address.port)
         raise TimeoutError(f"no connection within {DIAL_SECONDS:g} s")
 
-    async def _ask_again(self) -> None:
+    async def _retry_inactive(self) -> None:
         while True:
             await self._world.clock.sleep(self._retry_seconds)
             for endpoint in self._endpoints:
@@ -144,7 +144,7 @@ class TcpProxy:
 async def _copy(source: Connection, target: Connection, both: trio.CancelScope) -> None:
     """Copy one direction and propagate its EOF. On an error, cancel both directions."""
     try:
-        while data := await source.receive(PIECE_BYTES):
+        while data := await source.receive(CHUNK_BYTES):
             await target.send_all(data)
         target.close_sending()
     except (OSError, trio.BrokenResourceError, trio.ClosedResourceError):

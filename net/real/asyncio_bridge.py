@@ -174,17 +174,17 @@ class _Operation:
 
 
 @cache
-def _is_live(kind: type) -> bool:
+def _needs_proxy(kind: type) -> bool:
     """Return whether instances of a class have async behavior that must run on the Trio loop."""
     if hasattr(kind, "__aenter__") or hasattr(kind, "__anext__"):
         return True
     return any(inspect.iscoroutinefunction(getattr(kind, name, None)) for name in dir(kind))
 
 
-def show(thread: TrioThread, value: Any) -> Any:
+def to_asyncio(thread: TrioThread, value: Any) -> Any:
     """Return a value for use on asyncio, wrapped in a proxy if it has async behavior."""
     kind: type = type(value)
-    return AsyncioProxy(thread, value) if _is_live(kind) else value
+    return AsyncioProxy(thread, value) if _needs_proxy(kind) else value
 
 
 class AsyncioProxy:
@@ -203,16 +203,20 @@ class AsyncioProxy:
     def __getattr__(self, name: str) -> Any:
         found = getattr(self._target, name)
         if not callable(found):
-            return show(self._thread, found)
+            return to_asyncio(self._thread, found)
 
         def call(*arguments: Any, **options: Any) -> Any:
-            given = {key: self._hand_over(value) for key, value in options.items()}
-            bound = partial(found, *map(self._hand_over, arguments), **given)
-            return self._await(bound) if inspect.iscoroutinefunction(found) else show(self._thread, bound())
+            given = {key: self._to_trio(value) for key, value in options.items()}
+            bound = partial(found, *map(self._to_trio, arguments), **given)
+            return (
+                self._await(bound)
+                if inspect.iscoroutinefunction(found)
+                else to_asyncio(self._thread, bound())
+            )
 
         return call
 
-    def _hand_over(self, value: Any) -> Any:
+    def _to_trio(self, value: Any) -> Any:
         """Convert an argument for use on Trio: unwrap proxies and bridge async callbacks."""
         if isinstance(value, AsyncioProxy):
             return value._target
@@ -221,14 +225,14 @@ class AsyncioProxy:
         thread = self._thread
 
         async def function(*arguments: Any) -> Any:
-            return await thread.call_back(value, *(show(thread, argument) for argument in arguments))
+            return await thread.call_back(value, *(to_asyncio(thread, argument) for argument in arguments))
 
         return function
 
     async def _await(self, function: Callable[[], Awaitable[Any]]) -> Any:
         operation = _Operation(self._thread, function)
         await operation.wait()
-        return show(self._thread, operation.result())
+        return to_asyncio(self._thread, operation.result())
 
     def __aiter__(self) -> AsyncioProxy:
         return self
@@ -240,14 +244,14 @@ class AsyncioProxy:
                 await operation.wait()
                 self._next = None
                 if not operation.cancelled:
-                    return show(self._thread, operation.result())
+                    return to_asyncio(self._thread, operation.result())
 
     async def __aenter__(self) -> Any:
         scope = _Scope(self._thread, self._target)
         value = await scope.enter()
         self._scope = scope
         # One proxy per iterator, because the proxy holds the undelivered item.
-        return self if value is self._target else show(self._thread, value)
+        return self if value is self._target else to_asyncio(self._thread, value)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -331,12 +335,12 @@ class AsyncioScope:
 
     def __init__(self, target: Any) -> None:
         self.thread = TrioThread()
-        self._shown = AsyncioProxy(self.thread, target)
+        self._proxy = AsyncioProxy(self.thread, target)
 
     async def __aenter__(self) -> Any:
         self.thread.start()
         try:
-            return await self._shown.__aenter__()
+            return await self._proxy.__aenter__()
         except BaseException:
             await self.thread.stop()
             raise
@@ -345,6 +349,6 @@ class AsyncioScope:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         try:
-            await self._shown.__aexit__(kind, error, trace)
+            await self._proxy.__aexit__(kind, error, trace)
         finally:
             await self.thread.stop()

@@ -22,7 +22,7 @@ import lmdb
 from tercet.core.errors import Corruption
 
 from ..world import Change
-from .row_checksum import SEAL_BYTES, ChecksumError, seal, unseal
+from .row_checksum import CHECKSUM_BYTES, ChecksumError, add_checksum, verify_checksum
 from .thread_pool import DiskThreads
 
 __all__ = ["OnDamage", "RealBackend"]
@@ -30,8 +30,8 @@ __all__ = ["OnDamage", "RealBackend"]
 T = TypeVar("T")
 
 _MAP_BYTES = 1 << 40
-_MAP_BYTES_LEAST = 1 << 31
-_ROOM_BYTES_LEAST = 1 << 20
+_MAP_BYTES_MIN = 1 << 31
+_FREE_BYTES_MIN = 1 << 20
 _NAME_END = b"\0"
 _AFTER_NAME_END = b"\1"
 #: Called with the bucket and key of a corrupt row.
@@ -43,18 +43,18 @@ def _translated(path: str) -> Iterator[None]:
     """Translate LMDB errors into ``OSError`` and ``Corruption``."""
     try:
         yield
-    except lmdb.MapFullError as problem:
-        raise OSError(errno.ENOSPC, "the database's memory map is full", path) from problem
+    except lmdb.MapFullError as error:
+        raise OSError(errno.ENOSPC, "the database's memory map is full", path) from error
     except (
         lmdb.CorruptedError,
         lmdb.InvalidError,
         lmdb.PageNotFoundError,
         lmdb.VersionMismatchError,
-    ) as problem:
-        raise Corruption(f"the database {path} is damaged: {problem}") from problem
-    except lmdb.Error as problem:
-        full = os.strerror(errno.ENOSPC) in str(problem) or _is_full(path)
-        raise OSError(errno.ENOSPC if full else errno.EIO, str(problem), path) from problem
+    ) as error:
+        raise Corruption(f"the database {path} is damaged: {error}") from error
+    except lmdb.Error as error:
+        full = os.strerror(errno.ENOSPC) in str(error) or _is_full(path)
+        raise OSError(errno.ENOSPC if full else errno.EIO, str(error), path) from error
 
 
 def _is_full(path: str) -> bool:
@@ -63,7 +63,7 @@ def _is_full(path: str) -> bool:
         disk = os.statvfs(os.path.dirname(path) or ".")
     except OSError:
         return False
-    return disk.f_bavail * disk.f_frsize < _ROOM_BYTES_LEAST
+    return disk.f_bavail * disk.f_frsize < _FREE_BYTES_MIN
 
 
 class _Environment:
@@ -74,9 +74,9 @@ class _Environment:
         self.handle = _open(path)
         self.users = 1
         self._on_damage = on_damage
-        self._fill_up()
+        self._pad_truncated_file()
 
-    def _fill_up(self) -> None:
+    def _pad_truncated_file(self) -> None:
         """Zero-pad a truncated file, because reading the map past its end would kill the process."""
         with _translated(self.path), self.handle.begin():
             needed = (int(self.handle.info()["last_pgno"]) + 1) * int(self.handle.stat()["psize"])
@@ -86,12 +86,12 @@ class _Environment:
     def value(self, key: bytes, stored: memoryview) -> memoryview:
         """Return the value of a stored row. Raise ``Corruption`` if its checksum does not match."""
         try:
-            return unseal(key, stored)
+            return verify_checksum(key, stored)
         except ChecksumError:
             bucket, _, rest = key.partition(_NAME_END)
             if self._on_damage is not None:
                 self._on_damage(bucket.decode(errors="replace"), rest)
-                return stored[SEAL_BYTES:]
+                return stored[CHECKSUM_BYTES:]
             raise Corruption(
                 f"the database {self.path} is damaged: a row of {bucket.decode(errors='replace')!r} "
                 f"({rest.hex()}) does not match its checksum"
@@ -111,9 +111,9 @@ class _Environment:
             with self.handle.begin(write=True) as transaction:
                 for bucket, key, value in changes:
                     if value is None:
-                        transaction.delete(_full(bucket, key))
+                        transaction.delete(_full_key(bucket, key))
                     else:
-                        transaction.put(full := _full(bucket, key), seal(full, value))
+                        transaction.put(full := _full_key(bucket, key), add_checksum(full, value))
 
     def measure(self) -> tuple[int, int]:
         """Return the file size and the size in use, in bytes."""
@@ -143,7 +143,7 @@ class _View:
 
     def borrow(self, bucket: str, key: bytes) -> memoryview | None:
         self._check()
-        full = _full(bucket, key)
+        full = _full_key(bucket, key)
         try:
             found: memoryview | None = self._transaction.get(full)
         except lmdb.Error:
@@ -163,7 +163,7 @@ class _View:
         name, value = bucket.encode(), self._environment.value
         last = name + _AFTER_NAME_END if end is None else name + _NAME_END + end
         with _translated(self._path), self._transaction.cursor() as cursor:
-            found = cursor.set_range(_full(bucket, start))
+            found = cursor.set_range(_full_key(bucket, start))
             count = 0
             while found and not (limit and count >= limit):
                 key = bytes(cursor.key())
@@ -215,19 +215,19 @@ class RealBackend:
         if fresh:
             with _translated(path):
                 self._environment.handle.sync(True)
-            _sync_folder(path)
+            _sync_directory(path)
         self._current = _View(self._environment)
         self._sizes = self._environment.measure()
         self._closed = False
 
     async def commit(self, changes: Iterable[Change]) -> None:
         await self._job(lambda: self._environment.write(changes))
-        self._moved_on()
+        self._refresh()
 
     def commit_now(self, changes: Iterable[Change]) -> None:
         self._check()
         self._environment.write(changes)
-        self._moved_on()
+        self._refresh()
 
     def get(self, bucket: str, key: bytes) -> bytes | None:
         return self._current.get(bucket, key)
@@ -270,7 +270,7 @@ class RealBackend:
             with suppress(FileNotFoundError):
                 os.unlink(f"{self._path}-lock")  # open views keep the old lock file
             os.replace(temporary, self._path)
-            _sync_folder(self._path)
+            _sync_directory(self._path)
             return _Environment(self._path, self._on_damage)
 
         old, self._environment = self._environment, await self._job(rewrite)
@@ -285,7 +285,7 @@ class RealBackend:
             self._current.close()
             self._environment.release()
 
-    def _moved_on(self) -> None:
+    def _refresh(self) -> None:
         self._current.renew()
         self._sizes = self._environment.measure()
 
@@ -298,7 +298,7 @@ class RealBackend:
         return await self._threads.run(work)
 
 
-def _full(bucket: str, key: bytes) -> bytes:
+def _full_key(bucket: str, key: bytes) -> bytes:
     return bucket.encode() + _NAME_END + key
 
 
@@ -308,13 +308,13 @@ def _open(path: str) -> lmdb.Environment:
         try:
             with _translated(path):
                 return lmdb.open(path, subdir=False, map_size=size, mode=0o600)
-        except OSError as problem:  # retry with a smaller map if address space is limited
-            if size <= _MAP_BYTES_LEAST or os.strerror(errno.ENOMEM) not in str(problem):
+        except OSError as error:  # retry with a smaller map if address space is limited
+            if size <= _MAP_BYTES_MIN or os.strerror(errno.ENOMEM) not in str(error):
                 raise
             size >>= 2
 
 
-def _sync_folder(path: str) -> None:
+def _sync_directory(path: str) -> None:
     descriptor = os.open(os.path.dirname(path) or ".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)

@@ -8,10 +8,10 @@ from functools import cache
 from ..world import World
 from .world import RealClock, RealDisk, RealNetwork, RealRng
 
-__all__ = ["quiet_world"]
+__all__ = ["client_world"]
 
 
-class _QuietProbe:
+class _NullProbe:
     """A probe that discards everything."""
 
     step = None
@@ -28,7 +28,7 @@ class _QuietProbe:
 
 
 @cache
-def quiet_world(name: str) -> World:
+def client_world(name: str) -> World:
     """Return the cached client world with the given name."""
     return World(
         name=name,
@@ -36,6 +36,6 @@ def quiet_world(name: str) -> World:
         net=RealNetwork(),
         disk=RealDisk(),
         rng=RealRng(),
-        probe=_QuietProbe(),
+        probe=_NullProbe(),
         environment=os.environ,
     )

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import trio
 
-from .bind_errors import locked
+from .bind_errors import lock_error
 from .thread_pool import DiskThreads
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ class RealFile:
                 self.close()
 
 
-class _CarelessFile(RealFile):
+class _NoFsyncFile(RealFile):
     """A file that skips syncs, for ``--unsafe-no-fsync``. Writes survive a process crash but not a power
     cut.
     """
@@ -151,7 +151,7 @@ class RealDisk:
     """
 
     def __init__(self, threads: int = 4, *, durable: bool = True) -> None:
-        self._file_class = RealFile if durable else _CarelessFile
+        self._file_class = RealFile if durable else _NoFsyncFile
         self._threads = DiskThreads(threads)
 
     async def offload(self, job: Callable[[], T]) -> T:
@@ -169,8 +169,8 @@ class RealDisk:
         while path and not os.path.isdir(path):
             missing.append(path)
             path = os.path.dirname(path)
-        for folder in reversed(missing):
-            os.mkdir(folder, 0o700)
+        for directory in reversed(missing):
+            os.mkdir(directory, 0o700)
 
     def read(self, path: str) -> bytes:
         with open(path, "rb") as file:
@@ -215,7 +215,7 @@ class RealDisk:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             os.close(descriptor)
-            raise locked(path) from None
+            raise lock_error(path) from None
         except BaseException:
             os.close(descriptor)
             raise

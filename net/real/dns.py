@@ -29,10 +29,10 @@ def lookup_services(
         if nameservers:
             resolver.nameservers = list(nameservers)
             resolver.port = port
-        answer = resolver.resolve(name, "SRV", lifetime=10.0)
+        records = resolver.resolve(name, "SRV", lifetime=10.0)
     except (dns.resolver.NXDOMAIN, dns.resolver.NoAnswer):
         raise OSError(errno.ENOENT, f"lookup {name}: no such host") from None
     except dns.exception.DNSException as problem:
         raise OSError(errno.EHOSTUNREACH, f"lookup {name}: {problem}") from None
-    rows = sorted((r.priority, -r.weight, r.target.to_text(omit_final_dot=True), r.port) for r in answer)
+    rows = sorted((r.priority, -r.weight, r.target.to_text(omit_final_dot=True), r.port) for r in records)
     return tuple((target, number) for _, _, target, number in rows)

@@ -8,7 +8,7 @@ from typing import Final
 __all__ = ["open_files_limit", "raise_open_files_limit"]
 
 #: Fallback for systems that report an infinite hard limit but reject an infinite soft limit.
-_MODEST: Final = 10_240
+_FALLBACK_LIMIT: Final = 10_240
 
 
 def open_files_limit() -> int:
@@ -23,7 +23,7 @@ def raise_open_files_limit() -> None:
     Shells usually set it to 1024 for the sake of select(), which this server does not use.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    for wanted in (hard, _MODEST):
+    for wanted in (hard, _FALLBACK_LIMIT):
         if soft == resource.RLIM_INFINITY or (wanted != resource.RLIM_INFINITY and wanted <= soft):
             return
         try:

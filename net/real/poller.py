@@ -4,8 +4,8 @@ This avoids one task wake-up per request and lets requests that arrive together 
 queue work for the Raft task. Peer connections are urgent: they have a separate poller, so that a heartbeat
 does not wait behind thousands of clients.
 
-The polling task runs in a nursery that one of the callers of ``hear`` opens. When that caller returns, the
-longest-waiting caller takes over; epoll is level-triggered, so no data is missed in between.
+The polling task runs in a nursery that one of the callers of ``receive_each`` opens. When that caller
+returns, the longest-waiting caller takes over; epoll is level-triggered, so no data is missed in between.
 """
 
 from __future__ import annotations
@@ -19,28 +19,28 @@ from typing import Any, Final, TypeAlias
 import outcome
 import trio
 
-__all__ = ["forget", "hear"]
+__all__ = ["notify_closing", "receive_each"]
 
 #: Connections per poll, and seconds before yielding to other tasks. Each may carry hundreds of requests.
-AT_ONCE: Final = 64
-TURN_SECONDS: Final = 0.01
+BATCH_SIZE: Final = 64
+YIELD_SECONDS: Final = 0.01
 #: Keep polling for this long to pick up requests that arrive during a batch. Another poll costs about 10% of
 #: a scheduler iteration.
-MORE_SECONDS: Final = 0.001
+LINGER_SECONDS: Final = 0.001
 #: Extra polls (about 1 us each) for clients that just got a response. They usually send again immediately,
 #: and a group commit that misses them costs another fsync.
-LOOKS: Final = 50
+SPIN_POLLS: Final = 50
 RECEIVE_BYTES: Final = 64 * 1024
 
-Take: TypeAlias = Callable[[bytes], bool]
+ReceiveCallback: TypeAlias = Callable[[bytes], bool]
 
 
 class _Reader:
-    """One call of ``hear``."""
+    """One call of ``receive_each``."""
 
     __slots__ = ("result", "sock", "take", "task")
 
-    def __init__(self, sock: socket.socket, take: Take) -> None:
+    def __init__(self, sock: socket.socket, take: ReceiveCallback) -> None:
         self.sock = sock
         self.take = take
         self.task: trio.lowlevel.Task | None = None  # set while the caller waits
@@ -53,15 +53,15 @@ class _Reader:
             trio.lowlevel.reschedule(task)
 
 
-class _Ear:
+class _Poller:
     """An epoll set and its readers, by descriptor. Closed when the last reader leaves."""
 
-    def __init__(self, looks: int) -> None:
+    def __init__(self, spin_polls: int) -> None:
         self.closed = False
-        self._looks = looks
+        self._spin_polls = spin_polls
         self._served = 0  # receives in the previous batch
         self._epoll = select.epoll()
-        self._heard: dict[int, _Reader] = {}
+        self._readers: dict[int, _Reader] = {}
         self._host: _Reader | None = None  # its caller has the nursery of the polling task
 
     @trio.lowlevel.enable_ki_protection
@@ -69,34 +69,34 @@ class _Ear:
         """Serve readable sockets until cancelled."""
         while True:
             await trio.lowlevel.wait_readable(self._epoll.fileno())
-            more_until = time.monotonic() + MORE_SECONDS
-            until = time.monotonic() + TURN_SECONDS
+            more_until = time.monotonic() + LINGER_SECONDS
+            until = time.monotonic() + YIELD_SECONDS
             served = 0
-            ready = self._epoll.poll(0, AT_ONCE)
+            ready = self._epoll.poll(0, BATCH_SIZE)
             while ready:
                 for descriptor, _ in ready:
                     self._receive(descriptor)
                     now = time.monotonic()
                     if now > until:
                         await trio.lowlevel.checkpoint()
-                        until = time.monotonic() + TURN_SECONDS
+                        until = time.monotonic() + YIELD_SECONDS
                 served += len(ready)
-                ready = self._look(served) if now < more_until else []
+                ready = self._poll_again(served) if now < more_until else []
             self._served = served
 
-    def _look(self, served: int) -> list[tuple[int, int]]:
+    def _poll_again(self, served: int) -> list[tuple[int, int]]:
         """Return the readable sockets; poll a few more times if the previous batch was larger."""
-        ready = self._epoll.poll(0, AT_ONCE)
-        looks = self._looks if served < self._served else 0
-        while looks and not ready:
-            looks -= 1
-            ready = self._epoll.poll(0, AT_ONCE)
+        ready = self._epoll.poll(0, BATCH_SIZE)
+        spin_polls = self._spin_polls if served < self._served else 0
+        while spin_polls and not ready:
+            spin_polls -= 1
+            ready = self._epoll.poll(0, BATCH_SIZE)
         return ready
 
     @trio.lowlevel.enable_ki_protection
-    async def hear(self, sock: socket.socket, take: Take) -> None:
-        descriptor, reader = sock.fileno(), _Reader(sock, take)
-        if descriptor in self._heard:
+    async def receive_each(self, sock: socket.socket, on_data: ReceiveCallback) -> None:
+        descriptor, reader = sock.fileno(), _Reader(sock, on_data)
+        if descriptor in self._readers:
             raise trio.BusyResourceError("another task is receiving on this connection")
         if self._host is None:
             self._host = reader
@@ -105,7 +105,7 @@ class _Ear:
                 self._epoll.register(descriptor, select.EPOLLIN)
             except OSError as problem:  # the kernel is out of resources
                 raise trio.BrokenResourceError(str(problem)) from problem
-            self._heard[descriptor] = reader
+            self._readers[descriptor] = reader
             if self._host is not reader:
                 await self._wait(descriptor, reader)
             if reader.result is None:
@@ -114,7 +114,7 @@ class _Ear:
                     await self._wait(descriptor, reader)
                     nursery.cancel_scope.cancel()
         finally:
-            if self._heard.get(descriptor) is reader:
+            if self._readers.get(descriptor) is reader:
                 self._leave(descriptor)
             if self._host is reader:
                 self._hand_over()
@@ -134,7 +134,7 @@ class _Ear:
 
     def _hand_over(self) -> None:
         """Make the longest-waiting reader the host, or close the epoll set if there is none."""
-        self._host = next(iter(self._heard.values()), None)
+        self._host = next(iter(self._readers.values()), None)
         if self._host is not None:
             self._host.wake()
         else:
@@ -143,7 +143,7 @@ class _Ear:
             self._epoll.close()
 
     def _receive(self, descriptor: int) -> None:
-        reader = self._heard.get(descriptor)
+        reader = self._readers.get(descriptor)
         if reader is None:
             return  # removed since the last poll
         try:
@@ -157,40 +157,40 @@ class _Ear:
             if reader.take(data) and data:
                 return
             end: outcome.Outcome[None] = outcome.Value(None)
-        except BaseException as problem:  # raised in the caller of ``hear``, not in the polling task
+        except BaseException as problem:  # raised in the caller of ``receive_each``, not in the polling task
             end = outcome.Error(problem)
-        if self._heard.get(descriptor) is reader:
+        if self._readers.get(descriptor) is reader:
             self.end(descriptor, end)
 
     def end(self, descriptor: int, result: outcome.Outcome[None]) -> None:
-        """Finish the call of ``hear`` for this socket with ``result``, if there is one."""
-        if descriptor in self._heard:
+        """Finish the call of ``receive_each`` for this socket with ``result``, if there is one."""
+        if descriptor in self._readers:
             reader = self._leave(descriptor)
             reader.result = result
             reader.wake()
 
     def _leave(self, descriptor: int) -> _Reader:
         self._epoll.unregister(descriptor)
-        return self._heard.pop(descriptor)
+        return self._readers.pop(descriptor)
 
 
 #: The pollers of the current Trio run, by urgency.
-_ears: trio.lowlevel.RunVar[dict[bool, _Ear]] = trio.lowlevel.RunVar("ears")
+_pollers: trio.lowlevel.RunVar[dict[bool, _Poller]] = trio.lowlevel.RunVar("ears")
 
 
-async def hear(sock: socket.socket, take: Take, *, urgent: bool) -> None:
-    """See ``net.world.Connection.hear``."""
-    ears = _ears.get({})
-    if urgent not in ears or ears[urgent].closed:
+async def receive_each(sock: socket.socket, on_data: ReceiveCallback, *, urgent: bool) -> None:
+    """See ``net.world.Connection.receive_each``."""
+    pollers = _pollers.get({})
+    if urgent not in pollers or pollers[urgent].closed:
         try:
-            ears[urgent] = _Ear(looks=0 if urgent else LOOKS)
+            pollers[urgent] = _Poller(spin_polls=0 if urgent else SPIN_POLLS)
         except OSError as problem:  # out of file descriptors
             raise trio.BrokenResourceError(str(problem)) from problem
-        _ears.set(ears)
-    await ears[urgent].hear(sock, take)
+        _pollers.set(pollers)
+    await pollers[urgent].receive_each(sock, on_data)
 
 
-def forget(descriptor: int) -> None:
-    """Call before closing a polled socket: its ``hear`` raises ``trio.ClosedResourceError``."""
-    for ear in _ears.get({}).values():
-        ear.end(descriptor, outcome.Error(trio.ClosedResourceError("this connection was closed")))
+def notify_closing(descriptor: int) -> None:
+    """Call before closing a polled socket: its ``receive_each`` raises ``trio.ClosedResourceError``."""
+    for poller in _pollers.get({}).values():
+        poller.end(descriptor, outcome.Error(trio.ClosedResourceError("this connection was closed")))

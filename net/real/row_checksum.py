@@ -10,24 +10,24 @@ from typing import Final
 
 import google_crc32c
 
-__all__ = ["SEAL_BYTES", "ChecksumError", "seal", "unseal"]
+__all__ = ["CHECKSUM_BYTES", "ChecksumError", "add_checksum", "verify_checksum"]
 
 _MARK: Final = 0xC1
 _HEAD: Final = Layout(">BI")
 #: Size of the header that precedes the value.
-SEAL_BYTES: Final = _HEAD.size
+CHECKSUM_BYTES: Final = _HEAD.size
 
 
 class ChecksumError(Exception):
     """A row does not match its checksum."""
 
 
-def seal(key: bytes, value: bytes) -> bytes:
+def add_checksum(key: bytes, value: bytes) -> bytes:
     """Return the value prefixed with its checksum header."""
     return _HEAD.pack(_MARK, google_crc32c.extend(google_crc32c.value(key), value)) + value
 
 
-def unseal(key: bytes, stored: memoryview) -> memoryview:
+def verify_checksum(key: bytes, stored: memoryview) -> memoryview:
     """Verify a stored row and return its value without copying.
 
     Raises:

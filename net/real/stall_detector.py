@@ -16,42 +16,42 @@ import trio
 
 from ..world import Probe
 
-__all__ = ["watch_standstill"]
+__all__ = ["detect_stalls"]
 
 #: Interval between pings of the event loop.
-ASK_SECONDS: Final = 1.0
+PING_SECONDS: Final = 1.0
 #: Warn after this many consecutive missed pings, and again each time the count doubles.
-LATE_TIMES: Final = 3
+MISSED_PINGS: Final = 3
 
 
 @contextmanager
-def watch_standstill(probe: Probe) -> Iterator[None]:
+def detect_stalls(probe: Probe) -> Iterator[None]:
     """Monitor the current Trio run for the duration of the ``with`` block."""
-    over = threading.Event()
+    done = threading.Event()
     token, member = trio.lowlevel.current_trio_token(), threading.get_ident()
 
-    def complain(seconds: float) -> None:
+    def warn(seconds: float) -> None:
         frame = sys._current_frames().get(member)
-        place = "" if frame is None else f"{frame.f_globals.get('__name__', '')}:{frame.f_lineno}"
-        probe.log("warn", f"the event loop has stalled for {seconds:g} s", at=place)
+        location = "" if frame is None else f"{frame.f_globals.get('__name__', '')}:{frame.f_lineno}"
+        probe.log("warn", f"the event loop has stalled for {seconds:g} s", at=location)
 
     def watch() -> None:
-        while not over.wait(ASK_SECONDS):
+        while not done.wait(PING_SECONDS):
             alive = threading.Event()
             try:
                 token.run_sync_soon(alive.set)
             except trio.RunFinishedError:
                 return
             # Count waits, not time: a suspended process misses only one, however long it was stopped.
-            missed, due = 0, LATE_TIMES
-            while not alive.wait(ASK_SECONDS):
+            missed, due = 0, MISSED_PINGS
+            while not alive.wait(PING_SECONDS):
                 missed += 1
                 if missed == due:
-                    complain(missed * ASK_SECONDS)
+                    warn(missed * PING_SECONDS)
                     due *= 2
 
     threading.Thread(target=watch, name="standstill", daemon=True).start()
     try:
         yield
     finally:
-        over.set()
+        done.set()

@@ -30,8 +30,8 @@ _IDLE_SECONDS: Final = 10.0
 class DiskThreads:
     """Runs up to ``most`` jobs concurrently in threads and queues the rest. Bound to one Trio run."""
 
-    def __init__(self, most: int) -> None:
-        self._most = most
+    def __init__(self, max_threads: int) -> None:
+        self._max_threads = max_threads
         self._idle: list[_Worker] = []
         self._busy = 0
         self._waiting: deque[trio.lowlevel.Task] = deque()
@@ -40,9 +40,9 @@ class DiskThreads:
     async def run(self, job: Callable[[], T]) -> T:
         """Run ``job`` in a thread and return its result. Cancellation is checked only on entry."""
         await trio.lowlevel.checkpoint_if_cancelled()
-        while self._busy >= self._most:
+        while self._busy >= self._max_threads:
             self._waiting.append(trio.lowlevel.current_task())
-            await trio.lowlevel.wait_task_rescheduled(_not_now)
+            await trio.lowlevel.wait_task_rescheduled(_refuse_abort)
         self._busy += 1
         try:
             worker = self._idle.pop()
@@ -50,7 +50,7 @@ class DiskThreads:
             worker = _Worker(self._idle)
         worker.jobs.put((job, trio.lowlevel.current_task(), trio.lowlevel.current_trio_token()))
         try:
-            result: T = await trio.lowlevel.wait_task_rescheduled(_not_now)
+            result: T = await trio.lowlevel.wait_task_rescheduled(_refuse_abort)
         finally:
             self._busy -= 1
             if self._waiting:
@@ -58,7 +58,7 @@ class DiskThreads:
         return result
 
 
-def _not_now(_: Any) -> trio.lowlevel.Abort:
+def _refuse_abort(_: Any) -> trio.lowlevel.Abort:
     return trio.lowlevel.Abort.FAILED
 
 

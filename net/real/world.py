@@ -23,11 +23,11 @@ import trio
 from ..telemetry.log import JsonLog
 from ..telemetry.log_outputs import open_outputs
 from ..world import World
-from .bind_errors import refused
+from .bind_errors import bind_error
 from .disk import RealDisk, RealFile, RealLock
 from .dns import lookup_services
 from .fd_limit import open_files_limit
-from .poller import forget, hear
+from .poller import notify_closing, receive_each
 
 if TYPE_CHECKING:
     from ..telemetry.metrics import Metrics
@@ -68,7 +68,7 @@ _OPTIONS: Final = (
 )
 
 #: Connections accepted per scheduler iteration. With one per iteration, bursts of clients had to redial.
-ACCEPTED_AT_ONCE: Final = 32
+ACCEPT_BATCH: Final = 32
 
 
 class RealClock:
@@ -87,7 +87,7 @@ class RealClock:
 class RealConnection:
     """A TCP connection on a non-blocking socket; see ``net.world.Connection``."""
 
-    __slots__ = ("_awaited", "_closed", "_descriptor", "_heard", "_remote", "_socket")
+    __slots__ = ("_awaited", "_closed", "_descriptor", "_polled", "_remote", "_socket")
 
     def __init__(self, sock: socket.socket, remote: object = None) -> None:
         """Wrap a socket. Pass ``remote`` for an accepted socket, which has inherited its listener's
@@ -101,9 +101,9 @@ class RealConnection:
         self._descriptor = sock.fileno()
         self._closed = False
         self._awaited = False  # the socket has been registered with Trio
-        self._heard = False
+        self._polled = False
         try:
-            self._remote = _join(sock.getpeername() if remote is None else remote)
+            self._remote = _format_address(sock.getpeername() if remote is None else remote)
         except OSError:  # already reset; the first use reports the error
             self._remote = "unknown:0"
 
@@ -151,15 +151,15 @@ class RealConnection:
             except BlockingIOError:
                 continue
 
-    async def hear(self, take: Callable[[bytes], bool], *, urgent: bool = False) -> None:
+    async def receive_each(self, on_data: Callable[[bytes], bool], *, urgent: bool = False) -> None:
         if self._closed:
             raise trio.ClosedResourceError("this connection was already closed")
         await trio.lowlevel.checkpoint_if_cancelled()
-        self._heard = True
+        self._polled = True
         try:
-            await hear(self._socket, take, urgent=urgent)
+            await receive_each(self._socket, on_data, urgent=urgent)
         finally:
-            self._heard = False
+            self._polled = False
 
     def close_sending(self) -> None:
         if self._closed:
@@ -170,8 +170,8 @@ class RealConnection:
     def close(self) -> None:
         if not self._closed:
             self._closed = True
-            if self._heard:
-                forget(self._descriptor)
+            if self._polled:
+                notify_closing(self._descriptor)
             if self._awaited:
                 trio.lowlevel.notify_closing(self._descriptor)
             self._socket.close()
@@ -180,22 +180,22 @@ class RealConnection:
 class RealListener:
     """A listening socket. ``path`` is set for a Unix socket and is unlinked on close."""
 
-    __slots__ = ("_address", "_at_once", "_closed", "_descriptor", "_path", "_socket")
+    __slots__ = ("_accepted", "_address", "_closed", "_descriptor", "_path", "_socket")
 
     def __init__(self, sock: socket.socket, path: str = "") -> None:
         self._socket = sock
         self._descriptor = sock.fileno()
         self._closed = False
-        self._at_once = 0  # total connections accepted
+        self._accepted = 0  # total connections accepted
         self._path = path
-        self._address = path or _join(sock.getsockname())
+        self._address = path or _format_address(sock.getsockname())
 
     @property
     def address(self) -> str:
         return self._address
 
     async def accept(self) -> RealConnection:
-        """Return the next connection. Yield when none is pending and after every ``ACCEPTED_AT_ONCE``."""
+        """Return the next connection. Yield when none is pending and after every ``ACCEPT_BATCH``."""
         await trio.lowlevel.checkpoint_if_cancelled()
         while not self._closed:
             try:
@@ -209,8 +209,8 @@ class RealListener:
                     raise
                 await trio.lowlevel.checkpoint()
             else:
-                self._at_once += 1
-                if self._at_once % ACCEPTED_AT_ONCE == 0:
+                self._accepted += 1
+                if self._accepted % ACCEPT_BATCH == 0:
                     await trio.lowlevel.cancel_shielded_checkpoint()
                 return RealConnection(sock, remote)
         raise trio.ClosedResourceError("this listener was closed")
@@ -225,7 +225,7 @@ class RealListener:
                     os.unlink(self._path)
 
 
-def _is_answered(path: str) -> bool:
+def _has_listener(path: str) -> bool:
     """Return whether a process is listening on this Unix socket."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         probe.setblocking(False)
@@ -259,7 +259,7 @@ class RealNetwork:
             sock.listen(backlog)
         except OSError as problem:
             sock.close()
-            raise refused(problem, _join(address), port) from None
+            raise bind_error(problem, _format_address(address), port) from None
         except BaseException:
             sock.close()
             raise
@@ -267,7 +267,7 @@ class RealNetwork:
 
     async def listen_unix(self, path: str) -> RealListener:
         with contextlib.suppress(FileNotFoundError):
-            if stat.S_ISSOCK(os.stat(path).st_mode) and not _is_answered(path):
+            if stat.S_ISSOCK(os.stat(path).st_mode) and not _has_listener(path):
                 os.unlink(path)
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
@@ -330,7 +330,7 @@ async def _connect(sock: socket.socket, address: tuple[str, int]) -> None:
         await trio.lowlevel.cancel_shielded_checkpoint()
     code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
     if code:
-        raise OSError(code, f"connect to {_join(address)}: {os.strerror(code)}")
+        raise OSError(code, f"connect to {_format_address(address)}: {os.strerror(code)}")
 
 
 _Address: TypeAlias = tuple[socket.AddressFamily, tuple[str, int]]
@@ -353,7 +353,7 @@ async def _resolve(host: str, port: int, *, listening: bool) -> list[_Address]:
     return sorted(found, key=lambda pair: pair[0] != socket.AF_INET)
 
 
-def _join(address: object) -> str:
+def _format_address(address: object) -> str:
     """Format a socket address as ``host:port``, with IPv6 in brackets. A Unix path is returned unchanged."""
     if not isinstance(address, tuple):
         return str(address) or "local:0"
@@ -401,7 +401,7 @@ class RealProbe:
         self.metrics = metrics
         self.step: Callable[[object, object, object], None] | None = None
         #: Called with the name of each failpoint that is hit (``net.failpoints``).
-        self.point: Callable[[str], None] = _pass_by
+        self.point: Callable[[str], None] = _ignore_failpoint
         self._count = metrics.count
         self._gauge = metrics.gauge
         self._observe = metrics.observe
@@ -425,7 +425,7 @@ class RealProbe:
         self._observe(metric, value, labels)
 
 
-def _pass_by(name: str) -> None:
+def _ignore_failpoint(name: str) -> None:
     """Do nothing: failpoints are inactive in production unless a test enables them."""
 
 

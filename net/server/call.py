@@ -20,7 +20,7 @@ class Client(Protocol):
     def is_behind(self) -> bool:
         """Whether the client has unread responses, in which case large responses should wait."""
 
-    def when_read(self, callback: Callable[[], None]) -> None:
+    def when_drained(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` once, when the client catches up or disconnects. One waiter at a time."""
 
 

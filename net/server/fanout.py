@@ -12,42 +12,42 @@ from typing import Final, Generic, TypeVar
 
 import trio
 
-__all__ = ["TOLD_AT_ONCE", "Fanout"]
+__all__ = ["BATCH_SIZE", "Fanout"]
 
 T = TypeVar("T")
 
 #: Notifications per scheduler iteration.
-TOLD_AT_ONCE: Final = 256
+BATCH_SIZE: Final = 256
 
 
 class Fanout(Generic[T]):
-    """A queue of recipients. ``run`` must be running. The ``tell`` callback must not raise."""
+    """A queue of recipients. ``run`` must be running. The ``notify`` callback must not raise."""
 
-    def __init__(self, tell: Callable[[T], None]) -> None:
-        self._tell = tell
-        self._line: OrderedDict[T, None] = OrderedDict()
-        self._room = TOLD_AT_ONCE  # remaining in this iteration
+    def __init__(self, notify: Callable[[T], None]) -> None:
+        self._notify = notify
+        self._queue: OrderedDict[T, None] = OrderedDict()
+        self._budget = BATCH_SIZE  # remaining in this iteration
         self._wake = trio.lowlevel.ParkingLot()
 
-    def tell(self, one: T) -> None:
-        """Notify ``one`` now or in a later iteration. Repeated pending notifications are coalesced."""
-        if self._room and not self._line:
-            self._room -= 1
-            self._tell(one)
+    def notify(self, recipient: T) -> None:
+        """Notify ``recipient`` now or in a later iteration. Repeated pending notifications are coalesced."""
+        if self._budget and not self._queue:
+            self._budget -= 1
+            self._notify(recipient)
         else:
-            self._line[one] = None
-        if self._room < TOLD_AT_ONCE // 2:  # refill the budget for the next iteration
+            self._queue[recipient] = None
+        if self._budget < BATCH_SIZE // 2:  # refill the budget for the next iteration
             self._wake.unpark()
 
     async def run(self) -> None:
         """Notify queued recipients until cancelled."""
-        line = self._line
+        queue = self._queue
         while True:
-            self._room = TOLD_AT_ONCE
-            while line and self._room:
-                self._room -= 1
-                self._tell(line.popitem(last=False)[0])
-            if line:
+            self._budget = BATCH_SIZE
+            while queue and self._budget:
+                self._budget -= 1
+                self._notify(queue.popitem(last=False)[0])
+            if queue:
                 await trio.lowlevel.checkpoint()
             else:
                 await self._wake.park()

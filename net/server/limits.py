@@ -10,7 +10,7 @@ from tercet.core.wire.http2.limits import Http2Limits
 
 from ..config import UNBOUNDED_STREAMS, MemberConfig
 
-__all__ = ["ServerLimits", "front_limits"]
+__all__ = ["ServerLimits", "server_limits"]
 
 _KEEPALIVE_SECONDS_MIN = 1.0  # gRPC raises lower intervals to this
 _GRPC_PING_MIN_SECONDS = 300.0  # gRPC's default
@@ -33,22 +33,22 @@ class ServerLimits:
     keepalive_timeout: float = 20.0  # time to acknowledge it; 0 or less disables pings
 
 
-def front_limits(config: MemberConfig) -> ServerLimits:
+def server_limits(config: MemberConfig) -> ServerLimits:
     """Return the limits for a member's flags, substituting defaults where gRPC does.
 
     etcd treats the default or 0 for ``--max-concurrent-streams`` as unlimited. Tercet uses the default of
     ``Http2Limits`` instead, because it always bounds the resources of one client.
     """
-    usual = ServerLimits()
+    defaults = ServerLimits()
     streams = config.max_concurrent_streams
     keepalive, timeout = config.grpc_keepalive_interval, config.grpc_keepalive_timeout
     if keepalive <= 0 or timeout <= 0:
-        keepalive, timeout = usual.keepalive_seconds, usual.keepalive_timeout
+        keepalive, timeout = defaults.keepalive_seconds, defaults.keepalive_timeout
     return ServerLimits(
         http2=structs.replace(
-            usual.http2,
+            defaults.http2,
             max_message_bytes=config.max_request_bytes + _GRPC_OVERHEAD_BYTES,
-            max_streams=streams if 0 < streams < UNBOUNDED_STREAMS else usual.http2.max_streams,
+            max_streams=streams if 0 < streams < UNBOUNDED_STREAMS else defaults.http2.max_streams,
             ping_min_seconds=(
                 config.grpc_keepalive_min_time
                 if config.grpc_keepalive_min_time > 0

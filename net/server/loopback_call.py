@@ -58,7 +58,7 @@ class _Call:
         """Always False: an in-process caller has no backlog."""
         return False
 
-    def when_read(self, callback: Callable[[], None]) -> None:
+    def when_drained(self, callback: Callable[[], None]) -> None:
         """See ``net.server.call.Client``."""
         callback()
 
@@ -93,14 +93,14 @@ class InnerCall(_Call):
 class CallbackCall(_Call):
     """A call that invokes ``heard`` synchronously on completion."""
 
-    __slots__ = ("_heard",)
+    __slots__ = ("_callback",)
 
     def __init__(
-        self, message: bytes, metadata: Mapping[str, str], heard: Callable[[CallbackCall], None]
+        self, message: bytes, metadata: Mapping[str, str], callback: Callable[[CallbackCall], None]
     ) -> None:
         super().__init__(message, metadata)
-        self._heard = heard
+        self._callback = callback
 
     def _finish(self) -> None:
         self.answered = True
-        self._heard(self)
+        self._callback(self)

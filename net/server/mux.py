@@ -20,7 +20,7 @@ from ..telemetry.metrics import Metrics
 from ..world import Connection, World
 from .call import Methods
 from .grpc.connection import GrpcConnection
-from .grpc.metrics import front_samples
+from .grpc.metrics import grpc_samples
 from .handler_errors import Http1Handler
 from .limits import ServerLimits
 from .startup_gate import StartupGate
@@ -58,20 +58,20 @@ class ClientServer(ServerState):
         super().__init__(world, methods, limits or ServerLimits())
         metrics = getattr(world.probe, "metrics", None)
         if isinstance(metrics, Metrics):  # a simulated member has no metrics registry
-            metrics.add_source(lambda: front_samples(self, self.calls_under_way()))
+            metrics.add_source(lambda: grpc_samples(self, self.calls_in_flight()))
         self._http1 = http1_handler
         self._gate = gate
         self._connections: dict[GrpcConnection, None] = {}
         self._draining = False
-        self._silent: dict[Connection, float] = {}  # first-bytes deadlines, oldest first
-        self._somebody_silent = trio.lowlevel.ParkingLot()
+        self._awaiting_bytes: dict[Connection, float] = {}  # first-bytes deadlines, oldest first
+        self._awaiting_wake = trio.lowlevel.ParkingLot()
 
     @property
     def open_connections(self) -> int:
         """The number of open HTTP/2 connections."""
         return len(self._connections)
 
-    def calls_under_way(self) -> dict[Route, int]:
+    def calls_in_flight(self) -> dict[Route, int]:
         """Return the number of in-flight gRPC calls per route."""
         found: dict[Route, int] = {}
         for connection in self._connections:
@@ -88,7 +88,7 @@ class ClientServer(ServerState):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.flusher.run)
             nursery.start_soon(self._sweep)
-            nursery.start_soon(self._turn_away_the_silent)
+            nursery.start_soon(self._close_idle_connections)
             if self.limits.keepalive_timeout > 0:
                 nursery.start_soon(self._keep_alive)
 
@@ -122,7 +122,7 @@ class ClientServer(ServerState):
                 await clock.sleep(0.02)
         self._finish_drain()  # even after a timeout, tell clients which calls were accepted
         for connection in list(self._connections):
-            connection.break_off()
+            connection.abort()
 
     def _finish_drain(self) -> None:
         for connection in list(self._connections):
@@ -136,8 +136,8 @@ class ClientServer(ServerState):
     async def _first_bytes(self, transport: Connection) -> bytes:
         """Read enough bytes to detect the protocol. Return b"" on disconnect or timeout."""
         data = b""
-        self._silent[transport] = self.world.clock.monotonic() + self.limits.first_bytes_seconds
-        self._somebody_silent.unpark()
+        self._awaiting_bytes[transport] = self.world.clock.monotonic() + self.limits.first_bytes_seconds
+        self._awaiting_wake.unpark()
         try:
             while len(data) < len(_MAGIC) and _MAGIC.startswith(data):
                 more = await transport.receive(_FIRST_BYTES)
@@ -147,19 +147,19 @@ class ClientServer(ServerState):
         except (OSError, trio.BrokenResourceError, trio.ClosedResourceError):
             return b""
         finally:
-            del self._silent[transport]
+            del self._awaiting_bytes[transport]
         return data
 
-    async def _turn_away_the_silent(self) -> None:
+    async def _close_idle_connections(self) -> None:
         """Enforce all first-bytes deadlines in one task; a cancel scope each costs as much as a request."""
         clock = self.world.clock
         while True:
-            while not self._silent:
-                await self._somebody_silent.park()
-            oldest = next(iter(self._silent.values()))
+            while not self._awaiting_bytes:
+                await self._awaiting_wake.park()
+            oldest = next(iter(self._awaiting_bytes.values()))
             await clock.sleep(max(0.0, oldest - clock.monotonic()))
             now = clock.monotonic()
-            for transport, end in list(self._silent.items()):
+            for transport, end in list(self._awaiting_bytes.items()):
                 if end <= now:
                     transport.close()
 
@@ -182,7 +182,7 @@ class ClientServer(ServerState):
 
     def _close_if_drained(self, connection: GrpcConnection) -> None:
         if connection.protocol.drained:
-            connection.depart()
+            connection.close_gracefully()
 
     async def _sweep(self) -> None:
         clock = self.world.clock
@@ -199,22 +199,22 @@ class ClientServer(ServerState):
 
     async def _keep_alive(self) -> None:
         clock = self.world.clock
-        silence = self.limits.keepalive_seconds
-        patience = self.limits.keepalive_timeout
+        interval = self.limits.keepalive_seconds
+        timeout = self.limits.keepalive_timeout
         while True:
-            await clock.sleep(min(_KEEPALIVE_CHECK_SECONDS, silence, patience))
+            await clock.sleep(min(_KEEPALIVE_CHECK_SECONDS, interval, timeout))
             now = clock.monotonic()
             for connection in list(self._connections):
-                silent = now - connection.last_heard
-                if silent > silence + patience:
-                    connection.break_off()
-                elif connection.stands_still(now):
+                idle = now - connection.last_received
+                if idle > interval + timeout:
+                    connection.abort()
+                elif connection.is_stalled(now):
                     remote = connection.remote
                     self.world.probe.log(
                         "warn", "closing a client connection that is not reading", remote=remote
                     )
-                    connection.break_off()
-                elif silent > silence:
+                    connection.abort()
+                elif idle > interval:
                     connection.protocol.ping()
             self.flusher.flush()
 
@@ -228,8 +228,8 @@ async def serve_client_connection(
     limits: ServerLimits | None = None,
 ) -> None:
     """Serve a single connection with a dedicated ``ClientServer`` until it ends."""
-    front = ClientServer(world, methods, http1_handler, limits=limits)
+    server = ClientServer(world, methods, http1_handler, limits=limits)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(front.run)
-        await front.serve(transport)
+        nursery.start_soon(server.run)
+        await server.serve(transport)
         nursery.cancel_scope.cancel()

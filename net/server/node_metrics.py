@@ -46,19 +46,22 @@ def node_samples(node: Any, config: MemberConfig) -> Iterator[Sample | Histogram
     yield Sample("etcd_mvcc_db_total_size_in_bytes", size)
     yield Sample("etcd_mvcc_db_total_size_in_use_in_bytes", in_use)
     yield Sample("etcd_debugging_mvcc_db_total_size_in_bytes", size)
-    if node.keeper is not None:
-        yield Sample("etcd_mvcc_db_open_read_transactions", float(node.keeper.backend.readers()))
-    tally = machine.tally
+    if node.committer is not None:
+        yield Sample("etcd_mvcc_db_open_read_transactions", float(node.committer.backend.readers()))
+    counters = machine.tally
     for name, count in (
-        ("put", tally.puts), ("delete", tally.deletes), ("range", tally.ranges), ("txn", tally.txns),
-    ):  # fmt: skip
+        ("put", counters.puts),
+        ("delete", counters.deletes),
+        ("range", counters.ranges),
+        ("txn", counters.txns),
+    ):
         yield Sample(f"etcd_mvcc_{name}_total", float(count))
         yield Sample(f"etcd_debugging_mvcc_{name}_total", float(count))
-    yield Sample("etcd_debugging_lease_granted_total", float(tally.leases_granted))
-    yield Sample("etcd_debugging_lease_revoked_total", float(tally.leases_revoked))
-    counts = [tally.lease_ttls.get(int(seconds), 0) for seconds in TTL_SECONDS]
-    longer = tally.leases_granted - sum(counts)
-    yield HistogramSample("etcd_debugging_lease_ttl_total", (*counts, longer), float(tally.lease_seconds))
+    yield Sample("etcd_debugging_lease_granted_total", float(counters.leases_granted))
+    yield Sample("etcd_debugging_lease_revoked_total", float(counters.leases_revoked))
+    counts = [counters.lease_ttls.get(int(seconds), 0) for seconds in TTL_SECONDS]
+    longer = counters.leases_granted - sum(counts)
+    yield HistogramSample("etcd_debugging_lease_ttl_total", (*counts, longer), float(counters.lease_seconds))
     yield Sample("etcd_debugging_auth_revision", float(machine.auth.revision))
     yield Sample("etcd_server_slow_read_indexes_total", float(node.slow_reads))
     yield Sample("etcd_server_read_indexes_failed_total", float(node.failed_reads))

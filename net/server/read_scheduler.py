@@ -27,12 +27,12 @@ T = TypeVar("T")
 _Job: TypeAlias = tuple[UnaryCall, Steps[Any], Callable[[Any], None]]
 
 #: Approximate limit on response bytes per iteration; further reads wait for the next one.
-TURN_BYTES: Final = 4 << 20
+ITERATION_BYTES: Final = 4 << 20
 #: Queued reads per client up to which a new read runs its first step inline, in case it is short.
-BEGUN_MAX: Final = 64
+STARTED_MAX: Final = 64
 
 
-def _nothing() -> None:
+def _noop() -> None:
     pass
 
 
@@ -41,76 +41,76 @@ class ReadScheduler:
 
     def __init__(self) -> None:
         #: Flushes the dirty client connections; set once the client server exists.
-        self.flush: Callable[[], None] = _nothing
-        self._lines: dict[Client, deque[_Job]] = {}  # pending jobs per client
+        self.flush: Callable[[], None] = _noop
+        self._queues: dict[Client, deque[_Job]] = {}  # pending jobs per client
         self._order: deque[Client] = deque()  # round-robin order
-        self._answered_bytes = 0  # in this iteration
+        self._response_bytes = 0  # in this iteration
         self._wake = trio.lowlevel.ParkingLot()
 
     def is_full(self, call: UnaryCall) -> bool:
         """Return whether this call must be queued even if its response is small."""
-        return self._answered_bytes > TURN_BYTES or call.client.is_behind
+        return self._response_bytes > ITERATION_BYTES or call.client.is_behind
 
-    def count(self, answered_bytes: int) -> None:
+    def count(self, response_bytes: int) -> None:
         """Charge response bytes to this iteration. Negligible responses need not be reported."""
-        self._answered_bytes += answered_bytes
-        if self._answered_bytes > TURN_BYTES // 4:  # reset the budget for the next iteration
+        self._response_bytes += response_bytes
+        if self._response_bytes > ITERATION_BYTES // 4:  # reset the budget for the next iteration
             self._wake.unpark()
 
     def start(
-        self, call: UnaryCall, steps: Steps[T], done: Callable[[T], None], *, at_once: bool = False
+        self, call: UnaryCall, steps: Steps[T], done: Callable[[T], None], *, inline: bool = False
     ) -> None:
         """Schedule ``steps`` and pass the result to ``done``. An ``RpcError`` fails the call.
 
         The first step runs inline, so that errors are immediate, unless the client has a backlog or many
-        queued reads. With ``at_once``, all steps run inline. The job is abandoned if the client disconnects.
+        queued reads. With ``inline``, all steps run inline. The job is abandoned if the client disconnects.
         """
         job = (call, steps, done)
-        line = self._lines.get(call.client)
+        queue = self._queues.get(call.client)
         more = True
-        if at_once or not (self.is_full(call) or (line is not None and len(line) >= BEGUN_MAX)):
+        if inline or not (self.is_full(call) or (queue is not None and len(queue) >= STARTED_MAX)):
             more = self._advance(job)
-            while more and at_once:
+            while more and inline:
                 more = self._advance(job)
             if more:
                 self.count(PAGE_BYTES)
-        if more and line is not None:
-            line.append(job)
+        if more and queue is not None:
+            queue.append(job)
         elif more:
-            self._lines[call.client] = deque([job])
-            self._go_on(call.client)
+            self._queues[call.client] = deque([job])
+            self._schedule(call.client)
 
     async def run(self) -> None:
         """Run the queued jobs until cancelled."""
         try:
             while True:
-                self._answered_bytes = 0
+                self._response_bytes = 0
                 if self._order:
                     self._serve(self._order.popleft())
                     await trio.lowlevel.checkpoint()
                 else:
                     await self._wake.park()
         finally:
-            for _, steps, _ in chain(*self._lines.values()):
+            for _, steps, _ in chain(*self._queues.values()):
                 steps.close()
 
-    def _go_on(self, client: Client) -> None:
+    def _schedule(self, client: Client) -> None:
         self._order.append(client)
         self._wake.unpark()
 
     def _serve(self, client: Client) -> None:
         """Run one step for a client, or park it until its backlog drains."""
         if client.is_behind:
-            client.when_read(partial(self._go_on, client))
+            client.when_drained(partial(self._schedule, client))
             return
-        line = self._lines[client]
-        if not self._advance(line[0]):
-            line.popleft()
+        queue = self._queues[client]
+        if not self._advance(queue[0]):
+            queue.popleft()
             self.flush()
-        if line:
+        if queue:
             self._order.append(client)
         else:
-            del self._lines[client]
+            del self._queues[client]
 
     def _advance(self, job: _Job) -> bool:
         """Run one step and return whether more remain."""

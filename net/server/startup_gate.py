@@ -26,7 +26,7 @@ from .http.fast_path import FastHandler, FastRequest, Reply
 if TYPE_CHECKING:
     from ..node.node import Node
 
-__all__ = ["GatedPages", "StartupGate"]
+__all__ = ["GatedHandler", "StartupGate"]
 
 #: HTTP paths that expose no client data and are served while the gate is closed.
 _DIAGNOSTIC_PATHS: Final = frozenset({
@@ -79,13 +79,13 @@ class StartupGate:
         return is_member and (machine.applied_term, machine.applied_index) >= self._log_end
 
 
-class GatedPages:
+class GatedHandler:
     """The HTTP fast path behind a gate: while it is closed, requests take the general path and wait there."""
 
-    def __init__(self, gate: StartupGate, pages: FastHandler) -> None:
+    def __init__(self, gate: StartupGate, handler: FastHandler) -> None:
         self._gate = gate
-        self._pages = pages
+        self._handler = handler
 
     def take(self, request: FastRequest, reply: Reply) -> bool:
         """As in ``FastHandler``."""
-        return self._gate.is_open and self._pages.take(request, reply)
+        return self._gate.is_open and self._handler.take(request, reply)

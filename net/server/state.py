@@ -37,6 +37,6 @@ class ServerState:
         self.sent_bytes = 0
         self._sweep_wanted = trio.lowlevel.ParkingLot()
 
-    def want_sweep(self) -> None:
+    def request_sweep(self) -> None:
         """Wake the deadline sweep because a request has a deadline."""
         self._sweep_wanted.unpark_all()

@@ -36,12 +36,12 @@ from ..config import CLUSTER_TOKEN, MemberConfig, cluster_id, member_id
 from ..dial import Dialer
 from ..tls.context import peer_client_tls
 from ..world import World
-from .peer_members import PATIENT_SECONDS, MemberRow, ask_members
-from .url_compare import resolved, same_urls
+from .peer_members import JOIN_TIMEOUT_SECONDS, MemberRow, fetch_members
+from .url_compare import resolve_urls, same_urls
 
-__all__ = ["AlreadyStarted", "BootstrapError", "BootstrapResult", "keep_token", "plan_start"]
+__all__ = ["AlreadyStarted", "BootstrapError", "BootstrapResult", "plan_start", "save_token"]
 
-_NOBODY_ANSWERED: Final = (
+_NO_PEER_RESPONDED: Final = (
     "cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs"
 )
 
@@ -81,10 +81,10 @@ async def plan_start(world: World, config: MemberConfig) -> BootstrapResult:
         Corruption: The WAL cannot be read.
         ValueError: The flags are inconsistent.
     """
-    identity = _identity_on_disk(world, config.log_folder)
-    first = _first_members(config)
+    identity = _identity_on_disk(world, config.wal_directory)
+    first = _initial_members(config)
     if identity is not None:
-        _refuse_other_token(world, config)
+        _check_token(world, config)
         if first is not None and first.identity == identity:
             return first  # it may have crashed before writing the bootstrap entries
         return BootstrapResult(identity)
@@ -95,11 +95,11 @@ async def plan_start(world: World, config: MemberConfig) -> BootstrapResult:
     if first is None:
         raise ValueError(f'couldn\'t find local name "{config.name}" in the initial cluster configuration')
     await _check_own_urls(world, config)
-    await _refuse_second_life(world, config, first.identity.member_id)
+    await _check_not_bootstrapped(world, config, first.identity.member_id)
     return first
 
 
-def _first_members(config: MemberConfig) -> BootstrapResult | None:
+def _initial_members(config: MemberConfig) -> BootstrapResult | None:
     """Return the new cluster's initial state, or None if the flags omit this member or say "existing"."""
     rows = config.members()
     own_id = member_id(config.own_peer_urls, config.initial_cluster_token)
@@ -127,20 +127,20 @@ async def _check_own_urls(world: World, config: MemberConfig) -> None:
         )
 
 
-def _identity_on_disk(world: World, folder: str) -> Identity | None:
+def _identity_on_disk(world: World, wal_dir: str) -> Identity | None:
     """Return the identity in the WAL header, or None if there is no WAL."""
     disk = world.disk
-    names = [name for name in disk.list(folder) if name.endswith(".wal")] if disk.exists(folder) else []
+    names = [name for name in disk.list(wal_dir) if name.endswith(".wal")] if disk.exists(wal_dir) else []
     if not names:
         return None
-    file = disk.open(posixpath.join(folder, names[-1]))
+    file = disk.open(posixpath.join(wal_dir, names[-1]))
     try:
         return decode_header(names[-1], file.read_at(0, HEADER_BYTES)).identity
     finally:
         file.close()
 
 
-def keep_token(world: World, config: MemberConfig) -> None:
+def save_token(world: World, config: MemberConfig) -> None:
     """Persist the cluster token on the first start."""
     path = _token_path(config)
     if not world.disk.exists(path):
@@ -151,33 +151,33 @@ def _token_path(config: MemberConfig) -> str:
     return posixpath.join(config.data_dir, "member", "cluster-token")
 
 
-def _refuse_other_token(world: World, config: MemberConfig) -> None:
+def _check_token(world: World, config: MemberConfig) -> None:
     """Reject an explicit token that differs from the stored one. The default token is not checked."""
     path, token = _token_path(config), config.initial_cluster_token
     if config.initial_cluster_state != "new" or token == CLUSTER_TOKEN or not world.disk.exists(path):
         return
-    kept = world.disk.read(path).decode(errors="replace")
-    if kept != token:
+    stored = world.disk.read(path).decode(errors="replace")
+    if stored != token:
         raise BootstrapError(
-            f'{config.data_dir} holds a member of another cluster: its token is "{kept}", not "{token}". '
-            f"Use a different --data-dir, --initial-cluster-token={kept}, or "
+            f'{config.data_dir} holds a member of another cluster: its token is "{stored}", not "{token}". '
+            f"Use a different --data-dir, --initial-cluster-token={stored}, or "
             "--initial-cluster-state=existing"
         )
 
 
-async def _refuse_second_life(world: World, config: MemberConfig, own_id: int) -> None:
+async def _check_not_bootstrapped(world: World, config: MemberConfig, own_id: int) -> None:
     known: list[list[MemberRow]] = []
     dialer = Dialer(world, peer_client_tls(config.peer_tls))
 
-    async def ask(urls: tuple[str, ...]) -> None:
-        answer = await ask_members(world, dialer, urls)
-        if answer is not None and any(row.id == own_id and row.clientURLs for row in answer[1]):
-            known.append(answer[1])
+    async def query(urls: tuple[str, ...]) -> None:
+        response = await fetch_members(world, dialer, urls)
+        if response is not None and any(row.id == own_id and row.clientURLs for row in response[1]):
+            known.append(response[1])
 
     async with trio.open_nursery() as nursery:
         for other, _, urls in config.members():
             if other != own_id:
-                nursery.start_soon(ask, urls)
+                nursery.start_soon(query, urls)
     if known:
         raise AlreadyStarted(own_id, known[0])
 
@@ -187,12 +187,12 @@ async def _join(world: World, config: MemberConfig) -> BootstrapResult:
     others = {name: urls for name, urls in config.initial_cluster.items() if name != config.name}
     dialer = Dialer(world, peer_client_tls(config.peer_tls))
     peers = sorted(url for urls in others.values() for url in urls)
-    answer = await ask_members(world, dialer, peers, PATIENT_SECONDS)
-    if answer is None:
-        raise BootstrapError(_NOBODY_ANSWERED)
-    cluster, rows = answer
+    response = await fetch_members(world, dialer, peers, JOIN_TIMEOUT_SECONDS)
+    if response is None:
+        raise BootstrapError(_NO_PEER_RESPONDED)
+    cluster, rows = response
     known = {row.id: tuple(row.peerURLs) for row in rows}
-    rows, local = await _spelled_alike(world, rows, config)
+    rows, local = await _normalize_urls(world, rows, config)
     reason = _difference(rows, list(local.values()))
     if reason:
         members = " ".join(row.go_text() for row in sorted(rows, key=lambda row: row.id))
@@ -209,16 +209,17 @@ async def _join(world: World, config: MemberConfig) -> BootstrapResult:
     )
 
 
-async def _spelled_alike(
+async def _normalize_urls(
     world: World, rows: list[MemberRow], config: MemberConfig
 ) -> tuple[list[MemberRow], dict[str, tuple[str, ...]]]:
     """Return the remote and the local members, with host names resolved if their URLs differ as text."""
     local = {name: tuple(sorted(urls)) for name, urls in config.initial_cluster.items()}
     known = [tuple(sorted(row.peerURLs)) for row in rows]
     if len(known) == len(local) and sorted(known) != sorted(local.values()):
-        local = {name: await resolved(world, urls) for name, urls in local.items()}
+        local = {name: await resolve_urls(world, urls) for name, urls in local.items()}
         rows = [
-            msgspec.structs.replace(row, peerURLs=list(await resolved(world, row.peerURLs))) for row in rows
+            msgspec.structs.replace(row, peerURLs=list(await resolve_urls(world, row.peerURLs)))
+            for row in rows
         ]
     return rows, local
 

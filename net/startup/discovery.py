@@ -17,7 +17,7 @@ from .discovery_srv import DiscoveryFailed, has_log
 from .discovery_v2 import V2Discovery
 from .discovery_v3 import V3Discovery
 
-__all__ = ["ClusterFull", "meet", "members_at_discovery"]
+__all__ = ["ClusterFull", "join_discovery", "members_at_discovery"]
 
 
 class ClusterFull(DiscoveryFailed):
@@ -27,7 +27,7 @@ class ClusterFull(DiscoveryFailed):
         super().__init__("discovery: cluster is full")
 
 
-async def meet(world: World, config: MemberConfig) -> MemberConfig:
+async def join_discovery(world: World, config: MemberConfig) -> MemberConfig:
     """Return the configuration with the discovered initial cluster, waiting indefinitely for it.
 
     The configuration is returned unchanged if discovery is not configured or the member has a WAL.
@@ -36,53 +36,59 @@ async def meet(world: World, config: MemberConfig) -> MemberConfig:
         ClusterFull: All members have already registered.
         DiscoveryFailed: The token does not exist or its size is not a number.
     """
-    if not (config.discovery or config.discovery_endpoints) or has_log(world, config.log_folder):
+    if not (config.discovery or config.discovery_endpoints) or has_log(world, config.wal_directory):
         return config
     if config.discovery:
-        return await _meet(world, config, V2Discovery(world, config.discovery, config.discovery_proxy))
+        return await _register_and_wait(
+            world, config, V2Discovery(world, config.discovery, config.discovery_proxy)
+        )
     login, tls = config.discovery_login, config.discovery_tls
     async with open_client(world, config.discovery_endpoints, tls=tls, login=login) as client:
-        config = await _meet(world, config, V3Discovery(world, client, config.initial_cluster_token))
+        config = await _register_and_wait(
+            world, config, V3Discovery(world, client, config.initial_cluster_token)
+        )
     return config
 
 
 async def members_at_discovery(world: World, config: MemberConfig) -> dict[str, tuple[str, ...]]:
     """Wait until all members have registered at ``discovery`` and return them, without registering."""
     service = V2Discovery(world, config.discovery, config.discovery_proxy)
-    return _peer_urls(await _complete(world, service, await service.look()))
+    return _peer_urls(await _wait_until_complete(world, service, await service.fetch()))
 
 
-async def _meet(world: World, config: MemberConfig, service: DiscoveryBackend) -> MemberConfig:
+async def _register_and_wait(world: World, config: MemberConfig, service: DiscoveryBackend) -> MemberConfig:
     own_id = f"{member_id(config.own_peer_urls, config.initial_cluster_token):x}"
-    place = await service.look()
-    if own_id not in place.members:
-        if len(place.members) >= place.size:
+    state = await service.fetch()
+    if own_id not in state.members:
+        if len(state.members) >= state.size:
             raise ClusterFull
-        await service.enter(own_id, ",".join(f"{config.name}={url}" for url in config.own_peer_urls))
-        place = await service.look()
-    place = await _complete(world, service, place)
-    if own_id not in place.members:
+        await service.register(own_id, ",".join(f"{config.name}={url}" for url in config.own_peer_urls))
+        state = await service.fetch()
+    state = await _wait_until_complete(world, service, state)
+    if own_id not in state.members:
         raise ClusterFull
-    members = _peer_urls(place)
+    members = _peer_urls(state)
     world.probe.log("info", "found the members at the discovery service", members=",".join(sorted(members)))
     return replace(config, initial_cluster=members)
 
 
-async def _complete(world: World, service: DiscoveryBackend, place: DiscoveryState) -> DiscoveryState:
+async def _wait_until_complete(
+    world: World, service: DiscoveryBackend, state: DiscoveryState
+) -> DiscoveryState:
     """Wait until the expected number of members has registered."""
-    while len(place.members) < place.size:
-        missing = place.size - len(place.members)
+    while len(state.members) < state.size:
+        missing = state.size - len(state.members)
         world.probe.log("info", "waiting for other members at the discovery service", missing=missing)
-        await service.wait(place)
-        place = await service.look()
-    return place
+        await service.wait(state)
+        state = await service.fetch()
+    return state
 
 
-def _peer_urls(place: DiscoveryState) -> dict[str, tuple[str, ...]]:
+def _peer_urls(state: DiscoveryState) -> dict[str, tuple[str, ...]]:
     members: dict[str, tuple[str, ...]] = {}
-    for pair in ",".join(place.members.values()).split(","):
+    for pair in ",".join(state.members.values()).split(","):
         name, _, url = pair.partition("=")
         members[name] = (*members.get(name, ()), url)
-    if len(members) != place.size:
+    if len(members) != state.size:
         raise DiscoveryFailed("discovery: found members with duplicate name")
     return members

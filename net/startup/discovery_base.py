@@ -13,14 +13,14 @@ from tercet.core.errors import TercetError
 from ..world import World
 from .discovery_srv import DiscoveryFailed
 
-__all__ = ["DiscoveryBackend", "DiscoveryState", "patiently", "size_of"]
+__all__ = ["DiscoveryBackend", "DiscoveryState", "parse_size", "with_retries"]
 
-Answer = TypeVar("Answer")
+ResultT = TypeVar("ResultT")
 
 #: Timeout of a request other than a watch, in seconds.
-ASK_SECONDS: Final = 5.0
+REQUEST_SECONDS: Final = 5.0
 #: Initial and maximum delay of the exponential retry backoff, in seconds.
-PAUSE_SECONDS: Final = (1.0, 60.0)
+BACKOFF_SECONDS: Final = (1.0, 60.0)
 
 
 class DiscoveryState(NamedTuple):
@@ -34,31 +34,33 @@ class DiscoveryState(NamedTuple):
 class DiscoveryBackend(Protocol):
     """A client of a discovery service."""
 
-    async def look(self) -> DiscoveryState:
+    async def fetch(self) -> DiscoveryState:
         """Fetch the current state. Raises ``DiscoveryFailed`` if the token does not exist."""
 
-    async def enter(self, own_id: str, pairs: str) -> None:
+    async def register(self, own_id: str, pairs: str) -> None:
         """Register this member with ``name=url,name=url``."""
 
-    async def wait(self, place: DiscoveryState) -> None:
-        """Wait for a change after ``place``. May return spuriously."""
+    async def wait(self, state: DiscoveryState) -> None:
+        """Wait for a change after ``state``. May return spuriously."""
 
 
-def size_of(text: str) -> int:
+def parse_size(text: str) -> int:
     """Parse the cluster size. Raises ``DiscoveryFailed`` unless it is a positive integer."""
     if not text.isdecimal() or not int(text):
         raise DiscoveryFailed("discovery: size key is bad")
     return int(text)
 
 
-async def patiently(world: World, ask: Callable[[], Awaitable[Answer]], waits: bool = False) -> Answer:
-    """Retry ``ask`` with backoff until it succeeds. ``waits`` disables the timeout, for watches."""
-    pause, longest = PAUSE_SECONDS
+async def with_retries(
+    world: World, request: Callable[[], Awaitable[ResultT]], waits: bool = False
+) -> ResultT:
+    """Retry ``request`` with backoff until it succeeds. ``waits`` disables the timeout, for watches."""
+    pause, longest = BACKOFF_SECONDS
     while True:
         problem = "request timed out"
-        with world.clock.timeout(float("inf") if waits else ASK_SECONDS):
+        with world.clock.timeout(float("inf") if waits else REQUEST_SECONDS):
             try:
-                return await ask()
+                return await request()
             except DiscoveryFailed:
                 raise
             except (OSError, ValueError, TercetError, trio.ClosedResourceError, h11.ProtocolError) as error:

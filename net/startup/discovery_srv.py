@@ -33,7 +33,7 @@ async def discover(world: World, config: MemberConfig) -> MemberConfig:
     Raises:
         DiscoveryFailed: There are no SRV records, or none matches this member.
     """
-    if not config.discovery_srv or has_log(world, config.log_folder):
+    if not config.discovery_srv or has_log(world, config.wal_directory):
         return config
     members = await members_by_dns(world, config)
     if config.name not in members:
@@ -43,7 +43,7 @@ async def discover(world: World, config: MemberConfig) -> MemberConfig:
 
 async def members_by_dns(world: World, config: MemberConfig) -> dict[str, tuple[str, ...]]:
     """Return the peer URLs from DNS, keyed by our name or a number. Raises ``DiscoveryFailed``."""
-    ours = await _own_places(world, config)
+    ours = await _own_addresses(world, config)
     suffix = f"-{config.discovery_srv_name}" if config.discovery_srv_name else ""
     found: dict[str, list[str]] = {}
     problems: list[str] = []
@@ -55,7 +55,7 @@ async def members_by_dns(world: World, config: MemberConfig) -> dict[str, tuple[
             problems.append(f"error querying DNS SRV records for _{service}{suffix} {problem}")
             continue
         for host, port in records:
-            member = await _member(world, scheme, host, port, ours)
+            member = await _is_own_record(world, scheme, host, port, ours)
             if member is not None:
                 label = config.name if member else str(len(found))
                 found.setdefault(label, []).append(f"{scheme}://{host}:{port}")
@@ -67,31 +67,31 @@ async def members_by_dns(world: World, config: MemberConfig) -> dict[str, tuple[
     return members
 
 
-def has_log(world: World, folder: str) -> bool:
+def has_log(world: World, wal_dir: str) -> bool:
     """Return whether the directory contains a WAL segment."""
-    return world.disk.exists(folder) and any(name.endswith(".wal") for name in world.disk.list(folder))
+    return world.disk.exists(wal_dir) and any(name.endswith(".wal") for name in world.disk.list(wal_dir))
 
 
-async def _own_places(world: World, config: MemberConfig) -> frozenset[tuple[str, str, int]]:
+async def _own_addresses(world: World, config: MemberConfig) -> frozenset[tuple[str, str, int]]:
     """Return the (scheme, IP address, port) of each advertised peer URL."""
-    places: list[tuple[str, str, int]] = []
+    addresses: list[tuple[str, str, int]] = []
     for url in config.initial_advertise_peer_urls:
         address = read_url(url)
         try:
             found = await world.net.lookup_host(address.host)
         except OSError as problem:
             raise DiscoveryFailed(f"could not resolve our own URL {url}: {problem}") from None
-        places += [("https" if address.secure else "http", place, address.port) for place in found]
-    return frozenset(places)
+        addresses += [("https" if address.secure else "http", place, address.port) for place in found]
+    return frozenset(addresses)
 
 
-async def _member(
+async def _is_own_record(
     world: World, scheme: str, host: str, port: int, ours: frozenset[tuple[str, str, int]]
 ) -> bool | None:
     """Return whether a record is this member's, or None if it does not resolve (etcd skips those too)."""
     try:
-        places = await world.net.lookup_host(host)
+        addresses = await world.net.lookup_host(host)
     except OSError as problem:
         world.probe.log("warn", "could not resolve a host of an SRV record", host=host, error=str(problem))
         return None
-    return any((scheme, place, port) in ours for place in places)
+    return any((scheme, place, port) in ours for place in addresses)

@@ -9,14 +9,14 @@ import msgspec
 
 from ..dial import Dialer
 from ..world import World
-from .discovery_base import DiscoveryState, patiently, size_of
+from .discovery_base import DiscoveryState, parse_size, with_retries
 from .discovery_srv import DiscoveryFailed
-from .http_client import Response, ask
+from .http_client import Response, http_request
 
 __all__ = ["V2Discovery"]
 
 _PORTS: Final = {"http": 80, "https": 443}
-_ENTERED: Final = (200, 201, 412)  # 412: a retry after a lost response
+_REGISTERED: Final = (200, 201, 412)  # 412: a retry after a lost response
 
 
 class V2Discovery:
@@ -40,44 +40,44 @@ class V2Discovery:
         self._proxy = proxy if parts.scheme == "http" else ""  # HTTPS uses a CONNECT tunnel instead
         self._dialer = Dialer(world, proxy=proxy)
 
-    async def look(self) -> DiscoveryState:
+    async def fetch(self) -> DiscoveryState:
         """See ``DiscoveryBackend``."""
-        size = size_of(_node(await self._ask("/_config/size")).get("value", ""))
-        answer = await self._ask("?recursive=false&sorted=true")
-        nodes = sorted(_node(answer).get("nodes", ()), key=lambda node: node["createdIndex"])
+        size = parse_size(_node(await self._request("/_config/size")).get("value", ""))
+        response = await self._request("?recursive=false&sorted=true")
+        nodes = sorted(_node(response).get("nodes", ()), key=lambda node: node["createdIndex"])
         members = {node["key"].rpartition("/")[2]: node.get("value", "") for node in nodes[:size]}
-        return DiscoveryState(size, members, int(answer.headers.get(b"x-etcd-index", b"0")))
+        return DiscoveryState(size, members, int(response.headers.get(b"x-etcd-index", b"0")))
 
-    async def enter(self, own_id: str, pairs: str) -> None:
+    async def register(self, own_id: str, pairs: str) -> None:
         """See ``DiscoveryBackend``."""
         form = f"value={quote_plus(pairs)}"
-        answer = await self._ask(f"/{own_id}?prevExist=false", method="PUT", form=form)
-        if answer.status not in _ENTERED:
-            _node(answer)
+        response = await self._request(f"/{own_id}?prevExist=false", method="PUT", form=form)
+        if response.status not in _REGISTERED:
+            _node(response)
 
-    async def wait(self, place: DiscoveryState) -> None:
+    async def wait(self, state: DiscoveryState) -> None:
         """See ``DiscoveryBackend``."""
-        await self._ask(f"?recursive=true&wait=true&waitIndex={place.at + 1}", waits=True)
+        await self._request(f"?recursive=true&wait=true&waitIndex={state.at + 1}", waits=True)
 
-    async def _ask(
+    async def _request(
         self, target: str, *, method: str = "GET", form: str = "", waits: bool = False
     ) -> Response:
         async def once() -> Response:
-            answer = await ask(
+            response = await http_request(
                 self._dialer, self._url, self._path + target, method=method, form=form, proxy=self._proxy
             )
-            if answer.status >= 500:
-                raise ValueError(f"status {answer.status}")
-            return answer
+            if response.status >= 500:
+                raise ValueError(f"status {response.status}")
+            return response
 
-        return await patiently(self._world, once, waits)
+        return await with_retries(self._world, once, waits)
 
 
-def _node(answer: Response) -> dict[str, Any]:
+def _node(response: Response) -> dict[str, Any]:
     """Return the response's node. Raises ``DiscoveryFailed`` with the server's error."""
     try:
-        found = msgspec.json.decode(answer.body)
-        if answer.status == 200:
+        found = msgspec.json.decode(response.body)
+        if response.status == 200:
             node: dict[str, Any] = found["node"]
             return node
         text = f"{found['errorCode']}: {found['message']} ({found['cause']}) [{found['index']}]"

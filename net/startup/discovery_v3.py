@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from ..client.rpc import Compacted, GetResult, RpcClient, prefix_end
 from ..world import World
-from .discovery_base import DiscoveryState, patiently, size_of
+from .discovery_base import DiscoveryState, parse_size, with_retries
 from .discovery_srv import DiscoveryFailed
 
 __all__ = ["V3Discovery"]
@@ -21,42 +21,42 @@ class V3Discovery:
     def __init__(self, world: World, client: RpcClient, token: str) -> None:
         self._world = world
         self._client = client
-        self._folder = f"/_etcd/registry/{token}/".encode()
-        self._members = self._folder + b"members/"
+        self._prefix = f"/_etcd/registry/{token}/".encode()
+        self._members = self._prefix + b"members/"
 
-    async def look(self) -> DiscoveryState:
+    async def fetch(self) -> DiscoveryState:
         """See ``DiscoveryBackend``."""
 
         async def once() -> GetResult:
-            return await self._client.get(self._folder, range_end=prefix_end(self._folder))
+            return await self._client.get(self._prefix, range_end=prefix_end(self._prefix))
 
-        found = await patiently(self._world, once)
+        found = await with_retries(self._world, once)
         values = {row.key: row for row in found.kvs}
-        size = values.get(self._folder + b"_config/size")
+        size = values.get(self._prefix + b"_config/size")
         if size is None:
             raise DiscoveryFailed("discovery: size key not found")
-        wanted = size_of(size.value.decode(errors="replace"))
+        wanted = parse_size(size.value.decode(errors="replace"))
         rows = [row for row in found.kvs if row.key.startswith(self._members)]
         rows = sorted(rows, key=lambda row: row.create_revision)[:wanted]
         members = {row.key.removeprefix(self._members).decode(): row.value.decode().strip() for row in rows}
         return DiscoveryState(wanted, members, found.header.revision)
 
-    async def enter(self, own_id: str, pairs: str) -> None:
+    async def register(self, own_id: str, pairs: str) -> None:
         """See ``DiscoveryBackend``."""
 
         async def once() -> None:
             await self._client.put(self._members + own_id.encode(), pairs.encode())
 
-        await patiently(self._world, once)
+        await with_retries(self._world, once)
 
-    async def wait(self, place: DiscoveryState) -> None:
+    async def wait(self, state: DiscoveryState) -> None:
         """See ``DiscoveryBackend``."""
 
         async def once() -> None:
             end = prefix_end(self._members)
-            members = self._client.watch(self._members, range_end=end, start_revision=place.at + 1)
+            members = self._client.watch(self._members, range_end=end, start_revision=state.at + 1)
             with suppress(Compacted):  # the events are gone, so let the caller fetch the state again
                 async with members as watch:
                     await watch.receive()
 
-        await patiently(self._world, once, waits=True)
+        await with_retries(self._world, once, waits=True)

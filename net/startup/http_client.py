@@ -8,9 +8,9 @@ import h11
 
 from ..dial import Dialer, read_url
 
-__all__ = ["Response", "ask"]
+__all__ = ["Response", "http_request"]
 
-ANSWER_BYTES_MAX: Final = 1_048_576
+RESPONSE_BYTES_MAX: Final = 1_048_576
 _FORM: Final = ("Content-Type", "application/x-www-form-urlencoded")
 
 
@@ -22,7 +22,7 @@ class Response(NamedTuple):
     body: bytes
 
 
-async def ask(
+async def http_request(
     dialer: Dialer, url: str, target: str, *, method: str = "GET", form: str = "", proxy: str = ""
 ) -> Response:
     """Send one request on a new connection and return the response. The caller sets the timeout.
@@ -56,7 +56,7 @@ async def ask(
                 status, found = event.status_code, dict(event.headers)
             elif isinstance(event, h11.Data):
                 data += event.data
-                if len(data) > ANSWER_BYTES_MAX:
+                if len(data) > RESPONSE_BYTES_MAX:
                     raise ValueError("the response is too large")
             elif isinstance(event, (h11.EndOfMessage, h11.ConnectionClosed)):
                 return Response(status, found, bytes(data))

@@ -25,7 +25,7 @@ from tercet.core.etcd.wal import (
     is_etcd_log,
     is_new,
     members_at,
-    reaching,
+    padded_to,
     read_log,
     v2_store_at,
 )
@@ -42,13 +42,16 @@ _HEAD_BYTES: Final = 16
 _LOCK: Final = "lock"  # lock file of the Tercet WAL
 
 
-async def adopt_etcd_directory(world: World, data_dir: str, log_folder: str, *, alone: bool = False) -> None:
+async def adopt_etcd_directory(
+    world: World, data_dir: str, wal_dir: str, *, force_new_cluster: bool = False
+) -> None:
     """Migrate the etcd data in ``data_dir``. Do nothing if there is none.
 
     Args:
-        log_folder: The WAL directory, both etcd's and the new one: inside the data directory, or
+        wal_dir: The WAL directory, both etcd's and the new one: inside the data directory, or
             ``--wal-dir``.
-        alone: The member will force a new cluster, so the log may end before the database (``etcdctl backup
+        force_new_cluster: The member will force a new cluster, so the log may end before the database
+        (``etcdctl backup
             --with-v3`` omits entries).
 
     Raises:
@@ -61,7 +64,7 @@ async def adopt_etcd_directory(world: World, data_dir: str, log_folder: str, *, 
     disk = world.disk
     if not disk.exists(database) or disk.exists(posixpath.join(member, "backend")):
         return
-    segments = _segments(world, log_folder)
+    segments = _segments(world, wal_dir)
     if not segments:
         return
     try:
@@ -72,32 +75,32 @@ async def adopt_etcd_directory(world: World, data_dir: str, log_folder: str, *, 
     try:
         log = read_log((posixpath.basename(path), disk.read(path)) for path in segments)
         source = Import(file.read_at, file.size())
-        if alone:
-            log = reaching(log, source.state().applied_index)
-        await _take_over(world, data_dir, log_folder, log, source)
+        if force_new_cluster:
+            log = padded_to(log, source.state().applied_index)
+        await _migrate(world, data_dir, wal_dir, log, source)
     finally:
         file.close()
         lock.release()
 
 
-def _old_folder(log_folder: str) -> str:
+def _etcd_wal_dir(wal_dir: str) -> str:
     """Return the directory to which etcd's WAL is moved."""
-    return f"{log_folder}.etcd"
+    return f"{wal_dir}.etcd"
 
 
-def _segments(world: World, log_folder: str) -> list[str]:
+def _segments(world: World, wal_dir: str) -> list[str]:
     """Return etcd's WAL segments in order, including those already moved."""
     disk = world.disk
     found: dict[str, str] = {}
-    for folder in (log_folder, _old_folder(log_folder)):
-        for name in disk.list(folder) if disk.exists(folder) else ():
-            path = posixpath.join(folder, name)
-            if name.endswith(".wal") and _is_etcds(world, path):
+    for directory in (wal_dir, _etcd_wal_dir(wal_dir)):
+        for name in disk.list(directory) if disk.exists(directory) else ():
+            path = posixpath.join(directory, name)
+            if name.endswith(".wal") and _is_etcd_segment(world, path):
                 found[name] = path
     return [found[name] for name in sorted(found)]
 
 
-def _is_etcds(world: World, path: str) -> bool:
+def _is_etcd_segment(world: World, path: str) -> bool:
     file = world.disk.open(path)
     try:
         return is_etcd_log(file.read_at(0, _HEAD_BYTES))
@@ -105,7 +108,7 @@ def _is_etcds(world: World, path: str) -> bool:
         file.close()
 
 
-async def _take_over(world: World, data_dir: str, log_folder: str, log: EtcdLog, source: Import) -> None:
+async def _migrate(world: World, data_dir: str, wal_dir: str, log: EtcdLog, source: Import) -> None:
     state = source.state()
     index = state.applied_index
     term = log.term_at(index)
@@ -126,10 +129,10 @@ async def _take_over(world: World, data_dir: str, log_folder: str, log: EtcdLog,
         world.probe.log("warn", "v2 keys were not migrated: etcd's WAL starts after the last v2 snapshot")
     await write_backend(world, f"{backend}.new", RestoreJob(source, members, index, term, v2))
     world.probe.point("adopt.staged")
-    _clear_log(world, log_folder)
+    _clear_log(world, wal_dir)
     world.probe.point("adopt.moved")
     storage, _ = await Storage.open(
-        world, data_dir, Identity(log.cluster_id, log.member_id), folder=log_folder
+        world, data_dir, Identity(log.cluster_id, log.member_id), directory=wal_dir
     )
     try:
         await storage.restart_at(index, term, log.hard_state)
@@ -142,30 +145,30 @@ async def _take_over(world: World, data_dir: str, log_folder: str, log: EtcdLog,
     disk.rename(f"{backend}.new", backend)
     disk.sync_dir(member)
     world.probe.log(
-        "info", "migrated an etcd data directory; its WAL was moved", path=_old_folder(log_folder),
+        "info", "migrated an etcd data directory; its WAL was moved", path=_etcd_wal_dir(wal_dir),
         applied_index=index, entries=len(entries),
     )  # fmt: skip
 
 
-def _store_files(world: World, folder: str) -> Iterator[bytes]:
+def _store_files(world: World, directory: str) -> Iterator[bytes]:
     """Yield etcd's v2 store snapshots, newest first."""
-    for name in sorted(world.disk.list(folder), reverse=True):
+    for name in sorted(world.disk.list(directory), reverse=True):
         if name.endswith(".snap"):
-            yield world.disk.read(posixpath.join(folder, name))
+            yield world.disk.read(posixpath.join(directory, name))
 
 
-def _clear_log(world: World, log_folder: str) -> None:
+def _clear_log(world: World, wal_dir: str) -> None:
     """Move etcd's files out of the WAL directory and delete segments from an earlier attempt."""
-    disk, old = world.disk, _old_folder(log_folder)
-    parent = posixpath.dirname(log_folder) or "."
+    disk, old = world.disk, _etcd_wal_dir(wal_dir)
+    parent = posixpath.dirname(wal_dir) or "."
     if not disk.exists(old):
         disk.make_dirs(old)
         disk.sync_dir(parent)
-    for name in disk.list(log_folder):
-        path = posixpath.join(log_folder, name)
-        if name.endswith(".wal") and not _is_etcds(world, path):
+    for name in disk.list(wal_dir):
+        path = posixpath.join(wal_dir, name)
+        if name.endswith(".wal") and not _is_etcd_segment(world, path):
             disk.remove(path)
         elif name != _LOCK:
             disk.rename(path, posixpath.join(old, name))
     disk.sync_dir(old)  # first, so that a crash may duplicate a file but never lose it
-    disk.sync_dir(log_folder)
+    disk.sync_dir(wal_dir)

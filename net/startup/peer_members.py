@@ -13,13 +13,13 @@ from tercet.core.members import MemberView
 
 from ..dial import Dialer
 from ..world import World
-from .http_client import ask
+from .http_client import http_request
 
-__all__ = ["PATIENT_SECONDS", "MemberRow", "ask_members"]
+__all__ = ["JOIN_TIMEOUT_SECONDS", "MemberRow", "fetch_members"]
 
 #: Per-peer timeouts, including the dial, as in etcd: for a best-effort check and for a required result.
-ASK_SECONDS: Final = 1.0
-PATIENT_SECONDS: Final = 10.0
+CHECK_TIMEOUT_SECONDS: Final = 1.0
+JOIN_TIMEOUT_SECONDS: Final = 10.0
 
 
 class MemberRow(msgspec.Struct):
@@ -46,8 +46,8 @@ class MemberRow(msgspec.Struct):
         )
 
 
-async def ask_members(
-    world: World, dialer: Dialer, urls: Iterable[str], seconds: float = ASK_SECONDS
+async def fetch_members(
+    world: World, dialer: Dialer, urls: Iterable[str], seconds: float = CHECK_TIMEOUT_SECONDS
 ) -> tuple[int, list[MemberRow]] | None:
     """Return the cluster ID and members from the first of ``urls`` that responds, or None.
 
@@ -68,7 +68,7 @@ async def ask_members(
 
 async def _fetch(dialer: Dialer, url: str) -> tuple[int, bytes]:
     """Return the cluster ID and body of ``GET /members``. Raises ``ValueError`` on a non-200 status."""
-    answer = await ask(dialer, url, "/members")
-    if answer.status != 200:
-        raise ValueError(f"status {answer.status}")
-    return int(answer.headers.get(b"x-etcd-cluster-id", b"0"), 16), answer.body
+    response = await http_request(dialer, url, "/members")
+    if response.status != 200:
+        raise ValueError(f"status {response.status}")
+    return int(response.headers.get(b"x-etcd-cluster-id", b"0"), 16), response.body

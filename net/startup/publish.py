@@ -17,7 +17,7 @@ from ..config import MemberConfig
 from ..node.node import Node
 from ..world import World
 
-__all__ = ["keep_version", "log_soft_state", "publish", "publish_machines"]
+__all__ = ["log_soft_state", "publish", "publish_cluster_version", "publish_machines"]
 
 PUBLISH_RETRY_SECONDS: Final = 0.5
 VERSION_POLL_SECONDS: Final = 0.1
@@ -49,12 +49,12 @@ async def publish_machines(world: World, node: Node) -> None:
     The leader also proposes when a pending version becomes due, e.g. after the member that lacked it is
     removed.
     """
-    while node.machine.custom.definitions or node.machine.custom.had_by(node.member_id):
+    while node.machine.custom.definitions or node.machine.custom.announced_by(node.member_id):
         custom = node.machine.custom
-        having = custom.having()
-        if custom.had_by(node.member_id) != having or (node.is_leader and custom.is_due()):
-            said = machines.MachinesOfMember(member_id=node.member_id, versions=having)
-            payload = said.SerializeToString(deterministic=True)
+        having = custom.local_support()
+        if custom.announced_by(node.member_id) != having or (node.is_leader and custom.can_activate()):
+            message = machines.MachinesOfMember(member_id=node.member_id, versions=having)
+            payload = message.SerializeToString(deterministic=True)
             try:
                 await node.propose_and_wait(Command.MACHINES_OF_MEMBER, payload)
                 world.probe.log("info", "published machines to cluster through raft", machines=list(having))
@@ -63,7 +63,7 @@ async def publish_machines(world: World, node: Node) -> None:
         await world.clock.sleep(PUBLISH_RETRY_SECONDS)
 
 
-async def keep_version(world: World, config: MemberConfig, node: Node) -> None:
+async def publish_cluster_version(world: World, config: MemberConfig, node: Node) -> None:
     """Wait for the cluster version and log it. The leader proposes it if it is unset."""
     major, minor, *_ = config.reported_version.split(".")
     wanted = f"{major}.{minor}.0"

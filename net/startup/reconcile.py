@@ -14,10 +14,10 @@ from tercet.core.wal import Recovery
 
 from ..storage.wal import Recovered, Storage
 
-__all__ = ["is_void", "match_log"]
+__all__ = ["is_obsolete", "match_log"]
 
 
-def is_void(log: Recovered | Recovery, meta: Meta) -> bool:
+def is_obsolete(log: Recovered | Recovery, meta: Meta) -> bool:
     """Return whether the WAL is obsolete because a crash interrupted a snapshot installation.
 
     Args:
@@ -65,7 +65,7 @@ async def match_log(
         StorageFailed: The disk failed.
     """
     hard_state, entries = recovered.hard_state, recovered.entries
-    if is_void(recovered, meta):
+    if is_obsolete(recovered, meta):
         term = max(hard_state.current_term, meta.term)
         voted_for = hard_state.voted_for if term == hard_state.current_term else 0
         hard_state, entries = HardState(term, voted_for, meta.index), ()

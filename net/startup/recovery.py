@@ -16,8 +16,8 @@ import msgspec
 
 from tercet.core import raft
 from tercet.core.errors import Corruption
-from tercet.core.force_new_cluster import stand_alone
-from tercet.core.members import first_voters
+from tercet.core.force_new_cluster import force_new_cluster
+from tercet.core.members import initial_voters
 from tercet.core.raft.types import Entry, HardState
 
 from ..config import MemberConfig
@@ -25,7 +25,7 @@ from ..storage.committer import Committer, CommitterConfig
 from ..storage.data_format import mark_directory
 from ..storage.wal import Storage
 from ..world import World
-from .bootstrap import BootstrapResult, keep_token
+from .bootstrap import BootstrapResult, save_token
 from .reconcile import match_log
 
 __all__ = ["RecoveredState", "recover"]
@@ -38,7 +38,7 @@ class RecoveredState:
     """The open storage and the state recovered from it."""
 
     storage: Storage
-    keeper: Committer
+    committer: Committer
     state: raft.RaftState
     incarnation: int  # counts starts, from 1
 
@@ -57,7 +57,7 @@ async def recover(
         world,
         config.data_dir,
         start.identity,
-        folder=config.log_folder,
+        directory=config.wal_directory,
         segment_bytes=config.wal_segment_bytes,
     )
     resources.callback(storage.close)
@@ -66,15 +66,15 @@ async def recover(
     if start.entries and recovered.next_index == 1 and hard_state == HardState():
         hard_state, entries = HardState(start.entries[-1].term, 0, len(start.entries)), start.entries
         await storage.append(hard_state, entries)
-    keeper = Committer(world, config.data_dir, storage, _keeper_limits(config))
-    resources.callback(keeper.close)
-    await _defragment(world, keeper, config.bootstrap_defrag_threshold_megabytes)
+    committer = Committer(world, config.data_dir, storage, _committer_config(config))
+    resources.callback(committer.close)
+    await _defragment(world, committer, config.bootstrap_defrag_threshold_megabytes)
     log = msgspec.structs.replace(recovered, hard_state=hard_state, entries=entries)
-    hard_state, entries, base_term = await match_log(storage, log, keeper.meta)
+    hard_state, entries, base_term = await match_log(storage, log, committer.meta)
     world.probe.point("start.matched")
-    applied = keeper.meta.configuration if keeper.meta.index else None
+    applied = committer.meta.configuration if committer.meta.index else None
     if config.force_new_cluster and not recovered.fresh:
-        hard_state, added = stand_alone(member_id, hard_state, entries, applied, config.own_peer_urls)
+        hard_state, added = force_new_cluster(member_id, hard_state, entries, applied, config.own_peer_urls)
         await storage.append(hard_state, added)
         entries += added
         world.probe.log("warn", "forced a new single-member cluster", changes=len(added))
@@ -86,28 +86,28 @@ async def recover(
         fresh=recovered.fresh,
     )
     if recovered.fresh:
-        keep_token(world, config)
+        save_token(world, config)
     state = raft.restart(
-        _raft_config(config, member_id, entries), hard_state, entries, keeper.meta.index, applied,
+        _raft_config(config, member_id, entries), hard_state, entries, committer.meta.index, applied,
         base_term=base_term,
     )  # fmt: skip
     incarnation = _next_incarnation(world, config.data_dir)
     world.probe.point("start.counted")
-    return RecoveredState(storage, keeper, state, incarnation)
+    return RecoveredState(storage, committer, state, incarnation)
 
 
-async def _defragment(world: World, keeper: Committer, megabytes: int) -> None:
+async def _defragment(world: World, committer: Committer, megabytes: int) -> None:
     """Defragment if that frees at least ``megabytes``; 0 disables it."""
-    holes = keeper.backend.size() - keeper.backend.size_in_use()
-    if megabytes and holes >= megabytes << 20:
-        await keeper.backend.defragment()
-        world.probe.log("info", "defragmented at startup", freed_bytes=holes)
+    free_bytes = committer.backend.size() - committer.backend.size_in_use()
+    if megabytes and free_bytes >= megabytes << 20:
+        await committer.backend.defragment()
+        world.probe.log("info", "defragmented at startup", freed_bytes=free_bytes)
 
 
 def _raft_config(config: MemberConfig, member_id: int, entries: tuple[Entry, ...]) -> raft.Config:
     return raft.Config(
         node_id=member_id,
-        voters=first_voters(entries),
+        voters=initial_voters(entries),
         election_ticks=max(ELECTION_TICKS_MIN, config.election_timeout_ms // config.heartbeat_interval_ms),
         pre_vote=config.pre_vote,
         max_inflight_bytes=config.max_inflight_bytes,
@@ -118,7 +118,7 @@ def _raft_config(config: MemberConfig, member_id: int, entries: tuple[Entry, ...
     )
 
 
-def _keeper_limits(config: MemberConfig) -> CommitterConfig:
+def _committer_config(config: MemberConfig) -> CommitterConfig:
     return CommitterConfig(
         snapshot_count=config.snapshot_count,
         catchup_entries=config.snapshot_catchup_entries,

@@ -23,12 +23,12 @@ from ..storage.wal import StorageFailed
 from ..world import BackendView, Disk
 from .bootstrap import AlreadyStarted
 
-__all__ = ["Command", "describe", "explain", "way_out"]
+__all__ = ["Command", "describe", "explain", "recovery_steps"]
 
 #: Builds a command line from a program name and its arguments.
 Command = Callable[..., str]
 
-_NO_FOLDER: Final = "--data-dir={place} must be a directory, but a file is in the way."
+_NOT_A_DIRECTORY: Final = "--data-dir={place} must be a directory, but a file is in the way."
 _DISK: Final = {
     errno.ENOSPC: "There is no space left on the disk of {place}. Free some space and restart the member; no "
         "acknowledged write is lost.",
@@ -38,8 +38,8 @@ _DISK: Final = {
         "a disk error) and restart the member.",
     errno.EACCES: "This user cannot write to {place}. Run the member as the directory's owner, or change the "
         "owner.",
-    errno.ENOTDIR: _NO_FOLDER,
-    errno.EEXIST: _NO_FOLDER,
+    errno.ENOTDIR: _NOT_A_DIRECTORY,
+    errno.EEXIST: _NOT_A_DIRECTORY,
     errno.EIO: "The disk of {place} reported an I/O error. Check it before restarting the member.",
 }  # fmt: skip
 
@@ -49,7 +49,7 @@ class _State(NamedTuple):
 
     revision: int
     members: tuple[MemberView, ...]
-    whole: bool  # every row passed its checksum
+    intact: bool  # every row passed its checksum
 
 
 def describe(problem: BaseException) -> str:
@@ -64,7 +64,7 @@ def explain(problem: BaseException) -> str:
     return "\n".join((describe(problem), *getattr(problem, "__notes__", ())[:1]))
 
 
-def way_out(
+def recovery_steps(
     problem: BaseException, disk: Disk, config: MemberConfig, command: Command, arguments: Sequence[str]
 ) -> str:
     """Return recovery steps for the error, or "" if there is nothing to add.
@@ -77,10 +77,10 @@ def way_out(
     if isinstance(problem, (OSError, StorageFailed)):
         return _DISK.get(problem.errno or 0, "").format(place=config.data_dir)
     if isinstance(problem, AlreadyStarted):
-        return _without_data(problem, disk, config, command, arguments)
+        return _missing_data_steps(problem, disk, config, command, arguments)
     if not isinstance(problem, Corruption):
         return ""
-    state = _look_at(disk, posixpath.join(config.data_dir, "member", "backend"))
+    state = _inspect_backend(disk, posixpath.join(config.data_dir, "member", "backend"))
     members = state.members if state is not None else ()
     own = next((one for one in members if one.name == config.name), None)
     others = [one for one in members if one is not own and not one.is_learner]
@@ -92,11 +92,11 @@ def way_out(
         )
     start = command("tercet", *arguments)
     if own is None or not others:
-        return _alone(disk, config, state, command, start)
-    return _in_its_place(disk, config, own, others, command, arguments)
+        return _restore_steps(disk, config, state, command, start)
+    return _replacement_steps(disk, config, own, others, command, arguments)
 
 
-def _without_data(
+def _missing_data_steps(
     problem: AlreadyStarted, disk: Disk, config: MemberConfig, command: Command, arguments: Sequence[str]
 ) -> str:
     """Return the steps for a member that has started before but whose data is missing."""
@@ -105,17 +105,17 @@ def _without_data(
     elsewhere = f"If the member's data is not in {config.data_dir}, point --data-dir to it."
     if not others:
         return elsewhere
-    return f"{elsewhere} If it is lost:\n{_in_its_place(disk, config, own, others, command, arguments)}"
+    return f"{elsewhere} If it is lost:\n{_replacement_steps(disk, config, own, others, command, arguments)}"
 
 
-def _in_its_place(
+def _replacement_steps(
     disk: Disk, config: MemberConfig, own: MemberView, others: Sequence[MemberView], command: Command,
     arguments: Sequence[str],
 ) -> str:  # fmt: skip
     """Return the steps to replace this member with one that replicates from the others."""
-    alone = len(others) < (len(others) + 1) // 2 + 1  # the others have no quorum
-    steps = _replace(disk, config, own, others, command, arguments, remove=not alone)
-    if alone:
+    no_quorum = len(others) < (len(others) + 1) // 2 + 1  # the others have no quorum
+    steps = _replace(disk, config, own, others, command, arguments, remove=not no_quorum)
+    if no_quorum:
         return (
             f"{others[0].name} has all the data but no quorum. Start it once with --force-new-cluster, "
             f"then replace this member:\n{steps}"
@@ -123,7 +123,7 @@ def _in_its_place(
     return f"The other members have all the data. Replace this member:\n{steps}"
 
 
-def _look_at(disk: Disk, path: str) -> _State | None:
+def _inspect_backend(disk: Disk, path: str) -> _State | None:
     """Scan the whole database. Return None if it is missing or its membership is unreadable."""
     if not disk.exists(path):
         return None
@@ -138,14 +138,14 @@ def _look_at(disk: Disk, path: str) -> _State | None:
     except (OSError, Corruption, UnsupportedFormat):
         return None
     else:
-        return _State(meta.revision, members.all(), _is_whole(view)) if meta is not None else None
+        return _State(meta.revision, members.all(), _is_intact(view)) if meta is not None else None
     finally:
         if view is not None:
             view.close()
         backend.close()
 
 
-def _is_whole(rows: BackendView) -> bool:
+def _is_intact(rows: BackendView) -> bool:
     try:
         for bucket in rows.buckets():
             for _ in rows.scan(bucket):
@@ -155,37 +155,39 @@ def _is_whole(rows: BackendView) -> bool:
     return True
 
 
-def _alone(disk: Disk, config: MemberConfig, state: _State | None, command: Command, start: str) -> str:
+def _restore_steps(
+    disk: Disk, config: MemberConfig, state: _State | None, command: Command, start: str
+) -> str:
     """Return the steps to restore a single-member cluster from its database or a snapshot."""
     member = posixpath.join(config.data_dir, "member")
     fresh = _unused(disk, posixpath.join(config.data_dir, "restored"))
     name, urls = config.name, config.own_peer_urls
     source = "SNAPSHOT" if state is None else posixpath.join(member, "backend")
-    words = [
+    restore_args = [
         "snapshot", "restore", source, "--data-dir", fresh, "--name", name,
         "--initial-cluster", ",".join(f"{name}={url}" for url in urls),
         "--initial-advertise-peer-urls", ",".join(urls),
         "--initial-cluster-token", config.initial_cluster_token,
     ]  # fmt: skip
-    moves = [_away(disk, member), _move(f"{fresh}/member", member)]
+    moves = [_move_aside(disk, member), _move(f"{fresh}/member", member)]
     if config.wal_dir:
         log = _unused(disk, f"{config.wal_dir}.restored")
-        words += ["--wal-dir", log]
-        moves += [_away(disk, config.wal_dir), _move(log, config.wal_dir)]
+        restore_args += ["--wal-dir", log]
+        moves += [_move_aside(disk, config.wal_dir), _move(log, config.wal_dir)]
     if state is None:
         why = "Neither the WAL nor the database is readable. Restore the newest snapshot:"
-    elif state.whole:
+    elif state.intact:
         why = (
             f"The database is intact up to revision {state.revision}; only the last writes before the "
             "failure may be missing. Restore from it:"
         )
     else:
-        words.append("--skip-hash-check")
+        restore_args.append("--skip-hash-check")
         why = (
             f"The database is also corrupt. If you have a snapshot, use it instead of {source}. Otherwise "
             "these commands salvage the readable data and list the affected keys:"
         )
-    return "\n  ".join((why, command("tercetutl", *words), *moves, start))
+    return "\n  ".join((why, command("tercetutl", *restore_args), *moves, start))
 
 
 def _replace(
@@ -201,7 +203,7 @@ def _replace(
     steps = [
         command(*ctl, "remove", f"{own.id:x}"),
         command(*ctl, "add", config.name, f"--peer-urls={','.join(own.peer_urls)}"),
-        *(_away(disk, path) for path in (member, config.wal_dir) if path and disk.exists(path)),
+        *(_move_aside(disk, path) for path in (member, config.wal_dir) if path and disk.exists(path)),
         command("tercet", *arguments, "--initial-cluster", cluster, "--initial-cluster-state", "existing"),
     ]
     return "  " + "\n  ".join(steps if remove else steps[1:])
@@ -211,7 +213,7 @@ def _move(old: str, new: str) -> str:
     return shlex.join(["mv", old, new])
 
 
-def _away(disk: Disk, path: str) -> str:
+def _move_aside(disk: Disk, path: str) -> str:
     """Return a command that moves a path aside. Suggested commands never delete data."""
     return _move(path, _unused(disk, f"{path}.damaged"))
 

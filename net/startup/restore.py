@@ -72,13 +72,13 @@ class RestoreOptions:
 
 def check_restored(world: World, data_dir: str) -> None:
     """Raise ``RestoreError`` if the directory holds an incomplete restore."""
-    if world.disk.exists(_mark(data_dir)):
+    if world.disk.exists(_marker_path(data_dir)):
         raise RestoreError(
             f"the snapshot restore into {data_dir} is incomplete: remove the directory and restore again"
         )
 
 
-def _mark(data_dir: str) -> str:
+def _marker_path(data_dir: str) -> str:
     return posixpath.join(data_dir, "member", "restoring")
 
 
@@ -121,7 +121,7 @@ async def _check_flags(world: World, config: MemberConfig) -> None:
         raise RestoreError(f"couldn't find local name {name} in the initial cluster configuration")
     advertised = config.initial_advertise_peer_urls
     if await same_urls(world, own, advertised):
-        _check_repetitions(config)
+        _check_duplicate_urls(config)
         return
     for url in sorted(advertised):
         if url not in own:
@@ -137,7 +137,7 @@ async def _check_flags(world: World, config: MemberConfig) -> None:
             )
 
 
-def _check_repetitions(config: MemberConfig) -> None:
+def _check_duplicate_urls(config: MemberConfig) -> None:
     pairs = sorted((name, url) for name, urls in config.initial_cluster.items() for url in urls)
     if len({url for _, url in pairs}) < len(pairs):
         listed = ",".join(f"{name}={url}" for name, url in pairs)
@@ -174,18 +174,18 @@ async def _write(
     """Write the data directory. The marker is created first and removed last."""
     cluster = cluster_id(tuple(member.id for member in members))
     member = member_id(config.own_peer_urls, config.initial_cluster_token)
-    disk, mark = world.disk, _mark(config.data_dir)
+    disk, mark = world.disk, _marker_path(config.data_dir)
     snap = posixpath.join(config.data_dir, "member", "snap")
     disk.make_dirs(posixpath.dirname(mark))
     disk.write_atomic(mark, b"")
     mark_directory(disk, config.data_dir)
     disk.make_dirs(snap)
-    disk.make_dirs(config.log_folder)
+    disk.make_dirs(config.wal_directory)
     v2 = source.v2_store()
     buckets = restored_buckets(source, len(members), bump)
     await _write_database(world, posixpath.join(snap, "db"), Export(buckets))
     disk.write_atomic(posixpath.join(snap, store_name(len(members))), store_file(members, v2))
-    disk.write_atomic(posixpath.join(config.log_folder, LOG_NAME), log_file(member, cluster, members))
+    disk.write_atomic(posixpath.join(config.wal_directory, LOG_NAME), log_file(member, cluster, members))
     disk.remove(mark)
     disk.sync_dir(posixpath.dirname(mark))
 
@@ -195,11 +195,11 @@ async def _write_database(world: World, path: str, export: Export) -> None:
         await trio.lowlevel.checkpoint()
     file = world.disk.open(path, create=True)
     try:
-        place, done = 0, export.size
+        offset, done = 0, export.size
         for chunk in export.chunks(_READ_BYTES):
-            if place < done:  # omit the snapshot's trailing hash
-                file.write_at(place, chunk)
-                place += len(chunk)
+            if offset < done:  # omit the snapshot's trailing hash
+                file.write_at(offset, chunk)
+                offset += len(chunk)
                 await file.sync()
     finally:
         file.close()

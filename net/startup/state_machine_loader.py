@@ -15,20 +15,20 @@ from tercet.core.statemachine.definition import Definition, definition_of
 __all__ = ["find_machines", "import_file"]
 
 
-def find_machines(places: Iterable[str]) -> tuple[Definition, ...]:
+def find_machines(specs: Iterable[str]) -> tuple[Definition, ...]:
     """Load the state machines in order. Raises ``ValueError`` naming the invalid spec."""
     found: dict[str, Definition] = {}
-    for place in places:
-        source, _, name = place.rpartition(":")
+    for spec in specs:
+        source, _, name = spec.rpartition(":")
         if not source or not name.isidentifier():
-            raise ValueError(f"--machine {place}: expected FILE.py:CLASS or package.module:CLASS")
+            raise ValueError(f"--machine {spec}: expected FILE.py:CLASS or package.module:CLASS")
         try:
             definition = definition_of(_class_in(_module(source), name))
         except Exception as problem:  # importing user code can raise anything
             text = str(problem) or type(problem).__name__
-            raise ValueError(f"--machine {place}: {text}") from problem
+            raise ValueError(f"--machine {spec}: {text}") from problem
         if definition.name in found:
-            raise ValueError(f"--machine {place}: duplicate state machine name {definition.name}")
+            raise ValueError(f"--machine {spec}: duplicate state machine name {definition.name}")
         found[definition.name] = definition
     return tuple(found.values())
 
@@ -36,19 +36,19 @@ def find_machines(places: Iterable[str]) -> tuple[Definition, ...]:
 def _module(source: str) -> ModuleType:
     if source.endswith(".py"):
         return import_file(source)
-    _look_in(posixpath.abspath("."))
+    _add_to_path(posixpath.abspath("."))
     return import_module(source)
 
 
-def _look_in(folder: str) -> None:
-    if folder not in sys.path:
-        sys.path.append(folder)
+def _add_to_path(directory: str) -> None:
+    if directory not in sys.path:
+        sys.path.append(directory)
 
 
 def import_file(source: str) -> ModuleType:
     """Import a module by file path and add its directory to ``sys.path``."""
-    folder, stem = posixpath.dirname(posixpath.abspath(source)), posixpath.basename(source)[:-3]
-    _look_in(folder)
+    directory, stem = posixpath.dirname(posixpath.abspath(source)), posixpath.basename(source)[:-3]
+    _add_to_path(directory)
     name = stem if stem not in sys.modules else f"machine_{stem}"  # do not shadow e.g. queue
     spec = spec_from_file_location(name, source)
     assert spec is not None and spec.loader is not None
@@ -61,10 +61,10 @@ def _class_in(module: ModuleType, name: str) -> type[StateMachine]:
     found = getattr(module, name, None)
     if isinstance(found, type) and issubclass(found, StateMachine) and found is not StateMachine:
         return found
-    there = [
+    defined = [
         key for key, value in vars(module).items()
         if isinstance(value, type) and issubclass(value, StateMachine) and value is not StateMachine
     ]  # fmt: skip
     raise ValueError(
-        f"{name} is not a tercet.StateMachine; the module defines {', '.join(there) if there else 'none'}"
+        f"{name} is not a tercet.StateMachine; the module defines {', '.join(defined) if defined else 'none'}"
     )

@@ -15,7 +15,7 @@ from tercet.core.errors import Rejected
 from ..address import Address, read_url
 from ..world import World
 
-__all__ = ["UnknownHost", "resolved", "same_urls"]
+__all__ = ["UnknownHost", "resolve_urls", "same_urls"]
 
 LOOKUP_SECONDS: Final = 30.0
 RETRY_SECONDS: Final = 1.0
@@ -30,15 +30,15 @@ async def same_urls(world: World, some: Iterable[str], others: Iterable[str]) ->
     some, others = tuple(sorted(some)), tuple(sorted(others))
     if some == others or len(some) != len(others):
         return some == others
-    return await resolved(world, some) == await resolved(world, others)
+    return await resolve_urls(world, some) == await resolve_urls(world, others)
 
 
-async def resolved(world: World, urls: Iterable[str]) -> tuple[str, ...]:
+async def resolve_urls(world: World, urls: Iterable[str]) -> tuple[str, ...]:
     """Return the sorted URLs with host names resolved. Raises ``UnknownHost``."""
     found = []
     for url in urls:
         address = read_url(url)
-        if not (address.path or address.host == "localhost" or _is_number(address.host)):
+        if not (address.path or address.host == "localhost" or _is_ip_address(address.host)):
             scheme = url.partition("://")[0]
             url = f"{scheme}://{address._replace(host=await _look_up(world, address)).authority}"
         found.append(url)
@@ -63,7 +63,7 @@ async def _look_up(world: World, address: Address) -> str:
     )
 
 
-def _is_number(host: str) -> bool:
+def _is_ip_address(host: str) -> bool:
     try:
         ipaddress.ip_address(host)
     except ValueError:

@@ -35,7 +35,7 @@ from tercet.core.backend_schema import (
 )
 from tercet.core.errors import Corruption
 from tercet.core.machine import Machine
-from tercet.core.mvcc.value_cache import RESIDENT_BYTES
+from tercet.core.mvcc.value_cache import VALUE_CACHE_BYTES
 from tercet.core.raft import RaftState
 from tercet.core.raft.membership import meta_of
 from tercet.core.raft.types import Event, HardState, SnapshotMeta, SnapshotReady
@@ -44,7 +44,7 @@ from tercet.core.statemachine.definition import Definition
 from ..node.wakeup import Waker
 from ..world import Backend, BackendView, Change, World
 from .compaction import CompactionRunner
-from .gc_freeze import collector_paused
+from .gc_freeze import gc_paused
 from .log_retention import LogRetention
 from .record_chunks import ChunkCommit, ValueReader
 from .wal import Storage, failure
@@ -55,10 +55,10 @@ __all__ = ["COMMIT_SECONDS", "Committer", "CommitterConfig"]
 COMMIT_SECONDS: Final = 0.1
 #: The log is also truncated after this many bytes, and the retained tail is limited by size.
 RELEASE_BYTES: Final = 64 << 20
-KEPT_BYTES: Final = 16 << 20
+TAIL_BYTES: Final = 16 << 20
 #: Maximum log size retained for followers that are receiving a snapshot.
-LENT_BYTES: Final = 256 << 20
-_SETTLED_AT_ONCE: Final = 10_000  # records per loop iteration
+SNAPSHOT_RETENTION_BYTES: Final = 256 << 20
+_SETTLE_BATCH: Final = 10_000  # records per loop iteration
 
 
 class CommitSource(Protocol):
@@ -71,7 +71,7 @@ class CommitSource(Protocol):
 
     on_applied: list[Callable[[], None]]
 
-    def happen(self, event: Event) -> None: ...
+    def post_event(self, event: Event) -> None: ...
 
 
 class CommitterConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -81,7 +81,7 @@ class CommitterConfig(msgspec.Struct, frozen=True, kw_only=True):
     catchup_entries: int = 5_000  # retained after truncation
     scrub_records: int = 1_000  # dropped per compaction step
     scrub_seconds: float = 0.01  # between steps
-    resident_bytes: int = RESIDENT_BYTES  # size of the in-memory value cache
+    resident_bytes: int = VALUE_CACHE_BYTES  # size of the in-memory value cache
     machines: tuple[Definition, ...] = ()  # user state machines
 
 
@@ -99,26 +99,26 @@ class Committer:
             OSError: The disk failed.
         """
         self._world = world
-        self._folder = posixpath.join(data_dir, "member")
-        self._path = posixpath.join(self._folder, "backend")
+        self._directory = posixpath.join(data_dir, "member")
+        self._path = posixpath.join(self._directory, "backend")
         self._storage = storage
         self._limits = limits
         self._node: CommitSource | None = None
-        self._bed = Waker()  # wakes ``run`` when it is idle
+        self._waker = Waker()  # wakes ``run`` when it is idle
         self._busy = trio.Lock()  # held during a commit, defragmentation or installation
         self._staging = trio.Lock()  # the file for a received snapshot is being created or deleted
         self._discarded = False  # that file is closed, and ``run`` has yet to delete it
         self._progress: deque[tuple[int, int]] = deque()  # (index, WAL bytes written) per commit
         #: Called after each commit, when the sizes may have changed.
         self.on_commit: list[Callable[[], None]] = []
-        self._scrubbed: list[Callable[[], None]] = []
-        self._scrubber = CompactionRunner(world, limits.scrub_records)
-        self._lender = LogRetention(world.clock)
+        self._compaction_waiters: list[Callable[[], None]] = []
+        self._compaction = CompactionRunner(world, limits.scrub_records)
+        self._retention = LogRetention(world.clock)
         self._announced = 0  # the last log base reported to Raft and the WAL
         self._remove_leftovers()
         self.backend: Backend = world.disk.open_backend(self._path)
         try:
-            with collector_paused():
+            with gc_paused():
                 loaded = load_machine(self.backend, limits.machines)
             self._adopt(loaded)
         except BaseException:
@@ -128,7 +128,7 @@ class Committer:
     def attach(self, node: CommitSource) -> None:
         """Set the node whose state is committed. Call this before ``run``."""
         self._node = node
-        node.on_applied.append(self._bed.wake)
+        node.on_applied.append(self._waker.wake)
 
     def view(self) -> tuple[SnapshotMeta, BackendView]:
         """Return snapshot metadata and a consistent view to send to a peer. The caller closes the view."""
@@ -139,10 +139,10 @@ class Committer:
             raise OSError("nothing has been written yet")
         return decode_meta(row).configuration, view
 
-    def lend(self, member_id: int) -> tuple[SnapshotMeta, BackendView]:
+    def view_for_peer(self, member_id: int) -> tuple[SnapshotMeta, BackendView]:
         """Like ``view``, but retain the log after the snapshot while ``member_id`` installs it."""
         meta, view = self.view()
-        return meta, self._lender.lend(member_id, meta.index, view)
+        return meta, self._retention.track(member_id, meta.index, view)
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
@@ -152,16 +152,16 @@ class Committer:
         due = clock.monotonic() + COMMIT_SECONDS
         while True:
             if self._is_idle(node.machine):
-                await self._bed.sleep()
+                await self._waker.sleep()
                 due = clock.monotonic() + COMMIT_SECONDS
             if self._discarded:
                 await self._delete_discarded()
             pause = max(0.0, due - clock.monotonic())
             if node.machine.scrubbing:
-                self._scrubber.step(node.machine)
+                self._compaction.step(node.machine)
                 pause = min(pause, self._limits.scrub_seconds)
-            elif self._scrubbed:
-                waiting, self._scrubbed = self._scrubbed, []
+            elif self._compaction_waiters:
+                waiting, self._compaction_waiters = self._compaction_waiters, []
                 for done in waiting:
                     done()
             await clock.sleep(pause)
@@ -171,7 +171,7 @@ class Committer:
 
     def _is_idle(self, machine: Machine) -> bool:
         """Return whether there is no work until the next entry is applied or a snapshot is installed."""
-        return not (machine.scrubbing or self._scrubbed or self._discarded or self._is_due(machine))
+        return not (machine.scrubbing or self._compaction_waiters or self._discarded or self._is_due(machine))
 
     async def commit(self) -> None:
         """Commit pending changes. Do nothing if there are none or the WAL is behind the applied state."""
@@ -192,8 +192,8 @@ class Committer:
         node = self._node
         assert node is not None
         while node.machine.scrubbing:
-            self._scrubber.step(node.machine)
-            if node.machine.store.is_held_back:  # by a possibly slow reader
+            self._compaction.step(node.machine)
+            if node.machine.store.compaction_blocked:  # by a possibly slow reader
                 await self._world.clock.sleep(self._limits.scrub_seconds)
             else:
                 await trio.lowlevel.checkpoint()
@@ -203,16 +203,16 @@ class Committer:
             self._world.probe.point("keeper.defragment.before")
             await self.backend.defragment()
             self._world.probe.point("keeper.defragment.after")
-        self._tell()
+        self._notify_commit()
 
-    def when_scrubbed(self, done: Callable[[], None]) -> None:
+    def when_compacted(self, done: Callable[[], None]) -> None:
         """Call ``done`` when pending compactions finish: immediately, or later from the committer's task."""
         if self._node is None or not self._node.machine.scrubbing:
             done()
         else:
-            self._scrubbed.append(done)
+            self._compaction_waiters.append(done)
 
-    def _tell(self) -> None:
+    def _notify_commit(self) -> None:
         for listener in self.on_commit:
             listener()
 
@@ -230,7 +230,7 @@ class Committer:
         """Close a backend from ``receive``; ``run`` deletes its file in the background."""
         received.close()
         self._discarded = True
-        self._bed.wake()
+        self._waker.wake()
 
     async def _delete_discarded(self) -> None:
         async with self._staging:
@@ -257,7 +257,7 @@ class Committer:
         meta = decode_meta(row)
         meta = msgspec.structs.replace(meta, base_index=meta.index, base_term=meta.term, installed=True)
         await received.commit([(META_BUCKET, META_KEY, encode_meta(meta))])
-        with trio.CancelScope(shield=True), collector_paused():  # the thread is using the backend
+        with trio.CancelScope(shield=True), gc_paused():  # the thread is using the backend
             loaded = await self._world.compute.run(partial(load_machine, received, self._limits.machines))
         self._world.probe.point("keeper.install.staged")
         disk = self._world.disk
@@ -266,7 +266,7 @@ class Committer:
             old = self.backend  # the current state machine still reads from it
             await disk.offload(partial(disk.rename, f"{self._path}.new", self._path))
             self._world.probe.point("keeper.install.renamed")
-            await disk.offload(partial(disk.sync_dir, self._folder))
+            await disk.offload(partial(disk.sync_dir, self._directory))
             self._world.probe.point("keeper.install.durable")
             await disk.offload(self._remove_leftovers)
             await disk.offload(partial(self._remove, f"{self._path}-lock"))  # of the old file
@@ -275,7 +275,7 @@ class Committer:
             await self._storage.restart_at(meta.index, meta.term, hard_state)
             self._world.probe.point("keeper.install.done")
             old.close()
-        self._bed.wake()
+        self._waker.wake()
         return loaded.machine
 
     def close(self) -> None:
@@ -315,12 +315,12 @@ class Committer:
         self._world.probe.observe("etcd_disk_backend_commit_duration_seconds", clock.monotonic() - started)
         self.meta = meta
         records.done()
-        for first in range(0, len(records.records), _SETTLED_AT_ONCE):
+        for first in range(0, len(records.records), _SETTLE_BATCH):
             if first:
                 await trio.lowlevel.checkpoint()
-            machine.store.settle(records.records[first : first + _SETTLED_AT_ONCE])
-        await self._let_go(node)
-        self._tell()
+            machine.store.mark_persisted(records.records[first : first + _SETTLE_BATCH])
+        await self._truncate_log(node)
+        self._notify_commit()
 
     # ---- log truncation
 
@@ -350,11 +350,11 @@ class Committer:
         step = 1 if large or limits.snapshot_count >= limits.catchup_entries else limits.catchup_entries
         base = meta.index - limits.catchup_entries
         for index, before in progress:
-            if written - before <= KEPT_BYTES:
+            if written - before <= TAIL_BYTES:
                 break
             base = max(base, index)
-        needed = self._lender.needed_from(state, meta.base_index)
-        if needed is not None and written - progress[0][1] <= LENT_BYTES:
+        needed = self._retention.needed_from(state, meta.base_index)
+        if needed is not None and written - progress[0][1] <= SNAPSHOT_RETENTION_BYTES:
             base = min(base, needed)
         if base < max(meta.base_index + step, state.log.base_index + 1):
             return meta.base_index, meta.base_term
@@ -362,11 +362,11 @@ class Committer:
             progress.popleft()
         return base, state.log.term_at(base)
 
-    async def _let_go(self, node: CommitSource) -> None:
+    async def _truncate_log(self, node: CommitSource) -> None:
         meta = self.meta
         if meta.base_index > self._announced:
             self._announced = meta.base_index
-            node.happen(SnapshotReady(meta.configuration, meta.base_index))
+            node.post_event(SnapshotReady(meta.configuration, meta.base_index))
             self._world.probe.log("info", "saved snapshot", snapshot_index=meta.index)
             self._world.probe.log(
                 "info", "compacted Raft logs", compact_index=meta.base_index, applied_index=meta.index
@@ -381,7 +381,7 @@ class Committer:
         self.meta = loaded.meta or Meta(0, 0, 1, -1, SnapshotMeta(0, 0, ()))
         self._announced = self.meta.base_index
         self._progress.clear()
-        resident = self.machine.store.resident
+        resident = self.machine.store.value_cache
         resident.limit = self._limits.resident_bytes
         reader = ValueReader(self.backend, self._chunks)
         resident.fetch, resident.fetch_all = reader.fetch, reader.fetch_all

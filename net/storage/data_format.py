@@ -17,13 +17,13 @@ def _path(data_dir: str) -> str:
     return posixpath.join(data_dir, "member", "format")
 
 
-def check_directory(disk: Disk, data_dir: str, log_folder: str = "") -> None:
+def check_directory(disk: Disk, data_dir: str, wal_dir: str = "") -> None:
     """Check the format of a data directory and its WAL without modifying either.
 
     A missing or empty directory passes, and so does an etcd data directory.
 
     Args:
-        log_folder: The WAL directory, or "" to skip the WAL check.
+        wal_dir: The WAL directory, or "" to skip the WAL check.
 
     Raises:
         UnsupportedFormat: This build cannot read the directory.
@@ -33,9 +33,9 @@ def check_directory(disk: Disk, data_dir: str, log_folder: str = "") -> None:
         check_format(disk.read(_path(data_dir)), f"the data directory {data_dir}")
     elif disk.exists(posixpath.join(data_dir, "member", "backend")):
         check_format(UNVERSIONED, f"the data directory {data_dir} (it has no file member/format)")
-    for name in disk.list(log_folder) if log_folder and disk.exists(log_folder) else ():
+    for name in disk.list(wal_dir) if wal_dir and disk.exists(wal_dir) else ():
         if name.endswith(".wal"):
-            path = posixpath.join(log_folder, name)
+            path = posixpath.join(wal_dir, name)
             file = disk.open(path)
             try:
                 check_segment_format(path, file.read_at(0, HEADER_BYTES))

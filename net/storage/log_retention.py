@@ -25,13 +25,13 @@ class LogRetention:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         #: A follower may be offered more snapshots while it loads one, but it resumes after the first.
-        self._lent: list[_Lent] = []
+        self._tracked: list[_TrackedView] = []
 
-    def lend(self, member_id: int, index: int, view: BackendView) -> BackendView:
+    def track(self, member_id: int, index: int, view: BackendView) -> BackendView:
         """Track ``view``, a snapshot at ``index``. Closing the returned view marks the transfer's end."""
-        lent = _Lent(member_id, view, index, self._clock)
-        self._lent.append(lent)
-        return lent
+        tracked = _TrackedView(member_id, view, index, self._clock)
+        self._tracked.append(tracked)
+        return tracked
 
     def needed_from(self, state: RaftState, base_index: int) -> int | None:
         """Return the index after which the log must be retained, or None if unneeded or not the leader.
@@ -39,20 +39,20 @@ class LogRetention:
         The log starts after ``base_index``; followers that need older entries will get another snapshot.
         """
         if state.leadership is None:
-            self._lent.clear()
-        elif self._lent:
+            self._tracked.clear()
+        elif self._tracked:
             matched = {peer.node_id: peer.match_index for peer in state.leadership.progress}
             now = self._clock.monotonic()
-            self._lent = [
-                lent
-                for lent in self._lent
-                if lent.until >= now
-                and lent.index >= max(base_index, matched.get(lent.member_id, lent.index + 1))
+            self._tracked = [
+                tracked
+                for tracked in self._tracked
+                if tracked.until >= now
+                and tracked.index >= max(base_index, matched.get(tracked.member_id, tracked.index + 1))
             ]
-        return min((lent.index for lent in self._lent), default=None)
+        return min((tracked.index for tracked in self._tracked), default=None)
 
 
-class _Lent:
+class _TrackedView:
     """A backend view with a deadline for retaining the log after it."""
 
     def __init__(self, member_id: int, view: BackendView, index: int, clock: Clock) -> None:

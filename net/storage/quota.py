@@ -23,7 +23,7 @@ DEFAULT_QUOTA_BYTES: Final = 2 << 30
 #: Estimated cost of a lease in bytes.
 LEASE_COST: Final = 320
 _RECORD_COST: Final = 256  # overhead in addition to key and value
-_TIGHT_BYTES: Final = 512 << 20  # more than can be admitted between two commits
+_NEAR_LIMIT_BYTES: Final = 512 << 20  # more than can be admitted between two commits
 
 
 class _Member(Protocol):
@@ -40,37 +40,43 @@ class Quota:
     Args:
         limit: Quota in bytes. 0 means etcd's default of 2 GiB; a negative value disables the quota.
 
-    ``tight`` is true when the size is close enough to the limit that requests must go through ``refuse``.
+    ``near_limit`` is true when the size is close enough to the limit that requests must go through
+    ``reject_if_full``.
     """
 
     def __init__(self, member: _Member, limit: int) -> None:
         self._member = member
         self.limit = limit or DEFAULT_QUOTA_BYTES
-        self._let_in = 0  # bytes since the last commit
-        self.tight = False
+        self._admitted_bytes = 0  # bytes since the last commit
+        self.near_limit = False
         self.refresh()
 
     def refresh(self) -> None:
         """Update the accounting after a commit or a defragmentation."""
-        self._let_in = 0
-        self.tight = self.limit > 0 and self._member.database_size()[0] + _TIGHT_BYTES > self.limit
+        self._admitted_bytes = 0
+        self.near_limit = self.limit > 0 and self._member.database_size()[0] + _NEAR_LIMIT_BYTES > self.limit
 
-    def refuse(self, cost: int, refused: Callable[[RpcError], None]) -> bool:
-        """Return whether the request exceeds the quota; if so, call ``refused`` once the alarm is raised.
+    def reject_if_full(self, cost: int, on_rejected: Callable[[RpcError], None]) -> bool:
+        """Return whether the request exceeds the quota; if so, call ``on_rejected`` once the alarm is raised.
 
         Requests with zero cost always pass, so that space can be freed.
         """
         member = self._member
-        if not (self.tight and cost) or member.database_size()[0] + self._let_in + cost < self.limit:
-            self._let_in += cost
+        if (
+            not (self.near_limit and cost)
+            or member.database_size()[0] + self._admitted_bytes + cost < self.limit
+        ):
+            self._admitted_bytes += cost
             return False
         if Alarm(member.member_id, rpc.NOSPACE) in member.machine.alarms:
-            refused(rpc_errors.NO_SPACE)
+            on_rejected(rpc_errors.NO_SPACE)
         else:
             alarm = rpc.AlarmRequest(
                 action=rpc.AlarmRequest.ACTIVATE, memberID=member.member_id, alarm=rpc.NOSPACE
             )
-            member.propose(Command.ALARM, alarm.SerializeToString(), lambda _: refused(rpc_errors.NO_SPACE))
+            member.propose(
+                Command.ALARM, alarm.SerializeToString(), lambda _: on_rejected(rpc_errors.NO_SPACE)
+            )
         return True
 
 

@@ -16,16 +16,16 @@ from tercet.core.mvcc.chunks import (
     INDEX_BUCKET,
     Chunk,
     ChunkMap,
-    Place,
+    RecordPosition,
     chunk_key,
-    cut_chunks,
     data_in,
     decode_index,
     encode_data,
     encode_index,
     find_all,
     missing_value,
-    place_of,
+    position_of,
+    split_into_chunks,
 )
 from tercet.core.mvcc.record import Record
 from tercet.core.mvcc.store import Store
@@ -55,8 +55,8 @@ class ValueReader:
 
     def fetch_all(self, records: Sequence[Record]) -> list[bytes]:
         """See ``core.mvcc.value_cache.FetchAll``."""
-        asked = [record.mod_revision << 32 | record.sub for record in records]
-        places = sorted(asked)
+        requested = [record.mod_revision << 32 | record.sub for record in records]
+        places = sorted(requested)
         found: list[bytes] = []
         begin = 0
         while begin < len(places):
@@ -66,10 +66,10 @@ class ValueReader:
                 raise missing_value(*_parts(places[begin]))
             find_all(row, places[begin:end], found)
             begin = end
-        if places == asked:
+        if places == requested:
             return found
         by_place = dict(zip(places, found, strict=True))
-        return [by_place[place] for place in asked]
+        return [by_place[place] for place in requested]
 
 
 class ChunkCommit:
@@ -80,28 +80,28 @@ class ChunkCommit:
 
     def __init__(self, backend: Backend, chunks: ChunkMap, store: Store) -> None:
         self._chunks = chunks
-        self._added: list[tuple[Place, int]] = []
+        self._added: list[tuple[RecordPosition, int]] = []
         self.records, dropped = store.take_fresh()
-        news = place_of(self.records[0]) if self.records else None
-        late: dict[Place, None] = {}  # dropped before they were written
+        first_new = position_of(self.records[0]) if self.records else None
+        late: dict[RecordPosition, None] = {}  # dropped before they were written
         for record in dropped:
-            place = place_of(record)
-            if news is not None and place >= news:
+            place = position_of(record)
+            if first_new is not None and place >= first_new:
                 late[place] = None
             else:
                 chunks.drop(place)
         if late:
-            self.records = [record for record in self.records if place_of(record) not in late]
-        self._replaced: list[tuple[list[Place], int]] = []
+            self.records = [record for record in self.records if position_of(record) not in late]
+        self._replaced: list[tuple[list[RecordPosition], int]] = []
         self._rows: list[Change] = []
         for run in chunks.take_stale(_REWRITES):
-            self._rewrite(run, list(_wanted_of(run, backend, chunks, store)))
+            self._rewrite(run, list(_live_records(run, backend, chunks, store)))
         self._rows += chunks.take_gone([run for run, _ in self._replaced])
 
     def rows(self) -> Iterator[Change]:
         """Yield the backend changes. Called once, from the commit thread."""
-        for chunk in cut_chunks(self.records):
-            place = place_of(chunk[0])
+        for chunk in split_into_chunks(self.records):
+            place = position_of(chunk[0])
             self._added.append((place, len(chunk)))
             yield from _rows_of(place, chunk)
         yield from self._rows
@@ -113,7 +113,7 @@ class ChunkCommit:
         for place, count in self._added:
             self._chunks.add(place, count)
 
-    def _rewrite(self, run: list[Place], records: Chunk) -> None:
+    def _rewrite(self, run: list[RecordPosition], records: Chunk) -> None:
         """Replace a run of chunks with one chunk of its live records."""
         for place in run[1:] if records else run:
             key = chunk_key(place)
@@ -123,12 +123,14 @@ class ChunkCommit:
         self._replaced.append((run, len(records)))
 
 
-def _rows_of(place: Place, chunk: Chunk) -> tuple[Change, Change]:
+def _rows_of(place: RecordPosition, chunk: Chunk) -> tuple[Change, Change]:
     key = chunk_key(place)
     return (INDEX_BUCKET, key, encode_index(chunk)), (DATA_BUCKET, key, encode_data(chunk))
 
 
-def _wanted_of(run: Iterable[Place], backend: Backend, chunks: ChunkMap, store: Store) -> Iterator[Record]:
+def _live_records(
+    run: Iterable[RecordPosition], backend: Backend, chunks: ChunkMap, store: Store
+) -> Iterator[Record]:
     """Yield the live records of a run of chunks, with their values."""
     for place in run:
         if not chunks.wanted(place):
@@ -138,12 +140,12 @@ def _wanted_of(run: Iterable[Place], backend: Backend, chunks: ChunkMap, store: 
         if index is None or data is None:
             raise missing_value(*_parts(place))
         wanted = [r for r in decode_index(index) if store.holds(r.key, r.mod_revision, r.sub)]
-        forms: list[bytes] = []
+        encoded: list[bytes] = []
         if wanted:
-            find_all(data, [place_of(record) for record in wanted], forms)
-        for record, form in zip(wanted, forms, strict=True):
+            find_all(data, [position_of(record) for record in wanted], encoded)
+        for record, form in zip(wanted, encoded, strict=True):
             yield msgspec.structs.replace(record, data=form)
 
 
-def _parts(place: Place) -> tuple[int, int]:
+def _parts(place: RecordPosition) -> tuple[int, int]:
     return place >> 32, place & 0xFFFFFFFF

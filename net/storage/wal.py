@@ -34,7 +34,7 @@ from tercet.core.wal import (
     segment_name,
 )
 
-from ..config import wal_folder
+from ..config import default_wal_dir
 from ..world import DiskFile, DiskLock, World
 
 __all__ = ["DirectoryLocked", "Recovered", "Storage", "StorageFailed", "failure"]
@@ -78,10 +78,12 @@ class Recovered(msgspec.Struct, frozen=True):
 class Storage:
     """One member's open WAL. It is used by a single task; appends must not overlap."""
 
-    def __init__(self, world: World, folder: str, lock: DiskLock, identity: Identity, capacity: int) -> None:
+    def __init__(
+        self, world: World, directory: str, lock: DiskLock, identity: Identity, capacity: int
+    ) -> None:
         """Internal; use ``Storage.open``."""
         self._world = world
-        self._folder = folder
+        self._directory = directory
         self._lock = lock
         self._identity = identity
         self._capacity = capacity
@@ -105,7 +107,7 @@ class Storage:
         data_dir: str,
         identity: Identity,
         *,
-        folder: str = "",
+        directory: str = "",
         segment_bytes: int = SEGMENT_BYTES,
     ) -> tuple[Storage, Recovered]:
         """Open or create the WAL, recover it, and remove a torn tail.
@@ -114,7 +116,7 @@ class Storage:
             world: The member's host environment.
             data_dir: Created with mode 0700 if missing.
             identity: The expected cluster and member IDs.
-            folder: The WAL directory, or "" for the default inside ``data_dir``.
+            directory: The WAL directory, or "" for the default inside ``data_dir``.
             segment_bytes: Capacity of new segments, at least 4096.
 
         Raises:
@@ -127,13 +129,13 @@ class Storage:
         """
         if segment_bytes < 4096:
             raise ValueError(f"need segment_bytes >= 4096, got {segment_bytes}")
-        folder = folder or wal_folder(data_dir)
+        directory = directory or default_wal_dir(data_dir)
         disk = world.disk
         try:
-            for path in (posixpath.join(data_dir, "member"), folder):
+            for path in (posixpath.join(data_dir, "member"), directory):
                 if not disk.exists(path):
-                    _make_folder(world, path)
-            lock = disk.lock(posixpath.join(folder, "lock"))
+                    _make_directory(world, path)
+            lock = disk.lock(posixpath.join(directory, "lock"))
         except BlockingIOError as problem:
             error = DirectoryLocked(f"the data directory {data_dir} is in use by another process")
             for note in getattr(problem, "__notes__", ()):  # identifies the lock holder
@@ -141,15 +143,15 @@ class Storage:
             raise error from None
         except OSError as problem:
             raise failure("open", data_dir, problem) from problem
-        storage = cls(world, folder, lock, identity, segment_bytes)
+        storage = cls(world, directory, lock, identity, segment_bytes)
         try:
             # The previous process may have been killed before it synced these directories.
-            for path in (data_dir or ".", posixpath.join(data_dir, "member"), folder):
+            for path in (data_dir or ".", posixpath.join(data_dir, "member"), directory):
                 disk.sync_dir(path)
             return storage, await storage._recover()
         except OSError as problem:
             storage.close()
-            raise failure("recover", folder, problem) from problem
+            raise failure("recover", directory, problem) from problem
         except BaseException:
             storage.close()
             raise
@@ -220,7 +222,9 @@ class Storage:
                 path, _ = segments.pop(0)
                 await disk.offload(partial(disk.remove, path))
                 self._world.probe.point("wal.release.removed")
-                await disk.offload(partial(disk.sync_dir, self._folder))  # one by one: a crash leaves no gap
+                await disk.offload(
+                    partial(disk.sync_dir, self._directory)
+                )  # one by one: a crash leaves no gap
                 self._world.probe.log("info", "released a WAL segment", path=path)
         except OSError as problem:
             raise self._fail(problem) from problem
@@ -270,7 +274,7 @@ class Storage:
         probe.point("wal.append.after")
 
     def _fail(self, problem: OSError) -> StorageFailed:
-        self._failure = failure("append", self._folder, problem)
+        self._failure = failure("append", self._directory, problem)
         return self._failure
 
     def _encode(
@@ -317,7 +321,7 @@ class Storage:
             self._world.probe.point("wal.rotate.written")
             await disk.offload(partial(disk.rename, path + ".tmp", path))
             self._world.probe.point("wal.rotate.renamed")
-            await disk.offload(partial(disk.sync_dir, self._folder))
+            await disk.offload(partial(disk.sync_dir, self._directory))
         except BaseException:
             file.close()
             raise
@@ -331,17 +335,17 @@ class Storage:
         self._world.probe.log("info", "created a WAL segment", path=path, bytes=header.capacity)
 
     def _path(self, header: SegmentHeader) -> str:
-        return posixpath.join(self._folder, segment_name(header))
+        return posixpath.join(self._directory, segment_name(header))
 
     async def _recover(self) -> Recovered:
         """Read all segments, remove a torn tail, and prepare the log for appending."""
         disk = self._world.disk
         names = []
-        for name in disk.list(self._folder):
+        for name in disk.list(self._directory):
             if name.endswith(".wal"):
                 names.append(name)
             elif name.endswith(".tmp"):  # an incomplete segment without records
-                disk.remove(posixpath.join(self._folder, name))
+                disk.remove(posixpath.join(self._directory, name))
         if not names:
             await self._rotate(0)
             return Recovered(HardState(), (), fresh=True, torn_bytes=0)
@@ -354,7 +358,7 @@ class Storage:
         await self._resume(tail)
         self._next_index = recovery.next_index
         self._hard_state = recovery.hard_state
-        paths = (posixpath.join(self._folder, name) for name in names)
+        paths = (posixpath.join(self._directory, name) for name in names)
         self._segments = list(zip(paths, recovery.highest, strict=True))
         self._highest = recovery.highest[-1]
         torn_bytes = 0 if tail.torn is None else tail.torn.end - tail.torn.offset
@@ -362,7 +366,7 @@ class Storage:
         return Recovered(recovery.hard_state, entries, False, torn_bytes, recovery.base, recovery.next_index)
 
     def _read(self, name: str) -> bytes:
-        file = self._world.disk.open(posixpath.join(self._folder, name))
+        file = self._world.disk.open(posixpath.join(self._directory, name))
         try:
             return file.read_at(0, file.size())
         finally:
@@ -375,7 +379,7 @@ class Storage:
         act on it, so it must be made durable first. It is rewritten before the fsync because the kernel marks
         pages clean after a failed fsync.
         """
-        path = posixpath.join(self._folder, tail.name)
+        path = posixpath.join(self._directory, tail.name)
         self._file = self._world.disk.open(path)
         self._header, self._position = tail.header, tail.position
         self._zeroed_to = tail.position.offset
@@ -384,9 +388,9 @@ class Storage:
         if tail.torn is None:
             await self._file.sync()
         else:
-            await self._cut(self._file, path, tail.torn)
+            await self._truncate_torn(self._file, path, tail.torn)
 
-    async def _cut(self, file: DiskFile, path: str, torn: Torn) -> None:
+    async def _truncate_torn(self, file: DiskFile, path: str, torn: Torn) -> None:
         size = torn.end - torn.offset
         self._world.probe.log(
             "warn", "truncated a torn record from the WAL; it was never acknowledged",
@@ -401,15 +405,15 @@ class Storage:
             raise
 
 
-def _make_folder(world: World, folder: str) -> None:
+def _make_directory(world: World, directory: str) -> None:
     """Create a directory and its missing parents durably."""
     disk = world.disk
     missing: list[str] = []
-    path = folder
+    path = directory
     while path and not disk.exists(path):
         missing.append(path)
         path = posixpath.dirname(path)
-    disk.make_dirs(folder)
+    disk.make_dirs(directory)
     for made in reversed(missing):
         disk.sync_dir(posixpath.dirname(made) or ".")
 

@@ -41,14 +41,14 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 
 from ..node.interfaces import COMMAND_HEADER
 from ..world import World
-from .trace_writer import observed
+from .trace_writer import with_step_hook
 
-__all__ = ["FlightRecorder", "is_beat"]
+__all__ = ["FlightRecorder", "is_heartbeat"]
 
 STEPS_MAX: Final = 3000
 #: Maximum number of log entries in the recorded steps; each is at most a few hundred bytes.
 ENTRIES_MAX: Final = 20_000
-BEATS_MAX: Final = 60
+HEARTBEATS_MAX: Final = 60
 #: Number of steps and entries recorded per ``PERIOD_TICKS``.
 BUDGET: Final = 100
 PERIOD_TICKS: Final = 5
@@ -56,8 +56,8 @@ DATA_BYTES_MAX: Final = 200
 SHOWN_BYTES: Final = 32
 _LAST_ENTRIES: Final = 8
 #: Events recorded even without effects: a received message or a completed fsync.
-_TELL_ANYWAY: Final = (Receive, Persisted)
-_BEATS: Final = frozenset((HeartbeatRequest, HeartbeatReply))
+_ALWAYS_RECORDED: Final = (Receive, Persisted)
+_HEARTBEATS: Final = frozenset((HeartbeatRequest, HeartbeatReply))
 _CARRIERS: Final = frozenset((AppendRequest, ProposeRequest))  # message types that carry entries
 
 
@@ -66,80 +66,82 @@ class FlightRecorder:
 
     def __init__(self, world: World) -> None:
         self._clock = world.clock
-        self.world = replace(world, probe=observed(world.probe, self._step))
+        self.world = replace(world, probe=with_step_hook(world.probe, self._step))
         #: Number of steps recorded so far, excluding heartbeats.
         self.count = 0
-        self._story: deque[tuple[int, Step]] = deque()  # (cost, step)
-        self._beats: deque[tuple[int, int, Event, Effects]] = deque(maxlen=BEATS_MAX)
+        self._recorded: deque[tuple[int, Step]] = deque()  # (cost, step)
+        self._heartbeats: deque[tuple[int, int, Event, Effects]] = deque(maxlen=HEARTBEATS_MAX)
         self._cost = 0
-        self._left = BUDGET
+        self._budget_left = BUDGET
         self._ticks = 0
         self._gap = True
         self._before: RaftState | None = None
 
     def steps(self) -> list[Step]:
         """Return the recorded steps, oldest first."""
-        beats = (Step(node, 1, time_ns, event, effects, b"") for time_ns, node, event, effects in self._beats)
-        return sorted([*(step for _, step in self._story), *beats], key=lambda step: step.time_ns)
+        beats = (
+            Step(node, 1, time_ns, event, effects, b"") for time_ns, node, event, effects in self._heartbeats
+        )
+        return sorted([*(step for _, step in self._recorded), *beats], key=lambda step: step.time_ns)
 
     def _step(self, event: Any, effects: Any, state: Any) -> None:
-        busy = self._left <= 0 and effects.soft_state is None and type(event) is not Tick
+        busy = self._budget_left <= 0 and effects.soft_state is None and type(event) is not Tick
         if busy or event is None:
             self._gap = True
         else:
             if type(event) is Tick:
                 self._ticks += 1
                 if self._ticks % PERIOD_TICKS == 0:
-                    self._left = BUDGET
+                    self._budget_left = BUDGET
                     self._end_gap(self._before or state)
-            if effects is not NO_EFFECTS or type(event) in _TELL_ANYWAY:
-                self._look(event, effects, state)
+            if effects is not NO_EFFECTS or type(event) in _ALWAYS_RECORDED:
+                self._maybe_record(event, effects, state)
         self._before = state
 
-    def _look(self, event: Event, effects: Effects, state: RaftState) -> None:
+    def _maybe_record(self, event: Event, effects: Effects, state: RaftState) -> None:
         """Record a step if the budget allows it."""
-        if is_beat(event, effects):
-            self._beats.append((int(self._clock.wall() * 1e9), state.config.node_id, event, effects))
+        if is_heartbeat(event, effects):
+            self._heartbeats.append((int(self._clock.wall() * 1e9), state.config.node_id, event, effects))
             return
         cost = 1 + len(effects.entries)
-        if cost > self._left and (effects.soft_state is None or cost > BUDGET):
-            self._gap, self._left = True, 0
+        if cost > self._budget_left and (effects.soft_state is None or cost > BUDGET):
+            self._gap, self._budget_left = True, 0
             return
-        self._left -= cost
+        self._budget_left -= cost
         self._end_gap(self._before or state)
-        self._keep(self._made(event, effects, state, self.count + 1), cost)
+        self._record(self._make_step(event, effects, state, self.count + 1), cost)
 
     def _end_gap(self, state: RaftState) -> None:
         """Record a state summary if steps were skipped."""
         if self._gap:
             self._gap = False
-            self._keep(self._made(Tick(), _truth(state), state, 0), _LAST_ENTRIES)
+            self._record(self._make_step(Tick(), _summary(state), state, 0), _LAST_ENTRIES)
 
-    def _made(self, event: Event, effects: Effects, state: RaftState, sequence: int) -> Step:
+    def _make_step(self, event: Event, effects: Effects, state: RaftState, sequence: int) -> Step:
         time_ns = int(self._clock.wall() * 1e9)
         return Step(state.config.node_id, sequence, time_ns, _short_event(event), _short(effects), b"")
 
-    def _keep(self, step: Step, cost: int) -> None:
+    def _record(self, step: Step, cost: int) -> None:
         self.count += 1
-        self._story.append((cost, step))
+        self._recorded.append((cost, step))
         self._cost += cost
-        while len(self._story) > STEPS_MAX or self._cost > ENTRIES_MAX:
-            self._cost -= self._story.popleft()[0]
+        while len(self._recorded) > STEPS_MAX or self._cost > ENTRIES_MAX:
+            self._cost -= self._recorded.popleft()[0]
 
 
-def is_beat(event: Event, effects: Effects) -> bool:
+def is_heartbeat(event: Event, effects: Effects) -> bool:
     """Return whether the step involves nothing but ticks and heartbeats."""
     if type(event) is Receive:
-        if type(event.message) not in _BEATS:
+        if type(event.message) not in _HEARTBEATS:
             return False
     elif type(event) is not Tick:
         return False
     if effects is NO_EFFECTS:
         return True
-    return _BEATS.issuperset(map(type, effects.send)) and effects == Effects(send=effects.send)
+    return _HEARTBEATS.issuperset(map(type, effects.send)) and effects == Effects(send=effects.send)
 
 
-def _truth(state: RaftState) -> Effects:
+def _summary(state: RaftState) -> Effects:
     """Summarize a state as the effects that would have produced it."""
     log = state.log
     base = max(log.base_index, log.last_index - _LAST_ENTRIES)

@@ -16,7 +16,7 @@ from hdrh.histogram import HdrHistogram
 __all__ = ["PERCENTILES", "Latencies", "latency_log", "merged"]
 
 PERCENTILES: Final = (50.0, 90.0, 99.0, 99.9, 99.99)
-_MOST: Final = 60_000_000
+_MAX_MICROSECONDS: Final = 60_000_000
 _MICROSECONDS: Final = 1e6
 
 
@@ -24,14 +24,14 @@ class Latencies:
     """A latency histogram. All times are in seconds; statistics are 0.0 while it is empty."""
 
     def __init__(self) -> None:
-        self._histogram = HdrHistogram(1, _MOST, 3)
+        self._histogram = HdrHistogram(1, _MAX_MICROSECONDS, 3)
 
     def __len__(self) -> int:
         return int(self._histogram.total_count)
 
     def record(self, seconds: float) -> None:
         """Record one latency."""
-        self._histogram.record_value(min(max(1, round(seconds * _MICROSECONDS)), _MOST))
+        self._histogram.record_value(min(max(1, round(seconds * _MICROSECONDS)), _MAX_MICROSECONDS))
 
     def at(self, percentile: float) -> float:
         """Return the latency at a percentile (0 to 100)."""

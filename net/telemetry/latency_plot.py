@@ -13,7 +13,7 @@ __all__ = ["latency_plot"]
 _WIDTH, _HEIGHT = 720, 380
 _LEFT, _TOP, _RIGHT, _BOTTOM = 64, 44, 160, 40
 _NINES = 4  # the last percentile is 99.99
-_COLOURS = ("#2563eb", "#d97706", "#059669", "#dc2626", "#7c3aed", "#0891b2")
+_COLORS = ("#2563eb", "#d97706", "#059669", "#dc2626", "#7c3aed", "#0891b2")
 _STYLE = (
     "text{font:12px system-ui,sans-serif;fill:#334155}.grid{stroke:#94a3b8;stroke-opacity:.35}"
     "@media(prefers-color-scheme:dark){text{fill:#cbd5e1}}"
@@ -27,10 +27,10 @@ def latency_plot(by_name: Mapping[str, Latencies], title: str = "Latency by perc
     low, high = math.floor(math.log10(min(values))), math.ceil(math.log10(max(values)))
     high = max(high, low + 1)
 
-    def across(nines: float) -> float:
+    def x_of(nines: float) -> float:
         return _LEFT + nines / _NINES * (_WIDTH - _LEFT - _RIGHT)
 
-    def up(milliseconds: float) -> float:
+    def y_of(milliseconds: float) -> float:
         share = (math.log10(milliseconds) - low) / (high - low)
         return _HEIGHT - _BOTTOM - share * (_HEIGHT - _TOP - _BOTTOM)
 
@@ -40,18 +40,18 @@ def latency_plot(by_name: Mapping[str, Latencies], title: str = "Latency by perc
         f'<text x="{_LEFT}" y="22" style="font-weight:600">{escape(title)}</text>',
     ]
     for exponent in range(low, high + 1):
-        y, label = up(10.0**exponent), f"{10.0**exponent:g} ms"
-        parts.append(f'<line class="grid" x1="{_LEFT}" y1="{y:.1f}" x2="{across(_NINES):.1f}" y2="{y:.1f}"/>')
+        y, label = y_of(10.0**exponent), f"{10.0**exponent:g} ms"
+        parts.append(f'<line class="grid" x1="{_LEFT}" y1="{y:.1f}" x2="{x_of(_NINES):.1f}" y2="{y:.1f}"/>')
         parts.append(f'<text x="{_LEFT - 6}" y="{y + 4:.1f}" text-anchor="end">{label}</text>')
     for nines, label in enumerate(("fastest", "90 %", "99 %", "99.9 %", "99.99 %")):
-        x = across(nines)
+        x = x_of(nines)
         parts.append(f'<line class="grid" x1="{x:.1f}" y1="{_TOP}" x2="{x:.1f}" y2="{_HEIGHT - _BOTTOM}"/>')
         parts.append(f'<text x="{x:.1f}" y="{_HEIGHT - 18}" text-anchor="middle">{label}</text>')
     for number, (name, one) in enumerate(shown.items()):
         steps = [step / 20 for step in range(_NINES * 20 + 1)]
-        points = " ".join(f"{across(s):.1f},{up(one.at(100 - 100 / 10**s) * 1000):.1f}" for s in steps)
-        colour = _COLOURS[number % len(_COLOURS)]
+        points = " ".join(f"{x_of(s):.1f},{y_of(one.at(100 - 100 / 10**s) * 1000):.1f}" for s in steps)
+        color = _COLORS[number % len(_COLORS)]
         y = _TOP + 14 + 18 * number
-        parts.append(f'<polyline points="{points}" fill="none" stroke="{colour}" stroke-width="2"/>')
-        parts.append(f'<text x="{_WIDTH - _RIGHT + 14}" y="{y}" style="fill:{colour}">{escape(name)}</text>')
+        parts.append(f'<polyline points="{points}" fill="none" stroke="{color}" stroke-width="2"/>')
+        parts.append(f'<text x="{_WIDTH - _RIGHT + 14}" y="{y}" style="fill:{color}">{escape(name)}</text>')
     return "\n".join([*parts, "</svg>\n"])

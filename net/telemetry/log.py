@@ -16,7 +16,7 @@ __all__ = ["LEVELS", "JsonLog"]
 
 #: Severity by level name, as in etcd's ``--log-level``. Tercet never logs at panic level.
 LEVELS = {"debug": 0, "info": 1, "warn": 2, "error": 3, "dpanic": 4, "panic": 5, "fatal": 6}
-_OWN = ("level", "ts", "caller", "msg")
+_RESERVED_FIELDS = ("level", "ts", "caller", "msg")
 
 
 class JsonLog:
@@ -66,7 +66,7 @@ class JsonLog:
         if not self.enabled(level):
             return
         time = _timestamp(self._wall())
-        readable = {f"{k}_" if k in _OWN else k: _readable(v) for k, v in fields.items()}
+        readable = {f"{k}_" if k in _RESERVED_FIELDS else k: _readable(v) for k, v in fields.items()}
         if self._console:
             rest = f"\t{msgspec.json.encode(readable).decode()}" if readable else ""
             place = f"\t{caller}" if caller else ""

@@ -68,7 +68,7 @@ class RotatingFile:
         """Append ``data``, rotating first if it would exceed the size limit."""
         if self._size and self._size + len(data) > self._limit:
             with contextlib.suppress(OSError):
-                self._put_aside()
+                self._rotate()
         with contextlib.suppress(OSError):
             self._size += os.write(self._descriptor, data)
 
@@ -85,7 +85,7 @@ class RotatingFile:
         self._descriptor = os.open(self._path, flags, 0o600)
         self._size = os.fstat(self._descriptor).st_size
 
-    def _put_aside(self) -> None:
+    def _rotate(self) -> None:
         now = self._now()
         shown = now.astimezone() if self._rotation.localtime else now.astimezone(UTC)
         stem, extension = os.path.splitext(self._path)
@@ -96,20 +96,20 @@ class RotatingFile:
         os.close(old)
         if self._rotation.compress:
             _compress(aside)
-        self._tidy(now)
+        self._prune_backups(now)
 
-    def _tidy(self, now: datetime) -> None:
+    def _prune_backups(self, now: datetime) -> None:
         """Delete backups that exceed the age or count limit."""
-        folder, name = os.path.split(self._path)
+        directory, name = os.path.split(self._path)
         stem, extension = os.path.splitext(name)
         shape = re.compile(re.escape(f"{stem}-") + _STAMP.pattern + re.escape(extension) + r"(\.gz)?")
-        aside = sorted((one for one in os.listdir(folder or ".") if shape.fullmatch(one)), reverse=True)
+        aside = sorted((one for one in os.listdir(directory or ".") if shape.fullmatch(one)), reverse=True)
         rotation = self._rotation
         oldest = (now - timedelta(days=rotation.maxage)).timestamp()
-        for place, one in enumerate(aside):
-            path = os.path.join(folder, one)
+        for position, one in enumerate(aside):
+            path = os.path.join(directory, one)
             too_old = rotation.maxage and os.stat(path).st_mtime < oldest
-            if too_old or (rotation.maxbackups and place >= rotation.maxbackups):
+            if too_old or (rotation.maxbackups and position >= rotation.maxbackups):
                 os.unlink(path)
 
 

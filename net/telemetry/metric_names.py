@@ -178,7 +178,7 @@ DEFINITIONS: Mapping[str, Definition] = {
 }
 
 #: Metrics that are meaningless without labels.
-_LABELLED = (
+_LABELED = (
     "etcd_server_id", "etcd_server_version", "etcd_server_go_version", "etcd_server_client_requests_total",
     "etcd_server_learner_promote_failures", "etcd_server_healthcheck", "etcd_server_healthchecks_total",
     "etcd_debugging_store_reads_total", "etcd_debugging_store_writes_total",
@@ -189,5 +189,5 @@ ALWAYS: frozenset[str] = frozenset(
     name
     for name in DEFINITIONS
     if name.startswith(("etcd_server_", "etcd_disk_", "etcd_mvcc_", "etcd_snap_", "etcd_debugging_"))
-    and name not in _LABELLED
+    and name not in _LABELED
 )

@@ -17,7 +17,7 @@ from tercet.core.trace import Header, TraceEncoder
 
 from ..world import Probe, World
 
-__all__ = ["TraceWriter", "observed"]
+__all__ = ["TraceWriter", "with_step_hook"]
 
 _FLUSH_BYTES = 256 << 10
 _FLUSH_NS = 5_000_000
@@ -48,7 +48,7 @@ class _TracedProbe:
         return getattr(self._inner, name)  # extra attributes of real or simulated probes
 
 
-def observed(probe: Probe, step: Callable[[object, object, object], None]) -> Probe:
+def with_step_hook(probe: Probe, step: Callable[[object, object, object], None]) -> Probe:
     """Return a probe that calls ``step`` for every step of the core, after any existing hook."""
     return _TracedProbe(probe, step)
 
@@ -75,14 +75,14 @@ class TraceWriter:
             while disk.exists(f"{path}.{number}"):
                 number += 1
             disk.rename(path, f"{path}.{number}")
-        self.world = replace(world, probe=observed(world.probe, self._step))
+        self.world = replace(world, probe=with_step_hook(world.probe, self._step))
         self._probe = world.probe
         self._clock = world.clock
         self._path = path
         self._file = disk.open(path, create=True)
         self._encoder = TraceEncoder()
         self._parts = [self._encoder.begin(header)]
-        self._waiting = 0
+        self._buffered_bytes = 0
         self._flushed_ns = 0
         self._offset = 0
         self._ended = False
@@ -95,9 +95,9 @@ class TraceWriter:
         time_ns = int(self._clock.wall() * 1e9)
         data = self._encoder.record(time_ns, event, effects, state)  # type: ignore[arg-type]
         self._parts.append(data)
-        self._waiting += len(data)
+        self._buffered_bytes += len(data)
         quiet = not 0 <= time_ns - self._flushed_ns < _FLUSH_NS
-        if quiet or self._waiting > _FLUSH_BYTES or type(event) is Tick:
+        if quiet or self._buffered_bytes > _FLUSH_BYTES or type(event) is Tick:
             self._flushed_ns = time_ns
             self.flush()
 
@@ -105,7 +105,7 @@ class TraceWriter:
         """Write the buffered records without syncing."""
         data = b"".join(self._parts)
         self._parts.clear()
-        self._waiting = 0
+        self._buffered_bytes = 0
         try:
             self._file.write_at(self._offset, data)
         except OSError as problem:

@@ -22,8 +22,8 @@ _USAGES: Final = (
     "digital_signature", "key_encipherment", "key_cert_sign", "crl_sign", "content_commitment",
     "data_encipherment", "key_agreement", "encipher_only", "decipher_only",
 )  # fmt: skip
-_SERVES: Final = _USAGES[:2]
-_SIGNS: Final = _USAGES[2:4]
+_LEAF_USAGES: Final = _USAGES[:2]
+_CA_USAGES: Final = _USAGES[2:4]
 
 
 class Pair(NamedTuple):
@@ -51,7 +51,7 @@ class Authority:
         """Create a CA that is valid from ``now`` (Unix seconds)."""
         key = ec.generate_private_key(ec.SECP256R1())
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-        builder = _builder(subject, subject, key, now, days, _SIGNS)
+        builder = _builder(subject, subject, key, now, days, _CA_USAGES)
         return cls(_signed(builder, key, key))
 
     def sign(self, name: str, hosts: Sequence[str], now: float, days: int) -> Pair:
@@ -60,7 +60,7 @@ class Authority:
         """
         key = ec.generate_private_key(ec.SECP256R1())
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-        builder = _builder(subject, self._certificate.subject, key, now, days, _SERVES)
+        builder = _builder(subject, self._certificate.subject, key, now, days, _LEAF_USAGES)
         identifier = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
         builder = builder.add_extension(identifier, critical=False)
         return _signed(_with_hosts(builder, hosts), key, self._key)
@@ -70,7 +70,7 @@ def self_signed(hosts: Sequence[str], now: float, days: int) -> Pair:
     """Create a self-signed certificate, as etcd does for ``--auto-tls``."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.ORGANIZATION_NAME, "etcd")])
-    return _signed(_with_hosts(_builder(name, name, key, now, days, _SERVES), hosts), key, key)
+    return _signed(_with_hosts(_builder(name, name, key, now, days, _LEAF_USAGES), hosts), key, key)
 
 
 def _builder(
@@ -82,7 +82,7 @@ def _builder(
     usages: Sequence[str],
 ) -> x509.CertificateBuilder:
     begin = datetime.fromtimestamp(int(now), UTC)
-    signs = usages is _SIGNS
+    is_ca = usages is _CA_USAGES
     builder = (
         x509.CertificateBuilder()
         .subject_name(subject)
@@ -91,11 +91,11 @@ def _builder(
         .serial_number(x509.random_serial_number())
         .not_valid_before(begin)
         .not_valid_after(begin + timedelta(days=days))
-        .add_extension(x509.BasicConstraints(ca=signs, path_length=None), critical=True)
+        .add_extension(x509.BasicConstraints(ca=is_ca, path_length=None), critical=True)
         .add_extension(x509.KeyUsage(**{one: one in usages for one in _USAGES}), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )
-    if signs:
+    if is_ca:
         return builder
     purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     return builder.add_extension(x509.ExtendedKeyUsage(purposes), critical=False)

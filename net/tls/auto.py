@@ -15,8 +15,10 @@ from .settings import TlsError, TlsSettings
 __all__ = ["with_certificate"]
 
 
-def with_certificate(world: World, settings: TlsSettings, folder: str, hosts: Sequence[str]) -> TlsSettings:
-    """Return the settings; if they enable auto TLS, with a certificate for ``hosts`` stored in ``folder``.
+def with_certificate(
+    world: World, settings: TlsSettings, directory: str, hosts: Sequence[str]
+) -> TlsSettings:
+    """Return the settings; if they enable auto TLS, with a certificate for ``hosts`` stored in ``directory``.
 
     Raises ``TlsError`` if the validity is less than 1 year, and propagates disk errors.
     """
@@ -29,9 +31,9 @@ def with_certificate(world: World, settings: TlsSettings, folder: str, hosts: Se
         return settings._replace(auto=False)
     if settings.self_signed_years < 1:
         raise TlsError("selfSignedCertValidity is invalid,it should be greater than 0")
-    certificate_path, key_path = posixpath.join(folder, "cert.pem"), posixpath.join(folder, "key.pem")
+    certificate_path, key_path = posixpath.join(directory, "cert.pem"), posixpath.join(directory, "key.pem")
     if not (world.disk.exists(certificate_path) and world.disk.exists(key_path)):
-        world.disk.make_dirs(folder)
+        world.disk.make_dirs(directory)
         from .authority import self_signed  # lazy: slow to import
 
         certificate, key = self_signed(hosts, world.clock.wall(), 365 * settings.self_signed_years)

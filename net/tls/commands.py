@@ -22,25 +22,25 @@ _LOCAL: Final = ("localhost", "127.0.0.1")
 _NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@-]*")
 
 
-def _write(folder: Path, stem: str, pair: Pair) -> None:
+def _write(directory: Path, stem: str, pair: Pair) -> None:
     """Write a certificate and its key, each atomically. Only the owner can read the key."""
     for name, data, mode in ((f"{stem}.key", pair.key, 0o600), (f"{stem}.crt", pair.certificate, 0o644)):
-        fresh = folder / f".{name}.new"
+        fresh = directory / f".{name}.new"
         fresh.unlink(missing_ok=True)
         with open(os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
             file.write(data)
-        fresh.replace(folder / name)
+        fresh.replace(directory / name)
 
 
-def _authority(folder: Path) -> Authority:
+def _authority(directory: Path) -> Authority:
     """Load the directory's CA, or create one if there is none."""
-    certificate, key = folder / "ca.crt", folder / "ca.key"
+    certificate, key = directory / "ca.crt", directory / "ca.key"
     if certificate.exists() and key.exists():
         return Authority(Pair(certificate.read_bytes(), key.read_bytes()))
     if certificate.exists():
         raise ValueError(f"{key} is missing: the CA key is required to sign more certificates")
     made = Authority.create("tercet", time.time(), AUTHORITY_DAYS)
-    _write(folder, "ca", made.pair)
+    _write(directory, "ca", made.pair)
     return made
 
 
@@ -59,26 +59,26 @@ def _member(text: str) -> tuple[str, tuple[str, ...]]:
     return _name(name), tuple(dict.fromkeys((*found, *_LOCAL)))
 
 
-def _usage(folder: Path, members: list[str], clients: list[str]) -> str:
+def _usage(directory: Path, members: list[str], clients: list[str]) -> str:
     lines: list[str] = []
     if members:
         name = members[0]
         lines += [
             "",
             f"Start {name} with https:// in all its URLs and:",
-            f"  --cert-file {folder}/{name}.crt --key-file {folder}/{name}.key",
-            f"  --trusted-ca-file {folder}/ca.crt --client-cert-auth",
-            f"  --peer-cert-file {folder}/{name}.crt --peer-key-file {folder}/{name}.key",
-            f"  --peer-trusted-ca-file {folder}/ca.crt --peer-client-cert-auth",
+            f"  --cert-file {directory}/{name}.crt --key-file {directory}/{name}.key",
+            f"  --trusted-ca-file {directory}/ca.crt --client-cert-auth",
+            f"  --peer-cert-file {directory}/{name}.crt --peer-key-file {directory}/{name}.key",
+            f"  --peer-trusted-ca-file {directory}/ca.crt --peer-client-cert-auth",
         ]
     if clients:
         name = clients[0]
         lines += [
             "",
             f"Connect as {name} with:",
-            f"  --cacert {folder}/ca.crt --cert {folder}/{name}.crt --key {folder}/{name}.key",
+            f"  --cacert {directory}/ca.crt --cert {directory}/{name}.crt --key {directory}/{name}.key",
         ]
-    lines += ["", f"Do not copy {folder}/ca.key to the members: it can impersonate any member or client."]
+    lines += ["", f"Do not copy {directory}/ca.key to the members: it can impersonate any member or client."]
     return "\n".join(lines)
 
 

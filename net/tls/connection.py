@@ -2,7 +2,7 @@
 
 ``try_send`` must report immediately how many bytes were sent, but encryption cannot be undone. If the kernel
 accepts only part of a record, its plaintext is not counted as sent. The caller must pass those bytes again;
-``_owed`` holds their count so that they are not encrypted twice.
+``_encrypted_ahead`` holds their count so that they are not encrypted twice.
 
 Errors caused by the peer raise ``OSError`` (``ssl.SSLError`` is a subclass), as on a plain connection.
 """
@@ -23,8 +23,8 @@ from .verify import CertificateRejected
 __all__ = ["TlsConnection", "client_common_name"]
 
 RECEIVE_BYTES: Final = 256 * 1024
-ANSWERS_BYTES_MAX: Final = 1 << 20  # limit on unsent TLS-level replies, such as key updates
-PIECE_BYTES: Final = 64 * 1024  # encrypted and passed to the kernel per step
+REPLY_BYTES_MAX: Final = 1 << 20  # limit on unsent TLS-level replies, such as key updates
+CHUNK_BYTES: Final = 64 * 1024  # encrypted and passed to the kernel per step
 BAD_CERTIFICATE_ALERT: Final = bytes.fromhex("15 0303 0002 02 2a")  # a record: alert, fatal, number 42
 
 
@@ -57,7 +57,7 @@ class TlsConnection(ReceiveLoop):
             self._incoming, self._outgoing, server_side=server_side, server_hostname=server_name
         )
         self._unsent = b""  # ciphertext that the kernel has not accepted yet
-        self._owed = 0  # plaintext bytes already encrypted but not yet reported as sent
+        self._encrypted_ahead = 0  # plaintext bytes already encrypted but not yet reported as sent
         self._sending = False
         self._established = False
         self._closed = False
@@ -114,12 +114,12 @@ class TlsConnection(ReceiveLoop):
             try:
                 accept(self)
             except CertificateRejected:
-                await self._tell_refusal()
+                await self._send_alert()
                 raise
         await self._push()
         self._established = True
 
-    async def _tell_refusal(self) -> None:
+    async def _send_alert(self) -> None:
         """Send a bad_certificate alert instead of the last handshake flight.
 
         Only TLS 1.3 lets the client verify before that flight and lets the server (with OpenSSL) read a
@@ -137,12 +137,12 @@ class TlsConnection(ReceiveLoop):
             raise trio.BusyResourceError("another task is sending on this connection")
         if not self._flush():
             return 0
-        taken, self._owed = self._owed, 0
+        taken, self._encrypted_ahead = self._encrypted_ahead, 0
         view = memoryview(data)
         while taken < len(view):
-            count = self._tls.write(view[taken : taken + PIECE_BYTES])
+            count = self._tls.write(view[taken : taken + CHUNK_BYTES])
             if not self._flush():
-                self._owed = count
+                self._encrypted_ahead = count
                 break
             taken += count
         return taken
@@ -153,12 +153,12 @@ class TlsConnection(ReceiveLoop):
             raise trio.BusyResourceError("another task is sending on this connection")
         await trio.lowlevel.checkpoint()
         view = memoryview(data)
-        taken, self._owed = self._owed, 0
+        taken, self._encrypted_ahead = self._encrypted_ahead, 0
         self._sending = True
         try:
             await self._push()
             while taken < len(view):
-                taken += self._tls.write(view[taken : taken + PIECE_BYTES])
+                taken += self._tls.write(view[taken : taken + CHUNK_BYTES])
                 await self._push()
         finally:
             self._sending = False
@@ -196,7 +196,7 @@ class TlsConnection(ReceiveLoop):
                 return data
             if self._outgoing.pending and not self._sending:
                 self._flush()  # a TLS-level reply
-                if len(self._unsent) > ANSWERS_BYTES_MAX:
+                if len(self._unsent) > REPLY_BYTES_MAX:
                     raise ConnectionResetError(errno.ECONNRESET, "the peer does not read TLS replies")
             self._feed(await self._transport.receive(RECEIVE_BYTES))
             waited = True
@@ -215,7 +215,7 @@ class TlsConnection(ReceiveLoop):
                     raise
                 break
             except ssl.SSLError as problem:
-                if not _was_cut(problem):
+                if not _is_unexpected_eof(problem):
                     raise
                 if parts:
                     break
@@ -240,7 +240,7 @@ class TlsConnection(ReceiveLoop):
 
     def close_sending(self) -> None:
         self._check()
-        self._say_goodbye()
+        self._send_close_notify()
         self._transport.close_sending()
 
     def close(self) -> None:
@@ -248,10 +248,10 @@ class TlsConnection(ReceiveLoop):
             self._closed = True
             if self._established and not self._sending:
                 with contextlib.suppress(OSError, trio.ClosedResourceError, trio.BusyResourceError):
-                    self._say_goodbye()
+                    self._send_close_notify()
             self._transport.close()
 
-    def _say_goodbye(self) -> None:
+    def _send_close_notify(self) -> None:
         """Send close_notify, which distinguishes a clean close from truncation."""
         with contextlib.suppress(ssl.SSLError):  # do not wait for the peer's close_notify
             self._tls.unwrap()
@@ -263,7 +263,7 @@ class TlsConnection(ReceiveLoop):
             raise trio.ClosedResourceError("this connection was already closed")
 
 
-def _was_cut(problem: ssl.SSLError) -> bool:
+def _is_unexpected_eof(problem: ssl.SSLError) -> bool:
     """Return whether close_notify was missing. Python 3.11.2 (Debian 12) signals this only in ``reason``."""
     return isinstance(problem, ssl.SSLEOFError) or problem.reason == "UNEXPECTED_EOF_WHILE_READING"
 

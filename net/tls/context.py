@@ -40,8 +40,8 @@ def read_file(world: HasDisk, path: str) -> bytes:
         return world.disk.read(path)
     except OSError as problem:
         reason = (problem.strerror or str(problem)).lower()
-        asked = "read" if isinstance(problem, IsADirectoryError) else "open"  # Go's wording
-        raise OSError(problem.errno, f"{asked} {path}: {reason}") from None
+        operation = "read" if isinstance(problem, IsADirectoryError) else "open"  # Go's wording
+        raise OSError(problem.errno, f"{operation} {path}: {reason}") from None
 
 
 class ServerCredentials:

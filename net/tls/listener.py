@@ -53,12 +53,17 @@ class TlsListener:
     """
 
     def __init__(
-        self, world: World, listener: Listener, credentials: ServerCredentials, *, plain_too: bool = False
+        self,
+        world: World,
+        listener: Listener,
+        credentials: ServerCredentials,
+        *,
+        allow_plaintext: bool = False,
     ) -> None:
         self._world = world
         self._listener = listener
         self._credentials = credentials
-        self._plain_too = plain_too
+        self._allow_plaintext = allow_plaintext
 
     @property
     def address(self) -> str:
@@ -66,7 +71,10 @@ class TlsListener:
 
     async def accept(self) -> _Accepted:
         return _Accepted(
-            self._world, await self._listener.accept(), self._credentials, plain_too=self._plain_too
+            self._world,
+            await self._listener.accept(),
+            self._credentials,
+            allow_plaintext=self._allow_plaintext,
         )
 
     def close(self) -> None:
@@ -77,12 +85,12 @@ class _Accepted:
     """An accepted connection that becomes TLS or plaintext at the first ``receive``."""
 
     def __init__(
-        self, world: World, transport: Connection, credentials: ServerCredentials, *, plain_too: bool
+        self, world: World, transport: Connection, credentials: ServerCredentials, *, allow_plaintext: bool
     ) -> None:
         self._world = world
         self._transport = transport
         self._credentials = credentials
-        self._plain_too = plain_too
+        self._allow_plaintext = allow_plaintext
         self._inner: Connection | None = None
         self._early = b""  # plaintext bytes consumed by protocol detection
         self.client_common_name = ""
@@ -95,25 +103,25 @@ class _Accepted:
         return 0 if self._inner is None else self._inner.try_send(data)
 
     async def send_all(self, data: bytes) -> None:
-        inner = self._inner or await self._decide()
+        inner = self._inner or await self._negotiate()
         await inner.send_all(data)
 
     async def receive(self, max_bytes: int) -> bytes:
-        inner = self._inner or await self._decide()
+        inner = self._inner or await self._negotiate()
         if self._early:
             data, self._early = self._early[:max_bytes], self._early[max_bytes:]
             await trio.lowlevel.checkpoint()
             return data
         return await inner.receive(max_bytes)
 
-    async def hear(self, take: Callable[[bytes], bool], *, urgent: bool = False) -> None:
+    async def receive_each(self, on_data: Callable[[bytes], bool], *, urgent: bool = False) -> None:
         try:
-            inner = self._inner or await self._decide()
+            inner = self._inner or await self._negotiate()
         except OSError as problem:
             raise trio.BrokenResourceError(str(problem)) from problem
         early, self._early = self._early, b""
-        if not early or take(early):
-            await inner.hear(take, urgent=urgent)
+        if not early or on_data(early):
+            await inner.receive_each(on_data, urgent=urgent)
 
     @property
     def secure(self) -> bool:
@@ -126,14 +134,14 @@ class _Accepted:
     def close(self) -> None:
         (self._inner or self._transport).close()
 
-    async def _decide(self) -> Connection:
+    async def _negotiate(self) -> Connection:
         """Detect the protocol and perform the handshake. Raises ``OSError`` if the client is rejected."""
         reason = "EOF"
         tls: TlsConnection | None = None
-        with self._world.clock.timeout(HANDSHAKE_SECONDS) as patience:
+        with self._world.clock.timeout(HANDSHAKE_SECONDS) as timeout_scope:
             try:
                 first = await self._transport.receive(FIRST_BYTES)
-                if first and first[0] != _HANDSHAKE_RECORD and self._plain_too:
+                if first and first[0] != _HANDSHAKE_RECORD and self._allow_plaintext:
                     self._early, self._inner = first, self._transport
                     return self._transport
                 if first:
@@ -146,7 +154,7 @@ class _Accepted:
                     return tls
             except (OSError, TlsError) as problem:
                 reason = _reason(problem)
-        if patience.cancelled_caught:
+        if timeout_scope.cancelled_caught:
             reason = "tls: handshake timed out"
         self._transport.close()
         self._world.probe.log(

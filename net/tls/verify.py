@@ -69,7 +69,7 @@ def check_revoked(revocations: bytes | None, certificates: Sequence[bytes]) -> N
 
 async def check_remote(certificate: Mapping[str, Any], remote: str, resolver: Resolver) -> None:
     """Raise ``CertificateRejected`` if the certificate's SANs do not match the remote address."""
-    addresses, names = _alternatives(certificate)
+    addresses, names = _subject_alt_names(certificate)
     if not addresses and not names:
         return
     host = remote.rpartition(":")[0].strip("[]")
@@ -88,14 +88,14 @@ async def check_remote(certificate: Mapping[str, Any], remote: str, resolver: Re
 
 def matches_host(certificate: Mapping[str, Any], host: str) -> bool:
     """Return whether the certificate's SANs match a host name or an address."""
-    addresses, names = _alternatives(certificate)
+    addresses, names = _subject_alt_names(certificate)
     wanted = _address(host.strip("[]"))
     if wanted is not None:
         return any(_address(text) == wanted for text in addresses)
     return any(_covers(name, host) for name in names)
 
 
-def _alternatives(certificate: Mapping[str, Any]) -> tuple[list[str], list[str]]:
+def _subject_alt_names(certificate: Mapping[str, Any]) -> tuple[list[str], list[str]]:
     rows = certificate.get("subjectAltName", ())
     return [v for k, v in rows if k == "IP Address"], [v for k, v in rows if k == "DNS"]
 

@@ -10,21 +10,21 @@ from pathlib import Path
 
 import click
 
-from tercet.core.suggest import no_such
+from tercet.core.suggest import unknown_name_message
 from tercet.core.trace import read_trace
 from tercet.reports.player.export import export_page
 from tercet.reports.player.page import play_of
-from tercet.sim.model.lab.adapter import WrittenServer
-from tercet.sim.model.lab.parts import PARTS, Part, look, shortest, traced
+from tercet.sim.model.lab.adapter import ServerClass
+from tercet.sim.model.lab.parts import PARTS, Part, find_failure, shrink_failure, trace_run
 from tercet.sim.model.random.search import SearchResult
 
-from .explain import headline, story
+from .explain import explain_failure, headline
 from .loader import BadProgram, load_server
 
 __all__ = ["lab"]
 
 
-_DIFFERS = """
+_NONDETERMINISTIC = """
 The failure did not reproduce: your server is not deterministic. Its behavior must not depend on the clock,
 on randomness, or on state shared between servers, such as a list outside the class."""
 
@@ -49,20 +49,20 @@ def new_command(file: Path) -> None:
     click.echo(f"Created {file}. Implement the handlers, then run: tercet lab check {file}")
 
 
-def _part(context: click.Context, _: click.Parameter, value: str | None) -> Part | None:
+def _parse_part(context: click.Context, _: click.Parameter, value: str | None) -> Part | None:
     if value is None:
         return None
     for number, part in enumerate(PARTS, 1):
         if value in (part.name, str(number)):
             return part
-    raise click.BadParameter(no_such("part", value, [part.name for part in PARTS]))
+    raise click.BadParameter(unknown_name_message("part", value, [part.name for part in PARTS]))
 
 
 @lab.command("check", short_help="Test a server and show a failing run.")
 @click.argument(
     "files", nargs=-1, required=True, type=click.Path(path_type=Path, dir_okay=False), metavar="FILE..."
 )
-@click.option("--part", "only", callback=_part, help="Run only this part, given by name or number.")
+@click.option("--part", "only", callback=_parse_part, help="Run only this part, given by name or number.")
 @click.option(
     "--runs", type=click.IntRange(min=1), default=200, show_default=True, help="Number of runs per part."
 )
@@ -80,21 +80,21 @@ def check_command(files: tuple[Path, ...], only: Part | None, runs: int, brief: 
     sys.stdin = io.StringIO()  # input() raises EOFError instead of blocking
     for file in files:
         try:
-            written = load_server(file)
+            server_class = load_server(file)
         except BadProgram as problem:
             click.echo(f"{file}: {problem}", err=True)
             status = 2
             continue
         parts = PARTS if only is None else (only,)
-        holds = _grade(file, written, parts, runs) if brief else _check(file, written, parts, runs)
-        status = max(status, int(not holds))
+        passed = _grade(file, server_class, parts, runs) if brief else _check(file, server_class, parts, runs)
+        status = max(status, int(not passed))
     sys.exit(status)
 
 
-def _grade(file: Path, written: WrittenServer, parts: Sequence[Part], runs: int) -> bool:
+def _grade(file: Path, server_class: ServerClass, parts: Sequence[Part], runs: int) -> bool:
     """Print a one-line result. Return True if all parts pass."""
     for done, part in enumerate(parts):
-        failure = look(part, written, runs)
+        failure = find_failure(part, server_class, runs)
         if failure is not None:
             click.echo(f"{file}: {done} of {len(parts)} parts passed; {part.name}: {headline(failure.rule)}")
             return False
@@ -102,37 +102,37 @@ def _grade(file: Path, written: WrittenServer, parts: Sequence[Part], runs: int)
     return True
 
 
-def _check(file: Path, written: WrittenServer, parts: Sequence[Part], runs: int) -> bool:
+def _check(file: Path, server_class: ServerClass, parts: Sequence[Part], runs: int) -> bool:
     for part in parts:
-        failure = _played(part, written, runs)
+        failure = _find_failure(part, server_class, runs)
         if failure is not None:
-            _show(file, part, written, failure)
+            _show(file, part, server_class, failure)
             return False
         click.echo(f"{part.name}: {runs} runs passed ({part.title})")
     click.echo("Passed. This is Raft." if parts[-1] is PARTS[-1] else "Passed. Continue with the next part.")
     return True
 
 
-def _played(part: Part, written: WrittenServer, runs: int) -> SearchResult | None:
+def _find_failure(part: Part, server_class: ServerClass, runs: int) -> SearchResult | None:
     """Search for a failing run. Show a progress bar if stderr is a terminal."""
     quiet = not sys.stderr.isatty()
     with click.progressbar(length=runs, label=part.name, file=sys.stderr, hidden=quiet) as bar:
-        return look(part, written, runs, lambda _: bar.update(1))
+        return find_failure(part, server_class, runs, lambda _: bar.update(1))
 
 
-def _show(file: Path, part: Part, written: WrittenServer, failure: SearchResult) -> None:
+def _show(file: Path, part: Part, server_class: ServerClass, failure: SearchResult) -> None:
     """Shrink a failing run, print its explanation and write its HTML page."""
-    always = True
+    reproducible = True
     if sys.stderr.isatty():
         click.echo("shrinking the failing run ...", err=True)
     try:
-        failure = shortest(part, written, failure)
+        failure = shrink_failure(part, server_class, failure)
     except ValueError:
-        always = False
-    trace = read_trace(traced(part, written, failure.schedule, f"tercet lab check {file}"))
+        reproducible = False
+    trace = read_trace(trace_run(part, server_class, failure.schedule, f"tercet lab check {file}"))
     click.echo(f"{part.name}: run {failure.seed + 1} fails\n")
-    click.echo(story(failure, trace))
-    if not always:
-        click.echo(_DIFFERS)
+    click.echo(explain_failure(failure, trace))
+    if not reproducible:
+        click.echo(_NONDETERMINISTIC)
     play = play_of(trace, title=headline(failure.rule))
     click.echo(f"\nStep through the run: {export_page([play], file.with_suffix('.html'), 'none')}")

@@ -13,7 +13,7 @@ from tercet.core.trace import Trace
 from tercet.reports.trace.text import lines_of
 from tercet.sim.model.random.search import SearchResult
 
-__all__ = ["headline", "story"]
+__all__ = ["explain_failure", "headline"]
 
 _LAST_STEPS: Final = 16
 
@@ -23,17 +23,17 @@ def headline(rule: str) -> str:
     return _hints()[rule][0]
 
 
-def story(failure: SearchResult, trace: Trace) -> str:
+def explain_failure(failure: SearchResult, trace: Trace) -> str:
     """Return the violation, the steps that led to it, and a debugging hint."""
-    happened, source, hint = _hints()[failure.rule]
+    summary, source, hint = _hints()[failure.rule]
     steps = list(lines_of(trace))[:-1]  # the last step repeats the violation
     shown = steps[-_LAST_STEPS:]
-    lines = [f"{happened}.", f"  {failure.text}", ""]
+    lines = [f"{summary}.", f"  {failure.text}", ""]
     lines += [f"Last {len(shown)} of {len(steps)} steps:" if len(shown) < len(steps) else "Steps:"]
     lines += shown
     if hint:
-        place = f"section {source}" if source[0].isdigit() else source
-        lines += ["", click.wrap_text(f"{hint} ({place})", 100)]
+        reference = f"section {source}" if source[0].isdigit() else source
+        lines += ["", click.wrap_text(f"{hint} ({reference})", 100)]
     return "\n".join(lines)
 
 

@@ -35,22 +35,26 @@ def load_server(file: Path) -> type[Server]:
     try:
         exec(compile(source, file, "exec"), module.__dict__)
     except (Exception, SystemExit) as error:
-        raise BadProgram(f"the file raised an exception on import\n{_lines(error)}") from error
-    made = [
+        raise BadProgram(f"the file raised an exception on import\n{_format_traceback(error)}") from error
+    subclasses = [
         each for each in vars(module).values()
         if isinstance(each, type) and issubclass(each, Server) and each.__module__ == module.__name__
     ]  # fmt: skip
-    last = [each for each in dict.fromkeys(made) if not any(each in other.__mro__[1:] for other in made)]
-    if len(last) == 1:
-        if last[0].__init__ is not Server.__init__:
+    leaves = [
+        each
+        for each in dict.fromkeys(subclasses)
+        if not any(each in other.__mro__[1:] for other in subclasses)
+    ]
+    if len(leaves) == 1:
+        if leaves[0].__init__ is not Server.__init__:
             raise BadProgram("do not override __init__; use on_start, which is also called after a crash")
-        return last[0]
-    if not last:
+        return leaves[0]
+    if not leaves:
         raise BadProgram("no Server subclass found; create one with tercet lab new")
-    raise BadProgram(f"expected one Server subclass, found {' and '.join(each.__name__ for each in last)}")
+    raise BadProgram(f"expected one Server subclass, found {' and '.join(each.__name__ for each in leaves)}")
 
 
-def _lines(error: BaseException) -> str:
+def _format_traceback(error: BaseException) -> str:
     """Format the traceback, starting at the first frame in the student's file."""
     trace = error.__traceback__
     return "".join(traceback.format_exception(type(error), error, trace and trace.tb_next)).rstrip()

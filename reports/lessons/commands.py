@@ -25,13 +25,13 @@ TITLE: Final = {"en": "Learn Raft by running it", "zh": "在运行中学习 Raft
 _names = click.argument("names", nargs=-1, metavar="[LESSON]...")
 
 
-def _speak(context: click.Context, _: click.Parameter, value: str | None) -> str | None:
+def _store_language(context: click.Context, _: click.Parameter, value: str | None) -> str | None:
     context.meta["language"] = value  # used by a later --help
     return value
 
 
 _language = click.option(
-    "--language", type=click.Choice(LANGUAGES), is_eager=True, callback=_speak,
+    "--language", type=click.Choice(LANGUAGES), is_eager=True, callback=_store_language,
     help="Display language. Default: the language of the browser or terminal.",
 )  # fmt: skip
 
@@ -51,10 +51,10 @@ def lesson() -> None:
 def list_command(language: str | None) -> None:
     """List the lessons in course order."""
     lessons = course()
-    spoken = language or terminal_language()
+    display_language = language or terminal_language()
     width = max(len(each.name) for each in lessons)
     for number, each in enumerate(lessons, 1):
-        title, about = in_language(each.title, spoken), in_language(each.about, spoken)
+        title, about = in_language(each.title, display_language), in_language(each.about, display_language)
         click.echo(f"{number:3d}  {each.name:{width}}  {title}\n{'':{width + 7}}{about}")
     click.echo("\nOpen one lesson with tercet lesson play NAME, or all with tercet lesson play.")
 
@@ -68,14 +68,14 @@ def list_command(language: str | None) -> None:
 @click.option("--no-browser", is_flag=True, help="Print the URL without opening a browser.")
 def play_command(names: tuple[str, ...], language: str | None, port: int, no_browser: bool) -> None:
     """Open lessons in the browser (default: the whole course)."""
-    played = [_played(each) for each in _chosen(names)]
+    played = [_run_lesson(each) for each in _select_lessons(names)]
     plays = [play_view(each) for each in played]
     traces = {each.lesson.name: each.trace for each in played}
     try:
-        served = PlayerServer(plays, traces, port, title=TITLE, language=language or "")
+        server = PlayerServer(plays, traces, port, title=TITLE, language=language or "")
     except OSError as problem:
         _fail(f"port {port}", f"{problem.strerror}; choose another with --port")
-    serve(served, browser=not no_browser)
+    serve(server, browser=not no_browser)
 
 
 @lesson.command("show", short_help="Print lessons as text.")
@@ -87,10 +87,10 @@ def show_command(names: tuple[str, ...], language: str | None) -> None:
     from rich.text import Text
 
     console = Console()
-    for number, each in enumerate(_chosen(names)):
+    for number, each in enumerate(_select_lessons(names)):
         if number:
             click.echo("\n")
-        for mark, words in paragraphs(play_view(_played(each)), language or terminal_language()):
+        for mark, words in paragraphs(play_view(_run_lesson(each)), language or terminal_language()):
             for place, line in enumerate(Text(words).wrap(console, console.width - len(mark))):
                 click.echo((" " * len(mark) if place else mark) + line.plain.rstrip())
 
@@ -99,8 +99,8 @@ def show_command(names: tuple[str, ...], language: str | None) -> None:
 @click.argument("names", nargs=-1, required=True, metavar="LESSON...")
 def check_command(names: tuple[str, ...]) -> None:
     """Run lessons without displaying them. Every command must succeed and every expectation must hold."""
-    for each in _chosen(names):
-        played = _played(each)
+    for each in _select_lessons(names):
+        played = _run_lesson(each)
         click.echo(f"{each.name}: {len(each.scenes)} scenes, {len(played.trace.records)} steps, as expected")
 
 
@@ -116,16 +116,16 @@ def export_command(
     """Export lessons as one HTML page that needs no network, server or installation."""
     if not names and not everything:
         raise click.UsageError("specify at least one lesson, or use --all")
-    chosen = _chosen(() if everything else names)
+    chosen = _select_lessons(() if everything else names)
     target = output or Path("raft-course.html" if everything else f"{chosen[0].name}.html")
-    plays = [play_view(_played(each)) for each in chosen]
+    plays = [play_view(_run_lesson(each)) for each in chosen]
     try:
         click.echo(export_page(plays, target, core, title=TITLE, language=language or ""))
     except OSError as problem:
         _fail(str(target), str(problem.strerror))
 
 
-def _chosen(names: tuple[str, ...]) -> tuple[Lesson, ...]:
+def _select_lessons(names: tuple[str, ...]) -> tuple[Lesson, ...]:
     """Load the named lessons, or the whole course if ``names`` is empty."""
     return tuple(map(_load, names)) or course()
 
@@ -137,7 +137,7 @@ def _load(name: str) -> Lesson:
         _fail(name, str(problem))
 
 
-def _played(wanted: Lesson) -> LessonRun:
+def _run_lesson(wanted: Lesson) -> LessonRun:
     try:
         return play_lesson(wanted)
     except BadLesson as problem:

@@ -11,8 +11,8 @@ from pathlib import Path
 import msgspec
 import yaml
 
-from tercet.core.suggest import no_such
-from tercet.reports.player.page import Words
+from tercet.core.suggest import unknown_name_message
+from tercet.reports.player.page import LocalizedText
 
 __all__ = [
     "BadLesson", "Lesson", "Scene", "course", "in_language", "load_lesson", "parse_lesson",
@@ -23,11 +23,11 @@ class _Loader(yaml.BaseLoader):
     """A YAML loader that keeps every scalar as a string, so that ``2`` and ``no`` are valid answers."""
 
 
-def in_language(words: Words, language: str = "en") -> str:
+def in_language(text: LocalizedText, language: str = "en") -> str:
     """Return the text in ``language``, falling back to its first language."""
-    if isinstance(words, str):
-        return words
-    return words.get(language) or next(iter(words.values()), "")
+    if isinstance(text, str):
+        return text
+    return text.get(language) or next(iter(text.values()), "")
 
 
 _GUIDE = "see docs/teaching.md for the format"
@@ -40,26 +40,26 @@ class BadLesson(ValueError):
 class Scene(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A group of steps with one caption."""
 
-    chapter: Words = ""  # starts a chapter with this title
-    say: Words = ""  # caption, shown for all steps of the scene
+    chapter: LocalizedText = ""  # starts a chapter with this title
+    say: LocalizedText = ""  # caption, shown for all steps of the scene
     do: str | tuple[str, ...] = ""  # transcript commands, one per line; a tuple is concatenated
     quiet: bool = False  # show only the resulting state, not each step
     expect: str = ""  # expected state after the scene, one member per line: "1: leader term=2"
-    ask: Words = ""  # question, shown before the commands run
-    right: Words = ""
-    wrong: tuple[Words, ...] = ()
-    because: Words = ""  # explanation, shown with the answer
+    ask: LocalizedText = ""  # question, shown before the commands run
+    right: LocalizedText = ""
+    wrong: tuple[LocalizedText, ...] = ()
+    because: LocalizedText = ""  # explanation, shown with the answer
 
 
 class Lesson(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The contents of a lesson file."""
 
-    title: Words
-    about: Words  # one-sentence summary for the lesson list
+    title: LocalizedText
+    about: LocalizedText  # one-sentence summary for the lesson list
     source: str = ""  # further reading, e.g. "Raft 5.2"
     scenes: tuple[Scene, ...]
-    notes: Words = ""  # speaker notes
-    exercises: tuple[Words, ...] = ()
+    notes: LocalizedText = ""  # speaker notes
+    exercises: tuple[LocalizedText, ...] = ()
     name: str = ""  # name on the command line; defaults to the file name
 
 
@@ -100,7 +100,9 @@ def load_lesson(name: str) -> Lesson:
     if path.suffix in (".yaml", ".yml") and not path.exists():
         raise BadLesson("no such file")
     if not path.is_file():
-        raise BadLesson(no_such("lesson", name, (*(lesson.name for lesson in lessons), "your own FILE.yaml")))
+        raise BadLesson(
+            unknown_name_message("lesson", name, (*(lesson.name for lesson in lessons), "your own FILE.yaml"))
+        )
     try:
         return parse_lesson(path.read_text(encoding="utf-8"), path.stem)
     except UnicodeDecodeError:
@@ -109,8 +111,10 @@ def load_lesson(name: str) -> Lesson:
 
 def course() -> tuple[Lesson, ...]:
     """Return the built-in lessons in course order."""
-    folder = resources.files(__package__) / "course"
-    files = sorted((file for file in folder.iterdir() if file.name.endswith(".yaml")), key=lambda f: f.name)
+    directory = resources.files(__package__) / "course"
+    files = sorted(
+        (file for file in directory.iterdir() if file.name.endswith(".yaml")), key=lambda f: f.name
+    )
     return tuple(parse_lesson(file.read_text("utf-8"), _name(file.name)) for file in files)
 
 

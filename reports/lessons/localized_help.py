@@ -17,12 +17,12 @@ __all__ = ["LocalizedCommand", "LocalizedGroup", "terminal_language", "translate
 
 def terminal_language() -> str:
     """Return the supported language that matches the terminal's locale."""
-    spoken = next(filter(None, map(os.environ.get, ("LC_ALL", "LC_MESSAGES", "LANG"))), "")
-    return "zh" if spoken.startswith("zh") else "en"
+    locale_name = next(filter(None, map(os.environ.get, ("LC_ALL", "LC_MESSAGES", "LANG"))), "")
+    return "zh" if locale_name.startswith("zh") else "en"
 
 
 @cache
-def _texts() -> dict[str, str]:
+def _help_catalog() -> dict[str, str]:
     found: dict[str, str] = yaml.safe_load((resources.files(__package__) / "help.zh.yaml").read_text("utf-8"))
     return found
 
@@ -31,7 +31,7 @@ def translated(text: str | None, language: str) -> str | None:
     """Translate a help text, ignoring line breaks. Return it unchanged if it has no translation."""
     if not text or language == "en":
         return text
-    return _texts().get(" ".join(inspect.cleandoc(text).split()), text)
+    return _help_catalog().get(" ".join(inspect.cleandoc(text).split()), text)
 
 
 class LocalizedCommand(click.Command):
@@ -40,7 +40,7 @@ class LocalizedCommand(click.Command):
     def get_help(self, ctx: click.Context) -> str:
         """Return the translated help page."""
         language = ctx.meta.get("language") or terminal_language()
-        page = super(LocalizedCommand, _spoken(self, language)).get_help(ctx)
+        page = super(LocalizedCommand, _localize(self, language)).get_help(ctx)
         for english in ("Usage:", "Options:", "Commands:", "Show this message and exit."):
             page = page.replace(english, translated(english, language) or english)
         return page
@@ -52,15 +52,15 @@ class LocalizedGroup(LocalizedCommand, click.Group):
     command_class = LocalizedCommand
 
 
-def _spoken(command: Any, language: str) -> Any:
+def _localize(command: Any, language: str) -> Any:
     """Return a copy of ``command`` with all help texts translated."""
-    made = copy(command)
-    made.help = translated(command.help, language)
-    made.short_help = translated(command.short_help, language)
-    made.params = [copy(parameter) for parameter in command.params]
-    for parameter in made.params:
+    localized = copy(command)
+    localized.help = translated(command.help, language)
+    localized.short_help = translated(command.short_help, language)
+    localized.params = [copy(parameter) for parameter in command.params]
+    for parameter in localized.params:
         if isinstance(parameter, click.Option):
             parameter.help = translated(parameter.help, language)
     if isinstance(command, click.Group):
-        made.commands = {name: _spoken(each, language) for name, each in command.commands.items()}
-    return made
+        localized.commands = {name: _localize(each, language) for name, each in command.commands.items()}
+    return localized

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from tercet.reports.i18n import say
-from tercet.reports.player.page import Play, SceneView, Words
+from tercet.reports.i18n import render_phrase
+from tercet.reports.player.page import LocalizedText, Play, SceneView
 
 from .lesson import in_language
 
@@ -21,31 +21,31 @@ def paragraphs(play: Play, language: str) -> Iterator[tuple[str, str]]:
     line.
     """
 
-    def spoken(words: Words) -> str:
-        return " ".join(in_language(words, language).split())
+    def localize(text: LocalizedText) -> str:
+        return " ".join(in_language(text, language).split())
 
-    yield from (("# ", spoken(play.title)), ("", ""), ("", spoken(play.about)))
+    yield from (("# ", localize(play.title)), ("", ""), ("", localize(play.about)))
     for scene in play.scenes:
         if scene.chapter:
-            yield from (("", ""), ("## ", spoken(scene.chapter)))
+            yield from (("", ""), ("## ", localize(scene.chapter)))
         answers = [
             (f"    {letter}) ", answer) for letter, answer in zip(_LETTERS, scene.answers, strict=False)
         ]
         if scene.ask:
-            yield from (("", ""), ("? ", spoken(scene.ask)))
-            yield from ((mark, spoken(answer.text)) for mark, answer in answers)
-        happened = [("    - ", words) for words in _steps(play, scene, language)]
-        if happened:
-            yield from (("", ""), *happened)
+            yield from (("", ""), ("? ", localize(scene.ask)))
+            yield from ((prefix, localize(answer.text)) for prefix, answer in answers)
+        step_lines = [("    - ", text) for text in _steps(play, scene, language)]
+        if step_lines:
+            yield from (("", ""), *step_lines)
         yield "", ""
-        for mark, answer in answers:
+        for prefix, answer in answers:
             if answer.right:
-                yield mark.lstrip(), f"{spoken(answer.text)}: {spoken(scene.because)}"
+                yield prefix.lstrip(), f"{localize(answer.text)}: {localize(scene.because)}"
         if scene.say:
-            yield "", spoken(scene.say)
+            yield "", localize(scene.say)
     if play.exercises:
-        yield from (("", ""), ("## ", say("Try it yourself", language)), ("", ""))
-        yield from (("    - ", spoken(exercise)) for exercise in play.exercises)
+        yield from (("", ""), ("## ", render_phrase("Try it yourself", language)), ("", ""))
+        yield from (("    - ", localize(exercise)) for exercise in play.exercises)
 
 
 def _steps(play: Play, scene: SceneView, language: str) -> Iterator[str]:
@@ -53,6 +53,6 @@ def _steps(play: Play, scene: SceneView, language: str) -> Iterator[str]:
     for stop in scene.stops:
         if stop != scene.picture:
             step = play.view.steps[stop]
-            words = "; ".join(say(phrase, language) for phrase in (step.title, *step.details))
+            text = "; ".join(render_phrase(phrase, language) for phrase in (step.title, *step.details))
             name = play.view.nodes[step.node][0] if step.node >= 0 else ""
-            yield words if words.startswith(name) else f"{name}: {words}"
+            yield text if text.startswith(name) else f"{name}: {text}"

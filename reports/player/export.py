@@ -9,8 +9,8 @@ from typing import Any, TypeVar
 
 import click
 
-from .page import Play, Words, render_page
-from .pyodide_bundle import PyodideMissing, core_script, fetch_parts
+from .page import LocalizedText, Play, render_page
+from .pyodide_bundle import PyodideMissing, core_script, fetch_pyodide
 
 __all__ = ["core_option", "export_page"]
 
@@ -27,7 +27,7 @@ def core_option(default: str) -> Callable[[F], F]:
 
 
 def export_page(
-    plays: Sequence[Play], target: Path, core: str, *, title: Words = "", language: str = ""
+    plays: Sequence[Play], target: Path, core: str, *, title: LocalizedText = "", language: str = ""
 ) -> str:
     """Write ``plays`` as one page, and place the in-browser core as ``core`` specifies.
 
@@ -52,12 +52,12 @@ def export_page(
 
 def _core() -> str:
     """Return the script of the in-browser core. Print a warning and return "" if it is unavailable."""
-    folder = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "tercet" / "browser"
+    cache_dir = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "tercet" / "browser"
     try:
-        if not folder.is_dir():
+        if not cache_dir.is_dir():
             click.echo("downloading Pyodide (7 MB, first time only) ...", err=True)
-        fetch_parts(folder)
+        fetch_pyodide(cache_dir)
     except PyodideMissing as problem:
         click.echo(f"{problem}; writing the page without what-if support, as with --core none", err=True)
         return ""
-    return core_script(folder)
+    return core_script(cache_dir)

@@ -17,9 +17,9 @@ __all__ = ["LivePlayer"]
 
 _TITLE = "Live Raft trace"
 #: Hides the what-if controls: the core cannot resume from a recording with gaps.
-_NO_QUESTIONS = "<style>#what-if, #pop { display: none !important }</style>"
-_BEGINS = "already running when the recording started"
-_GOES_ON = "some steps were dropped; the recording resumes here"
+_HIDE_WHAT_IF = "<style>#what-if, #pop { display: none !important }</style>"
+_STARTED_TITLE = "already running when the recording started"
+_RESUMED_TITLE = "some steps were dropped; the recording resumes here"
 
 
 class LivePlayer:
@@ -28,7 +28,7 @@ class LivePlayer:
     def page(self, trace: Trace) -> bytes:
         """Return the complete page as UTF-8."""
         play = Play(name="live", title=_TITLE, view=live_view(trace), trace="")
-        return render_page([play]).replace("</head>", f"{_NO_QUESTIONS}</head>", 1).encode()
+        return render_page([play]).replace("</head>", f"{_HIDE_WHAT_IF}</head>", 1).encode()
 
     def view(self, trace: Trace) -> bytes:
         """Return the JSON argument for the page's ``tercet.show``."""
@@ -38,15 +38,17 @@ class LivePlayer:
 def live_view(trace: Trace) -> View:
     """Return the view of a recording. Checkpoints (at the start and after gaps) are not shown as events."""
     view = view_of(trace, title=_TITLE)
-    steps, begun = list(view.steps), set[int]()
-    for place, record in enumerate(trace.records):
+    steps, started = list(view.steps), set[int]()
+    for index, record in enumerate(trace.records):
         if isinstance(record, Step) and record.sequence == 0:
-            steps[place] = _truth(steps[place], record, _GOES_ON if record.node in begun else _BEGINS)
-            begun.add(record.node)
+            steps[index] = _checkpoint_view(
+                steps[index], record, _RESUMED_TITLE if record.node in started else _STARTED_TITLE
+            )
+            started.add(record.node)
     return msgspec.structs.replace(view, steps=tuple(steps), facts=())
 
 
-def _truth(step: StepView, record: Step, title: str) -> StepView:
+def _checkpoint_view(step: StepView, record: Step, title: str) -> StepView:
     """Rewrite a checkpoint step so that its log prefix does not appear as an installed snapshot."""
     hard = record.effects.hard_state
     change = step.change if hard is None else {**step.change, "commit": hard.commit_index}

@@ -25,13 +25,22 @@ from tercet.core.trace import Trace, write_trace
 from tercet.sim.model.lab import LAB_WORLD
 
 from ..ablations import WITHOUT
-from ..i18n import LANGUAGES, Phrase, catalogue, say
+from ..i18n import LANGUAGES, Phrase, catalog, render_phrase
 from ..trace.view import View, view_of
 
-__all__ = ["Play", "QuizAnswer", "SceneView", "Words", "packed", "play_of", "render_page", "render_player"]
+__all__ = [
+    "LocalizedText",
+    "Play",
+    "QuizAnswer",
+    "SceneView",
+    "packed",
+    "play_of",
+    "render_page",
+    "render_player",
+]
 
 #: A plain string, or a mapping from language to string: ``{"en": ..., "zh": ...}``.
-Words = str | dict[str, str]
+LocalizedText = str | dict[str, str]
 
 _SCRIPTS = (
     "i18n", "timeline", "ring", "messages", "logs", "board", "lanes", "story", "course", "what_if", "core",
@@ -42,18 +51,18 @@ _SCRIPTS = (
 class QuizAnswer(msgspec.Struct, frozen=True):
     """One choice of a multiple-choice question."""
 
-    text: Words
+    text: LocalizedText
     right: bool
 
 
 class SceneView(msgspec.Struct, frozen=True, kw_only=True):
     """The caption and question of a scene. Steps are 0-based positions in the trace."""
 
-    chapter: Words = ""  # starts a chapter with this title
-    say: Words = ""
-    ask: Words = ""
+    chapter: LocalizedText = ""  # starts a chapter with this title
+    say: LocalizedText = ""
+    ask: LocalizedText = ""
     answers: tuple[QuizAnswer, ...] = ()  # in display order
-    because: Words = ""
+    because: LocalizedText = ""
     first: int = 0
     stops: tuple[int, ...] = ()  # the steps shown; never empty
     picture: int = -1  # the stop that shows the result of hidden steps; it has no step description
@@ -63,20 +72,20 @@ class Play(msgspec.Struct, frozen=True, kw_only=True):
     """A trace to display, with its optional lesson texts."""
 
     name: str  # used in URLs
-    title: Words
+    title: LocalizedText
     view: View
     trace: str  # deflated trace file in base64, for what-if branches; "" disables them
-    about: Words = ""
+    about: LocalizedText = ""
     source: str = ""
     scenes: tuple[SceneView, ...] = ()
-    exercises: tuple[Words, ...] = ()  # shown after the last scene
-    notes: Words = ""  # speaker notes, shown on request
+    exercises: tuple[LocalizedText, ...] = ()  # shown after the last scene
+    notes: LocalizedText = ""  # speaker notes, shown on request
 
 
 class _Page(msgspec.Struct, frozen=True):
     """The data embedded in the page for its scripts."""
 
-    title: Words
+    title: LocalizedText
     plays: Sequence[Play]
     phrases: dict[str, dict[str, str]]
     rules: tuple[str, ...]
@@ -87,8 +96,10 @@ class _Page(msgspec.Struct, frozen=True):
 
 def play_of(trace: Trace, *, name: str = "trace", title: str = "") -> Play:
     """Return a play without scenes. An empty ``title`` is derived from the trace header."""
-    ours = trace.header.world != LAB_WORLD
-    return Play(name=name, title=title, view=view_of(trace, title=title), trace=packed(trace) if ours else "")
+    replayable = trace.header.world != LAB_WORLD
+    return Play(
+        name=name, title=title, view=view_of(trace, title=title), trace=packed(trace) if replayable else ""
+    )
 
 
 def packed(trace: Trace) -> str:
@@ -109,7 +120,7 @@ def render_player(trace: Trace, *, title: str = "") -> str:
 def render_page(
     plays: Sequence[Play],
     *,
-    title: Words = "",
+    title: LocalizedText = "",
     language: str = "",
     ask: str = "",
     core: str = "",
@@ -125,7 +136,7 @@ def render_page(
         core: Name of a file next to the page that contains ``pyodide_bundle.core_script``, loaded on demand.
         inside: The same script, to embed in the page.
     """
-    phrases = {other: catalogue(other) for other in LANGUAGES if other != "en"}
+    phrases = {other: catalog(other) for other in LANGUAGES if other != "en"}
     page = _Page(title, plays, phrases, tuple(WITHOUT), language, ask, core)
     heading: Phrase = _first(title) or _first(plays[0].title) or plays[0].view.title
     # Escape "<" so that text in the trace cannot close the script element.
@@ -133,15 +144,15 @@ def render_page(
     parts = {
         "STYLE": _asset("style.css"),
         "SCRIPT": "\n".join(_asset(f"{name}.js") for name in _SCRIPTS),
-        "TITLE": html.escape(say(heading)),
+        "TITLE": html.escape(render_phrase(heading)),
         "DATA": data,
         "CORE": f'<script type="text/plain" id="core">{inside}</script>\n' if inside else "",
     }
     return re.sub("%%([A-Z]+)%%", lambda place: parts[place[1]], _asset("page.html"))
 
 
-def _first(words: Words) -> str:
-    return words if isinstance(words, str) else next(iter(words.values()), "")
+def _first(text: LocalizedText) -> str:
+    return text if isinstance(text, str) else next(iter(text.values()), "")
 
 
 @cache

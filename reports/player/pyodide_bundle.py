@@ -20,7 +20,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-__all__ = ["PyodideMissing", "core_script", "fetch_parts", "our_modules"]
+__all__ = ["PyodideMissing", "core_script", "fetch_pyodide", "zip_modules"]
 
 PYODIDE: Final = "314.0.8"
 MSGSPEC: Final = "0.23.0"  # the first release with a wheel for this Pyodide version
@@ -48,17 +48,17 @@ class PyodideMissing(Exception):
     """Pyodide or msgspec could not be downloaded. Files that are already cached are kept."""
 
 
-def fetch_parts(folder: Path) -> None:
-    """Download Pyodide and msgspec into ``folder`` unless they are already present.
+def fetch_pyodide(directory: Path) -> None:
+    """Download Pyodide and msgspec into ``directory`` unless they are already present.
 
     Raises:
         PyodideMissing: ``npm``, ``pip`` or the network is unavailable.
     """
-    if all((folder / name).is_file() for name in (*_FILES, "msgspec.whl")):
+    if all((directory / name).is_file() for name in (*_FILES, "msgspec.whl")):
         return
-    folder.mkdir(parents=True, exist_ok=True)
+    directory.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory() as temporary:
-        place = Path(temporary)
+        download_dir = Path(temporary)
         _run(
             "npm", "pack", "--loglevel=error", "--fetch-retries=1", "--fetch-timeout=20000",
             "--pack-destination", temporary, f"pyodide@{PYODIDE}",
@@ -70,12 +70,12 @@ def fetch_parts(folder: Path) -> None:
             "--python-version", version, "--implementation", implementation, "--abi", abi,
             f"msgspec=={MSGSPEC}",
         )  # fmt: skip
-        with tarfile.open(next(place.glob("pyodide-*.tgz"))) as archive:
+        with tarfile.open(next(download_dir.glob("pyodide-*.tgz"))) as archive:
             for name in _FILES:
                 member = archive.extractfile(f"package/{name}")
                 assert member is not None
-                (folder / name).write_bytes(member.read())
-        (folder / "msgspec.whl").write_bytes(next(place.glob("msgspec-*.whl")).read_bytes())
+                (directory / name).write_bytes(member.read())
+        (directory / "msgspec.whl").write_bytes(next(download_dir.glob("msgspec-*.whl")).read_bytes())
 
 
 def _run(*command: str) -> None:
@@ -86,21 +86,21 @@ def _run(*command: str) -> None:
     except subprocess.TimeoutExpired:
         raise PyodideMissing(f"{command[0]} timed out") from None
     except subprocess.CalledProcessError as problem:
-        said = (problem.stderr or problem.stdout).strip().splitlines() or ["no error output"]
-        reason = next((line for line in said if "network" in line or "code" in line), said[-1])
+        output = (problem.stderr or problem.stdout).strip().splitlines() or ["no error output"]
+        reason = next((line for line in output if "network" in line or "code" in line), output[-1])
         raise PyodideMissing(f"{Path(command[0]).name} failed to download Pyodide: {reason}") from None
 
 
-def core_script(folder: Path) -> str:
-    """Return the script that a page loads: the files from ``fetch_parts``, gzipped and base64-encoded."""
-    parts = {name: (folder / name).read_bytes() for name in (*_FILES, "msgspec.whl")}
-    parts["tercet.zip"] = our_modules()
+def core_script(directory: Path) -> str:
+    """Return the script that a page loads: the files from ``fetch_pyodide``, gzipped and base64-encoded."""
+    parts = {name: (directory / name).read_bytes() for name in (*_FILES, "msgspec.whl")}
+    parts["tercet.zip"] = zip_modules()
     packed = {name: gzip.compress(data, 9, mtime=0) for name, data in parts.items()}
     texts = {name: base64.b64encode(data).decode() for name, data in packed.items()}
     return f"window.tercetCore = {json.dumps(texts)};\n"
 
 
-def our_modules() -> bytes:
+def zip_modules() -> bytes:
     """Return an importable zip of the modules for what-if branches. They depend only on msgspec."""
     target = io.BytesIO()
     with zipfile.ZipFile(target, "w", zipfile.ZIP_DEFLATED) as archive:
@@ -127,4 +127,4 @@ def _files(package: str, patterns: tuple[str, ...]) -> Iterator[tuple[str, bytes
 
 
 if __name__ == "__main__":
-    fetch_parts(Path(sys.argv[1]))
+    fetch_pyodide(Path(sys.argv[1]))

@@ -14,14 +14,14 @@ import msgspec
 
 from tercet.core.trace import Trace
 
-from .page import Play, Words, render_page
-from .what_if import Question, Reply, answer
+from .page import LocalizedText, Play, render_page
+from .what_if import WhatIfRequest, WhatIfResponse, handle_request
 
 __all__ = ["PlayerServer", "serve"]
 
 #: Maximum size of a request body. A request contains only a few commands.
-_MOST_BYTES = 100_000
-_ASK = "what-if"
+_MAX_BODY_BYTES = 100_000
+_WHAT_IF_PATH = "what-if"
 
 
 class PlayerServer(ThreadingHTTPServer):
@@ -46,12 +46,12 @@ class PlayerServer(ThreadingHTTPServer):
         traces: Mapping[str, Trace],
         port: int = 0,
         *,
-        title: Words = "",
+        title: LocalizedText = "",
         language: str = "",
     ) -> None:
-        self.page = render_page(plays, title=title, language=language, ask=_ASK).encode()
+        self.page = render_page(plays, title=title, language=language, ask=_WHAT_IF_PATH).encode()
         self.traces = traces
-        self.turn = Lock()  # disabling a rule affects the whole process, so requests are serialized
+        self.lock = Lock()  # disabling a rule affects the whole process, so requests are serialized
         super().__init__(("127.0.0.1", port), _Handler)
 
     @property
@@ -59,17 +59,17 @@ class PlayerServer(ThreadingHTTPServer):
         """The URL of the page."""
         return f"http://127.0.0.1:{self.server_port}/"
 
-    def reply(self, body: bytes) -> Reply:
+    def reply(self, body: bytes) -> WhatIfResponse:
         """Handle a what-if request from the page."""
         try:
-            question = msgspec.json.decode(body, type=Question)
+            request = msgspec.json.decode(body, type=WhatIfRequest)
         except msgspec.DecodeError as problem:
-            return Reply(problem=f"invalid request: {problem}")
-        trace = self.traces.get(question.play)
+            return WhatIfResponse(problem=f"invalid request: {problem}")
+        trace = self.traces.get(request.play)
         if trace is None:
-            return Reply(problem=f"unknown play {question.play!r}")
-        with self.turn:
-            return answer(trace, question)
+            return WhatIfResponse(problem=f"unknown play {request.play!r}")
+        with self.lock:
+            return handle_request(trace, request)
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -79,7 +79,7 @@ class _Handler(BaseHTTPRequestHandler):
     timeout = 30
 
     def do_GET(self) -> None:
-        if self._strange():
+        if self._reject_foreign():
             return
         if self.path != "/":
             self.send_error(HTTPStatus.NOT_FOUND)
@@ -88,18 +88,18 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         length = self.headers.get("Content-Length", "")
-        if self._strange():
+        if self._reject_foreign():
             return
-        if self.headers.get_content_type() != "application/json" or self.path != f"/{_ASK}":
+        if self.headers.get_content_type() != "application/json" or self.path != f"/{_WHAT_IF_PATH}":
             self.send_error(HTTPStatus.BAD_REQUEST)
             return
-        if not length.isdecimal() or int(length) > _MOST_BYTES:
+        if not length.isdecimal() or int(length) > _MAX_BODY_BYTES:
             self.send_error(HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
             return
         reply = self.server.reply(self.rfile.read(int(length)))
         self._send(msgspec.json.encode(reply), "application/json")
 
-    def _strange(self) -> bool:
+    def _reject_foreign(self) -> bool:
         """Send 403 and return True if the request has a foreign Host (DNS rebinding) or Origin."""
         host = self.headers.get("Host", "")
         known = host in (f"{name}:{self.server.server_port}" for name in _HOSTS)
@@ -123,16 +123,16 @@ class _Handler(BaseHTTPRequestHandler):
 _HOSTS = ("127.0.0.1", "localhost")
 
 
-def serve(served: PlayerServer, *, browser: bool = True) -> None:
+def serve(server: PlayerServer, *, browser: bool = True) -> None:
     """Print the URL and serve until interrupted.
 
     Args:
-        served: The server. It is closed on return.
+        server: The server. It is closed on return.
         browser: Whether to open the page in a browser.
     """
-    with served:
-        click.echo(f"{served.address}  (press Ctrl-C to stop)")
-        if browser and not webbrowser.open(served.address):
+    with server:
+        click.echo(f"{server.address}  (press Ctrl-C to stop)")
+        if browser and not webbrowser.open(server.address):
             click.echo("no browser found; open the URL above manually", err=True)
         with suppress(KeyboardInterrupt):
-            served.serve_forever()
+            server.serve_forever()

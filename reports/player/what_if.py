@@ -17,10 +17,10 @@ from ..ablations import without
 from ..trace.notes import down_at
 from ..trace.view import View, view_of
 
-__all__ = ["Branch", "Question", "Reply", "answer", "answer_packed", "what_if"]
+__all__ = ["Branch", "WhatIfRequest", "WhatIfResponse", "answer_packed", "handle_request", "what_if"]
 
 #: Maximum number of branches per request, and of commands per branch.
-MOST_TURNS = 100
+MAX_BRANCHES = 100
 
 
 class Branch(msgspec.Struct, frozen=True):
@@ -30,14 +30,14 @@ class Branch(msgspec.Struct, frozen=True):
     do: tuple[str, ...]
 
 
-class Question(msgspec.Struct, frozen=True):
+class WhatIfRequest(msgspec.Struct, frozen=True):
     """A what-if request from the page."""
 
     turns: tuple[Branch, ...]
     play: str = ""  # name of the play, if the page has several
 
 
-class Reply(msgspec.Struct, frozen=True, omit_defaults=True):
+class WhatIfResponse(msgspec.Struct, frozen=True, omit_defaults=True):
     """Either an error message, or the view of the new trace and its file in base64."""
 
     problem: str = ""
@@ -51,26 +51,28 @@ def what_if(trace: Trace, turns: tuple[Branch, ...]) -> Trace:
     Raises:
         BadCommand: A command is invalid at that point, or the core cannot replay the trace.
     """
-    if len(turns) > MOST_TURNS or any(len(turn.do) > MOST_TURNS for turn in turns):
-        raise BadCommand(f"request too large: at most {MOST_TURNS} branches of {MOST_TURNS} commands")
-    for turn in turns:
-        play = fork(trace, turn.at, down_at(trace, turn.at), without)
-        play.run(turn.do)
-        records = trace.records[: turn.at + 1] + tuple(play.room.records)
+    if len(turns) > MAX_BRANCHES or any(len(branch.do) > MAX_BRANCHES for branch in turns):
+        raise BadCommand(f"request too large: at most {MAX_BRANCHES} branches of {MAX_BRANCHES} commands")
+    for branch in turns:
+        play = fork(trace, branch.at, down_at(trace, branch.at), without)
+        play.run(branch.do)
+        records = trace.records[: branch.at + 1] + tuple(play.env.records)
         trace = msgspec.structs.replace(trace, records=records)
     return trace
 
 
-def answer(trace: Trace, question: Question) -> Reply:
+def handle_request(trace: Trace, request: WhatIfRequest) -> WhatIfResponse:
     """Handle a what-if request. An invalid command is reported in the reply."""
     try:
-        found = what_if(trace, question.turns)
+        found = what_if(trace, request.turns)
     except BadCommand as problem:
-        return Reply(problem=str(problem))
-    return Reply(view=view_of(found), trace=base64.b64encode(write_trace(found)).decode())
+        return WhatIfResponse(problem=str(problem))
+    return WhatIfResponse(view=view_of(found), trace=base64.b64encode(write_trace(found)).decode())
 
 
-def answer_packed(trace: str, question: str) -> str:
+def answer_packed(trace: str, request: str) -> str:
     """Handle a JSON request for a trace encoded by ``reports.player.page.packed``. Return JSON."""
-    whole = read_trace(zlib.decompress(base64.b64decode(trace)))
-    return msgspec.json.encode(answer(whole, msgspec.json.decode(question, type=Question))).decode()
+    decoded = read_trace(zlib.decompress(base64.b64decode(trace)))
+    return msgspec.json.encode(
+        handle_request(decoded, msgspec.json.decode(request, type=WhatIfRequest))
+    ).decode()

@@ -12,7 +12,7 @@ import msgspec
 
 __all__ = ["Bar", "Row", "Window", "draw_chart", "shortened"]
 
-_LONGEST = 180  # maximum characters in a row label; the bar's tooltip has the full text
+_MAX_LABEL_CHARS = 180  # maximum characters in a row label; the bar's tooltip has the full text
 _TICKS = 6  # maximum intervals on an axis
 
 
@@ -43,12 +43,12 @@ class Window(msgspec.Struct, frozen=True):
     begin: float
     end: float
 
-    def place(self, seconds: float) -> float:
+    def percent(self, seconds: float) -> float:
         """Return the position of a time as a percentage of the chart width."""
         part = (seconds - self.begin) / (self.end - self.begin)
         return round(100 * min(1.0, max(0.0, part)), 3)
 
-    def shows(self, bar: Bar) -> bool:
+    def overlaps(self, bar: Bar) -> bool:
         """Return whether the bar overlaps the window."""
         return bar.begin <= self.end and (bar.end is None or bar.end >= self.begin)
 
@@ -58,37 +58,38 @@ class Window(msgspec.Struct, frozen=True):
         sizes = (base * 10.0**power for power in range(-6, 6) for base in (1, 2, 5))
         step = next(size for size in sizes if span / size <= _TICKS)
         first = int(self.begin / step) + (1 if self.begin > 0 else 0)
-        return [round(place * step, 6) for place in range(first, int(self.end / step) + 1)]
+        return [round(percent * step, 6) for percent in range(first, int(self.end / step) + 1)]
 
 
-def shortened(text: str, longest: int) -> str:
-    """Elide the middle of ``text`` if it has more than ``longest`` characters."""
-    half = longest // 2
-    return text if len(text) <= longest else f"{text[:half].rstrip()} … {text[-half:].lstrip()}"
+def shortened(text: str, max_chars: int) -> str:
+    """Elide the middle of ``text`` if it has more than ``max_chars`` characters."""
+    half = max_chars // 2
+    return text if len(text) <= max_chars else f"{text[:half].rstrip()} … {text[-half:].lstrip()}"
 
 
 def draw_chart(window: Window, rows: Iterable[Row], bands: Sequence[Bar] = ()) -> str:
     """Render the rows that overlap the window, followed by a time axis."""
-    under = "".join(_bar(window, band) for band in bands if window.shows(band))
-    ticks = "".join(f'<u style="left:{window.place(tick)}%"></u>' for tick in window.ticks())
+    under = "".join(_bar(window, band) for band in bands if window.overlaps(band))
+    ticks = "".join(f'<u style="left:{window.percent(tick)}%"></u>' for tick in window.ticks())
     parts = ['<div class="chart">']
     for row in rows:
-        shown = [bar for bar in row.bars if window.shows(bar)]
+        shown = [bar for bar in row.bars if window.overlaps(bar)]
         if shown:
             bars = "".join(_bar(window, bar) for bar in shown)
             parts.append(
-                f'<div class="row {row.look}"><p>{_link(escape(shortened(row.words, _LONGEST)), row.step)}'
+                f'<div class="row {row.look}">'
+                f"<p>{_link(escape(shortened(row.words, _MAX_LABEL_CHARS)), row.step)}"
                 f"{f' <small>{escape(row.small)}</small>' if row.small else ''}</p>"
                 f'<div class="track">{under}{ticks}{bars}</div></div>'
             )
-    labels = "".join(_label(window.place(tick), tick) for tick in window.ticks())
+    labels = "".join(_label(window.percent(tick), tick) for tick in window.ticks())
     return "".join([*parts, f'<div class="row axis"><p></p><div class="track">{labels}</div></div></div>'])
 
 
 def _label(place: float, tick: float) -> str:
     """Render a tick label, centered unless it would cross an edge."""
-    look = ' class="first"' if place < 3 else ' class="last"' if place > 97 else ""
-    return f'<b{look} style="left:{place}%">{tick:.9g} s</b>'
+    css_class = ' class="first"' if place < 3 else ' class="last"' if place > 97 else ""
+    return f'<b{css_class} style="left:{place}%">{tick:.9g} s</b>'
 
 
 def _link(text: str, step: int) -> str:
@@ -96,9 +97,10 @@ def _link(text: str, step: int) -> str:
 
 
 def _bar(window: Window, bar: Bar) -> str:
-    left = window.place(bar.begin)
-    wide = window.place(window.end if bar.end is None else bar.end) - left
-    look = f"{bar.look} open" if bar.end is None else bar.look
-    goes = f' data-step="{bar.step}"' if bar.step >= 0 else ""
+    left = window.percent(bar.begin)
+    width = window.percent(window.end if bar.end is None else bar.end) - left
+    css_class = f"{bar.look} open" if bar.end is None else bar.look
+    step_attribute = f' data-step="{bar.step}"' if bar.step >= 0 else ""
     title = f' title="{escape(bar.title)}"' if bar.title else ""
-    return f'<i class="{look}" style="left:{left}%;width:{wide:.3f}%"{title}{goes}>{escape(bar.words)}</i>'
+    style = f"left:{left}%;width:{width:.3f}%"
+    return f'<i class="{css_class}" style="{style}"{title}{step_attribute}>{escape(bar.words)}</i>'

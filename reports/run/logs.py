@@ -13,8 +13,8 @@ from .timeline import Steps
 
 __all__ = ["log_table"]
 
-_MOST: Final = 24  # maximum rows
-_LONGEST: Final = 160  # maximum characters of a line's details
+_MAX_ROWS: Final = 24  # maximum rows
+_MAX_DETAIL_CHARS: Final = 160  # maximum characters of a line's details
 _BEFORE_SECONDS: Final = 1.0  # also show lines shortly before the window, which may show the cause
 
 
@@ -25,14 +25,14 @@ def log_table(lines: Sequence[StoredLogLine], window: Window, steps: Steps | Non
     priority, then the most recent rows.
     """
     begin = max(0.0, window.begin - _BEFORE_SECONDS)
-    alike: dict[tuple[str, str], list[StoredLogLine]] = {}
+    groups: dict[tuple[str, str], list[StoredLogLine]] = {}
     for line in lines:
         if begin <= line.seconds <= window.end:
-            alike.setdefault((line.member, line.message), []).append(line)
-    if not alike:
+            groups.setdefault((line.member, line.message), []).append(line)
+    if not groups:
         return ""
-    weighed = sorted(alike.values(), key=lambda group: (group[0].level != "info", group[0].seconds))
-    rows = "".join(_row(group, steps) for group in sorted(weighed[-_MOST:]))
+    ranked = sorted(groups.values(), key=lambda group: (group[0].level != "info", group[0].seconds))
+    rows = "".join(_row(group, steps) for group in sorted(ranked[-_MAX_ROWS:]))
     return (
         f'<h2>Member logs</h2><p class="quiet">From {begin:.3f} to {window.end:.3f} s</p><table '
         f'class="logs">{rows}</table>'
@@ -42,11 +42,11 @@ def log_table(lines: Sequence[StoredLogLine], window: Window, steps: Steps | Non
 def _row(group: Sequence[StoredLogLine], steps: Steps | None) -> str:
     """Render the first line of a group of repeated messages, with the number of repeats."""
     first = group[0]
-    goes = "" if steps is None else f' data-step="{steps.upon(first.seconds)}"'
-    again = f" <b>and {len(group) - 1} more</b>" if len(group) > 1 else ""
-    details = shortened(first.details, _LONGEST)
+    step_attribute = "" if steps is None else f' data-step="{steps.at_seconds(first.seconds)}"'
+    repeats = f" <b>and {len(group) - 1} more</b>" if len(group) > 1 else ""
+    details = shortened(first.details, _MAX_DETAIL_CHARS)
     return (
-        f'<tr class="{escape(first.level)}"{goes}>'
+        f'<tr class="{escape(first.level)}"{step_attribute}>'
         f"<td>{first.seconds:.3f} s</td><td>{escape(first.member)}</td>"
-        f"<td>{escape(first.message)}{again} <small>{escape(details)}</small></td></tr>"
+        f"<td>{escape(first.message)}{repeats} <small>{escape(details)}</small></td></tr>"
     )

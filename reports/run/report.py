@@ -23,8 +23,8 @@ import msgspec
 
 from tercet.core import __version__
 from tercet.core.trace import read_trace
-from tercet.jepsen_like.campaign.explanations import meaning_of
-from tercet.jepsen_like.campaign.known_issues import known_fault
+from tercet.jepsen_like.campaign.explanations import explain_verdict
+from tercet.jepsen_like.campaign.known_issues import known_issue
 from tercet.jepsen_like.campaign.store import StoredRun, load_run, write_files
 from tercet.jepsen_like.campaign.trust import trust_options
 from tercet.jepsen_like.history.format import History, Operation
@@ -38,35 +38,35 @@ from .timeline import Steps, failure_rows, fault_rows, member_rows, operation_ro
 
 __all__ = ["render_report", "write_report"]
 
-_CLOSE = 0.4  # a failure that spans less than this fraction of the run gets a zoomed chart
-_AROUND = 0.15  # margin on each side of the zoomed chart, as a fraction of the failure's span
-_LAST = 15  # operations shown before a failure that the workload itself reports
+_ZOOM_THRESHOLD = 0.4  # a failure that spans less than this fraction of the run gets a zoomed chart
+_ZOOM_MARGIN = 0.15  # margin on each side of the zoomed chart, as a fraction of the failure's span
+_RECENT_OPERATIONS = 15  # operations shown before a failure that the workload itself reports
 _SECOND = 1e9
 
 
-def write_report(folder: Path) -> Path:
+def write_report(directory: Path) -> Path:
     """Write ``report.html`` into the directory of a stored run and return its path.
 
     Raises:
         ValueError: The directory does not contain a stored run.
     """
-    write_files(folder, {"report.html": render_report(load_run(folder), str(folder)).encode()})
-    return folder / "report.html"
+    write_files(directory, {"report.html": render_report(load_run(directory), str(directory)).encode()})
+    return directory / "report.html"
 
 
 def render_report(run: StoredRun, name: str) -> str:
     """Return the report as HTML. ``name`` is the run's directory as shown in the replay commands."""
     outcome = run.outcome
-    headline, promise = meaning_of(outcome.verdict, outcome.checker, outcome.reason)
-    charts, logs, player = _pictures(run, headline)
+    headline, guarantee = explain_verdict(outcome.verdict, outcome.checker, outcome.reason)
+    charts, logs, player = _render_sections(run, headline)
     plan = msgspec.json.format(msgspec.json.encode(outcome.plan))
     parts = {
         "TITLE": escape(headline),
         "STYLE": _asset("page/style.css"),
         "SCRIPT": _asset("page/script.js"),
         "LOOK": outcome.verdict,
-        "WHERE": escape(_where(run)),
-        "PROMISE": escape(promise),
+        "WHERE": escape(_run_summary(run)),
+        "PROMISE": escape(guarantee),
         "REASON": "".join(f"<p>{escape(line)}</p>" for line in _reasons(run)),
         "CHARTS": charts,
         "LOGS": logs,
@@ -85,7 +85,7 @@ def render_report(run: StoredRun, name: str) -> str:
     return re.sub("%%([A-Z]+)%%", lambda place: parts[place[1]], _asset("page/page.html"))
 
 
-def _where(run: StoredRun) -> str:
+def _run_summary(run: StoredRun) -> str:
     plan, outcome = run.outcome.plan, run.outcome
     members = "1 member" if plan.nodes == 1 else f"{plan.nodes} members"
     clients = "1 client" if plan.clients == 1 else f"{plan.clients} clients"
@@ -102,7 +102,7 @@ def _reasons(run: StoredRun) -> list[str]:
     outcome = run.outcome
     joined = "; ".join(outcome.problems)
     own = outcome.reason.removesuffix(joined).removesuffix("; ")
-    found = [own, *outcome.problems, known_fault(outcome)]
+    found = [own, *outcome.problems, known_issue(outcome)]
     return [_sentence(text) for text in dict.fromkeys(found) if text]
 
 
@@ -111,7 +111,7 @@ def _sentence(text: str) -> str:
     return f"{words[:1].upper() if words.startswith('the ') else words[:1]}{words[1:]}."
 
 
-def _pictures(run: StoredRun, title: str) -> tuple[str, str, str]:
+def _render_sections(run: StoredRun, title: str) -> tuple[str, str, str]:
     """Return the charts, the log table, and the compressed player page ("" without a trace)."""
     members, steps, player = list[Row](), None, ""
     if run.trace:
@@ -122,14 +122,14 @@ def _pictures(run: StoredRun, title: str) -> tuple[str, str, str]:
             member_rows(play.view, failure_rows(run.outcome.problems, None)),
         )
         player = base64.b64encode(zlib.compress(render_page([play]).encode(), 9)).decode()
-    calls = operation_rows(_in_question(run), steps)
+    calls = operation_rows(_suspect_operations(run), steps)
     if run.verdict.watch is not None:
         calls += watch_rows(run.verdict.watch, run.verdict.reason, steps)
     calls += failure_rows(run.outcome.problems, steps)
     faults = fault_rows(run.bands, steps)
     bands = [msgspec.structs.replace(bar, step=-1) for row in faults for bar in row.bars]
     whole = Window(0.0, max(run.outcome.virtual_seconds, 0.001))
-    close = _close(calls, whole)
+    close = _zoom_window(calls, whole)
     charts = []
     if close is not None:
         charts.append(f"<h2>Around the failure</h2>{draw_chart(close, [*calls, *faults, *members], bands)}")
@@ -137,26 +137,26 @@ def _pictures(run: StoredRun, title: str) -> tuple[str, str, str]:
     return "".join(charts), log_table(run.logs, close or whole, steps), player
 
 
-def _in_question(run: StoredRun) -> Sequence[Operation]:
+def _suspect_operations(run: StoredRun) -> Sequence[Operation]:
     """Return the conflicting operations, or the most recent ones if the workload reported the failure."""
     core = run.verdict.core
     if run.verdict.checker != "own" or not core:
         return core
     earlier = [one for one in run.history.operations if one.invoke <= core[0].invoke]
-    return sorted(earlier, key=lambda one: one.invoke)[-_LAST:]
+    return sorted(earlier, key=lambda one: one.invoke)[-_RECENT_OPERATIONS:]
 
 
-def _close(calls: list[Row], whole: Window) -> Window | None:
+def _zoom_window(calls: list[Row], whole: Window) -> Window | None:
     """Return a window around the suspect operations, or None unless they span a small part of the run."""
     bars = [bar for row in calls for bar in row.bars if bar.look != "watch" and bar.look != "told"]
     if not bars:
         return None
     begin = min(bar.begin for bar in bars)
     end = max(bar.begin if bar.end is None else bar.end for bar in bars)
-    around = (end - begin) * _AROUND
-    if begin == end or end - begin + 2 * around > _CLOSE * whole.end:
+    margin = (end - begin) * _ZOOM_MARGIN
+    if begin == end or end - begin + 2 * margin > _ZOOM_THRESHOLD * whole.end:
         return None
-    return Window(max(0.0, begin - around), min(whole.end, end + around))
+    return Window(max(0.0, begin - margin), min(whole.end, end + margin))
 
 
 def _latencies(history: History) -> dict[str, Latencies]:

@@ -14,13 +14,13 @@ from tercet.jepsen_like.history.timeline import describe, shown
 from tercet.sim.faults.catalog import KINDS
 from tercet.sim.faults.nemesis import FaultInterval
 
-from ..trace.view import NEWS, View
+from ..trace.view import STATE_CHANGE, View
 from .chart import Bar, Row
 
 __all__ = ["Steps", "failure_rows", "fault_rows", "member_rows", "operation_rows", "watch_rows"]
 
 _SECOND = 1e9
-_MOST_BATCHES = 12  # maximum watch responses that get a separate row
+_MAX_BATCH_ROWS = 12  # maximum watch responses that get a separate row
 
 
 class Steps:
@@ -29,21 +29,21 @@ class Steps:
     def __init__(self, trace: Trace, view: View) -> None:
         self._records = trace.records
         self._times = [record.time_ns for record in trace.records]
-        self._news = [place for place, one in enumerate(view.steps) if one.weight >= NEWS] or [0]
+        self._visible = [place for place, one in enumerate(view.steps) if one.weight >= STATE_CHANGE] or [0]
 
     def at(self, time_ns: int) -> int:
         """Return the last step before ``time_ns`` that changed visible state."""
         place = bisect_left(self._times, time_ns)
-        return self._news[max(0, bisect_left(self._news, place) - 1)]
+        return self._visible[max(0, bisect_left(self._visible, place) - 1)]
 
-    def upon(self, seconds: float) -> int:
+    def at_seconds(self, seconds: float) -> int:
         """Like ``at``, but take seconds and include steps at that time, to the microsecond."""
         return self.at(round(seconds * _SECOND) + 1000)
 
-    def of(self, operation: Operation) -> int:
+    def for_operation(self, operation: Operation) -> int:
         """Return the step at which a member proposed the write, or else the step at the invocation."""
         first = bisect_left(self._times, operation.invoke)
-        value = _written(operation).encode()
+        value = _written_value(operation).encode()
         last = (
             len(self._times) if operation.returned is None else bisect_left(self._times, operation.returned)
         )
@@ -55,7 +55,7 @@ class Steps:
         return self.at(operation.invoke)
 
 
-def _written(operation: Operation) -> str:
+def _written_value(operation: Operation) -> str:
     """Return a value that identifies this write, or "" if it has none."""
     if isinstance(operation.value, Txn):
         puts = (
@@ -74,7 +74,7 @@ def failure_rows(problems: Sequence[str], steps: Steps | None) -> list[Row]:
     for problem, ended in found:
         if ended is not None:
             when = float(ended[2])
-            step = -1 if steps is None else steps.upon(when)
+            step = -1 if steps is None else steps.at_seconds(when)
             bar = Bar(begin=when, end=when, look="told wrong", title=problem, step=step)
             rows.append(
                 Row(words=f"{ended[1]} exited with an error", small=f"at {when} s", bars=(bar,), step=step)
@@ -89,7 +89,7 @@ def fault_rows(bands: Sequence[FaultInterval], steps: Steps | None) -> list[Row]
         kind = KINDS[band.kind]
         amount = f" ({band.amount} {kind.unit})" if kind.unit else ""
         on = f" on {', '.join(band.targets)}" if band.targets else ""
-        words, step = f"{band.kind}{on}", -1 if steps is None else steps.upon(band.begin)
+        words, step = f"{band.kind}{on}", -1 if steps is None else steps.at_seconds(band.begin)
         bar = Bar(begin=band.begin, end=band.end, look="fault", title=words, step=step)
         rows.append(Row(words=words, small=f"{kind.summary}{amount}", bars=(bar,), look="fault", step=step))
     return rows
@@ -98,32 +98,32 @@ def fault_rows(bands: Sequence[FaultInterval], steps: Steps | None) -> list[Row]
 def member_rows(view: View, failures: Sequence[Row]) -> list[Row]:
     """Return one row per member with its roles over time. Members in ``failures`` are shown as down."""
     ends = {row.words.partition(" ")[0]: row.bars[0].begin * _SECOND for row in failures}
-    lives = [[(0.0, "down", 0, 0)] for _ in view.nodes]
+    histories = [[(0.0, "down", 0, 0)] for _ in view.nodes]
     known: list[dict[str, int]] = [{"up": 0, "role": 0, "term": 0} for _ in view.nodes]
     for place, step in enumerate(view.steps):
-        fallen = [
+        failed = [
             n for n, (name, _) in enumerate(view.nodes) if ends.get(name, step.time_ns + 1) <= step.time_ns
         ]
         ends = {name: when for name, when in ends.items() if when > step.time_ns}
-        for node in dict.fromkeys((*step.downs, *fallen, *([step.node] if step.node >= 0 else []))):
+        for node in dict.fromkeys((*step.downs, *failed, *([step.node] if step.node >= 0 else []))):
             facts = known[node]
-            if node in step.downs or node in fallen:
+            if node in step.downs or node in failed:
                 facts["up"] = 0
             if node == step.node:
                 facts.update({name: int(step.change[name]) for name in facts if name in step.change})
             state = Role(facts["role"]).name.lower().replace("_", "-") if facts["up"] else "down"
-            if lives[node][-1][1:3] != (state, facts["term"]):
-                lives[node].append((step.time_ns / _SECOND, state, facts["term"], place))
+            if histories[node][-1][1:3] != (state, facts["term"]):
+                histories[node].append((step.time_ns / _SECOND, state, facts["term"], place))
     last = view.steps[-1].time_ns / _SECOND if view.steps else 0.0
     return [
-        Row(words=name, bars=tuple(_life(life, last)), look="member")
-        for (name, _), life in zip(view.nodes, lives, strict=True)
+        Row(words=name, bars=tuple(_role_bars(roles, last)), look="member")
+        for (name, _), roles in zip(view.nodes, histories, strict=True)
     ]
 
 
-def _life(life: list[tuple[float, str, int, int]], last: float) -> Iterator[Bar]:
-    ends = [*(begin for begin, *_ in life[1:]), last]
-    for (begin, state, term, step), end in zip(life, ends, strict=True):
+def _role_bars(roles: list[tuple[float, str, int, int]], last: float) -> Iterator[Bar]:
+    ends = [*(begin for begin, *_ in roles[1:]), last]
+    for (begin, state, term, step), end in zip(roles, ends, strict=True):
         words = state if state == "down" else f"{state}, term {term}"
         since = f"{words}, from {begin:.3f} s"
         shown = "" if state == "follower" else words
@@ -136,51 +136,51 @@ def operation_rows(operations: Sequence[Operation], steps: Steps | None) -> list
     for one in sorted(operations, key=lambda operation: operation.invoke):
         words = describe(one).replace("->", "→")
         begin, end = one.invoke / _SECOND, None if one.returned is None else one.returned / _SECOND
-        took = "no response" if end is None else f"completed in {_length(end - begin)}"
-        step = -1 if steps is None else steps.of(one)
+        took = "no response" if end is None else f"completed in {_format_duration(end - begin)}"
+        step = -1 if steps is None else steps.for_operation(one)
         bar = Bar(begin=begin, end=end, look="call", title=f"{words}\n{begin:.6f} s, {took}", step=step)
         small = f"at {begin:.3f} s, {took}"
         rows.append(Row(words=f"client {one.process}: {words}", small=small, bars=(bar,), step=step))
     return rows
 
 
-def _length(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     return f"{seconds:.2f} s" if seconds >= 1 else f"{seconds * 1000:.3g} ms"
 
 
 def watch_rows(watch: Watch, reason: str, steps: Steps | None) -> list[Row]:
     """Return a row for the whole watch, then one for each response with a revision named in ``reason``."""
     named = {int(number) for number in re.findall(r"\b\d+\b", reason)}
-    telling = [batch for batch in watch.batches if _revisions(batch) & named]
+    relevant = [batch for batch in watch.batches if _revisions(batch) & named]
     begin = watch.invoke / _SECOND
     end = max([watch.invoke, *(batch.time for batch in watch.batches)]) / _SECOND
-    who = f"client {watch.process}"
+    client = f"client {watch.process}"
     span = watch.key + (f"..{watch.range_end!r}" if watch.range_end else "")
     since = f" from revision {watch.start_revision}" if watch.start_revision else ""
     at = -1 if steps is None else steps.at(watch.invoke)
-    marks = [_told(batch, "told", steps) for batch in watch.batches]
+    marks = [_response_marker(batch, "told", steps) for batch in watch.batches]
     whole = Bar(begin=begin, end=end, look="watch", step=at)
     times = "once" if len(watch.batches) == 1 else f"{len(watch.batches)} times"
     small = f"at {begin:.3f} s, notified {times}"
-    rows = [Row(words=f"{who} watches {span}{since}", small=small, bars=(whole, *marks), step=at)]
-    for batch in telling[:_MOST_BATCHES]:
-        bar = _told(batch, "told wrong", steps)
-        words, small = f"{who} receives: {_news(batch)}", f"at {bar.begin:.6f} s"
+    rows = [Row(words=f"{client} watches {span}{since}", small=small, bars=(whole, *marks), step=at)]
+    for batch in relevant[:_MAX_BATCH_ROWS]:
+        bar = _response_marker(batch, "told wrong", steps)
+        words, small = f"{client} receives: {_describe_response(batch)}", f"at {bar.begin:.6f} s"
         rows.append(Row(words=words, small=small, bars=(bar,), step=bar.step))
     return rows
 
 
-def _told(batch: WatchBatch, look: str, steps: Steps | None) -> Bar:
+def _response_marker(batch: WatchBatch, look: str, steps: Steps | None) -> Bar:
     when = batch.time / _SECOND
     step = -1 if steps is None else steps.at(batch.time)
-    return Bar(begin=when, end=when, look=look, title=f"{when:.6f} s: {_news(batch)}", step=step)
+    return Bar(begin=when, end=when, look=look, title=f"{when:.6f} s: {_describe_response(batch)}", step=step)
 
 
 def _revisions(batch: WatchBatch) -> set[int]:
     return {event.kv.mod_revision for event in batch.events} or {batch.revision}
 
 
-def _news(batch: WatchBatch) -> str:
+def _describe_response(batch: WatchBatch) -> str:
     if not batch.events:
         return f"progress notification at revision {batch.revision}"
     return ", ".join(

@@ -21,8 +21,8 @@ _FORMAT: Final = "tercet-trace"
 def pack_trace(trace: Trace) -> bytes:
     """Encode the trace as a CBOR sequence."""
     fields = {kind.__name__: kind.__struct_fields__ for kind in (Start, Step, Note)}
-    about = {"header": trace.header, "truncated": trace.truncated, "fields": fields}
-    return b"".join(write_sequence(_FORMAT, 1, trace.records, **about))
+    metadata = {"header": trace.header, "truncated": trace.truncated, "fields": fields}
+    return b"".join(write_sequence(_FORMAT, 1, trace.records, **metadata))
 
 
 def load_trace(data: bytes) -> Trace:
@@ -30,8 +30,8 @@ def load_trace(data: bytes) -> Trace:
     if not is_sequence(data):
         return read_trace(data)
     try:
-        about, records = read_sequence(data, _FORMAT, 1, Record)
-        header = msgspec.convert(about.get("header"), Header)
+        metadata, records = read_sequence(data, _FORMAT, 1, Record)
+        header = msgspec.convert(metadata.get("header"), Header)
     except ValueError as error:
         raise BadTrace(f"not a trace: {error}") from None
-    return Trace(header, tuple(records), truncated=about.get("truncated") is True)
+    return Trace(header, tuple(records), truncated=metadata.get("truncated") is True)

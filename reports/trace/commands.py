@@ -12,9 +12,9 @@ from pathlib import Path
 
 import click
 
-from tercet.core.suggest import no_such
+from tercet.core.suggest import unknown_name_message
 from tercet.core.trace import BadTrace, Trace, Verification, merge, verify
-from tercet.jepsen_like.file_hints import meant
+from tercet.jepsen_like.file_hints import file_hint
 from tercet.sim.output_files import OutputFile
 
 from ..player.export import core_option, export_page
@@ -48,7 +48,7 @@ def _read(files: tuple[Path, ...]) -> Trace:
             traces.append(load_trace(file.read_bytes()))
         except (OSError, BadTrace) as problem:
             text = problem.strerror if isinstance(problem, OSError) else str(problem)
-            click.echo(f"tercet trace: {file}: {text}{meant(file)}", err=True)
+            click.echo(f"tercet trace: {file}: {text}{file_hint(file)}", err=True)
             sys.exit(2)
     return merge(traces)
 
@@ -58,24 +58,24 @@ def _read(files: tuple[Path, ...]) -> Trace:
 @click.option("--json", "as_json", is_flag=True, help="Print the result as a JSON object.")
 def verify_command(files: tuple[Path, ...], as_json: bool) -> None:
     """Replay a trace through the core and compare every effect and digest."""
-    whole = _read(files)
-    result = verify(whole.records, truncated=whole.truncated)
-    click.echo(json.dumps(_row(whole, result)) if as_json else _report(whole, result))
+    merged = _read(files)
+    result = verify(merged.records, truncated=merged.truncated)
+    click.echo(json.dumps(_row(merged, result)) if as_json else _report(merged, result))
     sys.exit(_EXIT_CODES[result.verdict])
 
 
-def _row(whole: Trace, result: Verification) -> dict[str, object]:
+def _row(merged: Trace, result: Verification) -> dict[str, object]:
     return {
         "verdict": result.verdict,
-        "records": len(whole.records),
+        "records": len(merged.records),
         "steps": result.steps,
         "skipped": result.skipped,
-        "nodes": sorted(whole.name_of(node) for node in result.nodes),
-        "seed": whole.header.seed,
+        "nodes": sorted(merged.name_of(node) for node in result.nodes),
+        "seed": merged.header.seed,
         "truncated": result.truncated,
         "mismatches": [
             {
-                "record": found.position, "node": whole.name_of(found.node), "sequence": found.sequence,
+                "record": found.position, "node": merged.name_of(found.node), "sequence": found.sequence,
                 "what": found.what, "text": found.text,
             }
             for found in result.mismatches
@@ -83,10 +83,10 @@ def _row(whole: Trace, result: Verification) -> dict[str, object]:
     }  # fmt: skip
 
 
-def _report(whole: Trace, result: Verification) -> str:
-    names = ", ".join(sorted(whole.name_of(node) for node in result.nodes))
+def _report(merged: Trace, result: Verification) -> str:
+    names = ", ".join(sorted(merged.name_of(node) for node in result.nodes))
     lines = [
-        f"{result.verdict}: {len(whole.records)} records of {len(result.nodes)} nodes ({names}), "
+        f"{result.verdict}: {len(merged.records)} records of {len(result.nodes)} nodes ({names}), "
         f"{result.steps} steps replayed with identical effects and digests"
     ]
     if result.skipped:
@@ -97,7 +97,7 @@ def _report(whole: Trace, result: Verification) -> str:
         lines.append("the last record is truncated, which is expected if the member was killed")
     for found in result.mismatches:
         lines.append(
-            f"mismatch at record {found.position}, {whole.name_of(found.node)} step {found.sequence}: "
+            f"mismatch at record {found.position}, {merged.name_of(found.node)} step {found.sequence}: "
             f"{found.what}: {found.text}"
         )
     return "\n".join(lines)
@@ -115,12 +115,12 @@ def show(
     files: tuple[Path, ...], names: tuple[str, ...], everything: bool, first: int, count: int | None
 ) -> None:
     """Print a trace as text, one step per line."""
-    whole = _read(files)
-    known = sorted(whole.name_of(node) for node in whole.nodes)
+    merged = _read(files)
+    known = sorted(merged.name_of(node) for node in merged.nodes)
     for name in names:
         if name not in known:
-            raise click.UsageError(no_such("member", name, known))
-    for number, line in enumerate(lines_of(whole, names=names, everything=everything, first=first)):
+            raise click.UsageError(unknown_name_message("member", name, known))
+    for number, line in enumerate(lines_of(merged, names=names, everything=everything, first=first)):
         if number == count:
             break
         click.echo(line)
@@ -150,14 +150,14 @@ def export(
     files: tuple[Path, ...], output: Path | None, title: str, form: str, at: int | None, core: str
 ) -> None:
     """Export a trace as a self-contained HTML player, a static SVG diagram, or CBOR records."""
-    whole = _read(files)
+    merged = _read(files)
     target = output or files[0].with_suffix(f".{form}")
     written = str(target)
     try:
         if form == "html":
-            written = export_page([play_of(whole, title=title)], target, core)
+            written = export_page([play_of(merged, title=title)], target, core)
         else:
-            data = pack_trace(whole) if form == "cbor" else render_still(whole, at, title=title).encode()
+            data = pack_trace(merged) if form == "cbor" else render_still(merged, at, title=title).encode()
             target.write_bytes(data)
     except OSError as problem:
         click.echo(f"tercet trace: {target}: {problem.strerror}", err=True)
@@ -173,11 +173,11 @@ def export(
 @click.option("--no-browser", is_flag=True, help="Print the URL without opening a browser.")
 def play(files: tuple[Path, ...], port: int, no_browser: bool) -> None:
     """Open the player in the browser. Click a member, a message or a link to explore a what-if branch."""
-    whole = _read(files)
-    shown = play_of(whole)
+    merged = _read(files)
+    shown = play_of(merged)
     try:
-        served = PlayerServer([shown], {shown.name: whole}, port)
+        server = PlayerServer([shown], {shown.name: merged}, port)
     except OSError as problem:
         click.echo(f"tercet trace: port {port}: {problem.strerror}; choose another with --port", err=True)
         sys.exit(2)
-    serve(served, browser=not no_browser)
+    serve(server, browser=not no_browser)

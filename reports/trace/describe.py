@@ -47,10 +47,10 @@ from tercet.core.raft import (
     VoteRequest,
 )
 
-from ..i18n import Phrase, listed, numbered
+from ..i18n import Phrase, extract_numbers, join_phrases
 from .entry_labels import proposal_label, short_name
 
-__all__ = ["Name", "consequences", "event_text", "message_text", "refusal_text", "role_name"]
+__all__ = ["Name", "consequences", "event_text", "message_text", "rejection_text", "role_name"]
 
 #: Maps a node ID to its name.
 Name = Callable[[int], str]
@@ -61,7 +61,7 @@ _ROLES = {
     Role.CANDIDATE: "candidate",
     Role.LEADER: "leader",
 }
-_WORDS = {
+_CHANGE_TEMPLATES = {
     ChangeKind.ADD_VOTER: "add {0} as a voter",
     ChangeKind.REMOVE: "remove {0}",
     ChangeKind.ADD_LEARNER: "add {0} as a learner",
@@ -77,7 +77,9 @@ def change_text(change: ConfChange, name: Name) -> Phrase:
     """Describe a configuration change."""
     if not change.changes:
         return "leave the joint configuration"
-    return listed([(_WORDS[one.kind], short_name(one.node_id, name)) for one in change.changes])
+    return join_phrases(
+        [(_CHANGE_TEMPLATES[one.kind], short_name(one.node_id, name)) for one in change.changes]
+    )
 
 
 def _snapshot(meta: SnapshotMeta) -> Phrase:
@@ -94,16 +96,16 @@ def _rule(rule: str) -> str:
     return known.sentence if known else rule
 
 
-def refusal_text(refusal: Rejection, name: Name) -> tuple[Phrase, str]:
+def rejection_text(rejection: Rejection, name: Name) -> tuple[Phrase, str]:
     """Return the explanation of a rejection and its source, or (rule ID, "") for an unknown rule.
 
     Member IDs in the details are replaced by names.
     """
-    known = RULES.get(refusal.rule)
-    detail = re.sub(r"\b\d{9,}\b", lambda found: name(int(found.group())), refusal.detail)
-    sentence = known.sentence if known else refusal.rule
+    known = RULES.get(rejection.rule)
+    detail = re.sub(r"\b\d{9,}\b", lambda found: name(int(found.group())), rejection.detail)
+    sentence = known.sentence if known else rejection.rule
     source = f"Raft {known.source}" if known else ""
-    return (("{0} ({1})", sentence, numbered(detail)) if detail else sentence), source
+    return (("{0} ({1})", sentence, extract_numbers(detail)) if detail else sentence), source
 
 
 def message_text(message: Message) -> Phrase:
@@ -116,16 +118,16 @@ def message_text(message: Message) -> Phrase:
             if not message.entries:
                 probe = "empty AppendEntries (prevLogIndex={0}, prevLogTerm={1}, leaderCommit={2})"
                 return probe, before, term, message.leader_commit
-            told = "AppendEntries with {0} (prevLogIndex={1}, prevLogTerm={2}, leaderCommit={3})"
-            return told, _entries(message.entries), before, term, message.leader_commit
+            template = "AppendEntries with {0} (prevLogIndex={1}, prevLogTerm={2}, leaderCommit={3})"
+            return template, _entries(message.entries), before, term, message.leader_commit
         case AppendReply():
             if message.success:
                 return "AppendEntries accepted (matchIndex={0})", message.match_index
             if message.refusal == "term/stale":
                 return "AppendEntries rejected: stale term (currentTerm={0})", message.term
             if message.hint_term:
-                says = "AppendEntries rejected (hint: index {0}, term {1}). {2}"
-                return says, message.hint_index, message.hint_term, _rule(message.refusal)
+                hint_template = "AppendEntries rejected (hint: index {0}, term {1}). {2}"
+                return hint_template, message.hint_index, message.hint_term, _rule(message.refusal)
             if not message.refusal:  # lab servers give no reason
                 return "AppendEntries rejected"
             return "AppendEntries rejected (hint: index {0}). {1}", message.hint_index, _rule(message.refusal)
@@ -144,9 +146,9 @@ def message_text(message: Message) -> Phrase:
                 else "heartbeat response"
             )
         case ProposeRequest():
-            wanted: list[Phrase] = [proposal_label(data) for data in message.entries[:3]]
-            wanted += ["a configuration change"] * len(message.conf_changes)
-            return "forwarded proposal: {0}", listed(wanted)
+            labels: list[Phrase] = [proposal_label(data) for data in message.entries[:3]]
+            labels += ["a configuration change"] * len(message.conf_changes)
+            return "forwarded proposal: {0}", join_phrases(labels)
         case SnapshotRequest():
             return "InstallSnapshot with {0}", _snapshot(message.meta)
         case TransferRequest():
@@ -179,10 +181,10 @@ def event_text(event: Event, name: Name) -> Phrase:
         case Receive(message=message):
             return "receives from {0}: {1}", name(message.sender), message_text(message)
         case Propose(entries=entries):
-            asked: list[Phrase] = [proposal_label(data) for data in entries[:3]]
+            labels: list[Phrase] = [proposal_label(data) for data in entries[:3]]
             if len(entries) > 3:
-                return "client request: {0} and {1} more", listed(asked), len(entries) - 3
-            return "client request: {0}", listed(asked)
+                return "client request: {0} and {1} more", join_phrases(labels), len(entries) - 3
+            return "client request: {0}", join_phrases(labels)
         case ReadIndex():
             return "client read request"
         case Persisted(index=index):
@@ -207,7 +209,7 @@ def event_text(event: Event, name: Name) -> Phrase:
 def consequences(
     effects: Effects, name: Name, before: Mapping[str, int], after: Mapping[str, int]
 ) -> list[Phrase]:
-    """Describe how a step changed role, vote, log, commit index and reads. See also ``refusal_text``.
+    """Describe how a step changed role, vote, log, commit index and reads. See also ``rejection_text``.
 
     Args:
         effects: The effects of the step.
@@ -215,7 +217,7 @@ def consequences(
         before: Role, term, vote, leader and commit index before the step.
         after: The same values after the step.
     """
-    found = _office(name, before, after)
+    found = _role_changes(name, before, after)
     if effects.entries:
         found.append(("appends {0}", _entries(effects.entries)))
     if after["commit"] > before["commit"]:
@@ -237,7 +239,7 @@ def consequences(
     return found
 
 
-def _office(name: Name, before: Mapping[str, int], after: Mapping[str, int]) -> list[Phrase]:
+def _role_changes(name: Name, before: Mapping[str, int], after: Mapping[str, int]) -> list[Phrase]:
     """Describe changes of term, role, vote and leader."""
     found: list[Phrase] = []
     if after["term"] != before["term"] and after["role"] == before["role"]:
@@ -256,8 +258,8 @@ def _office(name: Name, before: Mapping[str, int], after: Mapping[str, int]) -> 
 
 def configuration_text(meta: SnapshotMeta, name: Name) -> Phrase:
     """Describe the voters and learners of a configuration."""
-    voters = listed([*map(name, meta.voters)]) if meta.voters else "none"
+    voters = join_phrases([*map(name, meta.voters)]) if meta.voters else "none"
     text: Phrase = ("voters: {0}", voters)
     if meta.outgoing:
-        text = ("{0}; joint with outgoing voters {1}", text, listed([*map(name, meta.outgoing)]))
-    return ("{0}; learners: {1}", text, listed([*map(name, meta.learners)])) if meta.learners else text
+        text = ("{0}; joint with outgoing voters {1}", text, join_phrases([*map(name, meta.outgoing)]))
+    return ("{0}; learners: {1}", text, join_phrases([*map(name, meta.learners)])) if meta.learners else text

@@ -77,7 +77,7 @@ def _command_label(kind: int, body: bytes) -> str:
     return labels.get(command, command.name.lower().replace("_", " "))
 
 
-def _short(data: bytes, most: int = 12) -> str:
+def _short(data: bytes, max_chars: int = 12) -> str:
     text = data.decode(errors="replace")
     text = text if text.isprintable() else data.hex()
-    return text if len(text) <= most else text[: most - 1] + "…"
+    return text if len(text) <= max_chars else text[: max_chars - 1] + "…"

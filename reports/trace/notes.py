@@ -7,37 +7,37 @@ from itertools import combinations
 
 from tercet.core.trace import Note, Start, Trace
 
-from ..i18n import Phrase, numbered
+from ..i18n import Phrase, extract_numbers
 
-__all__ = ["Links", "down_at", "falls", "note_text"]
+__all__ = ["Links", "down_at", "find_crashes", "note_text"]
 
 #: Notes that end in a list of members or partition sides, such as "cut off: n1, n2".
 _TITLED = re.compile(r"(cut off|parted|hears nothing|from now on without|over): (.*)", re.DOTALL)
 #: A violation of a property from figure 3, or of read linearizability (``sim.checkers.invariants``).
-_BROKEN = re.compile(
+_VIOLATION = re.compile(
     r"(election safety|leader append-only|log matching|leader completeness|state machine safety"
     r"|read linearizability): (.*)",
     re.DOTALL,
 )
 _LOST = re.compile(r"lost: (\S+)->(\S+) .*")
-_TOLD = re.compile(
+_NODE_EVENT = re.compile(
     r"(\S+) (crashes|loses power|loses its disk|falls silent|stops: .*|is started with an empty disk)"
 )
 #: Simulator faults that partition the named members from the others (``sim.faults.catalog.KINDS``).
-_PARTING = ("partition", "isolate", "isolate-leader")
+_PARTITION_FAULTS = ("partition", "isolate", "isolate-leader")
 
 
 def note_text(text: str) -> Phrase:
     """Convert a note to a phrase. Known forms get a template; others are returned unchanged."""
     if found := _TITLED.fullmatch(text):
         return f"{found[1]}: {{0}}", found[2]
-    if found := _BROKEN.fullmatch(text):
-        return "{0}: {1}", found[1], numbered(found[2])
+    if found := _VIOLATION.fullmatch(text):
+        return "{0}: {1}", found[1], extract_numbers(found[2])
     if found := _LOST.fullmatch(text):
         return "a message from {0} to {1} is lost", found[1], found[2]
-    if found := _TOLD.fullmatch(text):
+    if found := _NODE_EVENT.fullmatch(text):
         return f"{{0}} {found[2]}", found[1]
-    return numbered(text) if text.isascii() and text[:1].isdigit() else text
+    return extract_numbers(text) if text.isascii() and text[:1].isdigit() else text
 
 
 class Links:
@@ -47,8 +47,8 @@ class Links:
         places: The position of each member, by name.
     """
 
-    def __init__(self, places: dict[str, int]) -> None:
-        self._places = places
+    def __init__(self, positions: dict[str, int]) -> None:
+        self._positions = positions
         self._cut: dict[str, frozenset[tuple[int, int]]] = {}  # keyed by the text of the fault
 
     def note(self, note: Note) -> tuple[tuple[int, int], ...] | None:
@@ -73,39 +73,39 @@ class Links:
         kind, _, rest = text.partition(" ")
         if text.startswith("parted: "):
             sides = [self._named(side) for side in text.removeprefix("parted: ").split("|")]
-        elif kind in _PARTING or text.startswith("cut off: "):
-            gone = self._named(rest)
-            sides = [gone, [place for place in self._places.values() if place not in gone]]
+        elif kind in _PARTITION_FAULTS or text.startswith("cut off: "):
+            isolated = self._named(rest)
+            sides = [isolated, [place for place in self._positions.values() if place not in isolated]]
             if text.startswith("cut off: "):
-                sides = [[place] for place in gone] + sides[1:]
+                sides = [[place] for place in isolated] + sides[1:]
         else:
             return frozenset()
         crossing = ((one, two) for a, b in combinations(sides, 2) for one in a for two in b)
         return frozenset((min(pair), max(pair)) for pair in crossing)
 
     def _named(self, text: str) -> list[int]:
-        return [self._places[word] for word in re.split(r"[\s,]+", text) if word in self._places]
+        return [self._positions[word] for word in re.split(r"[\s,]+", text) if word in self._positions]
 
 
 def down_at(trace: Trace, at: int) -> tuple[int, ...]:
     """Return the nodes that have started before but are down after record ``at``."""
-    fallen = falls(trace)
+    crashes = find_crashes(trace)
     down: dict[int, None] = {}
     for position, record in enumerate(trace.records[: at + 1]):
-        down.update(dict.fromkeys(fallen.get(position, ())))
+        down.update(dict.fromkeys(crashes.get(position, ())))
         if not isinstance(record, Note):
             down.pop(record.node, None)
     return tuple(down)
 
 
-def falls(trace: Trace) -> dict[int, list[int]]:
+def find_crashes(trace: Trace) -> dict[int, list[int]]:
     """Map the position of a note to the nodes that it crashed.
 
     A crash is attributed to the first note after the node's last record that names it, or all nodes.
     """
     found: dict[int, list[int]] = {}
     latest: dict[int, int] = {}  # first note about each node since its last record
-    lives: dict[int, None] = {}
+    started: dict[int, None] = {}
     names = {node: trace.name_of(node) for node in trace.nodes}
     for position, record in enumerate(trace.records):
         if isinstance(record, Note):
@@ -116,11 +116,11 @@ def falls(trace: Trace) -> dict[int, list[int]]:
                 if record.node == node or name in words or words[0].endswith("-all"):
                     latest.setdefault(node, position)
             continue
-        fall = latest.pop(record.node, None)
+        crash = latest.pop(record.node, None)
         if isinstance(record, Start):
-            if fall is not None and record.node in lives:
-                found.setdefault(fall, []).append(record.node)
-            lives[record.node] = None
+            if crash is not None and record.node in started:
+                found.setdefault(crash, []).append(record.node)
+            started[record.node] = None
     for node, position in sorted(latest.items()):  # nodes that never restart
         note = trace.records[position]
         if isinstance(note, Note) and note.kind == "crash":

@@ -14,8 +14,8 @@ from html import escape
 from tercet.core.raft import Role
 from tercet.core.trace import Trace
 
-from ..i18n import say
-from .view import CHATTER, NEWS, InFlightMessage, StepView, View, view_of
+from ..i18n import render_phrase
+from .view import MESSAGES_ONLY, STATE_CHANGE, InFlightMessage, StepView, View, view_of
 
 __all__ = ["render_still"]
 
@@ -58,7 +58,7 @@ def render_still(trace: Trace, at: int | None = None, *, title: str = "") -> str
         A complete SVG document.
     """
     view = view_of(trace, title=title)
-    return _Still(view, _middle(view) if at is None else at).draw()
+    return _Diagram(view, _middle(view) if at is None else at).draw()
 
 
 def _middle(view: View) -> int:
@@ -68,7 +68,7 @@ def _middle(view: View) -> int:
     return 0
 
 
-class _Still:
+class _Diagram:
     """Builder for one diagram."""
 
     def __init__(self, view: View, at: int) -> None:
@@ -90,7 +90,7 @@ class _Still:
                 self._flight(flight, last)
         for column, index in enumerate(self.columns):
             self._step(column, self.view.steps[index])
-        title = escape(say(self.view.title))
+        title = escape(render_phrase(self.view.title))
         size = f'width="{self.width}" height="{self.height}" viewBox="0 0 {self.width} {self.height}"'
         return (
             f'<svg xmlns="http://www.w3.org/2000/svg" {size} role="img"><title>{title}</title>'
@@ -105,11 +105,11 @@ class _Still:
         parts = []
         x = self.width - _RIGHT
         for role in ("leader", "candidate", "pre", "follower"):
-            word = _spoken(role)
+            word = _role_label(role)
             x -= 7 * len(word) + 34
-            high = 12 if role == "leader" else 8
+            height = 12 if role == "leader" else 8
             parts.append(
-                f'<rect class="{role}" x="{x}" y="{26 - high / 2}" width="20" height="{high}"/>'
+                f'<rect class="{role}" x="{x}" y="{26 - height / 2}" width="20" height="{height}"/>'
                 f'<text class="soft" x="{x + 25}" y="30">{word}</text>'
             )
         return "".join(parts)
@@ -176,7 +176,7 @@ class _Still:
         self.parts.append(
             f'<g class="{kind}"><path class="arrow{reply}" d="M{x1:.1f} {y1:.1f}L{x2:.1f} {y2:.1f}"/>'
             f"{_cross(x2, y2) if lost else _tip(x1, y1, x2, y2)}"
-            f"<title>{escape(say(flight.text))}</title></g>"
+            f"<title>{escape(render_phrase(flight.text))}</title></g>"
         )
 
     def _step(self, column: int, step: StepView) -> None:
@@ -185,41 +185,44 @@ class _Still:
             kind = "good" if step.kind == "heal" else "client" if step.kind == "client" else "bad"
             y = _TOP - 14 if step.node < 0 else self._y(step.node) - 30
             mark = "▾ " if step.kind == "client" else "⚡ " if kind == "bad" else "♡ "
-            words = mark + escape(say(step.title)[:34])
-            self.labels.append(f'<text class="{kind} small halo" x="{x - 4}" y="{y}">{words}</text>')
+            text = mark + escape(render_phrase(step.title)[:34])
+            self.labels.append(f'<text class="{kind} small halo" x="{x - 4}" y="{y}">{text}</text>')
             return
         if step.node < 0:
             return
         y = self._y(step.node)
-        title = f"<title>{escape(say(step.title))}</title>"
+        title = f"<title>{escape(render_phrase(step.title))}</title>"
         self.parts.append(f'<circle class="ink" cx="{x}" cy="{y}" r="2.6">{title}</circle>')
         added, cut = step.change.get("add"), step.change.get("cut")
         if isinstance(added, list) and added and isinstance(cut, int) and step.kind != "start":
-            self._entries(x, y, cut, added, told=step.kind in ("proposeconfchange", "applied"))
+            self._entries(x, y, cut, added, with_label=step.kind in ("proposeconfchange", "applied"))
         elif step.change.get("base") and isinstance(cut, int) and step.kind != "start":
             self._box(x, y, f"snapshot to {cut}", "#0d7f83")
-        place = "" if step.kind == "start" else _place(step)
+        place = "" if step.kind == "start" else _membership_label(step)
         if place:
-            words = f'<text class="seat small role halo middle" x="{x}" y="{y - 33}">{place}</text>'
-            self.labels.append(words)
+            text = f'<text class="seat small role halo middle" x="{x}" y="{y - 33}">{place}</text>'
+            self.labels.append(text)
         commit = step.change.get("commit")
         if commit and step.kind != "start":
             self.labels.append(
                 f'<text class="good small role halo middle" x="{x}" y="{y + 20}">✓{commit}</text>'
             )
 
-    def _entries(self, x: float, y: float, cut: int, added: list[tuple[int, str]], *, told: bool) -> None:
-        """Draw a box with the appended indexes. If ``told`` is set, include the label of a single entry."""
+    def _entries(
+        self, x: float, y: float, cut: int, added: list[tuple[int, str]], *, with_label: bool
+    ) -> None:
+        """Draw a box with the appended indexes. If ``with_label`` is set, include the label of a single
+        entry."""
         hue = _HUES[(added[-1][0] - 1) % len(_HUES)]
         first, last = cut + 1, cut + len(added)
         text = str(first) if first == last else f"{first}-{last}"
-        text += f": {added[0][1]}" if told and first == last else ""
+        text += f": {added[0][1]}" if with_label and first == last else ""
         self._box(x, y, text, f"hsl({hue} 60% 45%)")
 
-    def _box(self, x: float, y: float, text: str, colour: str) -> None:
-        wide = 12 + 7 * len(text)
+    def _box(self, x: float, y: float, text: str, color: str) -> None:
+        width = 12 + 7 * len(text)
         self.labels.append(
-            f'<rect fill="{colour}" x="{x - wide / 2}" y="{y - 27}" width="{wide}" height="16" rx="3"/>'
+            f'<rect fill="{color}" x="{x - width / 2}" y="{y - 27}" width="{width}" height="16" rx="3"/>'
             f'<text class="small middle" fill="#fff" x="{x}" y="{y - 15}">{escape(text)}</text>'
         )
 
@@ -234,7 +237,7 @@ def _columns(view: View, at: int) -> list[int]:
     kept = [
         index
         for index, step in enumerate(view.steps)
-        if step.weight >= NEWS or (step.weight >= CHATTER and index in touched)
+        if step.weight >= STATE_CHANGE or (step.weight >= MESSAGES_ONLY and index in touched)
     ]
     middle = bisect_left(kept, at)
     start = max(0, min(middle - _COLUMNS // 3, len(kept) - _COLUMNS))
@@ -267,10 +270,10 @@ def _int(value: object) -> int:
 def _label(role: str, term: int) -> str:
     if role == "down":
         return "down" if term >= 0 else "not started"
-    return f"{_spoken(role)}, term {term}"
+    return f"{_role_label(role)}, term {term}"
 
 
-def _place(step: StepView) -> str:
+def _membership_label(step: StepView) -> str:
     """Return a label for a change of the member's membership status, or "" if it did not change."""
     if "seat" in step.change:
         return ("voter", "learner", "non-member")[_int(step.change["seat"])]
@@ -279,7 +282,7 @@ def _place(step: StepView) -> str:
     return ""
 
 
-def _spoken(role: str) -> str:
+def _role_label(role: str) -> str:
     return "pre-candidate" if role == "pre" else role
 
 

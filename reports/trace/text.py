@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from tercet.core.trace import Trace
 
-from ..i18n import say
+from ..i18n import render_phrase
 from .view import view_of
 
 __all__ = ["lines_of"]
@@ -32,7 +32,9 @@ def lines_of(
         name = view.nodes[step.node][0] if step.node >= 0 else ""
         if names and name and name not in names:
             continue
-        why = [say(sentence) + (f" [{source}]" if source else "") for sentence, source in step.refused]
-        words = " · ".join((say(step.title), *map(say, step.details), *why))
-        line = f"{position:6d} {(step.time_ns - start) / 1e6:12.3f} ms  {name:{width}}  {words}"
+        reasons = [
+            render_phrase(sentence) + (f" [{source}]" if source else "") for sentence, source in step.refused
+        ]
+        text = " · ".join((render_phrase(step.title), *map(render_phrase, step.details), *reasons))
+        line = f"{position:6d} {(step.time_ns - start) / 1e6:12.3f} ms  {name:{width}}  {text}"
         yield f"{line}  ! {step.mismatch}" if step.mismatch else line

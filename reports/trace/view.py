@@ -38,14 +38,14 @@ from tercet.sim.model.transcript.fork import TRANSCRIPT_WORLD
 
 from ..ablations import without
 from ..i18n import Phrase
-from .describe import consequences, event_text, message_text, refusal_text
+from .describe import consequences, event_text, message_text, rejection_text
 from .entry_labels import entry_label
-from .notes import Links, falls, note_text
+from .notes import Links, find_crashes, note_text
 
 __all__ = ["InFlightMessage", "StepView", "View", "view_of"]
 
-QUIET, CHATTER, NEWS, MILESTONE = 0, 1, 2, 3
-VOTES, LEARNS, OUTSIDE = 0, 1, 2
+QUIET, MESSAGES_ONLY, STATE_CHANGE, MILESTONE = 0, 1, 2, 3
+VOTER, LEARNER, NON_MEMBER = 0, 1, 2
 
 #: The state tracked per node. ``base`` is the index of the last entry covered by its snapshot.
 _FACTS = ("role", "term", "vote", "leader", "commit", "applied", "base", "seat", "joint")
@@ -94,8 +94,8 @@ class View(msgspec.Struct, frozen=True):
 class _Node:
     """The state of one node while the view is built."""
 
-    def __init__(self, place: int) -> None:
-        self.place = place
+    def __init__(self, index: int) -> None:
+        self.index = index
         self.state: RaftState | None = None  # None if the replay diverged
         self.up = False
         self.known = dict.fromkeys(_FACTS, 0)
@@ -111,7 +111,7 @@ class _Node:
             return {
                 "role": int(state.role), "term": state.current_term, "vote": state.voted_for,
                 "leader": state.leader_id, "commit": state.commit_index, "applied": state.applied_index,
-                "base": state.log.base_index, "seat": _seat(state),
+                "base": state.log.base_index, "seat": _membership(state),
                 "joint": int(bool(state.configuration.outgoing)),
             }  # fmt: skip
         now = dict(self.known)
@@ -129,20 +129,20 @@ class _Node:
         return now
 
 
-def _seat(state: RaftState) -> int:
-    """Return the node's membership status: ``VOTES``, ``LEARNS`` or ``OUTSIDE``."""
+def _membership(state: RaftState) -> int:
+    """Return the node's membership status: ``VOTER``, ``LEARNER`` or ``NON_MEMBER``."""
     node, configuration = state.config.node_id, state.configuration
     if node in configuration.voters or node in configuration.outgoing:
-        return VOTES
-    return LEARNS if node in configuration.learners else OUTSIDE
+        return VOTER
+    return LEARNER if node in configuration.learners else NON_MEMBER
 
 
 def view_of(trace: Trace, *, title: str = "") -> View:
     """Build the player's view of ``trace``."""
-    return _Walk(trace).view(title)
+    return _ViewBuilder(trace).view(title)
 
 
-class _Walk:
+class _ViewBuilder:
     """Builds a view in one pass over a trace."""
 
     def __init__(self, trace: Trace) -> None:
@@ -152,14 +152,16 @@ class _Walk:
         self.nodes = {node: _Node(place) for place, node in enumerate(self.ids)}
         self.steps: list[StepView] = []
         self.flights: list[InFlightMessage] = []
-        self.under_way: dict[bytes, deque[int]] = {}
-        self.ways: dict[tuple[int, int], dict[int, bytes]] = {}  # messages in flight, by (sender, receiver)
+        self.in_flight: dict[bytes, deque[int]] = {}
+        self.by_link: dict[
+            tuple[int, int], dict[int, bytes]
+        ] = {}  # messages in flight, by (sender, receiver)
         self.links = Links({self.names[node]: place for place, node in enumerate(self.ids)})
-        self.foreign = trace.header.world == LAB_WORLD  # lab servers cannot be replayed through the core
+        self.is_lab = trace.header.world == LAB_WORLD  # lab servers cannot be replayed through the core
         self.complete = trace.header.world == TRANSCRIPT_WORLD  # every message loss is recorded
         self.replay = Replay()
-        self.repeated = self.differing = 0
-        self.falls = falls(trace)
+        self.replayed = self.mismatches = 0
+        self.crashes = find_crashes(trace)
         self.faults: dict[str, None] = {}
         self.verdict = ""  # set if the run failed
         self.context = ExitStack()  # holds the rules that the transcript disabled
@@ -171,8 +173,10 @@ class _Walk:
         with ExitStack() as self.context:
             for position, record in enumerate(self.trace.records):
                 self.steps.append(self._record(position, record))
-        if self.foreign:  # the last note reports a violation caused by the preceding step
-            self.steps[-2:-1] = [msgspec.structs.replace(step, weight=NEWS) for step in self.steps[-2:-1]]
+        if self.is_lab:  # the last note reports a violation caused by the preceding step
+            self.steps[-2:-1] = [
+                msgspec.structs.replace(step, weight=STATE_CHANGE) for step in self.steps[-2:-1]
+            ]
         names = tuple((self.name_of(node), f"{node:x}") for node in self.ids)
         flights = tuple(self.flights)
         return View(title or self._title(), self._facts(), names, tuple(self.steps), flights, self.complete)
@@ -200,11 +204,11 @@ class _Walk:
         rows += [("steps", str(sum(isinstance(record, Step) for record in self.trace.records)))]
         if self.verdict:
             rows.append(("verdict", self.verdict))
-        replay: Phrase = ("all {0} steps match", self.repeated) if self.repeated else "nothing to replay"
-        if self.differing:
-            replay = "differs from the production core at {0} step(s)", self.differing
+        replay: Phrase = ("all {0} steps match", self.replayed) if self.replayed else "nothing to replay"
+        if self.mismatches:
+            replay = "differs from the production core at {0} step(s)", self.mismatches
         # Omit a successful replay for a failed run, where it could be mistaken for a pass.
-        if not self.foreign and (self.differing or not self.verdict):
+        if not self.is_lab and (self.mismatches or not self.verdict):
             rows.append(("replay", replay))
         if header.program:
             rows.append(("recorded by", header.program))
@@ -213,18 +217,18 @@ class _Walk:
         return tuple(rows)
 
     def _note(self, position: int, record: Note) -> StepView:
-        fallen = [self.nodes[node] for node in self.falls.get(position, ())]
-        for node in fallen:
+        crashed = [self.nodes[node] for node in self.crashes.get(position, ())]
+        for node in crashed:
             node.up = False
             node.held.clear()
-        downs = tuple(node.place for node in fallen)
+        downs = tuple(node.index for node in crashed)
         over = record.kind == "heal" and record.text in self.faults
         self.faults[record.text] = None
         title = ("healed: {0}", record.text) if over else note_text(record.text)
         if record.kind == "verdict":
             self.verdict, title = record.text.partition(": ")[0], ("verdict: {0}", record.text)
-        weight = NEWS if record.kind == "client" else MILESTONE
-        place = self._place(record.node) if record.node or len(downs) != 1 else downs[0]
+        weight = STATE_CHANGE if record.kind == "client" else MILESTONE
+        place = self._index_of(record.node) if record.node or len(downs) != 1 else downs[0]
         if record.kind == "rule":
             self.context.enter_context(without(record.text.partition(": ")[2]))
         cuts = self.links.note(record)
@@ -236,18 +240,18 @@ class _Walk:
     def _loss(self, record: Note) -> int:
         """Mark as lost the oldest message on the link that the note names: ``lost: n1->n2 VoteRequest``."""
         way = re.match(r"lost: (\S+)->(\S+) ", record.text)
-        places = {name: self._place(node) for node, name in self.names.items()}
-        flights = self.ways.get((places.get(way[1], -1), places.get(way[2], -1))) if way else None
+        places = {name: self._index_of(node) for node, name in self.names.items()}
+        flights = self.by_link.get((places.get(way[1], -1), places.get(way[2], -1))) if way else None
         if not flights:
             return -1
         flight = next(iter(flights))
-        self.under_way[flights.pop(flight)].remove(flight)
+        self.in_flight[flights.pop(flight)].remove(flight)
         self.flights[flight] = msgspec.structs.replace(self.flights[flight], lost=len(self.steps))
         return flight
 
     def _start(self, position: int, record: Start) -> StepView:
         node = self.nodes[record.node]
-        mismatch = self._repeat(position, record)
+        mismatch = self._replay_record(position, record)
         node.state = self.replay.states.get(record.node)
         node.up, node.held, node.unsynced = True, [], False
         hard = record.hard_state
@@ -256,7 +260,7 @@ class _Walk:
             "commit": hard.commit_index if node.state is None else node.state.commit_index,
             "applied": record.applied,
             "base": 0 if node.state is None else node.state.log.base_index,
-            "seat": 0 if node.state is None else _seat(node.state),
+            "seat": 0 if node.state is None else _membership(node.state),
             "joint": 0 if node.state is None else int(bool(node.state.configuration.outgoing)),
         }  # fmt: skip
         entries = (
@@ -266,27 +270,27 @@ class _Walk:
         )
         node.last_index = node.known["base"] + len(entries)
         change: dict[str, Any] = {"up": True, **node.known, "cut": node.known["base"]}
-        change["vote"], change["leader"] = self._place(hard.voted_for), -1
+        change["vote"], change["leader"] = self._index_of(hard.voted_for), -1
         change["add"] = [(entry.term, entry_label(entry, self.name_of)) for entry in entries]
         self._clock(node, change)
         details: tuple[Phrase, ...] = (("empty log, term {0}", hard.current_term),)
         if record.entries:
             details = (("log entries on disk: {0}; term {1}", len(record.entries), hard.current_term),)
         return StepView(
-            record.time_ns, node.place, "start", MILESTONE, "starts", details, (), change, mismatch=mismatch
+            record.time_ns, node.index, "start", MILESTONE, "starts", details, (), change, mismatch=mismatch
         )
 
     def _step(self, position: int, record: Step) -> StepView:
         node = self.nodes[record.node]
-        mismatch = self._repeat(position, record)
+        mismatch = self._replay_record(position, record)
         node.state = self.replay.states.get(record.node)
         event, effects = record.event, record.effects
         applied = getattr(event, "index", 0) if type(event).__name__ == "Applied" else 0
         now = node.facts(effects, applied)
         lines = consequences(effects, self.name_of, node.known, now)
-        if self.foreign and isinstance(event, Receive) and event.message.term < node.known["term"]:
+        if self.is_lab and isinstance(event, Receive) and event.message.term < node.known["term"]:
             lines.insert(0, ("stale message from term {0}", event.message.term))
-        refused = tuple([refusal_text(refusal, self.name_of) for refusal in effects.refusals])
+        refused = tuple([rejection_text(rejection, self.name_of) for rejection in effects.refusals])
         change = self._change(node, effects, now)
         node.known = now
         flight = self._arrival(event.message) if isinstance(event, Receive) else -1
@@ -296,7 +300,7 @@ class _Walk:
             node.up = change["up"] = True
         self._clock(node, change)
         return StepView(
-            record.time_ns, node.place, type(event).__name__.lower(), weight,
+            record.time_ns, node.index, type(event).__name__.lower(), weight,
             self._headline(record, change), tuple(lines), refused, change, flight, mismatch,
         )  # fmt: skip
 
@@ -305,21 +309,21 @@ class _Walk:
             return "its election timeout expires"
         return event_text(record.event, self.name_of)
 
-    def _repeat(self, position: int, record: Start | Step) -> str:
+    def _replay_record(self, position: int, record: Start | Step) -> str:
         """Replay a record through the core. Return the mismatch, or "" if there is none."""
-        if self.foreign:
+        if self.is_lab:
             return ""
         known = record.node in self.replay.states
         found = self.replay.apply(position, record)
-        self.repeated += found is None and known and isinstance(record, Step)
-        self.differing += found is not None
+        self.replayed += found is None and known and isinstance(record, Step)
+        self.mismatches += found is not None
         return "" if found is None else f"{found.what}: {found.text}"
 
     def _change(self, node: _Node, effects: Effects, now: dict[str, int]) -> dict[str, Any]:
         change: dict[str, Any] = {name: value for name, value in now.items() if value != node.known[name]}
         for name in ("vote", "leader"):
             if name in change:
-                change[name] = self._place(now[name])
+                change[name] = self._index_of(now[name])
         if effects.install is not None:
             change["cut"] = effects.install.index
         if effects.entries:
@@ -328,8 +332,8 @@ class _Walk:
             node.last_index = effects.entries[-1].index
         return change
 
-    def _place(self, node: int) -> int:
-        return self.nodes[node].place if node in self.nodes else -1
+    def _index_of(self, node: int) -> int:
+        return self.nodes[node].index if node in self.nodes else -1
 
     def _clock(self, node: _Node, change: dict[str, Any]) -> None:
         """Record the election timer as (elapsed ticks, election timeout) if it changed."""
@@ -342,12 +346,12 @@ class _Walk:
                 change["clock"] = clock
 
     def _arrival(self, message: Message) -> int:
-        waiting = self.under_way.get(_key(message))
+        waiting = self.in_flight.get(_key(message))
         if not waiting:
             return -1
         # If losses are not recorded, assume that an identical earlier message was lost.
         flight = waiting.popleft() if self.complete else waiting.pop()
-        self.ways[self.flights[flight].sender, self.flights[flight].to].pop(flight)
+        self.by_link[self.flights[flight].sender, self.flights[flight].to].pop(flight)
         self.flights[flight] = msgspec.structs.replace(self.flights[flight], arrived=len(self.steps))
         return flight
 
@@ -368,12 +372,12 @@ class _Walk:
         for message in leaving:
             if message.to not in self.nodes:
                 continue
-            key, to = _key(message), self.nodes[message.to].place
-            self.under_way.setdefault(key, deque()).append(len(self.flights))
-            self.ways.setdefault((node.place, to), {})[len(self.flights)] = key
+            key, to = _key(message), self.nodes[message.to].index
+            self.in_flight.setdefault(key, deque()).append(len(self.flights))
+            self.by_link.setdefault((node.index, to), {})[len(self.flights)] = key
             kind = _KINDS[type(message).__name__]
             self.flights.append(
-                InFlightMessage(node.place, to, len(self.steps), -1, kind, message_text(message))
+                InFlightMessage(node.index, to, len(self.steps), -1, kind, message_text(message))
             )
         return len(leaving)
 
@@ -381,22 +385,24 @@ class _Walk:
         if change.keys() & {"role", "term", "leader", "up", "seat", "joint"} or record.effects.install:
             return MILESTONE
         if lines or record.effects.refusals or change.keys() - {"clock", "applied", "base"}:
-            return NEWS
+            return STATE_CHANGE
         if isinstance(record.event, Tick) and not sent:
             return QUIET
-        if isinstance(record.event, _ORDERS):
-            return NEWS
+        if isinstance(record.event, _ADMIN_EVENTS):
+            return STATE_CHANGE
         if isinstance(record.event, Receive):
             message = record.event.message
             beat = isinstance(message, HeartbeatRequest | HeartbeatReply)
-            if self.foreign:  # in figure 2, a heartbeat is an empty AppendEntries
+            if self.is_lab:  # in figure 2, a heartbeat is an empty AppendEntries
                 beat = isinstance(message, AppendRequest) and not message.entries
-            return CHATTER if beat or not sent else NEWS
-        return CHATTER
+            return MESSAGES_ONLY if beat or not sent else STATE_CHANGE
+        return MESSAGES_ONLY
 
 
 #: Administrative requests and their results, which are always shown.
-_ORDERS = ProposeConfChange | TransferLeader | SnapshotReady | SnapshotInstalled | SnapshotSent | Unreachable
+_ADMIN_EVENTS = (
+    ProposeConfChange | TransferLeader | SnapshotReady | SnapshotInstalled | SnapshotSent | Unreachable
+)
 
 _KINDS = {
     "VoteRequest": "vote", "VoteReply": "vote+", "AppendRequest": "append", "AppendReply": "append+",

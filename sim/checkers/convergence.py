@@ -51,8 +51,8 @@ class ConvergenceChecker:
 
 
 def _unwritten(node: Node) -> bool:
-    keeper, machine = node.keeper, node.machine
-    return keeper is not None and keeper.meta.index != machine.applied_index
+    committer, machine = node.committer, node.machine
+    return committer is not None and committer.meta.index != machine.applied_index
 
 
 def _fingerprint(machine: Machine) -> str:
@@ -63,10 +63,10 @@ def _fingerprint(machine: Machine) -> str:
 
 def _on_disk(node: Node) -> str:
     """Return the fingerprint of the state that a restart would load from the backend."""
-    assert node.keeper is not None
+    assert node.committer is not None
     try:
-        machine = load_machine(node.keeper.backend).machine
-        found, live = machine.store.resident, node.machine.store.resident
+        machine = load_machine(node.committer.backend).machine
+        found, live = machine.store.value_cache, node.machine.store.value_cache
         found.fetch, found.fetch_all = live.fetch, live.fetch_all
         return _fingerprint(machine)
     except (TercetError, OSError) as error:

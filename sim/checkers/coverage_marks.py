@@ -1,6 +1,6 @@
 """Coverage marks: counters for rare conditions that a run reached, like FoundationDB's CODE_PROBE.
 
-A campaign that never hits a mark has not tested that condition, however many seeds it ran. ``LANDMARKS``
+A campaign that never hits a mark has not tested that condition, however many seeds it ran. ``COVERAGE_MARKS``
 lists all marks: Raft conditions, fault effects, the core's rejection rules, command types and the drivers'
 failpoints (``net.failpoint_names``).
 """
@@ -26,9 +26,9 @@ from tercet.core.raft.types import (
 )
 from tercet.net.failpoint_names import POINTS
 
-__all__ = ["EFFECTS", "LANDMARKS", "SITUATIONS", "Marks"]
+__all__ = ["COVERAGE_MARKS", "FAULT_MARKS", "RAFT_MARKS", "Marks"]
 
-SITUATIONS: Final[Mapping[str, str]] = MappingProxyType({
+RAFT_MARKS: Final[Mapping[str, str]] = MappingProxyType({
     "log truncated": "a new leader overwrote entries in a member's log",
     "truncated unwritten": "entries were overwritten before their predecessors were persisted",
     "committed at start": "a member started with committed entries to reapply",
@@ -49,7 +49,7 @@ SITUATIONS: Final[Mapping[str, str]] = MappingProxyType({
 })  # fmt: skip
 
 #: The effects of faults, counted where they occur.
-EFFECTS: Final[Mapping[str, str]] = MappingProxyType({
+FAULT_MARKS: Final[Mapping[str, str]] = MappingProxyType({
     "disk.error": "a read, write or fsync failed",
     "disk.full": "a write failed with ENOSPC",
     "disk.misread": "a read returned a flipped bit",
@@ -75,11 +75,11 @@ _CANDIDATE: Final = int(Role.CANDIDATE)
 _LEADER: Final = int(Role.LEADER)
 
 #: All coverage marks with their descriptions.
-LANDMARKS: Final[Mapping[str, str]] = MappingProxyType({
+COVERAGE_MARKS: Final[Mapping[str, str]] = MappingProxyType({
     **POINTS,
-    **SITUATIONS,
-    **EFFECTS,
-    **{rule: told.sentence for rule, told in RULES.items()},
+    **RAFT_MARKS,
+    **FAULT_MARKS,
+    **{rule: info.sentence for rule, info in RULES.items()},
     **dict.fromkeys((*_COMMANDS.values(), _AUTH), "the state machine applied a command of this type"),
 })  # fmt: skip
 
@@ -99,12 +99,12 @@ class Marks:
                 self._count("committed at start")
         elif effects is not NO_EFFECTS and isinstance(effects, Effects):
             assert before is not None
-            self._look(before, effects, state)
+            self._count_step(before, effects, state)
 
-    def _count(self, situation: str) -> None:
-        self.counts[situation] = self.counts.get(situation, 0) + 1
+    def _count(self, mark: str) -> None:
+        self.counts[mark] = self.counts.get(mark, 0) + 1
 
-    def _look(self, before: RaftState, effects: Effects, state: RaftState) -> None:
+    def _count_step(self, before: RaftState, effects: Effects, state: RaftState) -> None:
         for refusal in effects.refusals:
             self._count(refusal.rule)
         for entry in effects.committed:

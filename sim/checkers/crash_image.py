@@ -14,13 +14,13 @@ import random
 from tercet.core.backend_schema import META_BUCKET, META_KEY, Meta, decode_meta
 from tercet.core.raft.types import HardState, SnapshotMeta
 from tercet.core.wal import recover
-from tercet.net.config import wal_folder
-from tercet.net.startup.reconcile import is_void
+from tercet.net.config import default_wal_dir
+from tercet.net.startup.reconcile import is_obsolete
 
 from ..world.backend_inode import BackendInode
 from ..world.disk import CUT_MODES, SimDisk
 
-__all__ = ["CrashImage", "imagine_a_fall"]
+__all__ = ["CrashImage", "simulate_crash_recovery"]
 
 
 class CrashImage:
@@ -40,21 +40,21 @@ class CrashImage:
         return f"term {term}, a vote for {vote:x}, and entries up to {max([self._applied, *self._terms])}"
 
 
-def imagine_a_fall(disk: SimDisk, data_dir: str, rng: random.Random) -> CrashImage:
+def simulate_crash_recovery(disk: SimDisk, data_dir: str, rng: random.Random) -> CrashImage:
     """Recover from a random power cut on a copy of the disk.
 
     Raises:
         Corruption: The member would refuse to start.
     """
     files = disk.names(synced=rng.random() < 0.5)
-    mode, folder = rng.choice(CUT_MODES), wal_folder(data_dir)
+    mode, directory = rng.choice(CUT_MODES), default_wal_dir(data_dir)
     segments = [
         (posixpath.basename(path), files[path].after_power_cut(mode, rng))
         for path in sorted(files)
-        if path.endswith(".wal") and posixpath.dirname(path) == folder
+        if path.endswith(".wal") and posixpath.dirname(path) == directory
     ]
     found, meta = recover(segments, None), _meta(files.get(posixpath.join(data_dir, "member", "backend")))
-    void = is_void(found, meta)
+    void = is_obsolete(found, meta)
     terms = {} if void else {entry.index: entry.term for entry in found.entries}
     return CrashImage(found.hard_state, terms, meta.index)
 

@@ -24,29 +24,29 @@ from tercet.core.statemachine.batch import calls_in
 from tercet.core.statemachine.definition import Definition
 from tercet.core.wire.proto import machines_pb2 as rpc
 
-from .replay_process import ClassRef, Doing, Task, receive, send
+from .replay_process import ClassRef, EntryEffect, Task, receive, send
 
-__all__ = ["CommittedLog", "find_chance"]
+__all__ = ["CommittedLog", "find_nondeterminism"]
 
 
-class _Circumstances(NamedTuple):
+class _Conditions(NamedTuple):
     hash_seed: int = 1
     clock: float = 1.6e9
     twice: bool = False
     number: int = 0  # distinguishes otherwise identical replay processes
 
 
-_USUAL: Final = _Circumstances()
-_OTHER: Final = _Circumstances(hash_seed=2, clock=1.7e9 + 0.123, twice=True)
+_BASELINE: Final = _Conditions()
+_PERTURBED: Final = _Conditions(hash_seed=2, clock=1.7e9 + 0.123, twice=True)
 #: Possible causes of nondeterminism, most general first.
 _CAUSES: Final = (
-    (_Circumstances(number=1), "it uses randomness or external input"),
-    (_Circumstances(clock=_OTHER.clock), "it reads the clock"),
-    (_Circumstances(twice=True), "it stores state outside its fields"),
-    (_Circumstances(hash_seed=2), "it depends on set order or on hash()"),
+    (_Conditions(number=1), "it uses randomness or external input"),
+    (_Conditions(clock=_PERTURBED.clock), "it reads the clock"),
+    (_Conditions(twice=True), "it stores state outside its fields"),
+    (_Conditions(hash_seed=2), "it depends on set order or on hash()"),
 )
 #: Commands that cannot affect user state machines, which the replay skips.
-_APART: Final = frozenset({
+_SKIPPED: Final = frozenset({
     Command.PUT, Command.DELETE_RANGE, Command.TXN, Command.COMPACTION, Command.LEASE_GRANT,
     Command.LEASE_REVOKE, Command.LEASE_CHECKPOINT, Command.LEASE_EXPIRE, Command.V2_WRITE, Command.V2_EXPIRE,
     Command.CAPTURE_STATE,
@@ -72,26 +72,26 @@ class CommittedLog:
         return found
 
 
-def find_chance(machines: Sequence[Definition], entries: Sequence[Entry]) -> str:
+def find_nondeterminism(machines: Sequence[Definition], entries: Sequence[Entry]) -> str:
     """Describe the first nondeterministic command and its cause, or return "" if there is none.
 
     The check is skipped if a class is defined inside a function, because a replay process cannot import it.
     """
-    places = tuple(_place(one) for one in machines if "<locals>" not in one.machine.__qualname__)
-    if len(places) < len(machines) or not any(_calls_in(entry) for entry in entries):
+    classes = tuple(_class_ref(one) for one in machines if "<locals>" not in one.machine.__qualname__)
+    if len(classes) < len(machines) or not any(_calls_in(entry) for entry in entries):
         return ""
     entries = [
-        Entry(entry.term, entry.index, b"") if entry.data and entry.data[0] in _APART else entry
+        Entry(entry.term, entry.index, b"") if entry.data and entry.data[0] in _SKIPPED else entry
         for entry in entries
     ]
-    usual = _twin(_USUAL, places).apply(entries)
-    index = _first_difference(usual, _twin(_OTHER, places).apply(entries))
+    baseline = _replay_process(_BASELINE, classes).apply(entries)
+    index = _first_difference(baseline, _replay_process(_PERTURBED, classes).apply(entries))
     if index is None:
         return ""
     why = next(
         (
-            text for circumstances, text in _CAUSES
-            if _first_difference(usual, _twin(circumstances, places).apply(entries)) is not None
+            text for conditions, text in _CAUSES
+            if _first_difference(baseline, _replay_process(conditions, classes).apply(entries)) is not None
         ),
         "it depends on a combination of factors",
     )  # fmt: skip
@@ -104,7 +104,7 @@ def find_chance(machines: Sequence[Definition], entries: Sequence[Entry]) -> str
     )
 
 
-def _place(definition: Definition) -> ClassRef:
+def _class_ref(definition: Definition) -> ClassRef:
     machine = definition.machine
     return ClassRef(machine.__module__, getsourcefile(machine) or "", machine.__qualname__)
 
@@ -118,44 +118,44 @@ def _calls_in(entry: Entry) -> Sequence[rpc.Calls]:
     return calls_in(rpc.CallRequest.FromString(payload)) if kind == Command.MACHINE_CALL else []
 
 
-def _first_difference(one: Iterable[Doing], other: Iterable[Doing]) -> int | None:
+def _first_difference(one: Iterable[EntryEffect], other: Iterable[EntryEffect]) -> int | None:
     """Return the index of the first entry whose results differ, or None."""
-    ours, theirs = {doing[0]: doing for doing in one}, {doing[0]: doing for doing in other}
+    ours, theirs = {effect[0]: effect for effect in one}, {effect[0]: effect for effect in other}
     return min((index for index in ours | theirs if ours.get(index) != theirs.get(index)), default=None)
 
 
-class _Twin:
+class _ReplayProcess:
     """A handle to a ``replay_process`` subprocess."""
 
-    def __init__(self, circumstances: _Circumstances, places: tuple[ClassRef, ...]) -> None:
+    def __init__(self, conditions: _Conditions, classes: tuple[ClassRef, ...]) -> None:
         self._process = subprocess.Popen(
             [sys.executable, "-m", "tercet.sim.checkers.replay_process"],
             stdin=subprocess.PIPE, stdout=subprocess.PIPE,
-            env={**os.environ, "PYTHONHASHSEED": str(circumstances.hash_seed)},
+            env={**os.environ, "PYTHONHASHSEED": str(conditions.hash_seed)},
         )  # fmt: skip
-        path = [os.getcwd(), *(folder for folder in sys.path if folder)]
-        self._send(Task(path, list(places), circumstances.clock, circumstances.twice))
+        path = [os.getcwd(), *(directory for directory in sys.path if directory)]
+        self._send(Task(path, list(classes), conditions.clock, conditions.twice))
 
     def _send(self, value: object) -> None:
         assert self._process.stdin is not None
         send(self._process.stdin, value)
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Close the subprocess's input and wait for it to exit."""
         self._process.communicate()
 
-    def apply(self, entries: Sequence[Entry]) -> list[Doing]:
+    def apply(self, entries: Sequence[Entry]) -> list[EntryEffect]:
         """Apply the entries and return their effects on user state machines."""
         self._send(entries)
         assert self._process.stdout is not None
-        found: list[Doing] | None = receive(self._process.stdout, list[Doing])
+        found: list[EntryEffect] | None = receive(self._process.stdout, list[EntryEffect])
         if found is None:
             raise RuntimeError(f"the replay process exited with status {self._process.wait()}; see above")
         return found
 
 
 @cache
-def _twin(circumstances: _Circumstances, places: tuple[ClassRef, ...]) -> _Twin:
-    twin = _Twin(circumstances, places)
-    atexit.register(twin.end)
-    return twin
+def _replay_process(conditions: _Conditions, classes: tuple[ClassRef, ...]) -> _ReplayProcess:
+    process = _ReplayProcess(conditions, classes)
+    atexit.register(process.close)
+    return process

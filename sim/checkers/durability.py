@@ -27,20 +27,20 @@ from tercet.core.wire.peer import FRAME_BYTES_MAX, MAGIC, Batch, FrameDecoder, P
 from ..engine.seeds import stream
 from ..world.host import Process
 from ..world.world import SimWorld
-from .crash_image import CrashImage, imagine_a_fall
+from .crash_image import CrashImage, simulate_crash_recovery
 from .durable_state import DurableMember
 
 __all__ = ["PEER_PORTS", "DurabilityChecker"]
 
 #: Peer ports: the initial one, and the one used after a peer URL update.
 PEER_PORTS: Final = (2380, 2381)
-_FALLS: Final = 0.01  # fraction of fsyncs at which a crash image is checked
+_CRASH_IMAGE_RATE: Final = 0.01  # fraction of fsyncs at which a crash image is checked
 
 
 class _Promise(NamedTuple):
     """A promise made in ``term``: a vote for ``vote``, or storage of ``entry`` with term ``entry_term``."""
 
-    story: str
+    description: str
     term: int
     vote: int = 0
     entry: int = 0
@@ -55,22 +55,23 @@ class _Promise(NamedTuple):
 
 
 class DurabilityChecker:
-    """Checks the members of one cluster, whose data is in ``data_dir``. ``broken`` is the first violation."""
+    """Checks the members of one cluster, whose data is in ``data_dir``. ``violation`` is the first
+    violation."""
 
     def __init__(self, sim: SimWorld, data_dir: str = "/data") -> None:
-        self.broken = ""
+        self.violation = ""
         self._sim = sim
         self._data_dir = data_dir
         self._disks: dict[str, DurableMember] = {}
         self._states: dict[str, RaftState] = {}
         self._votes: dict[str, _Promise] = {}  # the latest vote, by host
-        self._held: dict[str, _Promise] = {}
+        self._acknowledged: dict[str, _Promise] = {}
         # the latest entry that is both persisted and known to be committed
         self._committed: dict[str, _Promise] = {}
-        self._starts: dict[str, int] = {}  # the current incarnation number, once it has been used
-        self._earlier: dict[str, int] = {}  # the highest earlier incarnation number
-        self._liars: dict[str, None] = {}  # hosts whose disks have ignored fsyncs; these are exempt
-        sim.network.overhear = self._overhear
+        self._incarnations: dict[str, int] = {}  # the current incarnation number, once it has been used
+        self._earlier_incarnations: dict[str, int] = {}  # the highest earlier incarnation number
+        self._lying_hosts: dict[str, None] = {}  # hosts whose disks have ignored fsyncs; these are exempt
+        sim.network.tap = self._tap
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
         """Process one step (``cluster.StepListener``)."""
@@ -79,77 +80,88 @@ class DurabilityChecker:
             if before is not None and before.config.node_id != state.config.node_id:
                 self._forget(name)
             self._disks.pop(name, None)
-            self._earlier[name] = self._starts.pop(name, 0) or self._earlier.get(name, 0)
-            self._check_memory(name, state)
+            self._earlier_incarnations[name] = self._incarnations.pop(
+                name, 0
+            ) or self._earlier_incarnations.get(name, 0)
+            self._check_recovered(name, state)
         elif type(event) is ReadIndex:
-            if name not in self._starts:
-                self._at_its_time(name, partial(self._check_start, name, event.context >> 40))
+            if name not in self._incarnations:
+                self._at_host_time(name, partial(self._check_incarnation, name, event.context >> 40))
         elif type(event) is Persisted and event.index and state.log.term_at(event.index) == event.term:
-            story = f"it reported entry {event.index} of term {event.term} as persisted"
-            self._promise(name, _Promise(story, state.current_term, 0, event.index, event.term))
+            description = f"it reported entry {event.index} of term {event.term} as persisted"
+            self._promise(name, _Promise(description, state.current_term, 0, event.index, event.term))
             self._note_committed(name, state)
         if isinstance(effects, Effects) and effects.committed:
             last = effects.committed[-1]
-            story = f"it released entry {last.index} of term {last.term} to be applied"
-            self._promise(name, _Promise(story, state.current_term, 0, last.index, last.term))
+            description = f"it released entry {last.index} of term {last.term} to be applied"
+            self._promise(name, _Promise(description, state.current_term, 0, last.index, last.term))
 
     def _note_committed(self, name: str, state: RaftState) -> None:
         index = min(state.commit_index, state.persisted_index)
         term, known = state.log.term_at(index), self._committed.get(name)
         if term > 0 and (known is None or known.entry < index):
-            story = f"it committed entry {index} of term {term}"
-            promise = _Promise(story, state.current_term, 0, index, term)
-            self._at_its_time(name, partial(self._committed.__setitem__, name, promise))
+            description = f"it committed entry {index} of term {term}"
+            promise = _Promise(description, state.current_term, 0, index, term)
+            self._at_host_time(name, partial(self._committed.__setitem__, name, promise))
 
-    def _check_start(self, name: str, number: int) -> None:
+    def _check_incarnation(self, name: str, number: int) -> None:
         """Check that the incarnation number is new and durable. A reused one would match stale responses."""
-        last, self._starts[name] = self._earlier[name], number
+        last, self._incarnations[name] = self._earlier_incarnations[name], number
         file = self._sim.hosts[name].disk.durable_file(f"{self._data_dir}/member/incarnation")
         kept = 0 if file is None else int(file.durable_bytes() or b"0")
-        if self._counts(name) and not last < number <= kept:
-            self._break(name, f"it uses incarnation {number} after {last}, and its disk has {kept}")
+        if self._is_checked(name) and not last < number <= kept:
+            self._report(name, f"it uses incarnation {number} after {last}, and its disk has {kept}")
 
     def _forget(self, name: str) -> None:
         """Discard a host's promises because a new member runs on it."""
-        for known in (self._votes, self._held, self._committed, self._starts, self._earlier, self._liars):
+        for known in (
+            self._votes,
+            self._acknowledged,
+            self._committed,
+            self._incarnations,
+            self._earlier_incarnations,
+            self._lying_hosts,
+        ):
             known.pop(name, None)
 
-    def _check_memory(self, name: str, state: RaftState) -> None:
+    def _check_recovered(self, name: str, state: RaftState) -> None:
         """Check that a restarted member has recovered its vote and acknowledged entries."""
-        vote, held, log = self._votes.get(name), self._held.get(name), state.log
-        if self.broken or name in self._liars:
+        vote, held, log = self._votes.get(name), self._acknowledged.get(name), state.log
+        if self.violation or name in self._lying_hosts:
             return
         if vote and (state.current_term, state.voted_for) != (vote.term, vote.vote):
             if state.current_term <= vote.term:
                 now = f"with a vote for {state.voted_for} in term {state.current_term}"
-                self._break(name, f"{vote.story}, but restarted {now}")
+                self._report(name, f"{vote.description}, but restarted {now}")
         if held and held.term == state.current_term and held.entry > log.base_index:
             if log.term_at(held.entry) != held.entry_term:
-                self._break(name, f"{held.story}, but restarted with last index {log.last_index}")
+                self._report(name, f"{held.description}, but restarted with last index {log.last_index}")
 
-    def _overhear(self, process: Process, port: int) -> Callable[[bytes], None] | None:
+    def _tap(self, process: Process, port: int) -> Callable[[bytes], None] | None:
         """Return a tap for a connection to a peer port, or None for other ports."""
-        return _Ear(partial(self._hear, process.host.name)) if port in PEER_PORTS else None
+        return _MessageTap(partial(self._on_sent, process.host.name)) if port in PEER_PORTS else None
 
-    def _hear(self, name: str, message: Message) -> None:
+    def _on_sent(self, name: str, message: Message) -> None:
         state = self._states[name]
         if type(message) is AppendReply:
             index, term = message.match_index, message.term
             entry_term = state.log.term_at(index) if message.success and state.current_term == term else 0
             if index and entry_term > 0:
-                story = f"it acknowledged entry {index} of term {entry_term} to {message.to:x} in term {term}"
-                self._promise(name, _Promise(story, term, 0, index, entry_term))
+                description = (
+                    f"it acknowledged entry {index} of term {entry_term} to {message.to:x} in term {term}"
+                )
+                self._promise(name, _Promise(description, term, 0, index, entry_term))
         elif type(message) is VoteRequest and not message.pre_vote:
-            story = f"it requested votes in term {message.term}"
-            self._promise(name, _Promise(story, message.term, message.sender))
+            description = f"it requested votes in term {message.term}"
+            self._promise(name, _Promise(description, message.term, message.sender))
         elif type(message) is VoteReply and message.vote_granted and not message.pre_vote:
-            story = f"it voted for {message.to:x} in term {message.term}"
-            self._promise(name, _Promise(story, message.term, message.to))
+            description = f"it voted for {message.to:x} in term {message.term}"
+            self._promise(name, _Promise(description, message.term, message.to))
 
     def _promise(self, name: str, promise: _Promise) -> None:
-        self._at_its_time(name, partial(self._compare, name, promise))
+        self._at_host_time(name, partial(self._compare, name, promise))
 
-    def _at_its_time(self, name: str, act: Callable[[], None]) -> None:
+    def _at_host_time(self, name: str, act: Callable[[], None]) -> None:
         """Call ``act`` at the member's current time, which is ahead of the engine's while it blocks."""
         host = self._sim.hosts[name]
         if host.stalled_until <= self._sim.engine.now:
@@ -165,79 +177,83 @@ class DurabilityChecker:
         self._sim.engine.at(due, later)
 
     def _compare(self, name: str, promise: _Promise) -> None:
-        kept = self._votes if promise.vote else self._held
+        kept = self._votes if promise.vote else self._acknowledged
         kept[name] = promise
         if self._sim.hosts[name].disk.lying:
-            self._liars[name] = None
-        if self.broken or name in self._liars:
+            self._lying_hosts[name] = None
+        if self.violation or name in self._lying_hosts:
             return
         disk = self._disks.get(name)
         if disk is None:
-            platter = self._sim.hosts[name].disk
-            disk = self._disks[name] = DurableMember(platter, self._data_dir)
-            platter.on_names = partial(self._look_again, name)
-            platter.on_sync = partial(self._let_fall, name, stream(self._sim.seed, "falls", name))
+            sim_disk = self._sim.hosts[name].disk
+            disk = self._disks[name] = DurableMember(sim_disk, self._data_dir)
+            sim_disk.on_namespace_change = partial(self._recheck, name)
+            sim_disk.on_sync = partial(self._check_crash_image, name, stream(self._sim.seed, "falls", name))
         elif promise.is_kept_by(disk):
             return  # durable data stays durable
-        self._look(name, disk, promise)
+        self._check_disk(name, disk, promise)
 
-    def _look_again(self, name: str) -> None:
+    def _recheck(self, name: str) -> None:
         """Recheck after a durable directory change, because a crash may occur between any two of them."""
         disk = self._disks.get(name)
-        if disk is not None and self._counts(name):
-            self._look(name, disk, *self._said(name))
+        if disk is not None and self._is_checked(name):
+            self._check_disk(name, disk, *self._permanent_promises(name))
 
-    def _let_fall(self, name: str, rng: random.Random) -> None:
+    def _check_crash_image(self, name: str, rng: random.Random) -> None:
         """At the start of a random sample of fsyncs, check recovery from a crash image."""
-        if rng.random() >= _FALLS or not self._counts(name):
+        if rng.random() >= _CRASH_IMAGE_RATE or not self._is_checked(name):
             return
         host = self._sim.hosts[name]
         if host.stalled_until > self._sim.engine.now:
             return  # the host is ahead of virtual time, so its earlier syncs are not durable yet
         try:
-            start = imagine_a_fall(host.disk, self._data_dir, rng)
+            start = simulate_crash_recovery(host.disk, self._data_dir, rng)
         except TercetError as error:
-            self._break(name, f"it could not recover from a power cut during an fsync: {error}")
+            self._report(name, f"it could not recover from a power cut during an fsync: {error}")
             return
-        for promise in self._said(name):
+        for promise in self._permanent_promises(name):
             if not promise.is_kept_by(start):
-                self._break(name, f"{promise.story}, but a power cut during an fsync would leave {start}")
+                self._report(
+                    name, f"{promise.description}, but a power cut during an fsync would leave {start}"
+                )
 
-    def _counts(self, name: str) -> bool:
+    def _is_checked(self, name: str) -> bool:
         """Return whether to check this member: its disk has not been tampered with and nothing has failed."""
         host = self._sim.hosts[name]
         if host.disk.lying:
-            self._liars[name] = None
-        return not self.broken and name not in self._liars and host.in_service
+            self._lying_hosts[name] = None
+        return not self.violation and name not in self._lying_hosts and host.in_service
 
-    def _said(self, name: str) -> list[_Promise]:
+    def _permanent_promises(self, name: str) -> list[_Promise]:
         """Return the promises that no later event can supersede."""
         return [known[name] for known in (self._votes, self._committed) if name in known]
 
-    def _look(self, name: str, disk: DurableMember, *promises: _Promise) -> None:
+    def _check_disk(self, name: str, disk: DurableMember, *promises: _Promise) -> None:
         """Check the promises against the state that a power cut would leave now."""
         try:
-            disk.look()
+            disk.refresh()
         except TercetError as error:
-            self._break(name, f"it could not recover from a power cut: {error}")
+            self._report(name, f"it could not recover from a power cut: {error}")
             return
         if problem := disk.problem():
-            self._break(name, f"it could not recover from a power cut: {problem}")
+            self._report(name, f"it could not recover from a power cut: {problem}")
             return
         for promise in promises:
             if not promise.is_kept_by(disk):
-                self._break(name, f"{promise.story}, but its disk has {disk}")
+                self._report(name, f"{promise.description}, but its disk has {disk}")
                 return
 
-    def _break(self, name: str, story: str) -> None:
-        self.broken = self.broken or f"durability violation on {name} at {self._sim.now:.3f} s: {story}"
+    def _report(self, name: str, description: str) -> None:
+        self.violation = (
+            self.violation or f"durability violation on {name} at {self._sim.now:.3f} s: {description}"
+        )
 
 
-class _Ear:
+class _MessageTap:
     """Decodes the bytes sent on one connection and passes the Raft messages to a callback."""
 
-    def __init__(self, tell: Callable[[Message], None]) -> None:
-        self._tell = tell
+    def __init__(self, on_message: Callable[[Message], None]) -> None:
+        self._on_message = on_message
         self._skip = len(MAGIC)
         self._decoder: FrameDecoder | None = FrameDecoder(FRAME_BYTES_MAX)
 
@@ -252,4 +268,4 @@ class _Ear:
         for frame in frames:
             if type(frame) is Batch:
                 for message in frame.messages:
-                    self._tell(message)
+                    self._on_message(message)

@@ -11,7 +11,7 @@ import posixpath
 from tercet.core.backend_schema import META_BUCKET, META_KEY, Meta, decode_meta
 from tercet.core.raft.types import HardState
 from tercet.core.wal import HEADER_BYTES, Position, Record, decode_header, read_record
-from tercet.net.config import wal_folder
+from tercet.net.config import default_wal_dir
 
 from ..world.backend_inode import BackendInode, State
 from ..world.disk import SimDisk
@@ -25,13 +25,13 @@ class DurableMember:
 
     def __init__(self, disk: SimDisk, data_dir: str) -> None:
         self._disk = disk
-        self._folder = wal_folder(data_dir)
+        self._directory = default_wal_dir(data_dir)
         self._backend = posixpath.join(data_dir, "member", "backend")
         self._rows: State | None = None
         self.meta: Meta | None = None  # backend metadata; None if the backend is empty
-        self._forget()
+        self._reset()
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         self.hard_state = HardState()
         self.base: tuple[int, int] | None = None  # index and term at which the log was reset
         self.first = 1  # index of ``terms[0]``
@@ -46,10 +46,10 @@ class DurableMember:
 
     def term_at(self, index: int) -> int:
         """Return the term of a log entry, or 0 if it is absent."""
-        place = index - self.first
-        return self.terms[place] if 0 <= place < len(self.terms) else 0
+        position = index - self.first
+        return self.terms[position] if 0 <= position < len(self.terms) else 0
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         """Read the data that has become durable since the last call.
 
         Raises:
@@ -61,13 +61,13 @@ class DurableMember:
             bucket = self._rows.get(META_BUCKET)
             row = None if bucket is None else bucket.rows.get(META_KEY)
             self.meta = None if row is None else decode_meta(row)
-        segments = self._disk.durable_folder(self._folder, ".wal")
+        segments = self._disk.durable_directory(self._directory, ".wal")
         if [inode for _, inode in segments[: len(self._read)]] != self._read:
-            self._forget()  # the oldest segments were deleted; the rest must suffice
+            self._reset()  # the oldest segments were deleted; the rest must suffice
         for name, inode in segments[max(0, len(self._read) - 1) :]:
-            self._read_on(name, inode)
+            self._read_segment(name, inode)
 
-    def _read_on(self, name: str, inode: Inode) -> None:
+    def _read_segment(self, name: str, inode: Inode) -> None:
         data = inode.durable_bytes()
         if not self._read or self._read[-1] is not inode:
             header = decode_header(name, data)
@@ -75,9 +75,9 @@ class DurableMember:
             self._position = Position(header.seed, HEADER_BYTES, header.previous_crc)
         while (found := read_record(name, data, self._position)) is not None:
             record, self._position = found
-            self._take(record)
+            self._apply_record(record)
 
-    def _take(self, record: Record) -> None:
+    def _apply_record(self, record: Record) -> None:
         if record.hard_state is not None:
             self.hard_state = record.hard_state
         if record.base is not None:
@@ -99,8 +99,8 @@ class DurableMember:
         """Return the reason why startup (``net.startup.reconcile``) would reject this state, or ""."""
         meta = self.meta
         if self.base is not None and self.base[0] > (0 if meta is None else meta.index):
-            there = "nothing" if meta is None else f"entry {meta.index}"
-            return f"its log starts after entry {self.base[0]}, but its backend has applied {there}"
+            applied = "nothing" if meta is None else f"entry {meta.index}"
+            return f"its log starts after entry {self.base[0]}, but its backend has applied {applied}"
         if meta is None or (meta.installed and self.base != (meta.index, meta.term)):
             return ""  # only the log matters, or the log is about to be discarded
         if self.terms and self.first > meta.base_index + 1:

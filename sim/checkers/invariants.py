@@ -39,10 +39,10 @@ from tercet.core.raft import (
 )
 from tercet.core.raft.types import ReadIndex
 
-__all__ = ["Invariants", "Violation", "check_decided", "voted_for"]
+__all__ = ["Invariants", "Violation", "check_commit_quorum", "voted_for"]
 
 _LEADER = int(Role.LEADER)
-_NOBODYS_QUESTION = ReadIndex(0)
+_PROBE_READ = ReadIndex(0)
 
 
 class Violation(Exception):
@@ -54,7 +54,7 @@ class Violation(Exception):
         self.text = text
 
 
-def _keeps_to_itself(state: RaftState) -> bool:
+def _is_unannounced_leader(state: RaftState) -> bool:
     """Return whether this is a single-voter leader that has not yet persisted its term.
 
     No other node has seen its term or entries, so after a crash any node may lead that term again
@@ -104,20 +104,20 @@ class Invariants:
                 _check_durable(node_id, before, after, effects.entries[0].index)
             if before.role == _LEADER == after.role and before.current_term == after.current_term:
                 self._check_append_only(node_id, before, after, effects)
-            if not _keeps_to_itself(after):
+            if not _is_unannounced_leader(after):
                 self._check_entries(node_id, after, effects.entries)
         if after.role == _LEADER and before.persisted_index != after.persisted_index:
-            if _keeps_to_itself(before) and not _keeps_to_itself(after):
+            if _is_unannounced_leader(before) and not _is_unannounced_leader(after):
                 kept = after.log.entries(before.persisted_index + 1, after.log.last_index)
                 self._check_entries(node_id, after, kept)
                 self._check_elected(node_id, after)
         if after.role == _LEADER and (before.role != _LEADER or before.current_term != after.current_term):
-            if not _keeps_to_itself(after):
+            if not _is_unannounced_leader(after):
                 self._check_elected(node_id, after)
         if after.commit_index != before.commit_index:
             self._check_commit(node_id, before.commit_index, after)
             if after.role == _LEADER:
-                check_decided(node_id, after)
+                check_commit_quorum(node_id, after)
         if after.commit_index > after.log.last_index:
             raise _beyond_log(node_id, after)
         if after.leadership is not None and after.leadership is not before.leadership:
@@ -125,29 +125,31 @@ class Invariants:
         if effects.configuration is not None:
             self._check_configuration(node_id, effects.configuration)
 
-    def read_asked(self, node_id: int, context: int) -> None:
+    def read_requested(self, node_id: int, context: int) -> None:
         """Record a read request on ``node_id``. ``context`` must be unique in the run."""
         self._reads[context] = (node_id, len(self.committed))
 
     def read_confirmed(self, node_id: int, context: int, read_index: int) -> None:
         """Check that a read index covers everything committed when the read was requested."""
-        asker, floor = self._reads.get(context, (0, 0))
-        if asker != node_id:
-            raise Violation("read", f"node {node_id} received the response to read {context} of node {asker}")
+        requester, floor = self._reads.get(context, (0, 0))
+        if requester != node_id:
+            raise Violation(
+                "read", f"node {node_id} received the response to read {context} of node {requester}"
+            )
         if read_index < floor:
             raise Violation(
                 "read linearizability",
                 f"node {node_id} got read index {read_index}, but {floor} was committed before the request",
             )
 
-    def ask(self, node_id: int, state: RaftState) -> None:
+    def probe_read(self, node_id: int, state: RaftState) -> None:
         """Probe a leader with a hypothetical read: an immediate response must cover all committed entries.
 
         Call this only when the leader has received the ticks for all elapsed time.
         """
         if state.role != _LEADER or state.commit_index >= len(self.committed):
             return
-        for read in step(state, _NOBODYS_QUESTION).effects.reads:
+        for read in step(state, _PROBE_READ).effects.reads:
             raise Violation(
                 "read linearizability",
                 f"node {node_id} would serve reads at index {read.read_index} in term "
@@ -216,12 +218,14 @@ class Invariants:
         """Check that a snapshot covers only committed entries and has the right term."""
         base, term = state.log.base_index, state.log.base_term
         if base > len(self.committed):
-            story = f"node {node_id} has a snapshot at {base}, but only {len(self.committed)} is committed"
-            raise Violation("snapshot", story)
+            description = (
+                f"node {node_id} has a snapshot at {base}, but only {len(self.committed)} is committed"
+            )
+            raise Violation("snapshot", description)
         if term and self.committed[base - 1].term != term:
             right = self.committed[base - 1].term
-            story = f"node {node_id} has a snapshot at {base} of term {term} instead of {right}"
-            raise Violation("snapshot", story)
+            description = f"node {node_id} has a snapshot at {base} of term {term} instead of {right}"
+            raise Violation("snapshot", description)
 
     def _check_matches(self, before: RaftState, after: RaftState) -> None:
         """Check that each follower's log matches the leader's up to its newly advanced match index."""
@@ -237,8 +241,8 @@ class Invariants:
                 continue
             other = self._states.get(peer.node_id)
             if other is after and match > after.persisted_index:
-                story = f"leader {peer.node_id} has match index {match} for itself"
-                raise Violation("match index", f"{story}, but persisted only {after.persisted_index}")
+                description = f"leader {peer.node_id} has match index {match} for itself"
+                raise Violation("match index", f"{description}, but persisted only {after.persisted_index}")
             if match == 0 or other is None or other is after or other.current_term > after.current_term:
                 continue
             log = other.log
@@ -256,27 +260,29 @@ class Invariants:
         """Check that all nodes derive the same configuration from the same entry."""
         known = self._configurations.setdefault(meta.index, meta)
         if known != meta:
-            story = f"node {node_id} derived {meta}, but another node derived {known}"
-            raise Violation("configuration", story)
+            description = f"node {node_id} derived {meta}, but another node derived {known}"
+            raise Violation("configuration", description)
 
 
 def _check_durable(node_id: int, before: RaftState, after: RaftState, first: int) -> None:
     """Check that queuing entries from ``first`` for writing does not mark any entry as durable."""
     if after.persisted_index > min(before.persisted_index, first - 1):
-        story = f"node {node_id} treats its log as durable up to {after.persisted_index}"
-        story += f", but persisted {before.persisted_index} and must still write from {first}"
-        raise Violation("durable", story)
+        description = f"node {node_id} treats its log as durable up to {after.persisted_index}"
+        description += f", but persisted {before.persisted_index} and must still write from {first}"
+        raise Violation("durable", description)
 
 
-def check_decided(node_id: int, leader: RaftState) -> None:
+def check_commit_quorum(node_id: int, leader: RaftState) -> None:
     """Check joint safety: a committed entry is on a majority of each voter set of the configuration."""
     assert leader.leadership is not None
     commit, configuration = leader.commit_index, leader.configuration
     held = [peer.node_id for peer in leader.leadership.progress if peer.match_index >= commit]
     for group in (configuration.voters, configuration.outgoing):
         if group and 2 * sum([voter in held for voter in group]) <= len(group):
-            story = f"leader {node_id} committed {commit}, stored only on {held} of voters {list(group)}"
-            raise Violation("joint safety", story)
+            description = (
+                f"leader {node_id} committed {commit}, stored only on {held} of voters {list(group)}"
+            )
+            raise Violation("joint safety", description)
 
 
 def voted_for(message: Message) -> int:
@@ -287,5 +293,5 @@ def voted_for(message: Message) -> int:
 
 
 def _beyond_log(node_id: int, state: RaftState) -> Violation:
-    story = f"node {node_id} committed {state.commit_index} of {state.log.last_index} entries"
-    return Violation("commit beyond log", story)
+    description = f"node {node_id} committed {state.commit_index} of {state.log.last_index} entries"
+    return Violation("commit beyond log", description)

@@ -22,20 +22,20 @@ _LEADER = int(Role.LEADER)
 class _Clock:
     """Tick counters for a member's current incarnation."""
 
-    __slots__ = ("began", "heard", "ticks", "transfer")
+    __slots__ = ("began", "last_received", "ticks", "transfer")
 
     def __init__(self) -> None:
         self.ticks = 0
         self.began = 0  # tick of the last role change or justified wait
         self.transfer = 0  # duration of the current leadership transfer
-        self.heard: dict[int, int] = {}  # tick of the last message from each peer
+        self.last_received: dict[int, int] = {}  # tick of the last message from each peer
 
 
 class LivenessChecker:
-    """A ``cluster.StepListener``. ``broken`` describes the first bound that was exceeded."""
+    """A ``cluster.StepListener``. ``violation`` describes the first bound that was exceeded."""
 
     def __init__(self) -> None:
-        self.broken = ""
+        self.violation = ""
         self._clocks: dict[str, _Clock] = {}
         self._roles: dict[str, tuple[int, int]] = {}
 
@@ -44,36 +44,40 @@ class LivenessChecker:
             self._clocks[name] = _Clock()
         clock = self._clocks[name]
         if type(event) is Receive:
-            clock.heard[event.message.sender] = clock.ticks
+            clock.last_received[event.message.sender] = clock.ticks
         role = (int(state.role), state.current_term)
         if self._roles.get(name) != role or (isinstance(effects, Effects) and effects.refusals):
             self._roles[name], clock.began = role, clock.ticks
         if type(event) is Tick:
             clock.ticks += 1
-            self._look(name, clock, state)
+            self._check(name, clock, state)
 
-    def _look(self, name: str, clock: _Clock, state: RaftState) -> None:
+    def _check(self, name: str, clock: _Clock, state: RaftState) -> None:
         timeout, node_id = state.config.election_ticks, state.config.node_id
         leadership = state.leadership
         clock.transfer = clock.transfer + 1 if leadership is not None and leadership.transfer_target else 0
         waited = clock.ticks - clock.began
         if clock.transfer > 2 * timeout:  # a transfer that replaces another restarts the timeout
-            self._break(name, f"leadership transfer has blocked proposals for {clock.transfer} ticks")
+            self._report(name, f"leadership transfer has blocked proposals for {clock.transfer} ticks")
         if state.role == _FOLLOWER and waited > 2 * timeout + 1 and node_id in state.configuration.voters:
-            if all(clock.ticks - heard > 2 * timeout + 1 for heard in clock.heard.values()):
-                self._break(
+            if all(
+                clock.ticks - last_received > 2 * timeout + 1
+                for last_received in clock.last_received.values()
+            ):
+                self._report(
                     name, f"follower received no message for {2 * timeout + 2} ticks and did not campaign"
                 )
         if state.role == _LEADER and state.config.check_quorum:
-            lately = [
+            active = [
                 # A newly added member gets the full timeout to respond.
-                member == node_id or clock.ticks - clock.heard.setdefault(member, clock.ticks) <= 3 * timeout
+                member == node_id
+                or clock.ticks - clock.last_received.setdefault(member, clock.ticks) <= 3 * timeout
                 for member in state.configuration.members
             ]
-            if waited > 3 * timeout and not reached(state.configuration, lately):
-                self._break(
+            if waited > 3 * timeout and not reached(state.configuration, active):
+                self._report(
                     name, f"leader of term {state.current_term} had no quorum contact for {3 * timeout} ticks"
                 )
 
-    def _break(self, name: str, story: str) -> None:
-        self.broken = self.broken or f"liveness violation on {name}: {story}"
+    def _report(self, name: str, description: str) -> None:
+        self.violation = self.violation or f"liveness violation on {name}: {description}"

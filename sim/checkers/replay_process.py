@@ -23,7 +23,7 @@ from tercet.core.statemachine.declare import StateMachine
 from tercet.core.statemachine.definition import Definition, Function, definition_of
 from tercet.net.startup.state_machine_loader import import_file
 
-__all__ = ["ClassRef", "Doing", "Task", "receive", "send"]
+__all__ = ["ClassRef", "EntryEffect", "Task", "receive", "send"]
 
 
 class ClassRef(msgspec.Struct, frozen=True):
@@ -44,7 +44,7 @@ class Task(msgspec.Struct, frozen=True):
 
 
 #: The effect of one entry: (index, response, changed rows).
-Doing: TypeAlias = tuple[int, bytes, list[tuple[bytes, bytes | None]]]
+EntryEffect: TypeAlias = tuple[int, bytes, list[tuple[bytes, bytes | None]]]
 
 
 def send(pipe: IO[bytes], value: object) -> None:
@@ -60,12 +60,12 @@ def receive(pipe: IO[bytes], kind: Any) -> Any:
     return msgspec.msgpack.decode(pipe.read(int.from_bytes(head, "big")), type=kind) if head else None
 
 
-def _load(place: ClassRef) -> type[StateMachine]:
+def _load(ref: ClassRef) -> type[StateMachine]:
     try:
-        module = import_module(place.module)
+        module = import_module(ref.module)
     except ImportError:
-        module = import_file(place.file)
-    found: type[StateMachine] = getattr(module, place.name)
+        module = import_file(ref.file)
+    found: type[StateMachine] = getattr(module, ref.name)
     return found
 
 
@@ -74,12 +74,12 @@ class _Twice(Definition):
 
     def function(self, method: str, version: int) -> Function:
         found = super().function(method, version)
-        if getattr(found.run, "__code__", None) is not _again(found.run).__code__:
-            found.run = _again(found.run)
+        if getattr(found.run, "__code__", None) is not _run_twice(found.run).__code__:
+            found.run = _run_twice(found.run)
         return found
 
 
-def _again(function: Callable[..., Any]) -> Callable[..., Any]:
+def _run_twice(function: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(function)
     def act(machine: StateMachine, *arguments: Any, **named: Any) -> Any:
         with suppress(Exception):  # the second run raises it again
@@ -90,8 +90,8 @@ def _again(function: Callable[..., Any]) -> Callable[..., Any]:
     return act
 
 
-def _apply(definitions: list[Definition], entries: list[Entry]) -> list[Doing]:
-    machine, done = Machine(definitions), list[Doing]()
+def _apply(definitions: list[Definition], entries: list[Entry]) -> list[EntryEffect]:
+    machine, done = Machine(definitions), list[EntryEffect]()
     for entry in entries:
         outcome = machine.apply(entry)
         changes = machine.take_changes()
@@ -111,7 +111,7 @@ def main() -> None:
     sys.path[:] = task.path
     with time_machine.travel(task.clock, tick=False):
         make = _Twice if task.twice else definition_of
-        definitions = [make(_load(place)) for place in task.places]
+        definitions = [make(_load(ref)) for ref in task.places]
         with suppress(BrokenPipeError):  # the parent has exited
             while (entries := receive(inbox, list[Entry])) is not None:
                 send(outbox, _apply(definitions, entries))

@@ -24,10 +24,10 @@ from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Applied
 from tercet.net.node.node import Node
 
-__all__ = ["EVERY_SECONDS", "RestartChecker"]
+__all__ = ["INTERVAL_SECONDS", "RestartChecker"]
 
 #: Minimum virtual time between two checks of a member's disk.
-EVERY_SECONDS: Final = 0.5
+INTERVAL_SECONDS: Final = 0.5
 _SPANS_MAX: Final = 16  # number of most recently granted ranges to check
 _KINDS: Final = {0: "read", 1: "write"}
 
@@ -43,7 +43,7 @@ def _dicts(machine: Machine) -> dict[str, list[object]]:
 
 
 class RestartChecker:
-    """A ``cluster.StepListener``. ``broken`` describes the first difference.
+    """A ``cluster.StepListener``. ``violation`` describes the first difference.
 
     Args:
         node_of: Returns the node that started last on a host, or None before the first start.
@@ -51,7 +51,7 @@ class RestartChecker:
     """
 
     def __init__(self, node_of: Callable[[str], Node | None], now: Callable[[], float]) -> None:
-        self.broken = ""
+        self.violation = ""
         self.compared = 0
         self._node_of, self._now = node_of, now
         self._known: dict[str, Node] = {}
@@ -65,45 +65,48 @@ class RestartChecker:
         node = self._node_of(name)
         if node is None:
             return
-        if node is not self._known.get(name) and node.keeper is not None:
+        if node is not self._known.get(name) and node.committer is not None:
             self._known[name] = node
-            node.keeper.on_commit.append(partial(self._look, name, node))
+            node.committer.on_commit.append(partial(self._compare_with_disk, name, node))
         auth = node.machine.auth
         if self._revisions.get(name) != auth.revision:
             self._revisions[name] = auth.revision
-            self._try_users(name, auth)
+            self._compare_permissions(name, auth)
 
-    def _look(self, name: str, node: Node) -> None:
+    def _compare_with_disk(self, name: str, node: Node) -> None:
         """Compare memory with disk after a backend commit."""
-        keeper, machine = node.keeper, node.machine
-        if self.broken or keeper is None or self._now() < self._due.get(name, 0.0):
+        committer, machine = node.committer, node.machine
+        if self.violation or committer is None or self._now() < self._due.get(name, 0.0):
             return
-        if keeper.meta.index != machine.applied_index or machine.scrubbing or node.applies_in_steps:
+        if committer.meta.index != machine.applied_index or machine.scrubbing or node.applies_in_steps:
             return
-        self._due[name] = self._now() + EVERY_SECONDS
+        self._due[name] = self._now() + INTERVAL_SECONDS
         try:
-            newborn = load_machine(keeper.backend, machine.custom.definitions.values()).machine
-            resident, own = newborn.store.resident, machine.store.resident
+            reloaded = load_machine(committer.backend, machine.custom.definitions.values()).machine
+            resident, own = reloaded.store.value_cache, machine.store.value_cache
             resident.fetch, resident.fetch_all = own.fetch, own.fetch_all
-            same = newborn.digest() == machine.digest() and _dicts(newborn) == _dicts(machine)
+            same = reloaded.digest() == machine.digest() and _dicts(reloaded) == _dicts(machine)
         except (TercetError, OSError):
             return  # a disk fault, which the member will detect itself
         self.compared += 1
         if not same:
             place = f"at entry {machine.applied_index}"
-            self.broken = f"state divergence: memory and disk of {name} differ {place}"
+            self.violation = f"state divergence: memory and disk of {name} differ {place}"
 
-    def _try_users(self, name: str, auth: AuthStore) -> None:
+    def _compare_permissions(self, name: str, auth: AuthStore) -> None:
         for role in auth.roles.values():
             for one in role.permissions:
                 self._spans.pop((one.key, one.range_end), None)
                 self._spans[one.key, one.range_end] = None
-        newborn = AuthStore(lambda *_: None)
-        load = newborn.loaders()
+        reloaded = AuthStore(lambda *_: None)
+        load = reloaded.loaders()
         for bucket, key, value in auth.rows():
             load[bucket](key, value)
         for user, span, kind in product(auth.users, list(self._spans)[-_SPANS_MAX:], _KINDS):
-            lives, begins = (one.permits(user, *span, kind) for one in (auth, newborn))
-            if lives != begins and not self.broken:
-                what = f"{name} lets {user!r} {_KINDS[kind]} {span}: {lives}, but after a restart: {begins}"
-                self.broken = f"state divergence: {what}"
+            allowed_live, allowed_reloaded = (one.permits(user, *span, kind) for one in (auth, reloaded))
+            if allowed_live != allowed_reloaded and not self.violation:
+                what = (
+                    f"{name} lets {user!r} {_KINDS[kind]} {span}: {allowed_live}, but after a "
+                    f"restart: {allowed_reloaded}"
+                )
+                self.violation = f"state divergence: {what}"

@@ -44,7 +44,7 @@ class SafetyChecker:
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
         if type(event) is ReadIndex or (isinstance(effects, Effects) and effects.reads):
-            self._follow_reads(name, event, effects, state)
+            self._check_reads(name, event, effects, state)
         if event is not None and self._last.get(name) is state:
             return  # most steps change nothing
         self._last[name] = state
@@ -56,14 +56,14 @@ class SafetyChecker:
         else:
             self._observe(name, event, effects, state)
 
-    def _follow_reads(self, name: str, event: object, effects: object, state: RaftState) -> None:
+    def _check_reads(self, name: str, event: object, effects: object, state: RaftState) -> None:
         """Check that reads cover all earlier commits. Read contexts are unique only per member."""
         node_id = state.config.node_id
         if type(event) is ReadIndex:
-            self._invariants.read_asked(node_id, event.context << 64 | node_id)
+            self._invariants.read_requested(node_id, event.context << 64 | node_id)
         for read in effects.reads if isinstance(effects, Effects) else ():
             context = read.context << 64 | node_id
-            self._judge(name, self._invariants.read_confirmed, node_id, context, read.read_index)
+            self._check(name, self._invariants.read_confirmed, node_id, context, read.read_index)
 
     def finish(self) -> list[str]:
         """Check the remaining steps and return the run's violations (at most one)."""
@@ -81,17 +81,17 @@ class SafetyChecker:
 
     def _observe(self, name: str, event: object, effects: object, state: RaftState) -> None:
         if event is None:
-            self._judge(name, self._invariants.restarted, state.config.node_id, state)
+            self._check(name, self._invariants.restarted, state.config.node_id, state)
         else:
             assert isinstance(effects, Effects)
-            self._judge(name, self._invariants.observe, state.config.node_id, state, effects)
+            self._check(name, self._invariants.observe, state.config.node_id, state, effects)
             if type(event) is Receive:  # the core has received all due ticks
-                self._judge(name, self._invariants.ask, state.config.node_id, state)
+                self._check(name, self._invariants.probe_read, state.config.node_id, state)
 
-    def _judge(self, name: str, rule: Callable[P, None], *facts: P.args, **more: P.kwargs) -> None:
+    def _check(self, name: str, rule: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
         if self._violations:
             return
         try:
-            rule(*facts, **more)
+            rule(*args, **kwargs)
         except Violation as violation:
             self._violations.append(f"safety violation on {name}: {violation}")

@@ -11,14 +11,15 @@ __all__ = ["ServingChecker"]
 
 
 class ServingChecker:
-    """A ``cluster.StepListener``; ``broken`` describes the first violation and is empty while there is none.
+    """A ``cluster.StepListener``; ``violation`` describes the first violation and is empty while there is
+    none.
 
     Args:
         node_of: returns the node that started last on a host, or None before the first start.
     """
 
     def __init__(self, node_of: Callable[[str], Node | None]) -> None:
-        self.broken = ""
+        self.violation = ""
         self._node_of = node_of
         self._highest: dict[int, int] = {}  # applied index by member ID, across incarnations
 
@@ -29,8 +30,8 @@ class ServingChecker:
         applied, before = node.applied_index, self._highest.get(node.member_id, 0)
         if applied > before:
             self._highest[node.member_id] = applied
-        elif applied < before and node.serves_clients and not self.broken:
-            self.broken = (
+        elif applied < before and node.serves_clients and not self.violation:
+            self.violation = (
                 f"safety violation on {name}: monotonic state: it serves clients at applied index "
                 f"{applied}, but had applied index {before} before its restart"
             )

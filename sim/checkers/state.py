@@ -15,48 +15,48 @@ from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Applied
 from tercet.net.node.node import Node
 
-__all__ = ["EVERY", "StateChecker"]
+__all__ = ["HASH_INTERVAL", "StateChecker"]
 
 #: Number of entries after which a member is hashed even if there is no hash to compare with.
-EVERY: Final = 64
+HASH_INTERVAL: Final = 64
 
 
 class StateChecker:
-    """A ``cluster.StepListener``. ``broken`` describes the first difference.
+    """A ``cluster.StepListener``. ``violation`` describes the first difference.
 
     ``node_of`` returns the node that started last on a host, or None before the first start.
     """
 
     def __init__(self, node_of: Callable[[str], Node | None]) -> None:
-        self.broken = ""
+        self.violation = ""
         self.compared = 0
         self._node_of = node_of
         self._due: dict[str, int] = {}  # the next index to be hashed, by host
-        self._present: dict[str, Node | None] = {}
-        self._gone: dict[str, Node | None] = {}  # the previous incarnation's node
+        self._current: dict[str, Node | None] = {}
+        self._previous: dict[str, Node | None] = {}  # the previous incarnation's node
         self._hashes: dict[int, tuple[str, bytes]] = {}  # index -> (first host to reach it, its hash)
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
         if event is None:
-            self._gone[name] = self._present.get(name)
+            self._previous[name] = self._current.get(name)
             self._due[name] = 0
-        if type(event) is not Applied or self.broken:
+        if type(event) is not Applied or self.violation:
             return
         if event.index not in self._hashes and event.index < self._due[name]:
             return
         node = self._node_of(name)
-        if node is None or node is self._gone.get(name) or node.machine.applied_index != event.index:
+        if node is None or node is self._previous.get(name) or node.machine.applied_index != event.index:
             return  # still starting
         if node.applies_in_steps:
             return
-        self._present[name] = node
+        self._current[name] = node
         try:
             found = node.machine.digest()
         except (TercetError, OSError):
             return  # a disk fault, which the member will detect itself
-        self._due[name] = event.index + EVERY
+        self._due[name] = event.index + HASH_INTERVAL
         first, known = self._hashes.setdefault(event.index, (name, found))
         self.compared += first != name
         if known != found:
-            told = f"{name} has {found.hex()}, {first} has {known.hex()}"
-            self.broken = f"state divergence: at entry {event.index} {told}"
+            details = f"{name} has {found.hex()}, {first} has {known.hex()}"
+            self.violation = f"state divergence: at entry {event.index} {details}"

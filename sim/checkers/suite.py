@@ -10,7 +10,7 @@ from tercet.net.node.node import Node
 from ..cluster import StepListener
 from ..faults.divergence import FalseAlarmChecker
 from ..world.world import SimWorld
-from .determinism import CommittedLog, find_chance
+from .determinism import CommittedLog, find_nondeterminism
 from .durability import DurabilityChecker
 from .liveness import LivenessChecker
 from .restart import RestartChecker
@@ -32,8 +32,8 @@ class Checkers:
     def __init__(
         self, sim: SimWorld, node: Callable[[str], Node | None], machines: Sequence[Definition]
     ) -> None:
-        self._watch = SafetyChecker(sim)
-        self._judges = (
+        self._safety = SafetyChecker(sim)
+        self._checkers = (
             DurabilityChecker(sim),
             StateChecker(node),
             RestartChecker(node, lambda: sim.now),
@@ -45,17 +45,17 @@ class Checkers:
         self._machines = machines
         self._log = CommittedLog()
         #: Must be called after every step.
-        self.listeners: tuple[StepListener, ...] = (self._watch, *self._judges)
+        self.listeners: tuple[StepListener, ...] = (self._safety, *self._checkers)
         if machines:
             self.listeners += (self._log,)
 
     def freeze(self) -> bool:
         """Ignore later divergence, which is injected on purpose. Return whether all checks have passed."""
-        self._frozen = [judge.broken for judge in self._judges]
+        self._frozen = [checker.violation for checker in self._checkers]
         return not any(self._frozen)
 
     def problems(self) -> list[str]:
         """Return all violations. Call this after the run."""
-        chance = find_chance(self._machines, self._log.entries())
-        broken = self._frozen or [judge.broken for judge in self._judges]
-        return [*self._watch.finish(), *filter(None, [*broken, chance])]
+        nondeterminism = find_nondeterminism(self._machines, self._log.entries())
+        violations = self._frozen or [checker.violation for checker in self._checkers]
+        return [*self._safety.finish(), *filter(None, [*violations, nondeterminism])]

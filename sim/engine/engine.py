@@ -28,8 +28,8 @@ from typing import Any, TypeAlias, TypeVar
 import trio
 
 from . import escape_guard
-from .fast_scheduler import FastScheduler, ignore_wake_ups, turns_of_trio
-from .interrupts import asking_to_end
+from .fast_scheduler import FastScheduler, disable_signal_wakeups, try_fast_scheduler
+from .interrupts import defer_interrupt
 from .seeds import SchedulerHook, deterministic_scheduling
 
 __all__ = ["SECOND", "Engine", "EventFunction", "Livelock", "SimulationStuck", "seconds_to_ns"]
@@ -79,7 +79,7 @@ class Engine(trio.abc.Clock):
         *,
         full_log: bool = False,
         stand_ins: escape_guard.StandIns | None = None,
-        gate: SchedulerHook | None = None,
+        scheduler_hook: SchedulerHook | None = None,
     ) -> None:
         self.seed = seed
         self.now = 0  # ns; written only by this class
@@ -92,14 +92,14 @@ class Engine(trio.abc.Clock):
         self._hash = hashlib.blake2b(digest_size=16)
         #: Returns one line per task with its location, for deadlock and livelock reports.
         self.describe: Callable[[], list[str]] | None = None
-        self._turns = 0
-        self._idle_asked = 0
-        self._over = False
+        self._iterations = 0
+        self._idle_polls = 0
+        self._finished = False
         self._root: trio.CancelScope | None = None
         self._failure: BaseException | None = None
         self._stand_ins = stand_ins or {}
-        self._gate = gate
-        self._turns_of_trio: FastScheduler | None = None
+        self._scheduler_hook = scheduler_hook
+        self._fast_scheduler: FastScheduler | None = None
 
     # -- scheduling -------------------------------------------------------------------------------
 
@@ -150,30 +150,30 @@ class Engine(trio.abc.Clock):
     # -- trio.abc.Clock ---------------------------------------------------------------------------
 
     def start_clock(self) -> None:
-        ignore_wake_ups()
+        disable_signal_wakeups()
 
     def current_time(self) -> float:
-        self._turns += 1
-        if self._turns > _ITERATION_LIMIT:
-            self._turns = 0
-            self._give_up(
+        self._iterations += 1
+        if self._iterations > _ITERATION_LIMIT:
+            self._iterations = 0
+            self._fail_with_stacks(
                 Livelock,
                 f"{_ITERATION_LIMIT} loop iterations at virtual time {self.now} ns: a task is spinning",
             )
         return self.now / 1e9
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
-        if self._gate is not None and self._gate.ready:
+        if self._scheduler_hook is not None and self._scheduler_hook.ready:
             return 0.0
         limit = seconds_to_ns(deadline) if deadline > 0 else 0
         heap, words, log = self._heap, self._words, self.log
-        turns = self._turns_of_trio
+        scheduler = self._fast_scheduler
         try:
             while heap and heap[0][0] <= limit:
                 when, sequence, function, argument = heappop(heap)
                 if when > self.now:
                     self.now = when
-                    self._turns = 0
+                    self._iterations = 0
                 self.events = events = self.events + 1
                 words.append(when)
                 words.append(sequence)
@@ -185,39 +185,41 @@ class Engine(trio.abc.Clock):
                 if len(words) > _FLUSH_WORDS:
                     self._flush()
                 if function(argument) is not False:
-                    self._idle_asked = 0
-                    self._turns += 1
-                    if turns is None or self._turns > _ITERATION_LIMIT or not turns.run():
+                    self._idle_polls = 0
+                    self._iterations += 1
+                    if scheduler is None or self._iterations > _ITERATION_LIMIT or not scheduler.run():
                         return 0.0
         except BaseException as error:
             self.fail(error)
             return 0.0
         if deadline == inf:
-            return self._nothing_to_do()
+            return self._idle()
         self._jump_to(deadline, limit)
         return 0.0
 
     def _jump_to(self, deadline: float, limit: int) -> None:
-        self._turns = 0
+        self._iterations = 0
         if limit > self.now:
             self.now = limit
         while self.now / 1e9 < deadline:  # rounding: Trio compares floats
             self.now += 1
 
-    def _nothing_to_do(self) -> float:
+    def _idle(self) -> float:
         """Allow ``trio.testing.wait_all_tasks_blocked`` a few short real waits, then report a deadlock."""
-        if not self._over and self._idle_asked >= _IDLE_LIMIT:
-            self._give_up(SimulationStuck, f"deadlock at virtual time {self.now} ns: all tasks are blocked")
+        if not self._finished and self._idle_polls >= _IDLE_LIMIT:
+            self._fail_with_stacks(
+                SimulationStuck, f"deadlock at virtual time {self.now} ns: all tasks are blocked"
+            )
             return 0.0
-        self._idle_asked += 1
+        self._idle_polls += 1
         return 0.011
 
-    def _give_up(self, kind: type[RuntimeError], text: str) -> None:
-        places = [] if self.describe is None else self.describe()
-        self.fail(kind("\n  ".join([text, *places])))
+    def _fail_with_stacks(self, kind: type[RuntimeError], text: str) -> None:
+        stacks = [] if self.describe is None else self.describe()
+        self.fail(kind("\n  ".join([text, *stacks])))
 
     @property
-    def ending(self) -> bool:
+    def aborting(self) -> bool:
         """Whether the run is being torn down after an engine failure."""
         return self._failure is not None
 
@@ -239,10 +241,10 @@ class Engine(trio.abc.Clock):
             KeyboardInterrupt: Ctrl-C, delivered between two events.
         """
         with (
-            asking_to_end(self._interrupt),
-            _quiet_collector(),
+            defer_interrupt(self._interrupt),
+            _gc_disabled(),
             _seeded_global_random(self.seed),
-            deterministic_scheduling(self.seed, self._gate),
+            deterministic_scheduling(self.seed, self._scheduler_hook),
         ):
             try:
                 result = trio.run(self._main, async_fn, args, clock=self)
@@ -262,14 +264,14 @@ class Engine(trio.abc.Clock):
 
     async def _main(self, async_fn: Callable[..., Awaitable[T]], args: tuple[Any, ...]) -> list[T | None]:
         result: list[T | None] = [None]
-        if self._gate is None:
-            self._turns_of_trio = turns_of_trio()
+        if self._scheduler_hook is None:
+            self._fast_scheduler = try_fast_scheduler()
         try:
             with trio.CancelScope() as self._root, escape_guard.guard(self.escapes, self._stand_ins):
                 if self._failure is None:
                     result[0] = await async_fn(*args)
         finally:
-            self._over = True  # Trio still shuts down, but virtual time is frozen
+            self._finished = True  # Trio still shuts down, but virtual time is frozen
             self._heap.clear()
         return result
 
@@ -287,7 +289,7 @@ def _end_by_interrupt(_: object) -> None:
 
 
 @contextmanager
-def _quiet_collector() -> Iterator[None]:
+def _gc_disabled() -> Iterator[None]:
     """Disable automatic garbage collection, which would run finalizers at nondeterministic times."""
     enabled = gc.isenabled()
     gc.disable()

@@ -27,7 +27,7 @@ from typing import Any, TypeAlias
 
 import trio
 
-__all__ = ["Escape", "StandIns", "guard", "guards_me", "harness"]
+__all__ = ["Escape", "StandIns", "guard", "harness", "is_guarded_thread"]
 
 _FORBIDDEN = (
     "open", "os.", "socket.", "subprocess.", "time.sleep", "fcntl.", "mmap.", "tempfile.",
@@ -39,7 +39,7 @@ _CLOCKS = (
     "time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns", "process_time",
     "process_time_ns", "thread_time", "thread_time_ns", "sleep", "clock_gettime", "clock_gettime_ns",
 )  # fmt: skip
-_MINE = (__name__, "contextlib")
+_GUARD_MODULES = (__name__, "contextlib")
 _HINTS = {
     "time.sleep": "it would block every task; use await trio.sleep instead",
     "open": "real files are not available in a simulation",
@@ -59,7 +59,7 @@ _thread = 0  # ID of the guarded run's thread
 _installed = False
 
 
-def guards_me() -> bool:
+def is_guarded_thread() -> bool:
     """Return whether the current thread is executing a guarded run."""
     return _escapes is not None and get_ident() == _thread
 
@@ -119,8 +119,8 @@ def _patches(stand_ins: StandIns) -> list[tuple[Any, str, Any]]:
     ]
     rows += [row for row in audited if row[2] in stand_ins]
     return [
-        (owner, name, _replacement(spoken, getattr(owner, name), stand_ins.get(spoken)))
-        for owner, name, spoken in rows
+        (owner, name, _replacement(qualified_name, getattr(owner, name), stand_ins.get(qualified_name)))
+        for owner, name, qualified_name in rows
     ]
 
 
@@ -128,7 +128,7 @@ def _replacement(
     name: str, original: Callable[..., Any], stand_in: Callable[..., Any] | None
 ) -> Callable[..., Any]:
     def replace(*args: Any, **kwargs: Any) -> Any:
-        if not guards_me():
+        if not is_guarded_thread():
             return original(*args, **kwargs)
         if stand_in is not None:
             return stand_in(*args, **kwargs)
@@ -138,7 +138,7 @@ def _replacement(
 
 
 def _hook(event: str, args: tuple[Any, ...]) -> None:
-    if _escapes is None or not event.startswith(_FORBIDDEN) or event in _HARMLESS or not guards_me():
+    if _escapes is None or not event.startswith(_FORBIDDEN) or event in _HARMLESS or not is_guarded_thread():
         return
     frame: FrameType | None = sys._getframe(1)
     walk = frame
@@ -152,7 +152,7 @@ def _hook(event: str, args: tuple[Any, ...]) -> None:
 
 
 def _report(what: str, frame: FrameType | None) -> None:
-    while frame is not None and frame.f_globals.get("__name__") in _MINE:
+    while frame is not None and frame.f_globals.get("__name__") in _GUARD_MODULES:
         frame = frame.f_back
     where = "?" if frame is None else f"{frame.f_globals.get('__name__')}:{frame.f_lineno}"
     hint = _HINTS.get(what.partition("(")[0])

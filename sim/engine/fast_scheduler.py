@@ -5,8 +5,8 @@ normally has none of these, and most iterations run a single task. ``FastSchedul
 woken by an event in the same order as ``trio._core._run.unrolled_run``, and returns control to Trio as soon
 as anything else needs attention.
 
-It depends on Trio internals. If one is missing, ``turns_of_trio`` returns None and Trio schedules everything,
-which is slower but gives the same digests.
+It depends on Trio internals. If one is missing, ``try_fast_scheduler`` returns None and Trio schedules
+everything, which is slower but gives the same digests.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ import trio
 import trio._core._run as _trio_run
 import trio._core._traps as _trio_traps
 
-__all__ = ["FastScheduler", "ignore_wake_ups", "turns_of_trio"]
+__all__ = ["FastScheduler", "disable_signal_wakeups", "try_fast_scheduler"]
 
 #: Maximum iterations at one virtual time before returning to Trio, whose iterations count toward livelock.
-_TURNS_MAX: Final = 1000
-_birth = attrgetter("_counter")
+_ITERATIONS_MAX: Final = 1000
+_creation_order = attrgetter("_counter")
 
 
 class FastScheduler:
@@ -41,8 +41,8 @@ class FastScheduler:
         self._ready = runner.runq
         self._deadlines = runner.deadlines
         self._idle_waits = runner.waiting_for_idle
-        self._asked = runner.entry_queue.queue
-        self._asked_once = runner.entry_queue.idempotent_queue
+        self._entry_queue = runner.entry_queue.queue
+        self._idempotent_queue = runner.entry_queue.idempotent_queue
         self._waits = _trio_traps.WaitTaskRescheduled
         self._yields = _trio_traps.CancelShieldedCheckpoint
         task = trio.lowlevel.current_task()
@@ -57,15 +57,21 @@ class FastScheduler:
     def run(self) -> bool:
         """Run tasks until all are blocked. Return False if Trio must take over first."""
         runner, ready, deadlines = self._runner, self._ready, self._deadlines
-        for _ in range(_TURNS_MAX):
+        for _ in range(_ITERATIONS_MAX):
             if not ready:
                 return bool(runner.tasks) and not deadlines._active
-            if deadlines._active or self._asked or self._asked_once or self._idle_waits or runner.ki_pending:
+            if (
+                deadlines._active
+                or self._entry_queue
+                or self._idempotent_queue
+                or self._idle_waits
+                or runner.ki_pending
+            ):
                 return False
             if len(ready) == 1:
                 self._step(ready.popleft())
             else:
-                batch = sorted(ready, key=_birth)
+                batch = sorted(ready, key=_creation_order)
                 ready.clear()
                 _trio_run._r.shuffle(batch)
                 while batch:
@@ -103,7 +109,7 @@ class FastScheduler:
         del self._context.task
 
 
-def turns_of_trio() -> FastScheduler | None:
+def try_fast_scheduler() -> FastScheduler | None:
     """Return a scheduler for the running loop, or None if unsupported. Call this from a task."""
     try:
         return FastScheduler()
@@ -111,7 +117,7 @@ def turns_of_trio() -> FastScheduler | None:
         return None
 
 
-def ignore_wake_ups() -> None:
+def disable_signal_wakeups() -> None:
     """Stop signals (e.g. from a timer) from waking Trio's entry-queue task, which would change the task
     order.
 

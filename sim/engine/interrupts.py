@@ -12,34 +12,37 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType
 
-__all__ = ["asking_to_end"]
+__all__ = ["defer_interrupt"]
 
 
 @contextmanager
-def asking_to_end(ask: Callable[[], None]) -> Iterator[None]:
-    """Call ``ask`` on the first SIGINT in the body. A second one raises immediately, in case the run is
-    stuck.
+def defer_interrupt(on_interrupt: Callable[[], None]) -> Iterator[None]:
+    """Call ``on_interrupt`` on the first SIGINT in the body. A second one raises immediately, in case the
+    run is stuck.
 
     If the body still exits normally, raise ``KeyboardInterrupt`` afterward. This has no effect outside the
     main thread or if a custom SIGINT handler is installed.
     """
-    usual = signal.default_int_handler
-    if threading.current_thread() is not threading.main_thread() or signal.getsignal(signal.SIGINT) != usual:
+    default_handler = signal.default_int_handler
+    if (
+        threading.current_thread() is not threading.main_thread()
+        or signal.getsignal(signal.SIGINT) != default_handler
+    ):
         yield
         return
-    asked = False
+    interrupted = False
 
     def interrupt(_: int, __: FrameType | None) -> None:
-        nonlocal asked
-        if asked:
+        nonlocal interrupted
+        if interrupted:
             raise KeyboardInterrupt
-        asked = True
-        ask()
+        interrupted = True
+        on_interrupt()
 
     signal.signal(signal.SIGINT, interrupt)
     try:
         yield
     finally:
-        signal.signal(signal.SIGINT, usual)
-    if asked:
+        signal.signal(signal.SIGINT, default_handler)
+    if interrupted:
         raise KeyboardInterrupt

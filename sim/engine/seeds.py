@@ -20,7 +20,7 @@ from typing import Any, Protocol, TypeAlias
 import trio
 import trio._core._run as _trio_run
 
-__all__ = ["SchedulerChanged", "SchedulerHook", "Shuffle", "deterministic_scheduling", "stream", "strike"]
+__all__ = ["SchedulerChanged", "SchedulerHook", "Shuffle", "deterministic_scheduling", "stream", "throw_into"]
 
 _FLAG = "_ALLOW_DETERMINISTIC_SCHEDULING"
 _RANDOM = "_r"
@@ -57,11 +57,11 @@ class SchedulerHook(Protocol):
 
 
 @contextmanager
-def deterministic_scheduling(seed: int, gate: SchedulerHook | None = None) -> Iterator[None]:
+def deterministic_scheduling(seed: int, scheduler_hook: SchedulerHook | None = None) -> Iterator[None]:
     """Make the task order of ``trio.run`` in the body depend only on ``seed``.
 
     Args:
-        gate: Called with every batch of runnable tasks.
+        scheduler_hook: Called with every batch of runnable tasks.
 
     Raises:
         SchedulerChanged: Trio lacks the private names or ignores them. Nothing is left patched.
@@ -71,11 +71,11 @@ def deterministic_scheduling(seed: int, gate: SchedulerHook | None = None) -> It
         _self_test()
         _checked = True
     order = _Order(f"{seed}/scheduler/")
-    with _seeded(order if gate is None else _Gated(order, gate)):
+    with _seeded(order if scheduler_hook is None else _HookedOrder(order, scheduler_hook)):
         yield
 
 
-def strike(task: trio.lowlevel.Task, error: BaseException) -> None:
+def throw_into(task: trio.lowlevel.Task, error: BaseException) -> None:
     """Make a runnable task raise ``error`` at its current await.
 
     This has no effect on a task that has not started or is exiting a nursery, which Trio must complete.
@@ -99,15 +99,15 @@ class _Order(random.Random):
             super().shuffle(x)
 
 
-class _Gated(random.Random):
-    def __init__(self, order: _Order, gate: SchedulerHook) -> None:
+class _HookedOrder(random.Random):
+    def __init__(self, order: _Order, scheduler_hook: SchedulerHook) -> None:
         super().__init__(0)
-        self._order, self._gate = order, gate
+        self._order, self._scheduler_hook = order, scheduler_hook
 
     def shuffle(self, x: MutableSequence[Any]) -> None:
         if get_ident() == self._order.thread:
             assert isinstance(x, list)
-            self._gate(x, self._order.shuffle)
+            self._scheduler_hook(x, self._order.shuffle)
 
 
 @contextmanager

@@ -17,7 +17,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from tercet.core.suggest import no_such
+from tercet.core.suggest import unknown_name_message
 from tercet.net.failpoint_names import POINTS
 
 from ..engine.seeds import stream
@@ -31,10 +31,10 @@ __all__ = [
     "Kind",
     "Schedule",
     "describe_schedule",
-    "draw_fault",
-    "draw_schedule",
-    "kinds_named",
-    "point_of",
+    "failpoint_of",
+    "generate_fault",
+    "generate_schedule",
+    "parse_kinds",
 ]
 
 #: Client hosts that exist in every campaign.
@@ -86,15 +86,15 @@ class _Kinds(dict[str, Kind]):
     """Also resolves ``crash-at-point:NAME`` for each name in ``net.failpoint_names.POINTS``, unlisted."""
 
     def __contains__(self, name: object) -> bool:
-        return super().__contains__(name) or (isinstance(name, str) and point_of(name) in POINTS)
+        return super().__contains__(name) or (isinstance(name, str) and failpoint_of(name) in POINTS)
 
     def __missing__(self, name: str) -> Kind:
-        if point_of(name) in POINTS:
+        if failpoint_of(name) in POINTS:
             return self[AT_POINT]
         raise KeyError(name)
 
 
-def point_of(kind: str) -> str:
+def failpoint_of(kind: str) -> str:
     """Return NAME for ``crash-at-point:NAME``, or "" for any other kind."""
     base, _, name = kind.partition(":")
     return name if base == AT_POINT else ""
@@ -196,7 +196,7 @@ KINDS: Mapping[str, Kind] = MappingProxyType(_Kinds({
 }))  # fmt: skip
 
 
-def kinds_named(text: str) -> tuple[str, ...]:
+def parse_kinds(text: str) -> tuple[str, ...]:
     """Parse ``all``, ``none``, or a comma-separated list of kinds and families into a tuple of kinds.
 
     Raises:
@@ -213,12 +213,12 @@ def kinds_named(text: str) -> tuple[str, ...]:
             found = [part]
         if not found:
             families = dict.fromkeys(kind.family for kind in KINDS.values())
-            raise ValueError(no_such("fault", part, (*families, *KINDS)))
+            raise ValueError(unknown_name_message("fault", part, (*families, *KINDS)))
         chosen |= dict.fromkeys(found)
     return tuple(chosen)
 
 
-def draw_schedule(
+def generate_schedule(
     seed: int, nodes: tuple[str, ...], seconds: float, kinds: tuple[str, ...] | None = None
 ) -> Schedule:
     """Deterministically generate a schedule for ``nodes`` that spans ``seconds`` of virtual time.
@@ -229,33 +229,33 @@ def draw_schedule(
         kinds: The allowed kinds. None allows all non-destructive kinds.
     """
     rng = stream(seed, "schedule")
-    allowed = kinds_named("all") if kinds is None else kinds
+    allowed = parse_kinds("all") if kinds is None else kinds
     families = list(dict.fromkeys(KINDS[name].family for name in allowed))
     active = [family for family in families if rng.random() < 0.5] or families[:1]
-    menu = [name for name in allowed if KINDS[name].family in active]
-    if not menu:
+    candidates = [name for name in allowed if KINDS[name].family in active]
+    if not candidates:
         return ()
     count = 1 + rng.randrange(max(1, int(seconds)))
     total = int(seconds * 1000)
-    faults = [draw_fault(rng, rng.choice(menu), nodes, total) for _ in range(count)]
+    faults = [generate_fault(rng, rng.choice(candidates), nodes, total) for _ in range(count)]
     return tuple(sorted(faults))
 
 
-def draw_fault(rng: random.Random, name: str, nodes: tuple[str, ...], total: int) -> Fault:
+def generate_fault(rng: random.Random, name: str, nodes: tuple[str, ...], total: int) -> Fault:
     """Generate one fault of the given kind within the first ``total`` ms."""
     kind = KINDS[name]
     low, high = kind.durations
     at = rng.randrange(max(1, total - 200))
     duration = min(rng.randint(low, high), total - at) if high else 0
-    targets, amount = _draw_targets(rng, name, nodes), rng.randint(*kind.amounts)
+    targets, amount = _generate_targets(rng, name, nodes), rng.randint(*kind.amounts)
     if name == AT_POINT and rng.random() < _NAMED:
         name = f"{AT_POINT}:{rng.choice(list(POINTS))}"
-    if point_of(name):
+    if failpoint_of(name):
         amount = 1 + int(_VISITS * rng.random() ** 3)  # most failpoints are hit rarely
     return Fault(at, name, duration, targets, amount)
 
 
-def _draw_targets(rng: random.Random, name: str, nodes: tuple[str, ...]) -> tuple[str, ...]:
+def _generate_targets(rng: random.Random, name: str, nodes: tuple[str, ...]) -> tuple[str, ...]:
     if name == "isolate-leader":
         return (LEADER,)
     match KINDS[name].targets:

@@ -10,14 +10,14 @@ from typing import Final
 from ..engine.seeds import stream
 from .catalog import KINDS, Fault, Schedule
 
-__all__ = ["client_names", "draw_client_faults", "hits_members"]
+__all__ = ["client_names", "generate_client_faults", "hits_members"]
 
 #: Relative weight of each kind.
 _KINDS: Final = {
     "kill": 6, "pause": 6, "isolate": 3, "latency": 2, "clock-rate": 3, "clock-leap": 2, "clock-jump": 1,
 }  # fmt: skip
-_CALM: Final = 0.5  # fraction of runs without client faults
-_MOST: Final = 4
+_NO_FAULT_RATE: Final = 0.5  # fraction of runs without client faults
+_MAX_FAULTS: Final = 4
 
 
 def client_names(count: int) -> tuple[str, ...]:
@@ -30,17 +30,17 @@ def hits_members(fault: Fault) -> bool:
     return not fault.targets or any(not name.startswith("c") for name in fault.targets)
 
 
-def draw_client_faults(seed: int, clients: int, seconds: float) -> Schedule:
+def generate_client_faults(seed: int, clients: int, seconds: float) -> Schedule:
     """Generate a possibly empty schedule for ``clients`` >= 1 clients over ``seconds`` of virtual time."""
-    draw = stream(seed, "schedule/clients")
-    if draw.random() < _CALM:
+    rng = stream(seed, "schedule/clients")
+    if rng.random() < _NO_FAULT_RATE:
         return ()
     total = int(seconds * 1000)
     found = []
-    for _ in range(draw.randint(1, _MOST)):
-        name = draw.choices(list(_KINDS), list(_KINDS.values()))[0]
-        kind, at = KINDS[name], draw.randrange(max(1, total - 200))
-        duration = min(draw.randint(*kind.durations), total - at) if kind.durations[1] else 0
-        target = draw.choice(client_names(clients))
-        found.append(Fault(at, name, duration, (target,), draw.randint(*kind.amounts)))
+    for _ in range(rng.randint(1, _MAX_FAULTS)):
+        name = rng.choices(list(_KINDS), list(_KINDS.values()))[0]
+        kind, at = KINDS[name], rng.randrange(max(1, total - 200))
+        duration = min(rng.randint(*kind.durations), total - at) if kind.durations[1] else 0
+        target = rng.choice(client_names(clients))
+        found.append(Fault(at, name, duration, (target,), rng.randint(*kind.amounts)))
     return tuple(sorted(found))

@@ -10,9 +10,9 @@ from ..world.overrides import Overrides
 from ..world.world import SimWorld
 from .catalog import Fault
 
-__all__ = ["Breaker", "FaultContext", "Mend", "cut", "others"]
+__all__ = ["FaultContext", "Heal", "Injector", "cut", "others"]
 
-Mend: TypeAlias = Callable[[], None]
+Heal: TypeAlias = Callable[[], None]
 
 
 class FaultContext(Protocol):
@@ -26,41 +26,41 @@ class FaultContext(Protocol):
         """The hosts that faults may target."""
 
     @property
-    def layers(self) -> Overrides:
+    def overrides(self) -> Overrides:
         """The field overrides set by active faults."""
 
-    def arm(self, fault: Fault, name: str, operation: str) -> Mend | None:
+    def arm(self, fault: Fault, name: str, operation: str) -> Heal | None:
         """Arm a crash or pause at the host's ``fault.amount``-th operation of a kind.
 
         The returned function disarms it, or restarts or resumes the host if it has fired. Return None if this
         operation is already armed.
         """
 
-    def left_behind(self, name: str) -> bool:
+    def needs_snapshot(self, name: str) -> bool:
         """Return whether a member is so far behind that it needs a snapshot."""
 
-    def over(self, mend: Mend) -> None:
-        """End the fault that ``mend`` heals ahead of schedule."""
+    def end_early(self, heal: Heal) -> None:
+        """End the fault that ``heal`` heals ahead of schedule."""
 
-    def operate(self, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+    def operate(self, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
         """Delegate a fault to the operator. Return None if there is no operator or nothing to do."""
 
 
-Breaker: TypeAlias = Callable[[FaultContext, Fault, tuple[str, ...]], Mend | None]
+Injector: TypeAlias = Callable[[FaultContext, Fault, tuple[str, ...]], Heal | None]
 
 
-def others(stage: FaultContext, names: tuple[str, ...]) -> list[str]:
+def others(context: FaultContext, names: tuple[str, ...]) -> list[str]:
     """Return the hosts that faults may target, excluding ``names``."""
-    return [name for name in stage.nodes if name not in names]
+    return [name for name in context.nodes if name not in names]
 
 
-def cut(links: list[Link]) -> Mend:
+def cut(links: list[Link]) -> Heal:
     """Cut the links and return a function that restores them."""
     for link in links:
         link.cut += 1
 
-    def mend() -> None:
+    def heal() -> None:
         for link in links:
             link.cut -= 1
 
-    return mend
+    return heal

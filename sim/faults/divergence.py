@@ -50,7 +50,7 @@ DIVERGENCES: Final[Mapping[str, Callable[[Machine], object]]] = MappingProxyType
     "v2 index": lambda machine: machine.v2.count(1),
     "v2 keys": lambda machine: machine.v2.tree.put(_NODE, 0),
     "v2 auth": lambda machine: machine.v2.secrets.put(_NODE, 0),
-    "state machine versions": lambda machine: machine.custom.in_force.update({_NAME: 1}),
+    "state machine versions": lambda machine: machine.custom.active_versions.update({_NAME: 1}),
 })  # fmt: skip
 
 
@@ -60,7 +60,7 @@ def corrupt_members(machine: Machine) -> list[int]:
 
 
 class FalseAlarmChecker:
-    """A ``cluster.StepListener`` that records the first CORRUPT alarm in ``broken``.
+    """A ``cluster.StepListener`` that records the first CORRUPT alarm in ``violation``.
 
     Either members have diverged or the alarm is false. Both are bugs.
 
@@ -69,13 +69,13 @@ class FalseAlarmChecker:
     """
 
     def __init__(self, node_of: Callable[[str], Node | None]) -> None:
-        self.broken = ""
+        self.violation = ""
         self._node_of = node_of
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
-        if type(event) is Applied and not self.broken and (node := self._node_of(name)) is not None:
+        if type(event) is Applied and not self.violation and (node := self._node_of(name)) is not None:
             if members := corrupt_members(node.machine):
-                self.broken = f"state divergence: CORRUPT alarm for {members[0]:x} at entry {event.index}"
+                self.violation = f"state divergence: CORRUPT alarm for {members[0]:x} at entry {event.index}"
 
 
 async def alarm_drill(cluster: Cluster) -> str:

@@ -13,9 +13,9 @@ from tercet.core.errors import Corruption
 from ..cluster import Cluster
 from ..engine.seeds import stream
 from ..world.world import SimWorld
-from .wal_corruption import DAMAGES
+from .wal_corruption import CORRUPTIONS
 
-__all__ = ["FaultAtlas", "only"]
+__all__ = ["FaultAtlas", "all_errors_are"]
 
 _POLL_SECONDS = 0.05
 
@@ -26,33 +26,33 @@ class FaultAtlas:
     def __init__(self, sim: SimWorld, cluster: Cluster) -> None:
         self._sim = sim
         self._cluster = cluster
-        self._stays: list[tuple[str, int, int | None]] = []  # (host, start, end) in virtual ns
+        self._quarantines: list[tuple[str, int, int | None]] = []  # (host, start, end) in virtual ns
         self.problems: list[str] = []  # corruption that a member failed to detect
 
-    def admit(self, name: str) -> None:
+    def quarantine(self, name: str) -> None:
         """Cut a member's power and take it out of service, so that other faults do not restart it."""
         host = self._sim.host(name)
         self._sim.crash(name, "keep")
         host.in_service = False
-        self._stays.append((name, self._sim.engine.now, None))
+        self._quarantines.append((name, self._sim.engine.now, None))
 
-    def discharge(self) -> None:
+    def release(self) -> None:
         """Return the most recently quarantined member to service."""
-        name, since, _ = self._stays.pop()
-        self._stays.append((name, since, self._sim.engine.now))
+        name, since, _ = self._quarantines.pop()
+        self._quarantines.append((name, since, self._sim.engine.now))
         self._sim.host(name).in_service = True
 
     def expects(self, when: int, name: str, error: BaseException) -> bool:
         """Return whether injected corruption explains a program's failure at ``when`` (virtual ns)."""
-        return only(error, (Corruption,)) and any(
-            name == patient and since <= when and (until is None or when <= until)
-            for patient, since, until in self._stays
+        return all_errors_are(error, (Corruption,)) and any(
+            name == quarantined and since <= when and (until is None or when <= until)
+            for quarantined, since, until in self._quarantines
         )
 
-    async def finds(self, name: str, kind: str) -> bool:
+    async def detects_corruption(self, name: str, kind: str) -> bool:
         """Corrupt a quarantined member's disk and start it. Return True once it has refused to run."""
         disk = self._sim.host(name).disk
-        if not DAMAGES[kind](disk, stream(self._sim.seed, "damage", f"{name}/{len(self._stays)}")):
+        if not CORRUPTIONS[kind](disk, stream(self._sim.seed, "damage", f"{name}/{len(self._quarantines)}")):
             return False
         try:
             return await self._refuses_to_start(name, kind)
@@ -74,8 +74,8 @@ class FaultAtlas:
             await self._sim.sleep(_POLL_SECONDS)  # another fault killed it first
 
 
-def only(error: BaseException, kinds: tuple[type[BaseException], ...]) -> bool:
+def all_errors_are(error: BaseException, kinds: tuple[type[BaseException], ...]) -> bool:
     """Return whether an error, or every error in a group, is an instance of ``kinds``."""
     if isinstance(error, BaseExceptionGroup):
-        return all(only(inner, kinds) for inner in error.exceptions)
+        return all(all_errors_are(inner, kinds) for inner in error.exceptions)
     return isinstance(error, kinds)

@@ -11,13 +11,13 @@ from types import MappingProxyType
 
 from ..engine.engine import SECOND
 from ..world.link import Link
-from .catalog import Fault, point_of
-from .context import Breaker, FaultContext, Mend, cut, others
-from .message_faults import WIRE
-from .rare_point import trouble
-from .wal_corruption import DAMAGES
+from .catalog import Fault, failpoint_of
+from .context import FaultContext, Heal, Injector, cut, others
+from .message_faults import MESSAGE_INJECTORS
+from .rare_point import fault_at_rare_point
+from .wal_corruption import CORRUPTIONS
 
-__all__ = ["ARMED", "BREAKERS"]
+__all__ = ["ARMED", "INJECTORS"]
 
 _MS = 1_000_000
 
@@ -28,331 +28,333 @@ ARMED = frozenset({
 })  # fmt: skip
 
 
-def _around(stage: FaultContext, name: str) -> list[Link]:
+def _links_of(context: FaultContext, name: str) -> list[Link]:
     """Return all links to and from a host, including those of clients."""
-    everybody = list(stage.sim.hosts)
-    network = stage.sim.network
-    return network.links([name], everybody) + network.links(everybody, [name])
+    hosts = list(context.sim.hosts)
+    network = context.sim.network
+    return network.links([name], hosts) + network.links(hosts, [name])
 
 
-def _partition(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    far = others(stage, targets)
-    network = stage.sim.network
-    links = network.links(targets, far) + network.links(far, targets)
+def _partition(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    peers = others(context, targets)
+    network = context.sim.network
+    links = network.links(targets, peers) + network.links(peers, targets)
     return cut(links) if links else None
 
 
-def _one_way(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    links = stage.sim.network.links(targets[:1], targets[1:])
+def _one_way(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    links = context.sim.network.links(targets[:1], targets[1:])
     return cut(links) if links else None
 
 
-def _deaf(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    links = stage.sim.network.links(others(stage, targets), targets)
+def _deaf(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    links = context.sim.network.links(others(context, targets), targets)
     return cut(links) if links else None
 
 
-def _mute(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    links = stage.sim.network.links(targets, others(stage, targets))
+def _mute(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    links = context.sim.network.links(targets, others(context, targets))
     return cut(links) if links else None
 
 
-def _bridge(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    far = others(stage, targets)
-    half = len(far) // 2
-    network = stage.sim.network
-    links = network.links(far[:half], far[half:]) + network.links(far[half:], far[:half])
+def _bridge(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    peers = others(context, targets)
+    half = len(peers) // 2
+    network = context.sim.network
+    links = network.links(peers[:half], peers[half:]) + network.links(peers[half:], peers[:half])
     return cut(links) if links else None
 
 
-def _ring(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _ring(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Let host i receive only from itself and the following hosts that complete a majority."""
-    nodes = stage.nodes
+    nodes = context.nodes
     count = len(nodes)
     majority = count // 2 + 1
     links: list[Link] = []
     for i, name in enumerate(nodes):
-        heard = [nodes[(i + step) % count] for step in range(majority)]
-        links += stage.sim.network.links([other for other in nodes if other not in heard], [name])
+        visible = [nodes[(i + step) % count] for step in range(majority)]
+        links += context.sim.network.links([other for other in nodes if other not in visible], [name])
     return cut(links) if links else None
 
 
-def _latency(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
-    return _lengthen(_around(stage, targets[0]), fault)
+def _latency(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+    return _add_latency(_links_of(context, targets[0]), fault)
 
 
-def _distance(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
+def _wan_latency(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Delay links between members, so that information travels faster through clients than by replication."""
-    return _lengthen(stage.sim.network.links(stage.nodes, stage.nodes), fault)
+    return _add_latency(context.sim.network.links(context.nodes, context.nodes), fault)
 
 
-def _lengthen(links: list[Link], fault: Fault) -> Mend:
+def _add_latency(links: list[Link], fault: Fault) -> Heal:
     extra, jitter = fault.amount * _MS, fault.amount * _MS // 2
     for link in links:
         link.extra_latency += extra
         link.extra_jitter += jitter
 
-    def mend() -> None:
+    def heal() -> None:
         for link in links:
             link.extra_latency -= extra
             link.extra_jitter -= jitter
 
-    return mend
+    return heal
 
 
-def _set_on_links(stage: FaultContext, links: list[Link], field: str, value: float) -> Mend:
+def _set_on_links(context: FaultContext, links: list[Link], field: str, value: float) -> Heal:
     """Override a link field whose default is 0."""
-    mends = [stage.layers.put(link, field, value, 0) for link in links]
+    heals = [context.overrides.put(link, field, value, 0) for link in links]
 
-    def mend() -> None:
-        for one in mends:
+    def heal() -> None:
+        for one in heals:
             one()
 
-    return mend
+    return heal
 
 
-def _loss(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
-    return _set_on_links(stage, _around(stage, targets[0]), "loss", fault.amount / 100)
+def _loss(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+    return _set_on_links(context, _links_of(context, targets[0]), "loss", fault.amount / 100)
 
 
-def _bandwidth(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
+def _bandwidth(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
     rate = max(1, fault.amount) * 1000
-    return _set_on_links(stage, _around(stage, targets[0]), "bytes_per_second", rate)
+    return _set_on_links(context, _links_of(context, targets[0]), "bytes_per_second", rate)
 
 
-def _chunks(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
-    everybody = list(stage.sim.hosts)
-    links = stage.sim.network.links(everybody, everybody)
-    return _set_on_links(stage, links, "split_rate", fault.amount / 100)
+def _tcp_split(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+    hosts = list(context.sim.hosts)
+    links = context.sim.network.links(hosts, hosts)
+    return _set_on_links(context, links, "split_rate", fault.amount / 100)
 
 
-def _clog(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
-    links = stage.sim.network.links(list(stage.sim.hosts), targets)
+def _clog(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+    links = context.sim.network.links(list(context.sim.hosts), targets)
     for link in links:
         link.clogged += 1
 
-    def mend() -> None:
+    def heal() -> None:
         for link in links:
             link.release()
 
-    return mend
+    return heal
 
 
-def _reset(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    sim = stage.sim
+def _reset(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    sim = context.sim
     host = sim.host(targets[0])
     count = sum(sim.network.reset_between(host, other) for other in list(sim.hosts.values()))
-    return _nothing if count else None
+    return _noop if count else None
 
 
-def _half_open(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    sim = stage.sim
+def _half_open(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    sim = context.sim
     host = sim.host(targets[0])
-    count = sum(sim.network.halve_between(host, other) for other in list(sim.hosts.values()))
-    return _nothing if count else None
+    count = sum(sim.network.half_open_between(host, other) for other in list(sim.hosts.values()))
+    return _noop if count else None
 
 
-def _refuse(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    return _on_host(stage, targets[0], "refuses", True, False)
+def _refuse(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    return _on_host(context, targets[0], "refuses", True, False)
 
 
-def _on_host(stage: FaultContext, name: str, field: str, value: bool, after: bool) -> Mend | None:
-    host = stage.sim.host(name)
+def _on_host(context: FaultContext, name: str, field: str, value: bool, after: bool) -> Heal | None:
+    host = context.sim.host(name)
     if getattr(host, field) == value:
         return None
     setattr(host, field, value)
     return lambda: setattr(host, field, after)
 
 
-def _lost_keep_alives(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    return cut(stage.sim.network.links(targets, others(stage, targets)))
+def _lost_keep_alives(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    return cut(context.sim.network.links(targets, others(context, targets)))
 
 
-def _slow_watcher(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _slow_watcher(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Throttle a client so that events queue on the members, then reset it so that its watches must
     resume.
     """
-    links = stage.sim.network.links(others(stage, targets), targets)
-    faster = _set_on_links(stage, links, "bytes_per_second", max(1, fault.amount) * 1000)
+    links = context.sim.network.links(others(context, targets), targets)
+    unthrottle = _set_on_links(context, links, "bytes_per_second", max(1, fault.amount) * 1000)
 
-    def mend() -> None:
-        faster()
-        _reset(stage, fault, targets)
+    def heal() -> None:
+        unthrottle()
+        _reset(context, fault, targets)
 
-    return mend
+    return heal
 
 
-def _of_client(breaker: Breaker) -> Breaker:
+def _for_client(injector: Injector) -> Injector:
     """Wrap an injector so that it skips clients that do not exist."""
 
-    def on_client(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-        return breaker(stage, fault, targets) if targets[0] in stage.sim.hosts else None
+    def on_client(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+        return injector(context, fault, targets) if targets[0] in context.sim.hosts else None
 
     return on_client
 
 
-def _insist(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    return stage.layers.put(stage.sim, "clients_retry", True, False)
+def _client_retry(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    return context.overrides.put(context.sim, "clients_retry", True, False)
 
 
-def _kill(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _kill(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     name = targets[0]
-    return (lambda: _restart(stage, name)) if stage.sim.kill(name) else None
+    return (lambda: _restart(context, name)) if context.sim.kill(name) else None
 
 
-def _power_cut(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _power_cut(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     name = targets[0]
-    return (lambda: _restart(stage, name)) if stage.sim.crash(name) else None
+    return (lambda: _restart(context, name)) if context.sim.crash(name) else None
 
 
-def _power_cut_all(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    down = [name for name in stage.nodes if stage.sim.crash(name)]
+def _power_cut_all(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    down = [name for name in context.nodes if context.sim.crash(name)]
 
-    def mend() -> None:
+    def heal() -> None:
         for name in down:
-            _restart(stage, name)
+            _restart(context, name)
 
-    return mend if down else None
-
-
-def _restart(stage: FaultContext, name: str) -> None:
-    stage.sim.restart(name)
+    return heal if down else None
 
 
-def _crash_at_disk(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    return stage.arm(fault, targets[0], "disk")
+def _restart(context: FaultContext, name: str) -> None:
+    context.sim.restart(name)
 
 
-def _crash_at_network(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    return stage.arm(fault, targets[0], "network")
+def _crash_at_disk(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    return context.arm(fault, targets[0], "disk")
 
 
-def _crash_in_sync(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    return stage.arm(fault, targets[0], "sync")
+def _crash_at_network(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    return context.arm(fault, targets[0], "network")
 
 
-def _torn_write(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    armed = stage.arm(fault, targets[0], "sync")
+def _crash_in_sync(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    return context.arm(fault, targets[0], "sync")
+
+
+def _torn_write(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    armed = context.arm(fault, targets[0], "sync")
     if armed is None:
         return None
-    whole = stage.layers.put(stage.sim.host(targets[0]).disk, "torn", True, False)
+    untear = context.overrides.put(context.sim.host(targets[0]).disk, "torn", True, False)
 
-    def mend() -> None:
-        whole()
+    def heal() -> None:
+        untear()
         armed()
 
-    return mend
+    return heal
 
 
-def _crash_at_point(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    return stage.arm(fault, targets[0], point_of(fault.kind) or "point")
+def _crash_at_point(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    return context.arm(fault, targets[0], failpoint_of(fault.kind) or "point")
 
 
-def _crash_at_rare_point(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    return stage.arm(fault, targets[0], "rare-point")
+def _crash_at_rare_point(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    return context.arm(fault, targets[0], "rare-point")
 
 
-def _pause_at_step(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    return stage.arm(fault, targets[0], "step")
+def _pause_at_step(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    return context.arm(fault, targets[0], "step")
 
 
-def _pause(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _pause(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     name = targets[0]
-    if stage.sim.host(name).paused or not stage.sim.running(name):
+    if context.sim.host(name).paused or not context.sim.running(name):
         return None
-    stage.sim.pause(name)
-    return lambda: stage.sim.resume(name)
+    context.sim.pause(name)
+    return lambda: context.sim.resume(name)
 
 
-def _stall(point: str) -> Breaker:
+def _stall(point: str) -> Injector:
     """Return an injector that stalls the program whenever it hits a failpoint."""
 
-    def breaker(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-        host = stage.sim.host(targets[0])
-        return stage.layers.put(host, "stalls", {point: max(1, fault.amount) * _MS}, {})
+    def injector(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+        host = context.sim.host(targets[0])
+        return context.overrides.put(host, "stalls", {point: max(1, fault.amount) * _MS}, {})
 
-    return breaker
-
-
-def _slow_cpu(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
-    host = stage.sim.host(targets[0])
-    return stage.layers.put(host, "step_ns", max(1, fault.amount) * 1000, 0)
+    return injector
 
 
-def _clock_rate(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
-    clock = stage.sim.host(targets[0]).clock
-    return stage.layers.put(clock, "rate_ppm", 1_000_000 + fault.amount, 1_000_000)
+def _slow_cpu(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+    host = context.sim.host(targets[0])
+    return context.overrides.put(host, "step_ns", max(1, fault.amount) * 1000, 0)
 
 
-def _clock_skew(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
-    clock = stage.sim.host(targets[0]).clock
+def _clock_rate(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+    clock = context.sim.host(targets[0]).clock
+    return context.overrides.put(clock, "rate_ppm", 1_000_000 + fault.amount, 1_000_000)
+
+
+def _clock_skew(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+    clock = context.sim.host(targets[0]).clock
     clock.jump(fault.amount * _MS)
     return lambda: clock.jump(-fault.amount * _MS)
 
 
-def _clock_leap(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
-    stage.sim.host(targets[0]).clock.advance(fault.amount * _MS)
-    return _nothing
+def _clock_leap(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+    context.sim.host(targets[0]).clock.advance(fault.amount * _MS)
+    return _noop
 
 
-def _clock_strobe(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
-    clock = stage.sim.host(targets[0]).clock
+def _clock_strobe(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+    clock = context.sim.host(targets[0]).clock
     state = {"on": True, "ahead": False}
 
     def flip(_: object) -> bool:
         if state["on"] or state["ahead"]:
             state["ahead"] = not state["ahead"]
             clock.jump(fault.amount * _MS if state["ahead"] else -fault.amount * _MS)
-            stage.sim.engine.after(SECOND // 50, flip)
+            context.sim.engine.after(SECOND // 50, flip)
         return False
 
     flip(None)
 
-    def mend() -> None:
+    def heal() -> None:
         state["on"] = False
 
-    return mend
+    return heal
 
 
-def _slow_disk(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
-    disk = stage.sim.host(targets[0]).disk
-    return stage.layers.put(disk, "slow_factor", max(1, fault.amount), 1)
+def _slow_disk(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+    disk = context.sim.host(targets[0]).disk
+    return context.overrides.put(disk, "slow_factor", max(1, fault.amount), 1)
 
 
-def _disk_full(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
-    disk = stage.sim.host(targets[0]).disk
+def _disk_full(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+    disk = context.sim.host(targets[0]).disk
     return _then_restart(
-        stage, targets[0], stage.layers.put(disk, "capacity", disk.used() + fault.amount * 1000, None)
+        context, targets[0], context.overrides.put(disk, "capacity", disk.used() + fault.amount * 1000, None)
     )
 
 
-def _disk_errors(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
-    disk = stage.sim.host(targets[0]).disk
-    return _then_restart(stage, targets[0], stage.layers.put(disk, "error_rate", fault.amount / 100, 0.0))
+def _disk_errors(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+    disk = context.sim.host(targets[0]).disk
+    return _then_restart(
+        context, targets[0], context.overrides.put(disk, "error_rate", fault.amount / 100, 0.0)
+    )
 
 
-def _then_restart(stage: FaultContext, name: str, mend: Mend) -> Mend:
+def _then_restart(context: FaultContext, name: str, heal: Heal) -> Heal:
     def both() -> None:
-        mend()
-        _restart(stage, name)
+        heal()
+        _restart(context, name)
 
     return both
 
 
-def _lying_disk(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
-    disk = stage.sim.host(targets[0]).disk
-    return stage.layers.put(disk, "lying", True, False)
+def _lying_disk(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+    disk = context.sim.host(targets[0]).disk
+    return context.overrides.put(disk, "lying", True, False)
 
 
-def _operate(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    return stage.operate(fault, targets)
+def _operate(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    return context.operate(fault, targets)
 
 
-def _nothing() -> None:
+def _noop() -> None:
     pass
 
 
-BREAKERS: Mapping[str, Breaker] = MappingProxyType({
+INJECTORS: Mapping[str, Injector] = MappingProxyType({
     "partition": _partition,
     "isolate": _partition,
     "isolate-leader": _partition,
@@ -362,11 +364,11 @@ BREAKERS: Mapping[str, Breaker] = MappingProxyType({
     "bridge": _bridge,
     "ring": _ring,
     "latency": _latency,
-    "wan-latency": _distance,
+    "wan-latency": _wan_latency,
     "loss": _loss,
     "bandwidth": _bandwidth,
     "clog": _clog,
-    "tcp-split": _chunks,
+    "tcp-split": _tcp_split,
     "reset": _reset,
     "half-open": _half_open,
     "refuse": _refuse,
@@ -390,7 +392,7 @@ BREAKERS: Mapping[str, Breaker] = MappingProxyType({
     "clock-leap": _clock_leap,
     "clock-strobe": _clock_strobe,
     "slow-disk": _slow_disk,
-    "fault-at-rare-point": trouble,
+    "fault-at-rare-point": fault_at_rare_point,
     "compact": _operate,
     "defragment": _operate,
     "move-leader": _operate,
@@ -398,14 +400,14 @@ BREAKERS: Mapping[str, Breaker] = MappingProxyType({
     "replace": _operate,
     "auth": _operate,
     "wipe": _operate,
-    **dict.fromkeys(DAMAGES, _operate),
+    **dict.fromkeys(CORRUPTIONS, _operate),
     "forgetful-disk": _operate,
     "rolling-restart": _operate,
-    **WIRE,
-    "long-pause": _of_client(_pause),
-    "lost-keep-alives": _of_client(_lost_keep_alives),
-    "slow-watcher": _of_client(_slow_watcher),
-    "client-retry": _insist,
+    **MESSAGE_INJECTORS,
+    "long-pause": _for_client(_pause),
+    "lost-keep-alives": _for_client(_lost_keep_alives),
+    "slow-watcher": _for_client(_slow_watcher),
+    "client-retry": _client_retry,
     "disk-full": _disk_full,
     "disk-errors": _disk_errors,
     "lying-disk": _lying_disk,

@@ -5,8 +5,8 @@ some limits, so that a run of a few seconds covers pagination, full queues, mult
 transfers. No knob may change the responses that clients receive.
 
 A knob's name is a ``MemberConfig`` field, ``limits.`` plus a key of its ``limits``, or the path of a constant
-in ``core`` or ``net``. Those remain plain constants, with no cost in production: ``in_force`` patches them
-for the duration of a run, as ``sim.engine.escape_guard`` patches clocks.
+in ``core`` or ``net``. Those remain plain constants, with no cost in production: ``override_knobs`` patches
+them for the duration of a run, as ``sim.engine.escape_guard`` patches clocks.
 """
 
 from __future__ import annotations
@@ -19,12 +19,21 @@ from importlib import import_module
 from types import MappingProxyType, ModuleType
 from typing import Any, Final, TypeAlias
 
-from tercet.core.suggest import no_such
+from tercet.core.suggest import unknown_name_message
 from tercet.net.config import MemberConfig
 
 from ..engine.seeds import stream
 
-__all__ = ["KNOBS", "LIMIT", "MEMBER_KNOBS", "Knobs", "draw_knobs", "holders", "in_force", "member_options"]
+__all__ = [
+    "KNOBS",
+    "LIMIT",
+    "MEMBER_KNOBS",
+    "Knobs",
+    "binding_modules",
+    "generate_knobs",
+    "member_options",
+    "override_knobs",
+]
 
 #: Non-default knob values, by name.
 Knobs: TypeAlias = Mapping[str, int]
@@ -63,7 +72,7 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "core.mvcc.chunks.CHUNK_RECORDS": (1, 3, 20),
     "core.mvcc.evaluate._STEP_BYTES": (100, 2_000),
     "core.mvcc.history.LONG": (2, 5),
-    "core.mvcc.key_index._SORTED_AT_ONCE": (16,),
+    "core.mvcc.key_index._SORT_BATCH": (16,),
     "core.mvcc.incremental.FIRST_BATCH": (1,),
     "core.mvcc.incremental.PAGE_BYTES": (100, 2_000),
     "core.mvcc.incremental.PAGE_KEYS": (1, 3, 10),
@@ -71,119 +80,119 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "core.v2.store.EVENTS_KEPT": (10, 50, 200),
     "core.wire.http2.send._BURST_BYTES": (100, 2_000),
     "core.wire.peer.BATCH_BYTES": (100, 2_000),
-    "net.world.HEARD_BYTES": (200, 1_500),
+    "net.world.RECEIVE_BYTES": (200, 1_500),
     "net.client.rpc.framing.CONNECTION_WINDOW": (70_000,),
     "net.client.rpc.framing.STREAM_WINDOW": (400, 2_000),
     "net.node.apply.CHUNK": (1, 3, 20),
     "net.node.apply.CHUNK_EVENTS": (1, 10),
-    "net.node.forwarded_proposals.KEPT_MAX": (1, 5),
-    "net.node.forwarded_proposals.KEPT_SECONDS": (1,),
+    "net.node.forwarded_proposals.PROPOSALS_MAX": (1, 5),
+    "net.node.forwarded_proposals.RETENTION_SECONDS": (1,),
     "net.node.read_index.ROUNDS_IN_FLIGHT": (1,),
     "net.peers.channel.PENDING_BYTES_MAX": (50_000,),
     "net.peers.channel.RECEIVE_BYTES": (200, 1_500),
     "net.peers.snapshot_receive.COMMIT_CHUNKS": (1, 2),
-    "net.peers.snapshot_receive.SILENCE_SECONDS": (1, 3),
+    "net.peers.snapshot_receive.IDLE_SECONDS": (1, 3),
     "net.peers.snapshot_send.ATTEMPTS_MAX": (1, 2),
     "net.peers.snapshot_send.CHUNK_BYTES": (500, 3_000),
-    "net.peers.snapshot_send.SENDINGS_MAX": (1,),
-    "net.peers.snapshot_send.SILENCE_SECONDS": (2, 3),
-    "net.peers.snapshot_send.VERDICT_SECONDS": (2, 10),
+    "net.peers.snapshot_send.TRANSFERS_MAX": (1,),
+    "net.peers.snapshot_send.IDLE_SECONDS": (2, 3),
+    "net.peers.snapshot_send.PROGRESS_SECONDS": (2, 10),
     "net.peers.snapshot_send.WINDOW_CHUNKS": (1, 2),
     "net.peers.transport.CONNECT_SECONDS": (1,),
     "net.server.gateway.json_stream.PIECE_BYTES": (50, 500),
     "net.server.grpc.connection._PIECE_BYTES": (50, 1_000),
     "net.server.grpc.connection._READ_BYTES": (200, 1_500),
-    "net.server.services.lease._LISTED_IN_A_TURN": (1, 3),
+    "net.server.services.lease._LEASES_PER_STEP": (1, 3),
     "net.server.services.base._LONG_BYTES": (50, 500),
     "net.server.services.snapshots.SNAPSHOT_CHUNK_BYTES": (500,),
-    "net.server.services.watch._SENT_IN_A_TURN": (1, 3),
+    "net.server.services.watch._RESPONSES_PER_YIELD": (1, 3),
     "net.server.services.watch_hub._MANY_EVENTS": (1, 10),
     "net.server.services.watcher.CHUNK_BYTES": (50, 500),
     "net.server.services.watcher._MAX_PENDING": (1, 5),
     "net.server.services.watcher._MAX_PENDING_BYTES": (100, 1_000),
     "net.server.services.watcher._READ_EVENTS": (1, 5),
-    "net.server.read_scheduler.BEGUN_MAX": (1, 3),
-    "net.server.read_scheduler.TURN_BYTES": (100, 4_000),
+    "net.server.read_scheduler.STARTED_MAX": (1, 3),
+    "net.server.read_scheduler.ITERATION_BYTES": (100, 4_000),
     "net.server.v2.keys.LONG_NODES": (3,),
     "net.storage.record_chunks._REWRITES": (1, 3),
-    "net.storage.committer.KEPT_BYTES": (2_000,),
+    "net.storage.committer.TAIL_BYTES": (2_000,),
     "net.storage.committer.RELEASE_BYTES": (8_000,),
-    "net.storage.committer._SETTLED_AT_ONCE": (1, 10),
+    "net.storage.committer._SETTLE_BATCH": (1, 10),
     "net.storage.wal._SMALL_RECORD": (100, 600),
     "net.storage.wal._ZERO_AHEAD": (512, 4_096),
     "net.background.lease_expiry._CHECKPOINTS_PER_SWEEP": (1, 3),
     "net.background.lease_expiry._EXPIRED_PER_SWEEP": (10,),
-    "net.background.v2_expiry._EXPIRED_AT_ONCE": (1, 3),
+    "net.background.v2_expiry._EXPIRED_PER_ENTRY": (1, 3),
     "net.background.v2_expiry._STALE_MAX": (1, 10),
     "sim.world.connection.CAPACITY": (1_000, 8_000, 40_000),  # makes partial sends common
 })  # fmt: skip
 
 #: Minimum probabilities for knobs that affect every snapshot (which would otherwise be a single chunk) or
 #: select between two equivalent code paths.
-_OFTEN: Final[Mapping[str, float]] = MappingProxyType({
+_MIN_PROBABILITY: Final[Mapping[str, float]] = MappingProxyType({
     "core.mvcc.incremental.PAGE_KEYS": 0.4,
     "net.peers.snapshot_receive.COMMIT_CHUNKS": 0.7,
     "net.peers.snapshot_send.CHUNK_BYTES": 0.8,
-    "net.peers.snapshot_send.VERDICT_SECONDS": 1.0,  # do not wait for a crashed receiver beyond the run
+    "net.peers.snapshot_send.PROGRESS_SECONDS": 1.0,  # do not wait for a crashed receiver beyond the run
     "net.peers.snapshot_send.WINDOW_CHUNKS": 0.5,
     "net.server.services.watcher._MAX_PENDING": 0.3,
     "net.server.v2.keys.LONG_NODES": 0.4,
     "sim.world.connection.CAPACITY": 0.4,
 })  # fmt: skip
 #: Fraction of the knobs outside ``MEMBER_KNOBS`` that a run sets; each seed picks one value.
-_SHARES: Final = (0.0, 0.05, 0.15, 0.4)
+_FRACTIONS: Final = (0.0, 0.05, 0.15, 0.4)
 
 
-def draw_knobs(seed: int) -> dict[str, int]:
+def generate_knobs(seed: int) -> dict[str, int]:
     """Generate a run's knobs from its seed. Omitted knobs keep their defaults."""
     rng = stream(seed, "sizes")
-    share = rng.choice(_SHARES)
+    share = rng.choice(_FRACTIONS)
     found = {}
     for name, small in KNOBS.items():
         drawn, value = rng.random(), rng.choice(small)
-        if drawn < max(share, _OFTEN.get(name, 0.0)) or name in MEMBER_KNOBS:
+        if drawn < max(share, _MIN_PROBABILITY.get(name, 0.0)) or name in MEMBER_KNOBS:
             found[name] = value
     return found
 
 
-def member_options(sizes: Knobs) -> dict[str, Any]:
-    """Return all ``MemberConfig`` fields that are knobs, with defaults for those not in ``sizes``."""
-    usual = MemberConfig()
+def member_options(knobs: Knobs) -> dict[str, Any]:
+    """Return all ``MemberConfig`` fields that are knobs, with defaults for those not in ``knobs``."""
+    defaults = MemberConfig()
     options: dict[str, Any] = {
-        name: sizes.get(name, getattr(usual, name)) for name in KNOBS if "." not in name
+        name: knobs.get(name, getattr(defaults, name)) for name in KNOBS if "." not in name
     }
     options["limits"] = {
-        name.removeprefix(LIMIT): value for name, value in sizes.items() if name.startswith(LIMIT)
+        name.removeprefix(LIMIT): value for name, value in knobs.items() if name.startswith(LIMIT)
     }
     return options
 
 
 @contextmanager
-def in_force(sizes: Knobs) -> Iterator[None]:
+def override_knobs(knobs: Knobs) -> Iterator[None]:
     """Patch the knobs that are module constants, in this process, for the duration of the body.
 
     Raises:
         ValueError: A knob is unknown. Nothing was changed.
     """
-    if unknown := [name for name in sizes if name not in KNOBS]:
-        raise ValueError(no_such("knob", unknown[0], KNOBS))
-    usual = _usual_constants()
-    chosen = {name: value for name, value in sizes.items() if name in usual}
+    if unknown := [name for name in knobs if name not in KNOBS]:
+        raise ValueError(unknown_name_message("knob", unknown[0], KNOBS))
+    defaults = _default_constants()
+    chosen = {name: value for name, value in knobs.items() if name in defaults}
     _bind(chosen)
     try:
         yield
     finally:
-        _bind({name: usual[name] for name in chosen})
+        _bind({name: defaults[name] for name in chosen})
 
 
 def _bind(constants: Knobs) -> None:
     for name, value in constants.items():
-        for module in holders(name):
+        for module in binding_modules(name):
             setattr(module, name.rpartition(".")[2], value)
 
 
 @cache
-def holders(name: str) -> tuple[ModuleType, ...]:
+def binding_modules(name: str) -> tuple[ModuleType, ...]:
     """Return the module that defines a constant and the modules that import it by name."""
     home, _, constant = name.rpartition(".")
     own = import_module(f"tercet.{home}")
@@ -200,6 +209,6 @@ def holders(name: str) -> tuple[ModuleType, ...]:
 
 
 @cache
-def _usual_constants() -> Knobs:
+def _default_constants() -> Knobs:
     names = [name for name in KNOBS if "." in name and not name.startswith(LIMIT)]
-    return {name: getattr(holders(name)[0], name.rpartition(".")[2]) for name in names}
+    return {name: getattr(binding_modules(name)[0], name.rpartition(".")[2]) for name in names}

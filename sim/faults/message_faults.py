@@ -9,13 +9,13 @@ from typing import Final
 from ..engine.engine import SECOND
 from ..world.message_proxy import Proxy
 from .catalog import Fault
-from .context import Breaker, FaultContext, Mend, cut, others
+from .context import FaultContext, Heal, Injector, cut, others
 
-__all__ = ["WIRE"]
+__all__ = ["MESSAGE_INJECTORS"]
 
-_LOOK: Final = SECOND // 10  # polling interval for an isolated member
+_POLL_INTERVAL: Final = SECOND // 10  # polling interval for an isolated member
 #: The message types that each filter drops.
-_WITHHELD: Final[Mapping[str, frozenset[str]]] = MappingProxyType({
+_DROPPED_TYPES: Final[Mapping[str, frozenset[str]]] = MappingProxyType({
     "no-appends": frozenset({"AppendRequest"}),
     "no-responses": frozenset({"AppendReply"}),
     "no-heartbeats": frozenset({"HeartbeatRequest", "HeartbeatReply"}),
@@ -24,95 +24,99 @@ _WITHHELD: Final[Mapping[str, frozenset[str]]] = MappingProxyType({
 })  # fmt: skip
 
 
-def _between(stage: FaultContext, name: str, field: str, value: object, normal: object) -> Mend | None:
+def _install_proxies(
+    context: FaultContext, name: str, field: str, value: object, default: object
+) -> Heal | None:
     """Install faulty proxies between a member and its peers, and reset their connections to use them."""
-    sim, far = stage.sim, others(stage, (name,))
-    mends: list[Mend] = []
-    for link in sim.network.links([name], far) + sim.network.links(far, [name]):
+    sim, peers = context.sim, others(context, (name,))
+    heals: list[Heal] = []
+    for link in sim.network.links([name], peers) + sim.network.links(peers, [name]):
         proxy = link.proxy
         if not isinstance(proxy, Proxy):
             proxy = link.proxy = Proxy(link)
-        mends.append(stage.layers.put(proxy, field, value, normal))
-    _reset(stage, name, far)
+        heals.append(context.overrides.put(proxy, field, value, default))
+    _reset(context, name, peers)
 
-    def mend() -> None:
-        for one in mends:
+    def heal() -> None:
+        for one in heals:
             one()
 
-    return mend if mends else None
+    return heal if heals else None
 
 
-def _reset(stage: FaultContext, name: str, far: list[str]) -> None:
-    for other in far:
-        stage.sim.network.reset_between(stage.sim.host(name), stage.sim.host(other))
+def _reset(context: FaultContext, name: str, peers: list[str]) -> None:
+    for other in peers:
+        context.sim.network.reset_between(context.sim.host(name), context.sim.host(other))
 
 
-def _duplicate(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    return _between(stage, targets[0], "duplicate_rate", fault.amount / 100, 0.0)
+def _duplicate(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    return _install_proxies(context, targets[0], "duplicate_rate", fault.amount / 100, 0.0)
 
 
-def _reorder(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    return _between(stage, targets[0], "delay_rate", fault.amount / 100, 0.0)
+def _reorder(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    return _install_proxies(context, targets[0], "delay_rate", fault.amount / 100, 0.0)
 
 
-def _corrupt(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    return _between(stage, targets[0], "corrupt_rate", fault.amount / 100, 0.0)
+def _corrupt(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    return _install_proxies(context, targets[0], "corrupt_rate", fault.amount / 100, 0.0)
 
 
-def _filter(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    return _between(stage, targets[0], "withheld", _WITHHELD[fault.kind], frozenset())
+def _filter(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    return _install_proxies(context, targets[0], "withheld", _DROPPED_TYPES[fault.kind], frozenset())
 
 
-def _black_hole(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _black_hole(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Isolate a member until it needs a snapshot or the fault ends."""
-    return _until_left_behind(stage, targets[0], lambda mend: stage.over(mend))
+    return _isolate_until_snapshot_needed(context, targets[0], lambda heal: context.end_early(heal))
 
 
-def _cut_snapshot(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _cut_snapshot(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Isolate a member until it needs a snapshot, then abort every snapshot transfer until the fault ends."""
-    broken = _between(stage, targets[0], "snapshot_frames", fault.amount, 0)
-    alone = _until_left_behind(stage, targets[0], lambda mend: mend())
-    if broken is None or alone is None:
+    allow_snapshots = _install_proxies(context, targets[0], "snapshot_frames", fault.amount, 0)
+    reconnect = _isolate_until_snapshot_needed(context, targets[0], lambda heal: heal())
+    if allow_snapshots is None or reconnect is None:
         return None
 
-    def mend() -> None:
-        alone()
-        broken()
+    def heal() -> None:
+        reconnect()
+        allow_snapshots()
 
-    return mend
+    return heal
 
 
-def _until_left_behind(stage: FaultContext, name: str, then: Callable[[Mend], None]) -> Mend | None:
+def _isolate_until_snapshot_needed(
+    context: FaultContext, name: str, then: Callable[[Heal], None]
+) -> Heal | None:
     """Isolate a member and call ``then`` once it needs a snapshot. Healing resets connections, losing their
     data.
     """
-    far = others(stage, (name,))
-    links = stage.sim.network.links([name], far) + stage.sim.network.links(far, [name])
+    peers = others(context, (name,))
+    links = context.sim.network.links([name], peers) + context.sim.network.links(peers, [name])
     if not links:
         return None
-    mends = [cut(links)]
+    heals = [cut(links)]
 
-    def mend() -> None:
-        if mends:
-            _reset(stage, name, far)
-            mends.pop()()
+    def heal() -> None:
+        if heals:
+            _reset(context, name, peers)
+            heals.pop()()
 
-    def look(_: object) -> bool:
-        if mends and stage.left_behind(name):
-            then(mend)
-        elif mends:
-            stage.sim.engine.after(_LOOK, look)
+    def poll(_: object) -> bool:
+        if heals and context.needs_snapshot(name):
+            then(heal)
+        elif heals:
+            context.sim.engine.after(_POLL_INTERVAL, poll)
         return False
 
-    stage.sim.engine.after(_LOOK, look)
-    return mend
+    context.sim.engine.after(_POLL_INTERVAL, poll)
+    return heal
 
 
-WIRE: Final[Mapping[str, Breaker]] = MappingProxyType({
+MESSAGE_INJECTORS: Final[Mapping[str, Injector]] = MappingProxyType({
     "duplicate": _duplicate,
     "reorder": _reorder,
     "corrupt": _corrupt,
     "black-hole": _black_hole,
     "cut-snapshot": _cut_snapshot,
-    **dict.fromkeys(_WITHHELD, _filter),
+    **dict.fromkeys(_DROPPED_TYPES, _filter),
 })  # fmt: skip

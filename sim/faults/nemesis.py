@@ -16,16 +16,16 @@ from tercet.core.errors import Corruption
 
 from ..world.overrides import Overrides
 from ..world.world import SimWorld
-from .catalog import AT_POINT, KINDS, LEADER, Fault, Schedule, point_of
-from .context import Mend
-from .fault_atlas import only
-from .injectors import ARMED, BREAKERS
+from .catalog import AT_POINT, KINDS, LEADER, Fault, Schedule, failpoint_of
+from .context import Heal
+from .fault_atlas import all_errors_are
+from .injectors import ARMED, INJECTORS
 
 __all__ = ["FaultInterval", "Nemesis"]
 
 _MS = 1_000_000
 
-Breaking: TypeAlias = Callable[[Fault, tuple[str, ...]], Mend | None]
+OperatorInjector: TypeAlias = Callable[[Fault, tuple[str, ...]], Heal | None]
 
 
 class FaultInterval(msgspec.Struct):
@@ -56,22 +56,22 @@ class Nemesis:
         sim: SimWorld,
         nodes: Sequence[str],
         leader: Callable[[], str | None],
-        operator: Breaking | None = None,
-        left_behind: Callable[[str], bool] | None = None,
+        operator: OperatorInjector | None = None,
+        needs_snapshot: Callable[[str], bool] | None = None,
     ) -> None:
         self.sim = sim
         self.nodes = tuple(nodes)
-        self.bands: list[FaultInterval] = []
+        self.intervals: list[FaultInterval] = []
         self.fired: dict[str, int] = {}
         #: Called with a description when a fault starts ("fault", "crash") or ends ("heal").
         self.on_change: Callable[[str, str], None] | None = None
         self._leader = leader
         self._operator = operator
-        self._left_behind = left_behind
-        self._active: dict[int, tuple[FaultInterval, Mend]] = {}
+        self._needs_snapshot = needs_snapshot
+        self._active: dict[int, tuple[FaultInterval, Heal]] = {}
         self._number = 0
         self._healed = False
-        self.layers = Overrides()
+        self.overrides = Overrides()
         self._starting: FaultInterval | None = None  # the fault being injected
         self._armed: dict[tuple[str, str], FaultInterval] = {}  # armed crashes by (host, operation)
         sim.on_crash_point = self._crashed_at_point
@@ -92,11 +92,11 @@ class Nemesis:
             host.disarm()
             self.sim.restart(name)
         self._armed.clear()
-        self._check_normal()
+        self._check_healed()
 
-    def _check_normal(self) -> None:
+    def _check_healed(self) -> None:
         """Assert that healing was complete, so that an injector bug is not mistaken for a member bug."""
-        assert not self.layers, "a fault left an override active"
+        assert not self.overrides, "a fault left an override active"
         if not self.fired:
             return  # no fault fired, so none can be responsible
         hosts = list(self.sim.hosts)
@@ -132,91 +132,91 @@ class Nemesis:
         targets = self._resolve(fault)
         if targets is None:
             return None
-        band = self._starting = FaultInterval(fault.kind, targets, self.sim.now, amount=fault.amount)
-        kind = AT_POINT if point_of(fault.kind) else fault.kind
-        mend = BREAKERS[kind](self, fault, targets)
-        if mend is None:
+        interval = self._starting = FaultInterval(fault.kind, targets, self.sim.now, amount=fault.amount)
+        kind = AT_POINT if failpoint_of(fault.kind) else fault.kind
+        heal = INJECTORS[kind](self, fault, targets)
+        if heal is None:
             return None
         if kind not in ARMED:  # armed faults are counted when they fire
-            self._count(band)
+            self._count(interval)
         self._number += 1
-        self._active[self._number] = (band, mend)
+        self._active[self._number] = (interval, heal)
         return self._number
 
-    def _count(self, band: FaultInterval) -> None:
-        self.fired[band.kind] = self.fired.get(band.kind, 0) + 1
-        self.bands.append(band)
-        self._tell("fault", band)
+    def _count(self, interval: FaultInterval) -> None:
+        self.fired[interval.kind] = self.fired.get(interval.kind, 0) + 1
+        self.intervals.append(interval)
+        self._notify("fault", interval)
 
-    def _has_fired(self, band: FaultInterval) -> bool:
-        return any(band is fired for fired in reversed(self.bands))
+    def _has_fired(self, interval: FaultInterval) -> bool:
+        return any(interval is fired for fired in reversed(self.intervals))
 
-    def _tell(self, what: str, band: FaultInterval) -> None:
+    def _notify(self, what: str, interval: FaultInterval) -> None:
         if self.on_change is not None:
-            self.on_change(what, f"{band.kind} {' '.join(band.targets)}".strip())
+            self.on_change(what, f"{interval.kind} {' '.join(interval.targets)}".strip())
 
     def end(self, number: int) -> bool:
         """Heal a fault injected by ``begin``. Idempotent."""
         entry = self._active.pop(number, None)
         if entry is not None:
-            band, mend = entry
-            mend()
-            if self._has_fired(band):  # skip armed crashes that never fired
-                band.end = self.sim.now
-                if band.end > band.begin:
-                    self._tell("heal", band)
+            interval, heal = entry
+            heal()
+            if self._has_fired(interval):  # skip armed crashes that never fired
+                interval.end = self.sim.now
+                if interval.end > interval.begin:
+                    self._notify("heal", interval)
         return True
 
     def expects(self, when: int, name: str, error: BaseException) -> bool:
         """Return whether an injected disk fault explains a program's failure at ``when`` (virtual ns)."""
-        return only(error, (Corruption, OSError)) and any(
-            KINDS[band.kind].stops
-            and name in band.targets
-            and band.begin <= when / 1e9 <= (self.sim.now if band.end is None else band.end)
-            for band in self.bands
+        return all_errors_are(error, (Corruption, OSError)) and any(
+            KINDS[interval.kind].stops
+            and name in interval.targets
+            and interval.begin <= when / 1e9 <= (self.sim.now if interval.end is None else interval.end)
+            for interval in self.intervals
         )
 
     def _resolve(self, fault: Fault) -> tuple[str, ...] | None:
         """Return the target host names, or None if there is no leader or a target does not exist yet."""
         leader = self._leader() if LEADER in fault.targets else None
         names = [leader if name == LEADER else name for name in fault.targets]
-        there = tuple(name for name in names if name in self.sim.hosts)
-        return there if len(there) == len(names) else None
+        existing = tuple(name for name in names if name in self.sim.hosts)
+        return existing if len(existing) == len(names) else None
 
-    def arm(self, fault: Fault, name: str, operation: str) -> Mend | None:
-        host, key, band = self.sim.host(name), (name, operation), self._starting
-        assert band is not None
+    def arm(self, fault: Fault, name: str, operation: str) -> Heal | None:
+        host, key, interval = self.sim.host(name), (name, operation), self._starting
+        assert interval is not None
         if host.is_armed(operation):
             return None
         host.arm(operation, fault.amount)
-        self._armed[key] = band
+        self._armed[key] = interval
 
-        def mend() -> None:
-            if self._armed.get(key) is band:
+        def heal() -> None:
+            if self._armed.get(key) is interval:
                 del self._armed[key]
                 host.disarm(operation)
-            elif not self._has_fired(band):
+            elif not self._has_fired(interval):
                 return
             elif operation == "step":
                 self.sim.resume(name)
             else:
                 self.sim.restart(name)
 
-        return mend
+        return heal
 
-    def left_behind(self, name: str) -> bool:
-        return self._left_behind is not None and self._left_behind(name)
+    def needs_snapshot(self, name: str) -> bool:
+        return self._needs_snapshot is not None and self._needs_snapshot(name)
 
-    def over(self, mend: Mend) -> None:
+    def end_early(self, heal: Heal) -> None:
         for number, entry in list(self._active.items()):
-            if entry[1] is mend:
+            if entry[1] is heal:
                 self.end(number)
 
-    def operate(self, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+    def operate(self, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
         return None if self._operator is None else self._operator(fault, targets)
 
     def _crashed_at_point(self, name: str, operation: str) -> None:
-        band = self._armed.pop((name, operation), None)
-        if band is not None:
-            band.targets, band.begin = (name,), self.sim.now
-            self._count(band)
+        interval = self._armed.pop((name, operation), None)
+        if interval is not None:
+            interval.targets, interval.begin = (name,), self.sim.now
+            self._count(interval)

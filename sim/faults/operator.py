@@ -24,9 +24,9 @@ from ..cluster import Cluster
 from ..world.world import SimWorld
 from .catalog import Fault
 from .fault_atlas import FaultAtlas
-from .wal_corruption import DAMAGES
+from .wal_corruption import CORRUPTIONS
 
-__all__ = ["CONFIGURATIONS", "LOGIN", "OPERATIONS", "USER", "Operator", "ask", "logged_in"]
+__all__ = ["CONFIGURATIONS", "LOGIN", "OPERATIONS", "USER", "Operator", "call_unary", "with_login"]
 
 #: Credentials of root, and of a user who may read and write ``k/``.
 LOGIN: Final = ("root", "root's")
@@ -37,7 +37,7 @@ _TRIES: Final = 5  # attempts at a change that is definitely rejected
 _REQUEST_SECONDS: Final = 2.0
 _LATE_SECONDS: Final = 8.0  # after this, a member has abandoned any request that got no response
 _STOP_SECONDS: Final = 2.0  # time for a removed member to exit by itself
-_STARTS: Final = 10  # polls of a restarted member before moving on to the next
+_START_POLLS: Final = 10  # polls of a restarted member before moving on to the next
 #: Configurations for rolling restarts, which must interoperate with the old one. The first is an upgrade.
 CONFIGURATIONS: Final[tuple[Mapping[str, Any], ...]] = (
     {"reported_version": "3.5.21", "downgrade_check_time": 1.0},
@@ -46,11 +46,11 @@ CONFIGURATIONS: Final[tuple[Mapping[str, Any], ...]] = (
     {"initial_corrupt_check": True, "resident_value_bytes": 0, "strict_reconfig_check": False},
 )
 #: Jobs that corrupt a disk, and all jobs that change membership. Only one runs at a time.
-_HARMING: Final = frozenset({"wipe", "forgetful-disk", *DAMAGES})
-_CHANGING: Final = _HARMING | {"grow", "replace", "rolling-restart"}
-_SIGNED_OUT: Final = ("etcdserver: user name is empty", "etcdserver: invalid auth token")
+_CORRUPTING: Final = frozenset({"wipe", "forgetful-disk", *CORRUPTIONS})
+_RECONFIGURING: Final = _CORRUPTING | {"grow", "replace", "rolling-restart"}
+_TOKEN_ERRORS: Final = ("etcdserver: user name is empty", "etcdserver: invalid auth token")
 
-Mend: TypeAlias = Callable[[], None]
+Heal: TypeAlias = Callable[[], None]
 _Job: TypeAlias = "Callable[[Operator, RpcClient, _Task], Awaitable[None]]"
 
 
@@ -71,9 +71,9 @@ class Operator:
         self._cluster = cluster
         self.compactions: list[tuple[int, int]] = []  # requested compactions: (virtual ns, revision)
         self._hosts: list[str] = []
-        self._fresh = len(cluster.names)  # number of member names used so far
-        self._changing: str | None = None  # host of the job that is changing membership
-        self.ward = FaultAtlas(sim, cluster)
+        self._member_count = len(cluster.names)  # number of member names used so far
+        self._reconfiguring_host: str | None = None  # host of the job that is changing membership
+        self.atlas = FaultAtlas(sim, cluster)
 
     @property
     def busy(self) -> tuple[str, ...]:
@@ -85,27 +85,27 @@ class Operator:
         for host in self._hosts:
             self._sim.kill(host)
 
-    def __call__(self, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+    def __call__(self, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
         """Start a fault's job and return a function that asks it to finish, or None if it does not apply."""
         target = targets[0] if targets else ""
         if target and target not in self._cluster.names:
             return None
         host = f"op{len(self._hosts) + 1}"
-        if fault.kind in _CHANGING:
+        if fault.kind in _RECONFIGURING:
             others = len(self._cluster.names) - 1
-            if (fault.kind in _HARMING and others < 2) or (fault.kind == "replace" and not others):
+            if (fault.kind in _CORRUPTING and others < 2) or (fault.kind == "replace" and not others):
                 return None  # the cluster would lose its quorum
-            if self._changing is not None and self._sim.running(self._changing):
+            if self._reconfiguring_host is not None and self._sim.running(self._reconfiguring_host):
                 return None
-            self._changing = host
+            self._reconfiguring_host = host
         self._hosts.append(host)
         task = _Task(fault, target)
         self._sim.start(host, partial(self._work, task))
 
-        def mend() -> None:
+        def heal() -> None:
             task.ending = True
 
-        return mend
+        return heal
 
     async def _work(self, task: _Task, world: World) -> None:
         urls = self._cluster.endpoints
@@ -123,11 +123,11 @@ class Operator:
         physical = False
         while not task.ending:
             try:
-                found = await logged_in(client, lambda: client.get(b"\0", limit=1))
+                found = await with_login(client, lambda: client.get(b"\0", limit=1))
                 revision = found.header.revision - task.fault.amount
                 if revision > 1:
                     self.compactions.append((self._sim.engine.now, revision))
-                    await logged_in(client, partial(client.compact, revision, physical=physical))
+                    await with_login(client, partial(client.compact, revision, physical=physical))
                 physical = not physical
             except TercetError:
                 pass
@@ -188,27 +188,27 @@ class Operator:
             self._sim.kill(name)
             if self._sim.host(name).in_service:
                 self._cluster.start_one(name)
-            for _ in range(_STARTS):
+            for _ in range(_START_POLLS):
                 await self._sim.sleep(_RETRY_SECONDS)
                 if self._cluster.nodes.get(name) is not before:
                     break
 
     async def wipe(self, client: RpcClient, task: _Task) -> None:
         """Wipe a member's disk, remove the member and add it back empty."""
-        self.ward.admit(task.target)
-        await self._renew(client, task.target)
+        self.atlas.quarantine(task.target)
+        await self._readd(client, task.target)
 
-    async def damage(self, client: RpcClient, task: _Task) -> None:
+    async def corrupt_wal(self, client: RpcClient, task: _Task) -> None:
         """Corrupt a stopped member's WAL, check that the member detects it, and re-add the member."""
-        self.ward.admit(task.target)
-        found = await self.ward.finds(task.target, task.fault.kind)
+        self.atlas.quarantine(task.target)
+        found = await self.atlas.detects_corruption(task.target, task.fault.kind)
         if found and task.fault.kind != "misread":
-            await self._renew(client, task.target)
+            await self._readd(client, task.target)
         else:
-            self.ward.discharge()
+            self.atlas.release()
             self._sim.restart(task.target)
 
-    async def forget(self, client: RpcClient, task: _Task) -> None:
+    async def lose_syncs(self, client: RpcClient, task: _Task) -> None:
         """Make a member's disk ignore fsyncs for a while, then cut the power and re-add the member."""
         host = self._sim.host(task.target)
         host.in_service = False  # after a crash it must not restart without its acknowledged writes
@@ -218,7 +218,7 @@ class Operator:
         host.disk.lying = False
         await self.wipe(client, task)
 
-    async def _renew(self, client: RpcClient, name: str) -> None:
+    async def _readd(self, client: RpcClient, name: str) -> None:
         """Replace a member with one that has an empty disk, and wait for it to catch up."""
         self._sim.crash(name)
         self._sim.host(name).disk.wipe()
@@ -227,35 +227,35 @@ class Operator:
         goal = max(state.persisted_index for state in self._cluster.states.values())
         while not await self._add(client, name, learner=False):
             pass
-        self.ward.discharge()
+        self.atlas.release()
         while name not in self._cluster.states or self._cluster.states[name].persisted_index < goal:
             await self._sim.sleep(_RETRY_SECONDS)
 
     async def authenticate(self, client: RpcClient, task: _Task) -> None:
         """Create users and enable authentication. Disable it when the fault ends."""
         await _make_users(client)
-        doubt = await _insist(client, "Auth/AuthEnable", rpc.AuthEnableRequest(), lambda: task.ending)
+        indeterminate = await _retry(client, "Auth/AuthEnable", rpc.AuthEnableRequest(), lambda: task.ending)
         while not task.ending:
             await client.world.clock.sleep(_RETRY_SECONDS)
-        await _insist(client, "Auth/AuthDisable", rpc.AuthDisableRequest(), lambda: False)
-        if doubt:  # an AuthEnable that got no response may still be in flight
+        await _retry(client, "Auth/AuthDisable", rpc.AuthDisableRequest(), lambda: False)
+        if indeterminate:  # an AuthEnable that got no response may still be in flight
             await client.world.clock.sleep(_LATE_SECONDS)
-            await _insist(client, "Auth/AuthDisable", rpc.AuthDisableRequest(), lambda: False)
+            await _retry(client, "Auth/AuthDisable", rpc.AuthDisableRequest(), lambda: False)
 
     # -- members ----------------------------------------------------------------------------------
 
     def _new_name(self) -> str:
-        self._fresh += 1
-        return f"n{self._fresh}"
+        self._member_count += 1
+        return f"n{self._member_count}"
 
     async def _add(self, client: RpcClient, name: str, *, learner: bool) -> bool:
         """Add and start a member. Return False if the cluster rejects the change."""
         request = rpc.MemberAddRequest(peerURLs=[self._cluster.peer_url(name)], isLearner=learner)
 
-        async def there() -> bool:
+        async def present() -> bool:
             return name in await self._ids(client)
 
-        if not await _change(client, "Cluster/MemberAdd", request, there, give_up=True):
+        if not await _change_membership(client, "Cluster/MemberAdd", request, present, give_up=True):
             return False
         self._cluster.join(name, tuple(await self._hosts_of(client)))
         return True
@@ -280,7 +280,7 @@ class Operator:
             return gone not in (await self._ids(client)).values()
 
         request = rpc.MemberRemoveRequest(ID=gone)
-        return await _change(client, "Cluster/MemberRemove", request, absent, give_up=give_up)
+        return await _change_membership(client, "Cluster/MemberRemove", request, absent, give_up=give_up)
 
     async def _move(self, client: RpcClient, name: str) -> None:
         """Update a member to its other peer URL.
@@ -295,16 +295,16 @@ class Operator:
             return
         url = self._cluster.peer_url(name, moved=True)
 
-        async def told() -> bool:
-            return any(url in one.peer_urls for one in await logged_in(client, client.members))
+        async def updated() -> bool:
+            return any(url in one.peer_urls for one in await with_login(client, client.members))
 
         request = rpc.MemberUpdateRequest(ID=member, peerURLs=[url])
-        if await _change(client, "Cluster/MemberUpdate", request, told, give_up=True):
+        if await _change_membership(client, "Cluster/MemberUpdate", request, updated, give_up=True):
             self._cluster.move(name)
 
     async def _promote(self, client: RpcClient, name: str) -> None:
         try:
-            members = await logged_in(client, client.members)
+            members = await with_login(client, client.members)
         except TercetError:
             return
         for member in members:
@@ -313,7 +313,7 @@ class Operator:
 
     async def _ids(self, client: RpcClient) -> dict[str, int]:
         """Return member IDs by host."""
-        members = await logged_in(client, client.members)
+        members = await with_login(client, client.members)
         return {self._cluster.host_at(member.peer_urls[0]): member.id for member in members}
 
     async def _hosts_of(self, client: RpcClient) -> list[str]:
@@ -332,24 +332,24 @@ OPERATIONS: Final[Mapping[str, _Job]] = MappingProxyType({
     "replace": Operator.replace,
     "rolling-restart": Operator.restart,
     "wipe": Operator.wipe,
-    **dict.fromkeys(DAMAGES, Operator.damage),
-    "forgetful-disk": Operator.forget,
+    **dict.fromkeys(CORRUPTIONS, Operator.corrupt_wal),
+    "forgetful-disk": Operator.lose_syncs,
     "auth": Operator.authenticate,
 })  # fmt: skip
 
 
-async def ask(client: RpcClient, method: str, request: Any) -> Any:
+async def call_unary(client: RpcClient, method: str, request: Any) -> Any:
     """Make a unary call, e.g. ``Auth/UserAdd``, and log in if authentication turns out to be enabled."""
     path = f"/etcdserverpb.{method}"
-    return await logged_in(client, lambda: client.call(path, request, METHODS[path].response.FromString))
+    return await with_login(client, lambda: client.call(path, request, METHODS[path].response.FromString))
 
 
-async def logged_in(client: RpcClient, call: Callable[[], Awaitable[Any]]) -> Any:
+async def with_login(client: RpcClient, call: Callable[[], Awaitable[Any]]) -> Any:
     """Make a call. If it fails for lack of a valid token, log in and retry once."""
     try:
         return await call()
     except RpcError as error:
-        if error.message not in _SIGNED_OUT:
+        if error.message not in _TOKEN_ERRORS:
             raise
     await client.log_in()
     return await call()
@@ -358,42 +358,42 @@ async def logged_in(client: RpcClient, call: Callable[[], Awaitable[Any]]) -> An
 async def _try(client: RpcClient, method: str, request: Any) -> str:
     """Make a call and return its error message, or "" on success."""
     try:
-        await ask(client, method, request)
+        await call_unary(client, method, request)
     except TercetError as error:
         return str(error) or "failed"
     return ""
 
 
-async def _insist(client: RpcClient, method: str, request: Any, enough: Callable[[], bool]) -> bool:
+async def _retry(client: RpcClient, method: str, request: Any, should_stop: Callable[[], bool]) -> bool:
     """Retry a call until it succeeds or ``enough()`` is true. Return whether any attempt failed."""
-    doubt = False
+    indeterminate = False
     while await _try(client, method, request):
-        doubt = True
-        if enough():
+        indeterminate = True
+        if should_stop():
             break
         client.rotate()
         await client.world.clock.sleep(_RETRY_SECONDS)
-    return doubt
+    return indeterminate
 
 
-async def _change(
+async def _change_membership(
     client: RpcClient, method: str, request: Any, done: Callable[[], Awaitable[bool]], *, give_up: bool
 ) -> bool:
     """Retry a membership change until its outcome is known. Return False if it definitely did not happen."""
-    refusals, doubt = 0, False
+    rejections, indeterminate = 0, False
     while True:
         try:
-            if doubt and await done():
+            if indeterminate and await done():
                 return True
-            await ask(client, method, request)
+            await call_unary(client, method, request)
             return True
         except OutcomeUnknown:
-            doubt = True
+            indeterminate = True
         except TercetError:
-            refusals += 1
-            if give_up and not doubt and refusals >= _TRIES:
+            rejections += 1
+            if give_up and not indeterminate and rejections >= _TRIES:
                 return False
-            doubt = doubt or not give_up
+            indeterminate = indeterminate or not give_up
         client.rotate()
         await client.world.clock.sleep(_RETRY_SECONDS)
 

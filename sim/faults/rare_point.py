@@ -11,64 +11,64 @@ from typing import Final
 
 from ..engine.engine import SECOND
 from .catalog import Fault
-from .context import FaultContext, Mend, others
+from .context import FaultContext, Heal, others
 
-__all__ = ["trouble"]
+__all__ = ["fault_at_rare_point"]
 
 _SLOW_SECONDS: Final = 1
-_TIMES: Final = 1000  # fsync latency factor, which gives up to 1.5 s
+_SLOW_FACTOR: Final = 1000  # fsync latency factor, which gives up to 1.5 s
 _MS: Final = 1_000_000
 
 
-def trouble(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
+def fault_at_rare_point(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Inject the fault. ``fault.amount`` is the delay in ms between the failpoint and the reset."""
-    mends: list[Mend] = []
-    for name in stage.nodes:
-        one = _Trouble(stage, name, fault.amount * _MS)
-        mends += (stage.layers.put(stage.sim.host(name), "on_rare_point", one.begin, None), one.end)
+    heals: list[Heal] = []
+    for name in context.nodes:
+        one = _RarePointFault(context, name, fault.amount * _MS)
+        heals += (context.overrides.put(context.sim.host(name), "on_rare_point", one.begin, None), one.end)
 
-    def mend() -> None:
-        for end in mends:
+    def heal() -> None:
+        for end in heals:
             end()
 
-    return mend
+    return heal
 
 
-class _Trouble:
+class _RarePointFault:
     """The state of the fault on one member."""
 
-    def __init__(self, stage: FaultContext, name: str, delay: int) -> None:
-        self._stage, self._name, self._delay = stage, name, delay
+    def __init__(self, context: FaultContext, name: str, delay: int) -> None:
+        self._context, self._name, self._delay = context, name, delay
         self._seen: set[str] = set()
-        self._faster: Mend | None = None
-        self._over = False
+        self._restore_speed: Heal | None = None
+        self._healed = False
 
     def begin(self, point: str) -> None:
         """Handle a failpoint hit, unless the fault is already active or has fired at this failpoint
         before.
         """
-        if self._faster is not None or point in self._seen:
+        if self._restore_speed is not None or point in self._seen:
             return
         self._seen.add(point)
-        sim = self._stage.sim
+        sim = self._context.sim
         host = sim.host(self._name)
         host.count("fault-at-rare-point")
-        self._faster = self._stage.layers.put(host.disk, "slow_factor", _TIMES, 1)
-        sim.engine.after(self._delay, self._break)
-        sim.engine.after(_SLOW_SECONDS * SECOND, self._relieve)
+        self._restore_speed = self._context.overrides.put(host.disk, "slow_factor", _SLOW_FACTOR, 1)
+        sim.engine.after(self._delay, self._reset_connections)
+        sim.engine.after(_SLOW_SECONDS * SECOND, self._restore_disk)
 
     def end(self) -> None:
         """Heal the fault and disable further resets."""
-        self._over = True
-        self._relieve(None)
+        self._healed = True
+        self._restore_disk(None)
 
-    def _break(self, _: object) -> bool:
-        sim = self._stage.sim
-        far = () if self._over else others(self._stage, (self._name,))
-        return sum(sim.network.reset_between(sim.host(self._name), sim.host(name)) for name in far) > 0
+    def _reset_connections(self, _: object) -> bool:
+        sim = self._context.sim
+        peers = () if self._healed else others(self._context, (self._name,))
+        return sum(sim.network.reset_between(sim.host(self._name), sim.host(name)) for name in peers) > 0
 
-    def _relieve(self, _: object) -> bool:
-        faster, self._faster = self._faster, None
-        if faster is not None:
-            faster()
+    def _restore_disk(self, _: object) -> bool:
+        restore_speed, self._restore_speed = self._restore_speed, None
+        if restore_speed is not None:
+            restore_speed()
         return False

@@ -18,7 +18,7 @@ from tercet.core.wal.record import frame_at, record_bytes
 from ..world.disk import SimDisk
 from ..world.inode import SECTOR, Inode
 
-__all__ = ["DAMAGES"]
+__all__ = ["CORRUPTIONS"]
 
 
 def _segments(disk: SimDisk) -> list[Inode]:
@@ -35,7 +35,7 @@ def _records(segment: Inode) -> list[int]:
     return found
 
 
-def _flip_a_bit(disk: SimDisk, rng: random.Random) -> bool:
+def _flip_bit(disk: SimDisk, rng: random.Random) -> bool:
     """Flip a bit in a random record."""
     rotten = [(segment, _records(segment)[-1]) for segment in _segments(disk)]
     rotten = [(segment, end) for segment, end in rotten if end > HEADER_BYTES]
@@ -46,7 +46,7 @@ def _flip_a_bit(disk: SimDisk, rng: random.Random) -> bool:
     return True
 
 
-def _bring_back_a_sector(disk: SimDisk, rng: random.Random) -> bool:
+def _zero_sector(disk: SimDisk, rng: random.Random) -> bool:
     """Simulate a lost or misdirected write by zeroing a sector that later records follow."""
     lost = [
         (segment, start)
@@ -61,14 +61,14 @@ def _bring_back_a_sector(disk: SimDisk, rng: random.Random) -> bool:
     return True
 
 
-def _cut_the_tail(disk: SimDisk, rng: random.Random) -> bool:
+def _truncate_segment(disk: SimDisk, rng: random.Random) -> bool:
     """Truncate a segment by a random amount, possibly down to its header."""
     segment = rng.choice(_segments(disk))
     segment.cut_tail(rng.randint(1, segment.size - HEADER_BYTES))
     return True
 
 
-def _read_wrongly(disk: SimDisk, rng: random.Random) -> bool:
+def _misread(disk: SimDisk, rng: random.Random) -> bool:
     """Flip one bit in every read until the fault atlas resets ``misreads``. The stored data stays intact.
 
     One read is not enough: the format check at startup reads first, and it ignores corruption.
@@ -78,9 +78,9 @@ def _read_wrongly(disk: SimDisk, rng: random.Random) -> bool:
 
 
 #: Corruption functions by fault kind. Each returns False if there was nothing to corrupt.
-DAMAGES: Final[Mapping[str, Callable[[SimDisk, random.Random], bool]]] = MappingProxyType({
-    "rot": _flip_a_bit,
-    "misread": _read_wrongly,
-    "old-sector": _bring_back_a_sector,
-    "cut-tail": _cut_the_tail,
+CORRUPTIONS: Final[Mapping[str, Callable[[SimDisk, random.Random], bool]]] = MappingProxyType({
+    "rot": _flip_bit,
+    "misread": _misread,
+    "old-sector": _zero_sector,
+    "cut-tail": _truncate_segment,
 })  # fmt: skip

@@ -10,10 +10,10 @@ from typing import Any
 
 import click
 
-from .exhaustive.report import changes_of, search_scope
+from .exhaustive.report import parse_changes, search_scope
 from .exhaustive.scope import BUDGETS, Scope
 from .options import SearchCommand, search_options
-from .random.report import Output, replay_schedule, schedule_from_text, schedule_to_text, search_at_random
+from .random.report import Output, random_search, replay_schedule, schedule_from_text, schedule_to_text
 
 __all__ = ["explore_command", "schedule_from_text", "schedule_to_text"]
 
@@ -71,7 +71,7 @@ def _search(output: Output, chosen: dict[str, Any]) -> Callable[[], int]:
     if chosen["replay"]:
         return partial(replay_schedule, schedule_from_text(chosen["replay"]), output)
     return partial(
-        search_at_random,
+        random_search,
         output,
         nodes=chosen["nodes"] or 5,
         strict=not chosen["consequences"],
@@ -80,7 +80,7 @@ def _search(output: Output, chosen: dict[str, Any]) -> Callable[[], int]:
 
 
 def _scope(chosen: dict[str, Any]) -> Scope:
-    changes = tuple([changes_of(text) for text in chosen["change"]])
+    changes = tuple([parse_changes(text) for text in chosen["change"]])
     nodes = chosen["nodes"] or 3
     joining = max([0, *[node - nodes for each in changes for _, node in each]])
     return Scope(

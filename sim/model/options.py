@@ -18,8 +18,8 @@ _COUNT = click.IntRange(0, 15)
 class _Option(click.Option):
     """An option that belongs to a help section."""
 
-    def __init__(self, *words: Any, section: str, **settings: Any) -> None:
-        super().__init__(*words, **settings)
+    def __init__(self, *declarations: Any, section: str, **settings: Any) -> None:
+        super().__init__(*declarations, **settings)
         self.section = section
 
 
@@ -38,8 +38,8 @@ class SearchCommand(click.Command):
                 formatter.write_dl(records)
 
 
-def _option(section: str, *words: str, **settings: Any) -> Callable[..., Any]:
-    return click.option(*words, cls=_Option, section=section, **settings)
+def _option(section: str, *declarations: str, **settings: Any) -> Callable[..., Any]:
+    return click.option(*declarations, cls=_Option, section=section, **settings)
 
 
 def _count(name: str, text: str) -> Callable[..., Any]:

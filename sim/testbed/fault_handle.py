@@ -11,15 +11,15 @@ __all__ = ["FaultHandle"]
 class FaultHandle:
     """An active fault. Call ``heal``, or use it as a context manager that heals on exit."""
 
-    def __init__(self, mend: Callable[[], object]) -> None:
-        self._mend = mend
+    def __init__(self, heal: Callable[[], object]) -> None:
+        self._heal = heal
         self.healed = False
 
     def heal(self) -> None:
         """Heal the fault. Idempotent."""
         if not self.healed:
             self.healed = True
-            self._mend()
+            self._heal()
 
     def __enter__(self) -> FaultHandle:
         return self

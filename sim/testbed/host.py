@@ -37,17 +37,17 @@ class Program(Generic[T]):
         self._function = function
         self._args = args
         self._result: outcome.Outcome[T] | None = None
-        self._over = trio.Event()
+        self._finished = trio.Event()
 
     @property
     def over(self) -> bool:
         """Whether the function has returned or raised. A crash does not count."""
-        return self._over.is_set()
+        return self._finished.is_set()
 
     async def wait(self) -> T:
         """Return the function's result or raise its exception, waiting across any crashes of the host."""
         self.awaited = True
-        await self._over.wait()
+        await self._finished.wait()
         if isinstance(self._result, outcome.Error):
             raise self._result.error  # raised here, in a frame that pytest hides
         assert self._result is not None
@@ -56,7 +56,7 @@ class Program(Generic[T]):
     async def _run(self, process: Process) -> None:
         self.starts += 1
         if self.starts > 1:
-            self.host.tell(f"restarts {self.name}")
+            self.host.log(f"restarts {self.name}")
         try:
             result: outcome.Outcome[T] = outcome.Value(await self._function(*self._args))
         except Exception as error:
@@ -64,9 +64,9 @@ class Program(Generic[T]):
         if not process.alive:
             return  # ignore the result of a killed program
         self._result = result
-        self._over.set()
+        self._finished.set()
         if isinstance(result, outcome.Error) and not self.awaited:
-            self.host.lost(self, result.error)
+            self.host.on_unhandled(self, result.error)
 
 
 class SimulatedHost:
@@ -86,15 +86,15 @@ class SimulatedHost:
         self,
         sim: SimWorld,
         name: str,
-        lost: Callable[[Program[Any], BaseException], None],
-        tell: Callable[[str], None],
+        on_unhandled: Callable[[Program[Any], BaseException], None],
+        log: Callable[[str], None],
     ) -> None:
         self.name = name
-        self.tell = tell  # adds an event to the timeline
-        self.lost = lost  # called with the exception of a program that has no waiter
+        self.log = log  # adds an event to the timeline
+        self.on_unhandled = on_unhandled  # called with the exception of a program that has no waiter
         self._sim = sim
         self._programs: list[Program[Any]] = []  # unfinished programs
-        self._wanted = trio.Event()  # set when a program is added
+        self._program_added = trio.Event()  # set when a program is added
         sim.start(name, self._boot)
 
     def __repr__(self) -> str:
@@ -118,7 +118,7 @@ class SimulatedHost:
             )
         program = Program(self, function, args)
         self._programs.append(program)
-        self._wanted.set()
+        self._program_added.set()
         return program
 
     async def run(self, function: Callable[..., Awaitable[T]], *args: Any) -> T:
@@ -135,5 +135,5 @@ class SimulatedHost:
                 for program in self._programs[started:]:
                     nursery.start_soon(program._run, process, name=f"{self.name}: {program.name}")
                 started = len(self._programs)
-                self._wanted = trio.Event()
-                await self._wanted.wait()
+                self._program_added = trio.Event()
+                await self._program_added.wait()

@@ -10,16 +10,16 @@ from typing import Final
 
 from ..world.host import CURRENT_PROCESS
 
-__all__ = ["told_logs"]
+__all__ = ["capture_logs"]
 
 #: Memory addresses in reprs, which are nondeterministic and uninformative.
 _ADDRESS: Final = re.compile(r" at 0x[0-9a-fA-F]+")
 
 
-class _Teller(logging.Handler):
-    def __init__(self, tell: Callable[[str, str], None]) -> None:
+class _CaptureHandler(logging.Handler):
+    def __init__(self, on_line: Callable[[str, str], None]) -> None:
         super().__init__()
-        self._tell = tell
+        self._on_line = on_line
 
     def emit(self, record: logging.LogRecord) -> None:
         process = CURRENT_PROCESS.get(None)
@@ -31,15 +31,15 @@ class _Teller(logging.Handler):
             self.handleError(record)
             return
         for line in _ADDRESS.sub("", text).splitlines():
-            self._tell(process.host.name, f"{record.levelname.lower()}: {line}")
+            self._on_line(process.host.name, f"{record.levelname.lower()}: {line}")
 
 
 @contextmanager
-def told_logs(tell: Callable[[str, str], None]) -> Iterator[None]:
+def capture_logs(on_line: Callable[[str, str], None]) -> Iterator[None]:
     """Call ``tell(host, text)`` for each line that programs log in the body at an enabled level."""
-    teller = _Teller(tell)
-    logging.getLogger().addHandler(teller)
+    handler = _CaptureHandler(on_line)
+    logging.getLogger().addHandler(handler)
     try:
         yield
     finally:
-        logging.getLogger().removeHandler(teller)
+        logging.getLogger().removeHandler(handler)

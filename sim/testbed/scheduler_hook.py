@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary
 
 import trio
 
-from ..engine.seeds import Shuffle, strike
+from ..engine.seeds import Shuffle, throw_into
 from ..world.host import CURRENT_PROCESS, Host, ProcessDied
 
 __all__ = ["HostScheduler", "Priorities"]
@@ -33,20 +33,20 @@ class Priorities:
     of finding bugs", ASPLOS 2010.
     """
 
-    def __init__(self, chance: random.Random) -> None:
-        self._chance = chance
-        self._of: WeakKeyDictionary[trio.lowlevel.Task, float] = WeakKeyDictionary()
+    def __init__(self, rng: random.Random) -> None:
+        self._rng = rng
+        self._priority: WeakKeyDictionary[trio.lowlevel.Task, float] = WeakKeyDictionary()
         self._lowest = 0.0
 
     def order(self, batch: list[trio.lowlevel.Task]) -> None:
         """Sort the batch in place so that the task to run first is last."""
         for task in batch:
-            if task not in self._of:
-                self._of[task] = self._chance.random()
-        batch.sort(key=self._of.__getitem__)
-        if batch and self._chance.random() < _CHANGE_RATE:
+            if task not in self._priority:
+                self._priority[task] = self._rng.random()
+        batch.sort(key=self._priority.__getitem__)
+        if batch and self._rng.random() < _CHANGE_RATE:
             self._lowest -= 1.0
-            self._of[batch[-1]] = self._lowest
+            self._priority[batch[-1]] = self._lowest
 
 
 class HostScheduler:
@@ -60,37 +60,37 @@ class HostScheduler:
         self._priorities = priorities
         #: Called with the task that was about to run when ``pause-at-step`` paused its host.
         self.on_stop: Callable[[Host, trio.lowlevel.Task], None] | None = None
-        self._kept: dict[Host, list[trio.lowlevel.Task]] = {}
+        self._deferred: dict[Host, list[trio.lowlevel.Task]] = {}
 
     def __call__(self, batch: list[trio.lowlevel.Task], shuffle: Shuffle) -> None:
         for host in self._resumed():
-            batch += self._kept.pop(host)
+            batch += self._deferred.pop(host)
         if self._priorities is None:
             shuffle(batch)
         else:
             self._priorities.order(batch)
-        passed = [task for task in reversed(batch) if self._passes(task)]
+        passed = [task for task in reversed(batch) if self._may_run(task)]
         batch[:] = reversed(passed)
 
     @property
     def ready(self) -> bool:
-        return bool(self._kept) and bool(self._resumed())
+        return bool(self._deferred) and bool(self._resumed())
 
     def _resumed(self) -> list[Host]:
-        return [host for host in self._kept if not host.paused]
+        return [host for host in self._deferred if not host.paused]
 
-    def _passes(self, task: trio.lowlevel.Task) -> bool:
+    def _may_run(self, task: trio.lowlevel.Task) -> bool:
         process = task.context.get(CURRENT_PROCESS)
         if process is None:
             return True
         host = process.host
         if not process.alive:
-            strike(task, ProcessDied(host.name))
+            throw_into(task, ProcessDied(host.name))
             return True
         if not host.paused and host.is_due("step"):
             host.crash_at("step")
             if self.on_stop is not None:
                 self.on_stop(host, task)
         if host.paused:
-            self._kept.setdefault(host, []).append(task)
+            self._deferred.setdefault(host, []).append(task)
         return not host.paused

@@ -20,7 +20,7 @@ import trio
 
 from tercet.net.world import CURRENT_WORLD
 
-from ..engine.escape_guard import StandIns, guards_me
+from ..engine.escape_guard import StandIns, is_guarded_thread
 from ..engine.seeds import stream
 from .plain_socket import from_plain_socket, new_socket
 
@@ -33,7 +33,7 @@ def stand_ins(seed: int) -> StandIns:
         "os.urandom": stream(seed, "entropy").randbytes,
         "socket.socket": new_socket,
         "trio.socket.from_stdlib_socket": from_plain_socket,
-        "trio.to_thread.run_sync": _in_place,
+        "trio.to_thread.run_sync": _run_inline,
         **_clock("time", _wall),
         **_clock("monotonic", _monotonic),
         **_clock("perf_counter", _monotonic),
@@ -46,7 +46,7 @@ def host_dates() -> Iterator[None]:
     began = time.time_ns() - _real_monotonic_ns()
 
     def time_ns() -> int:
-        return round(_wall() * 1e9) if guards_me() else began + _real_monotonic_ns()
+        return round(_wall() * 1e9) if is_guarded_thread() else began + _real_monotonic_ns()
 
     with time_machine.travel(0, tick=False) as traveller:
         traveller.time_ns = time_ns  # type: ignore[method-assign]
@@ -68,6 +68,6 @@ def _monotonic() -> float:
     return 0.0 if world is None else world.clock.monotonic()
 
 
-async def _in_place(sync_fn: Callable[..., Any], *args: Any, **_: Any) -> Any:
+async def _run_inline(sync_fn: Callable[..., Any], *args: Any, **_: Any) -> Any:
     await trio.lowlevel.checkpoint()
     return sync_fn(*args)

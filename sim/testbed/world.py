@@ -17,15 +17,15 @@ import trio
 
 from tercet.core.statemachine.declare import StateMachine
 from tercet.core.statemachine.definition import definition_of
-from tercet.core.suggest import no_such
+from tercet.core.suggest import unknown_name_message
 from tercet.net.exception_groups import only_leaf
 
-from ..checkers.determinism import CommittedLog, find_chance
+from ..checkers.determinism import CommittedLog, find_nondeterminism
 from ..cluster import Cluster, member_names
 from ..engine.engine import seconds_to_ns
 from ..engine.seeds import stream
 from ..faults.catalog import Fault, Schedule
-from ..faults.injectors import BREAKERS
+from ..faults.injectors import INJECTORS
 from ..faults.nemesis import Nemesis
 from ..faults.operator import Operator
 from ..trace_recorder import Recording
@@ -33,10 +33,10 @@ from ..world.host import CURRENT_PROCESS, Host
 from ..world.world import SimWorld
 from .fault_handle import FaultHandle
 from .host import Program, SimulatedHost
-from .log_capture import told_logs
+from .log_capture import capture_logs
 from .scheduler_hook import HostScheduler, Priorities
 from .stdlib_patches import host_dates, stand_ins
-from .task_stacks import place_of, waiting
+from .task_stacks import blocked_tasks, task_location
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
@@ -100,18 +100,18 @@ class SimulatedWorld:
         machines: Sequence[type[StateMachine]] = (),
         trace: Callable[[bytes], None] | None = None,
     ) -> None:
-        gate = HostScheduler(Priorities(stream(seed, "priorities")) if pct else None)
-        gate.on_stop = self._stopped
-        self._sim = SimWorld(seed, stand_ins=stand_ins(seed), gate=gate)
-        self._sim.engine.describe = waiting
+        scheduler_hook = HostScheduler(Priorities(stream(seed, "priorities")) if pct else None)
+        scheduler_hook.on_stop = self._on_paused
+        self._sim = SimWorld(seed, stand_ins=stand_ins(seed), scheduler_hook=scheduler_hook)
+        self._sim.engine.describe = blocked_tasks
         self._recording = Recording(self._sim, member_names(members), trace) if trace and members else None
         self._machines = tuple(map(definition_of, machines))
         self._log = CommittedLog()
         self._cluster = self._make_cluster(members) if members else None
         names = () if self._cluster is None else self._cluster.names
         operator = None if self._cluster is None else Operator(self._sim, self._cluster)
-        self._chaos = Nemesis(self._sim, names, self._leader, operator)
-        self._chaos.on_change = self._changed
+        self._nemesis = Nemesis(self._sim, names, self._leader, operator)
+        self._nemesis.on_change = self._on_fault_change
         self._schedule = schedule
         self._clients = clients
         self._limit = limit
@@ -159,8 +159,10 @@ class SimulatedWorld:
         if name in self.members or name == _TEST:
             raise ValueError(f"host name {name!r} is reserved; choose another name")
         if name not in self.hosts:
-            self._chaos.nodes = (*self._chaos.nodes, name)
-            self.hosts[name] = SimulatedHost(self._sim, name, self._lost, partial(self._tell, name))
+            self._nemesis.nodes = (*self._nemesis.nodes, name)
+            self.hosts[name] = SimulatedHost(
+                self._sim, name, self._on_unhandled, partial(self._log_event, name)
+            )
         if function is not None:
             self.hosts[name].start(function, *args)
         return self.hosts[name]
@@ -172,7 +174,7 @@ class SimulatedWorld:
 
     def note(self, text: str) -> None:
         """Add a line to the timeline, which is shown if the test fails."""
-        self._tell(CURRENT_PROCESS.get().host.name, text)
+        self._log_event(CURRENT_PROCESS.get().host.name, text)
 
     # -- faults -----------------------------------------------------------------------------------
 
@@ -181,7 +183,7 @@ class SimulatedWorld:
         if not others:
             return self.inflict("isolate", one)
         pairs = [(one, other) for other in others] + [(other, one) for other in others]
-        return self._breakage([number for pair in pairs for number in self._begin("one-way", pair, 0)])
+        return self._handle([number for pair in pairs for number in self._begin("one-way", pair, 0)])
 
     def pause(self, host: str | SimulatedHost) -> FaultHandle:
         """Pause all programs of a host, like SIGSTOP. Healing resumes them."""
@@ -197,19 +199,19 @@ class SimulatedWorld:
 
     def inflict(self, kind: str, *targets: str | SimulatedHost, amount: int = 0) -> FaultHandle:
         """Inject a fault now. ``tercet sim run --faults '?'`` lists the kinds."""
-        return self._breakage(self._begin(kind, targets, amount))
+        return self._handle(self._begin(kind, targets, amount))
 
-    def _breakage(self, numbers: list[int]) -> FaultHandle:
-        return FaultHandle(lambda: [self._chaos.end(number) for number in numbers])
+    def _handle(self, numbers: list[int]) -> FaultHandle:
+        return FaultHandle(lambda: [self._nemesis.end(number) for number in numbers])
 
     def _begin(self, kind: str, targets: tuple[str | SimulatedHost, ...], amount: int) -> list[int]:
         names = tuple(str(target) for target in targets)
-        unknown = [name for name in names if name not in self._chaos.nodes]
+        unknown = [name for name in names if name not in self._nemesis.nodes]
         if unknown:
-            raise ValueError(no_such("host", unknown[0], self._chaos.nodes))
-        if kind not in BREAKERS:
-            raise ValueError(no_such("fault", kind, BREAKERS))
-        number = self._chaos.begin(Fault(0, kind, 0, names, amount))
+            raise ValueError(unknown_name_message("host", unknown[0], self._nemesis.nodes))
+        if kind not in INJECTORS:
+            raise ValueError(unknown_name_message("fault", kind, INJECTORS))
+        number = self._nemesis.begin(Fault(0, kind, 0, names, amount))
         return [] if number is None else [number]
 
     # -- running ----------------------------------------------------------------------------------
@@ -230,7 +232,7 @@ class SimulatedWorld:
             Exception: Raised by the test, a member, or a program that had no waiter.
         """
         try:
-            with host_dates(), told_logs(self._tell):
+            with host_dates(), capture_logs(self._log_event):
                 result: T = self._sim.run(self._main, test)
         except Exception:  # not after ``RunawayCall``: the replay would not end either
             self._check_determinism()
@@ -239,9 +241,9 @@ class SimulatedWorld:
         return result
 
     def _check_determinism(self) -> None:
-        chance = find_chance(self._machines, self._log.entries())
-        if chance:
-            raise NotDeterministic(chance)
+        nondeterminism = find_nondeterminism(self._machines, self._log.entries())
+        if nondeterminism:
+            raise NotDeterministic(nondeterminism)
 
     async def _main(self, test: Callable[[SimulatedWorld], Awaitable[T]]) -> T:
         self._sim.on_failure = lambda name, error: self._fail(name, error)
@@ -249,29 +251,29 @@ class SimulatedWorld:
             self._sim.environment["ETCDCTL_ENDPOINTS"] = ",".join(self._cluster.endpoints)
         self._sim.adopt(_TEST)
         await self._boot()
-        self._chaos.play(self._schedule)
-        self._sim.engine.after(seconds_to_ns(self._limit), self._too_late)
+        self._nemesis.play(self._schedule)
+        self._sim.engine.after(seconds_to_ns(self._limit), self._time_out)
         result: list[T] = []
         with self._scope:
-            result.append(await self._watched(test))
+            result.append(await self._run_test(test))
         if self._error is not None:
             raise self._error
         return result[0]
 
-    async def _watched(self, test: Callable[[SimulatedWorld], Awaitable[T]]) -> T:
+    async def _run_test(self, test: Callable[[SimulatedWorld], Awaitable[T]]) -> T:
         """Run the test. If one of its timeouts expires, add the blocked tasks to the timeline."""
         try:
             return await test(self)
         except (trio.TooSlowError, ExceptionGroup) as error:
             if isinstance(error, trio.TooSlowError) or error.subgroup(trio.TooSlowError) is not None:
-                for line in waiting():
+                for line in blocked_tasks():
                     host, _, text = line.partition(" ")
-                    self._tell(host, text)
+                    self._log_event(host, text)
             raise
 
-    def _too_late(self, _: object) -> None:
-        places = "\n  ".join(["", *waiting()])
-        self._error = SimTimeout(f"the test did not finish within {self._limit:g} s of virtual time{places}")
+    def _time_out(self, _: object) -> None:
+        stacks = "\n  ".join(["", *blocked_tasks()])
+        self._error = SimTimeout(f"the test did not finish within {self._limit:g} s of virtual time{stacks}")
         self._scope.cancel()
 
     async def _boot(self) -> None:
@@ -289,28 +291,28 @@ class SimulatedWorld:
     def _leader(self) -> str | None:
         return None if self._cluster is None else self._cluster.leader()
 
-    def _lost(self, program: Program[Any], error: BaseException) -> None:
+    def _on_unhandled(self, program: Program[Any], error: BaseException) -> None:
         self._fail(f"{program.name} on {program.host}", error)
 
-    def _fail(self, who: str, error: BaseException) -> None:
+    def _fail(self, source: str, error: BaseException) -> None:
         """Fail the test with an unhandled error. Only the first one is raised."""
         cause = only_leaf(error)
-        self._tell("", f"{who} failed with {type(cause).__name__}: {cause}")
+        self._log_event("", f"{source} failed with {type(cause).__name__}: {cause}")
         if self._error is None:
             self._error = error
             with suppress(TypeError):
-                error.add_note(f"{who} raised this {self.now:.3f} s after the test began")
+                error.add_note(f"{source} raised this {self.now:.3f} s after the test began")
             self._scope.cancel()
 
-    def _changed(self, kind: str, text: str) -> None:
+    def _on_fault_change(self, kind: str, text: str) -> None:
         self.happenings.append(TimelineEvent(self.now, "", f"{kind}: {text}"))
         if self._recording is not None:
             self._recording.note(kind, text)
 
-    def _stopped(self, host: Host, task: trio.lowlevel.Task) -> None:
-        self._tell(host.name, f"is paused in {place_of(task) or task.name}")
+    def _on_paused(self, host: Host, task: trio.lowlevel.Task) -> None:
+        self._log_event(host.name, f"is paused in {task_location(task) or task.name}")
 
-    def _tell(self, host: str, text: str) -> None:
+    def _log_event(self, host: str, text: str) -> None:
         self.happenings.append(TimelineEvent(self.now, host, text))
         if self._recording is not None:
             self._recording.note("note", f"{host} {text}".strip())

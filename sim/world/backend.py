@@ -68,14 +68,14 @@ class SimBackend:
         self._closed = False
 
     async def commit(self, changes: Iterable[Change]) -> None:
-        state, growth, checksum = self._changed(changes)
+        state, growth, checksum = self._with_changes(changes)
         await self._disk.commit(_Commit(self._disk, self._inode, self._process, state, growth, checksum))
         self._process.check()
         self._state = self._inode.state
 
     def commit_now(self, changes: Iterable[Change]) -> None:
         self._process.blocking_disk_operation("commit_now")
-        state, growth, checksum = self._changed(changes)
+        state, growth, checksum = self._with_changes(changes)
         disk = self._disk
         disk.check_error()
         disk.check_space(growth)
@@ -114,7 +114,7 @@ class SimBackend:
         return 1  # states are immutable, so views hold no resources
 
     async def defragment(self) -> None:
-        state, _, checksum = self._changed(())
+        state, _, checksum = self._with_changes(())
         await self._disk.commit(_Commit(self._disk, self._inode, self._process, state, 0, checksum))
         self._process.check()
         self._inode.high_water = self._inode.size = self._inode.in_use()
@@ -129,19 +129,19 @@ class SimBackend:
             self._disk.check_error()
         return _View(self._state, self._process)
 
-    def _changed(self, changes: Iterable[Change]) -> tuple[State, int, int]:
+    def _with_changes(self, changes: Iterable[Change]) -> tuple[State, int, int]:
         """Return the state after the changes, its growth in bytes, and a checksum for the run's digest."""
         self._process.disk_operation()
         if self._closed:
             raise OSError(errno.EBADF, "the backend was closed")
         state = dict(self._state)
-        own: dict[str, None] = {}  # buckets already copied
+        copied: dict[str, None] = {}  # buckets already copied
         growth = checksum = 0
         for bucket, key, value in changes:
             if not 0 < len(key) <= 480:
                 raise ValueError(f"need a key of 1 to 480 bytes, got {len(key)}")
-            if bucket not in own:
-                own[bucket] = None
+            if bucket not in copied:
+                copied[bucket] = None
                 state[bucket] = state[bucket].copy() if bucket in state else Bucket({}, 0)
             rows = state[bucket]
             checksum = crc32(key, checksum)

@@ -76,5 +76,5 @@ class BackendInode(Inode):
         self.state = self.durable_state
         return mode
 
-    def forget_after(self, now: int) -> None:
+    def roll_back_after(self, now: int) -> None:
         """Do nothing: commits apply immediately or never, so there is nothing to roll back."""

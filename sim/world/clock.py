@@ -151,7 +151,7 @@ class _TimeoutContext:
     def fire(self) -> bool:
         host = self._process.host
         if host.blocked:
-            host.hold(self)
+            host.defer(self)
             return False
         self._scope.cancel()
         return True

@@ -22,10 +22,10 @@ from ..engine.engine import SECOND, Engine
 from .host import Process, Waiter
 from .link import RTO_MAX, RTO_MIN, Link
 
-__all__ = ["GIVE_UP", "Endpoint", "Pipe", "connected_pair"]
+__all__ = ["TCP_TIMEOUT", "Endpoint", "Pipe", "connected_pair"]
 
 CAPACITY = 262_144  # maximum bytes in flight or unread, per direction
-GIVE_UP = 15 * SECOND  # a connection times out after this long without an ACK
+TCP_TIMEOUT = 15 * SECOND  # a connection times out after this long without an ACK
 _NOTE_DELIVERY = 0x20
 _NOTE_FAILURE = 0x21
 _CHUNK_GAP = 50_000  # ns between the two parts of a split delivery
@@ -47,9 +47,26 @@ class Pipe:
     """One direction: from the sender's kernel to the receiver's buffer."""
 
     __slots__ = (
-        "back", "blocked", "blocked_since", "buffer", "buffered", "dead", "engine", "eof", "flight", "last",
-        "link", "orphaned", "outstanding", "reader", "receiver", "rto", "sender", "starved", "writer",
-    )  # fmt: skip
+        "back",
+        "blocked",
+        "blocked_since",
+        "buffer",
+        "buffered",
+        "dead",
+        "engine",
+        "eof",
+        "in_flight",
+        "last",
+        "link",
+        "orphaned",
+        "outstanding",
+        "reader",
+        "receiver",
+        "rto",
+        "sender",
+        "starved",
+        "writer",
+    )
 
     def __init__(self, engine: Engine, link: Link, back: Link, sender: Endpoint, receiver: Endpoint) -> None:
         self.engine = engine
@@ -57,7 +74,7 @@ class Pipe:
         self.back = back
         self.sender = sender
         self.receiver = receiver
-        self.flight: deque[_Segment] = deque()
+        self.in_flight: deque[_Segment] = deque()
         self.last = 0  # arrival time of the newest segment, to preserve order
         self.outstanding = 0
         self.starved = False
@@ -76,23 +93,23 @@ class Pipe:
         now, stalled = self.engine.now, self.link.source.stalled_until
         if stalled > now:
             now = stalled
-        flight = self.flight
+        in_flight = self.in_flight
         self.outstanding += len(data)
         if rate := self.link.bytes_per_second:  # split, so that early bytes arrive before later ones
             size = max(_PACKET_BYTES, rate // _PIECES_PER_SECOND)
             for start in range(0, len(data) or 1, size):
                 self._launch(now, data[start : start + size], fin and start + size >= len(data))
-        elif flight and not fin and flight[-1].sent == now and not flight[-1].fin:
-            flight[-1].data += data  # coalesce writes made at the same instant
+        elif in_flight and not fin and in_flight[-1].sent == now and not in_flight[-1].fin:
+            in_flight[-1].data += data  # coalesce writes made at the same instant
         else:
             self._launch(now, data, fin)
 
     def _launch(self, now: int, data: bytes, fin: bool) -> None:
-        arrival = self.link.arrival(len(data), alone=not self.flight)
+        arrival = self.link.arrival(len(data), alone=not self.in_flight)
         if arrival < self.last:
             arrival = self.last
         self.last = arrival
-        self.flight.append(_Segment(now, arrival, data, fin))
+        self.in_flight.append(_Segment(now, arrival, data, fin))
         self.engine.at(arrival, self._arrive)
 
     def read(self, limit: int) -> bytes:
@@ -113,7 +130,7 @@ class Pipe:
             self.engine.after(self.back.delay(), self._window)
         return found
 
-    def taken_off(self) -> None:
+    def update_window(self) -> None:
         """Open the window if there is room, after a proxy has consumed sent data."""
         if self.starved and self.outstanding < CAPACITY:
             self.starved = False
@@ -122,20 +139,20 @@ class Pipe:
     def kill(self) -> None:
         """Drop all traffic. The caller notifies the endpoints."""
         self.dead = True
-        self.flight.clear()
+        self.in_flight.clear()
 
-    def take_back(self, now: int) -> bool:
+    def discard_after(self, now: int) -> bool:
         """Discard segments sent after ``now``, when the sender died. Return whether they included a FIN."""
         fin = False
-        while self.flight and self.flight[-1].sent > now:
-            segment = self.flight.pop()
+        while self.in_flight and self.in_flight[-1].sent > now:
+            segment = self.in_flight.pop()
             self.outstanding -= len(segment.data)
             fin = fin or segment.fin
         return fin
 
     def orphan(self) -> None:
         """Handle power loss at the sender: segments in flight arrive, but nothing is retransmitted."""
-        self.take_back(self.engine.now)
+        self.discard_after(self.engine.now)
         self.orphaned = True
         if self.blocked:
             self.kill()
@@ -143,7 +160,7 @@ class Pipe:
     # -- events -----------------------------------------------------------------------------------
 
     def _arrive(self, _: object) -> bool:
-        if self.dead or self.blocked or not self.flight:
+        if self.dead or self.blocked or not self.in_flight:
             return False
         link = self.link
         if link.clogged:
@@ -170,7 +187,7 @@ class Pipe:
         if self.dead:
             return False
         if self.link.dead:
-            if self.engine.now - self.blocked_since >= GIVE_UP:
+            if self.engine.now - self.blocked_since >= TCP_TIMEOUT:
                 return self.sender.fail(errno.ETIMEDOUT)
             self.rto = min(2 * self.rto, RTO_MAX)
             self.engine.after(self.rto, self._retransmit)
@@ -180,16 +197,16 @@ class Pipe:
 
     def _deliver(self) -> bool:
         now = self.engine.now
-        flight = self.flight
+        in_flight = self.in_flight
         receiver = self.receiver
-        while flight and flight[0].arrival <= now:
-            segment = flight[0]
+        while in_flight and in_flight[0].arrival <= now:
+            segment = in_flight[0]
             if receiver.gone:
-                flight.clear()
+                in_flight.clear()
                 receiver.reset_peer()
                 return False
             data = segment.data
-            cut = self.link.cut_point(len(data)) if self.link.split_rate else 0
+            cut = self.link.split_point(len(data)) if self.link.split_rate else 0
             if cut:
                 segment.data, data = data[cut:], data[:cut]
                 segment.arrival = now + _CHUNK_GAP
@@ -197,7 +214,7 @@ class Pipe:
                 self.last = max(self.last, segment.arrival)
                 self.engine.at(segment.arrival, self._arrive)
             else:
-                flight.popleft()
+                in_flight.popleft()
             if data:
                 self.buffer.append(data)
                 self.buffered += len(data)
@@ -228,7 +245,7 @@ class Endpoint(ReceiveLoop):
         self._closed = False
         self._sending_closed = False
         self.gone = False  # the kernel has dropped the connection
-        self.overhear: Callable[[bytes], None] | None = None  # receives a copy of all sent data
+        self.tap: Callable[[bytes], None] | None = None  # receives a copy of all sent data
         self._receiving = False
         self._sending = False
         self._in: Pipe
@@ -248,7 +265,7 @@ class Endpoint(ReceiveLoop):
     # -- the port ---------------------------------------------------------------------------------
 
     def try_send(self, data: bytes) -> int:
-        self._may_send()
+        self._check_can_send()
         if self._sending:
             raise trio.BusyResourceError("another task is sending on this connection")
         out = self._out
@@ -256,15 +273,15 @@ class Endpoint(ReceiveLoop):
         if room >= len(data):
             if data:
                 out.send(bytes(data))
-                if self.overhear is not None:
-                    self.overhear(data)
+                if self.tap is not None:
+                    self.tap(data)
             return len(data)
         out.starved = True
         if room <= 0:
             return 0
         out.send(bytes(data[:room]))
-        if self.overhear is not None:
-            self.overhear(data[:room])
+        if self.tap is not None:
+            self.tap(data[:room])
         return room
 
     async def send_all(self, data: bytes) -> None:
@@ -287,7 +304,7 @@ class Endpoint(ReceiveLoop):
         while out.outstanding >= CAPACITY and not (self._closed or self._error):
             out.starved = True
             await out.writer.wait()
-        self._may_send()
+        self._check_can_send()
 
     async def receive(self, max_bytes: int) -> bytes:
         if self._receiving:
@@ -314,7 +331,7 @@ class Endpoint(ReceiveLoop):
             self._receiving = False
 
     def close_sending(self) -> None:
-        self._may_send()
+        self._check_can_send()
         self._sending_closed = True
         self._out.send(b"", fin=True)
 
@@ -346,7 +363,7 @@ class Endpoint(ReceiveLoop):
             self.reset_peer()
         else:
             killed = self.process.ended
-            if killed is not None and self._out.take_back(killed):
+            if killed is not None and self._out.discard_after(killed):
                 self._sending_closed = False
             if not self._sending_closed:
                 self._sending_closed = True
@@ -386,7 +403,7 @@ class Endpoint(ReceiveLoop):
         self._in.reader.fire()
         self._out.writer.fire()
 
-    def _may_send(self) -> None:
+    def _check_can_send(self) -> None:
         self.process.network_operation()
         if self._closed or self._sending_closed:
             raise trio.ClosedResourceError("this connection was closed for sending")
@@ -395,14 +412,14 @@ class Endpoint(ReceiveLoop):
 
 
 def connected_pair(
-    engine: Engine, forth: Link, back: Link, client: Process, server: Process, addresses: tuple[str, str]
+    engine: Engine, forward: Link, back: Link, client: Process, server: Process, addresses: tuple[str, str]
 ) -> tuple[Endpoint, Endpoint]:
     """Return both endpoints of an established connection between two processes."""
     near = Endpoint(client, addresses[0], addresses[1])
     far = Endpoint(server, addresses[1], addresses[0])
-    proxy = forth.proxy
-    out = Pipe(engine, forth, back, near, far) if proxy is None else proxy.open(engine, back, near, far)
-    home = Pipe(engine, back, forth, far, near)
-    near.attach(home, out)
-    far.attach(out, home)
+    proxy = forward.proxy
+    out = Pipe(engine, forward, back, near, far) if proxy is None else proxy.open(engine, back, near, far)
+    reverse = Pipe(engine, back, forward, far, near)
+    near.attach(reverse, out)
+    far.attach(out, reverse)
     return near, far

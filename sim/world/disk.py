@@ -48,7 +48,7 @@ class _Change(NamedTuple):
     inode: Inode | None
 
 
-class _Promise:
+class _PendingSync:
     """A write that becomes durable at ``due``, the end of a blocking call that started at ``begun``."""
 
     __slots__ = ("begun", "due", "keep")
@@ -75,18 +75,18 @@ class SimDisk:
         self.lying = False
         self.misreads = 0  # number of upcoming file reads that return a flipped bit
         self.torn = False  # the next power cut tears the last write
-        self.folders: dict[str, None] = {"/": None}
+        self.directories: dict[str, None] = {"/": None}
         self.files: dict[str, Inode] = {}
         self.syncs = 0
         self.busy_until = 0  # when all started syncs complete, in virtual ns
         #: Called when the set of durable directory entries changes.
-        self.on_names: Callable[[], None] | None = None
+        self.on_namespace_change: Callable[[], None] | None = None
         #: Called when a file is about to be synced.
         self.on_sync: Callable[[], None] | None = None
         self._durable_files: dict[str, Inode] = {}
         self._changes: list[_Change] = []
         self._changed = 0  # total number of namespace changes
-        self._promises: dict[_Promise, None] = {}
+        self._pending_syncs: dict[_PendingSync, None] = {}
         self._inodes = 0
         self._power = 0  # number of power cuts; a sync started before one never completes
 
@@ -96,16 +96,16 @@ class SimDisk:
 
     def durable_file(self, path: str) -> Inode | None:
         """Return the inode that is durably linked at ``path``, or None. It may have unsynced writes."""
-        self._keep_until(self.engine.now)  # the program may resume at this same instant
+        self._persist_until(self.engine.now)  # the program may resume at this same instant
         return self._durable_files.get(path)
 
-    def durable_folder(self, folder: str, ending: str) -> list[tuple[str, Inode]]:
-        """Return the durably linked files in a directory whose names end in ``ending``, sorted by name."""
-        prefix = f"{folder}/"
+    def durable_directory(self, directory: str, suffix: str) -> list[tuple[str, Inode]]:
+        """Return the durably linked files in a directory whose names end in ``suffix``, sorted by name."""
+        prefix = f"{directory}/"
         found = [
             (path.removeprefix(prefix), inode)
             for path, inode in self._durable_files.items()
-            if path.startswith(prefix) and path.endswith(ending)
+            if path.startswith(prefix) and path.endswith(suffix)
         ]
         return sorted(entry for entry in found if "/" not in entry[0])
 
@@ -126,61 +126,61 @@ class SimDisk:
         return max(self.engine.now, self.host.stalled_until)
 
     def change(self, kind: str, path: str, inode: Inode | None = None) -> None:
-        """Change the cached namespace. ``commit_folder`` makes the change durable."""
+        """Change the cached namespace. ``commit_directory`` makes the change durable."""
         self._changed += 1
         change = _Change(self._changed, self.program_now(), kind, path, inode)
         _rename_or_link(self.files, change)
         self._changes.append(change)
 
-    def commit_folder(self, folder: str) -> None:
+    def commit_directory(self, directory: str) -> None:
         """Make all earlier changes to a directory durable."""
         now = self.program_now()
         if now == self.engine.now:
-            self._commit_changes(folder, self._changed)
+            self._commit_changes(directory, self._changed)
         else:
-            self.promise(now, now, partial(self._commit_changes, folder, self._changed))
+            self.schedule_durable(now, now, partial(self._commit_changes, directory, self._changed))
 
-    def _commit_changes(self, folder: str, mark: int) -> None:
+    def _commit_changes(self, directory: str, mark: int) -> None:
         left = []
         for change in self._changes:
-            if change.number <= mark and posixpath.dirname(change.path.rpartition("\0")[2]) == folder:
+            if change.number <= mark and posixpath.dirname(change.path.rpartition("\0")[2]) == directory:
                 _rename_or_link(self._durable_files, change)
             else:
                 left.append(change)
         changed, self._changes = len(left) < len(self._changes), left
-        if changed and self.on_names is not None:
-            self.on_names()
+        if changed and self.on_namespace_change is not None:
+            self.on_namespace_change()
 
-    def promise(self, begun: int, due: int, keep: Callable[[], None]) -> None:
-        """Call ``keep`` at ``due``, unless the power is cut first or the program dies before ``begun``."""
-        promise = _Promise(begun, due, keep)
-        self._promises[promise] = None
-        self.engine.at(due, self._keep, promise)
+    def schedule_durable(self, begun: int, due: int, persist: Callable[[], None]) -> None:
+        """Call ``persist`` at ``due``, unless the power is cut first or the program dies before ``begun``."""
+        schedule_durable = _PendingSync(begun, due, persist)
+        self._pending_syncs[schedule_durable] = None
+        self.engine.at(due, self._persist, schedule_durable)
 
-    def _keep(self, promise: _Promise) -> bool:
-        if promise in self._promises:
-            del self._promises[promise]
-            promise.keep()
+    def _persist(self, schedule_durable: _PendingSync) -> bool:
+        if schedule_durable in self._pending_syncs:
+            del self._pending_syncs[schedule_durable]
+            schedule_durable.keep()
         return False
 
-    def _keep_until(self, now: int) -> None:
-        for promise in list(self._promises):
-            if promise.due <= now:
-                self._keep(promise)
+    def _persist_until(self, now: int) -> None:
+        for schedule_durable in list(self._pending_syncs):
+            if schedule_durable.due <= now:
+                self._persist(schedule_durable)
 
     def die_at(self, now: int) -> None:
         """Roll back the operations that the program made after ``now``, when it died."""
-        self._keep_until(now)
-        for promise in list(self._promises):
-            if promise.begun > now:
-                del self._promises[promise]
+        self._persist_until(now)
+        for schedule_durable in list(self._pending_syncs):
+            if schedule_durable.begun > now:
+                del self._pending_syncs[schedule_durable]
         if self._changes and self._changes[-1].at > now:
             self._changes = [change for change in self._changes if change.at <= now]
             self.files = dict(self._durable_files)
             for change in self._changes:
                 _rename_or_link(self.files, change)
         for path in sorted(self.files):
-            self.files[path].forget_after(now)
+            self.files[path].roll_back_after(now)
 
     def power_cut(self, mode: str | None = None) -> str:
         """Lose unsynced data. ``mode`` is lose, keep, prefix, scatter or tear; None picks one of the first
@@ -188,7 +188,7 @@ class SimDisk:
         """
         chosen = "tear" if self.torn else mode or CUT_MODES[self.rng.randrange(4)]
         self._power += 1
-        self._promises.clear()
+        self._pending_syncs.clear()
         kept = len(self._changes)
         if chosen == "lose":
             kept = 0
@@ -207,12 +207,12 @@ class SimDisk:
         """Replace the disk with an empty one."""
         self.host.count("disk.wiped")
         self._power += 1
-        self._promises.clear()
+        self._pending_syncs.clear()
         self._changes.clear()
         self.files.clear()
         self._durable_files.clear()
-        self.folders = {"/": None}
-        self.on_names = self.on_sync = None  # these observed the old disk
+        self.directories = {"/": None}
+        self.on_namespace_change = self.on_sync = None  # these observed the old disk
 
     def check_space(self, growth: int) -> None:
         if self.capacity is not None and growth > 0 and self.used() + growth > self.capacity:
@@ -229,10 +229,10 @@ class SimDisk:
         return bytes(wrong)
 
     def check_error(self) -> None:
-        if (problem := self._draw_error()) is not None:
+        if (problem := self._random_error()) is not None:
             raise problem
 
-    def _draw_error(self) -> OSError | None:
+    def _random_error(self) -> OSError | None:
         if not self.error_rate or self.rng.random() >= self.error_rate:
             return None
         self.host.count("disk.error")
@@ -249,7 +249,7 @@ class SimDisk:
         """Wait for the sync latency, then make the writes that preceded the call durable."""
         if self.on_sync is not None:
             self.on_sync()
-        problem = self._draw_error()
+        problem = self._random_error()
         job = _Sync(self, inode, process, fails=problem is not None)
         done = job.begun + self.sync_delay()
         # worst case: any message that did not wait for the sync has been delivered
@@ -272,7 +272,7 @@ class SimDisk:
         with trio.CancelScope(shield=True):
             await waiter.wait()
 
-    def sync_in_place(self, inode: Inode, process: Process) -> None:
+    def sync_blocking(self, inode: Inode, process: Process) -> None:
         """Perform a blocking sync: the program continues as if the latency had passed."""
         if self.on_sync is not None:
             self.on_sync()
@@ -282,14 +282,14 @@ class SimDisk:
             process.check()
         self.block(partial(self._complete, inode, inode.written))
 
-    def _give_up(self, inode: Inode, begun: int) -> None:
+    def _fail_sync(self, inode: Inode, begun: int) -> None:
         """Handle the failure of a sync that started at ``begun``."""
-        inode.give_up(begun, seen=self.rng.random() < 0.5)
+        inode.fail_sync(begun, stays_cached=self.rng.random() < 0.5)
 
-    def block(self, keep: Callable[[], None]) -> None:
-        """Block the program's event loop for one sync, at the end of which ``keep`` persists the data."""
+    def block(self, persist: Callable[[], None]) -> None:
+        """Block the program's event loop for one sync, at the end of which ``persist`` persists the data."""
         begun, delay = self.program_now(), self.sync_delay()
-        self.promise(begun, begun + delay, keep)  # due before the program resumes
+        self.schedule_durable(begun, begun + delay, persist)  # due before the program resumes
         self.host.stall(delay)
 
     async def commit(self, job: Commit) -> None:
@@ -361,7 +361,7 @@ class _Sync:
         if self.power != self.disk._power or (ended is not None and ended < self.begun):
             return False
         if self.fails:
-            self.disk._give_up(self.inode, self.begun)
+            self.disk._fail_sync(self.inode, self.begun)
         else:
             self.disk._complete(self.inode, self.mark)
         self.finished = True

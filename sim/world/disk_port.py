@@ -111,25 +111,25 @@ class DiskPort:
 
     def exists(self, path: str) -> bool:
         path = _absolute(path)
-        return path in self._disk.files or path in self._disk.folders
+        return path in self._disk.files or path in self._disk.directories
 
     def list(self, path: str) -> list[str]:
         self._process.check()
         path = _absolute(path)
-        self._need_folder(path)
+        self._require_directory(path)
         names = dict.fromkeys(posixpath.basename(p) for p in self._disk.files if posixpath.dirname(p) == path)
         names |= dict.fromkeys(
-            posixpath.basename(p) for p in self._disk.folders if p != "/" and posixpath.dirname(p) == path
+            posixpath.basename(p) for p in self._disk.directories if p != "/" and posixpath.dirname(p) == path
         )
         return sorted(names)
 
     def make_dirs(self, path: str) -> None:
         self._process.blocking_disk_operation("make_dirs")
         path = _absolute(path)
-        while path not in self._disk.folders:
+        while path not in self._disk.directories:
             if path in self._disk.files:
                 raise FileExistsError(errno.EEXIST, "File exists", path)
-            self._disk.folders[path] = None
+            self._disk.directories[path] = None
             path = posixpath.dirname(path)
 
     def read(self, path: str) -> bytes:
@@ -141,18 +141,18 @@ class DiskPort:
     def write_atomic(self, path: str, data: bytes) -> None:
         self._process.blocking_disk_operation("write_atomic")
         path = _absolute(path)
-        self._need_folder(posixpath.dirname(path))
+        self._require_directory(posixpath.dirname(path))
         self._disk.check_error()
         self._disk.check_space(len(data))
         disk = self._disk
         inode = disk.new_inode()
         inode.write(0, data, disk.program_now())
         disk.note_write(0, data)
-        disk.sync_in_place(inode, self._process)
+        disk.sync_blocking(inode, self._process)
         self._process.disk_operation()  # a crash between the write and the rename leaves the old file
         disk.change("link", path, inode)
         if not disk.lying:
-            disk.commit_folder(posixpath.dirname(path))
+            disk.commit_directory(posixpath.dirname(path))
 
     def open(self, path: str, *, create: bool = False) -> _File:
         self._process.blocking_disk_operation("open")
@@ -161,7 +161,7 @@ class DiskPort:
         if inode is None:
             if not create:
                 raise FileNotFoundError(errno.ENOENT, "No such file or directory", path)
-            self._need_folder(posixpath.dirname(path))
+            self._require_directory(posixpath.dirname(path))
             self._disk.check_error()
             inode = self._disk.new_inode()
             self._disk.change("link", path, inode)
@@ -173,11 +173,11 @@ class DiskPort:
         self._disk.check_error()
         inode = self._disk.files.get(path)
         if inode is None:
-            self._need_folder(posixpath.dirname(path))
+            self._require_directory(posixpath.dirname(path))
             inode = self._disk.new_backend()
             self._disk.change("link", path, inode)
             if not self._disk.lying:
-                self._disk.commit_folder(posixpath.dirname(path))
+                self._disk.commit_directory(posixpath.dirname(path))
         if not isinstance(inode, BackendInode):
             raise Corruption(f"{path} is not a backend")
         return SimBackend(self._process, self._disk, inode)
@@ -185,7 +185,7 @@ class DiskPort:
     def rename(self, old: str, new: str) -> None:
         self._process.blocking_disk_operation("rename")
         inode = self._find(old)
-        self._need_folder(posixpath.dirname(_absolute(new)))
+        self._require_directory(posixpath.dirname(_absolute(new)))
         self._disk.change("rename", f"{_absolute(old)}\0{_absolute(new)}", inode)
 
     def remove(self, path: str) -> None:
@@ -197,14 +197,14 @@ class DiskPort:
         self._process.blocking_disk_operation("sync_dir")
         self._disk.check_error()
         path = _absolute(path)
-        self._need_folder(path)
+        self._require_directory(path)
         if not self._disk.lying:
-            self._disk.commit_folder(path)
+            self._disk.commit_directory(path)
 
     def lock(self, path: str) -> _Lock:
         self._process.check()
         path = _absolute(path)
-        self._need_folder(posixpath.dirname(path))
+        self._require_directory(posixpath.dirname(path))
         if path in self._process.locks:
             raise BlockingIOError(errno.EAGAIN, "Resource temporarily unavailable", path)
         if path not in self._disk.files:
@@ -220,8 +220,8 @@ class DiskPort:
             raise FileNotFoundError(errno.ENOENT, "No such file or directory", path)
         return inode
 
-    def _need_folder(self, path: str) -> None:
-        if path not in self._disk.folders:
+    def _require_directory(self, path: str) -> None:
+        if path not in self._disk.directories:
             raise FileNotFoundError(errno.ENOENT, "No such file or directory", path)
 
 

@@ -40,7 +40,7 @@ __all__ = [
 CURRENT_PROCESS: ContextVar[Process] = ContextVar("current_process")
 
 
-_KEPT_LINES: Final = 1000
+_MAX_LOG_LINES: Final = 1000
 #: A log record: (virtual ns, level, message, fields).
 LogLine: TypeAlias = tuple[int, str, str, Mapping[str, object]]
 
@@ -85,8 +85,8 @@ class Host:
         self.disk_operations = 0
         self.network_operations = 0
         self.points: dict[str, int] = {}
-        self.lines: deque[LogLine] = deque(maxlen=_KEPT_LINES)  # most recent log lines of all incarnations
-        self._held: dict[DeferredWakeup, None] = {}
+        self.lines: deque[LogLine] = deque(maxlen=_MAX_LOG_LINES)  # most recent log lines of all incarnations
+        self._deferred: dict[DeferredWakeup, None] = {}
         #: Called when an armed crash point is reached; kills the current process.
         self.on_crash_point: Callable[[Host, str], None] | None = None
         self._armed: dict[str, int] = {}
@@ -97,9 +97,9 @@ class Host:
         """Count a hit of a failpoint or coverage mark."""
         self.points[point] = self.points.get(point, 0) + 1
 
-    def hold(self, waiter: DeferredWakeup) -> None:
+    def defer(self, waiter: DeferredWakeup) -> None:
         """Defer ``waiter`` until the host is unblocked. It fires once, even if it is deferred repeatedly."""
-        self._held[waiter] = None
+        self._deferred[waiter] = None
 
     def pause(self) -> None:
         self.paused = self.blocked = True
@@ -123,15 +123,15 @@ class Host:
         if self.paused or self.stalled_until > self.engine.now:
             return False
         self.blocked = False
-        held, self._held = self._held, {}
+        deferred, self._deferred = self._deferred, {}
         woke = False
-        for waiter in held:  # if one stalls the host again, the rest are deferred again
+        for waiter in deferred:  # if one stalls the host again, the rest are deferred again
             woke = waiter.fire() or woke
         return woke
 
-    def forget_held(self) -> None:
+    def clear_deferred(self) -> None:
         """Discard deferred wakeups after the program has died."""
-        self._held.clear()
+        self._deferred.clear()
         self.paused = self.blocked = False
         self.stalled_until = 0
 
@@ -269,7 +269,7 @@ class Waiter:
             return False
         host = self._process.host
         if host.blocked:
-            host.hold(self)
+            host.defer(self)
             return False
         if host.step_ns:
             host.stall(host.step_ns)

@@ -55,7 +55,7 @@ class Inode:
         self._pending.append((size, None))
         self._times.append(at)
 
-    def forget_after(self, now: int) -> None:
+    def roll_back_after(self, now: int) -> None:
         """Roll back the operations after ``now``, when the program died."""
         happened = bisect_right(self._times, now)
         if happened == len(self._times):
@@ -70,14 +70,14 @@ class Inode:
                 _put(self.data, offset, data)
                 self.size = max(self.size, offset + len(data))
 
-    def give_up(self, begun: int, *, seen: bool) -> None:
+    def fail_sync(self, begun: int, *, stays_cached: bool) -> None:
         """Handle a failed sync: no later sync will persist the writes made at or after ``begun``.
 
-        If ``seen`` is true, the data stays in the cache, as on most Linux file systems.
+        If ``stays_cached`` is true, the data stays in the cache, as on most Linux file systems.
         """
         data, size = bytearray(self.data), self.size
-        self.forget_after(begun - 1)
-        if seen:
+        self.roll_back_after(begun - 1)
+        if stays_cached:
             self.data, self.size = data, size
 
     def read(self, offset: int, length: int) -> bytes:

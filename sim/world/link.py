@@ -99,7 +99,7 @@ class Link:
                 timeout *= 2
         return when
 
-    def cut_point(self, size: int) -> int:
+    def split_point(self, size: int) -> int:
         """Return the offset at which to split a delivery of ``size`` bytes, or 0 for no split."""
         if size > 1 and self._rng.random() < self.split_rate:
             return 1 + self._rng.randrange(size - 1)

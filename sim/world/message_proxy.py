@@ -27,9 +27,9 @@ from .link import Link
 __all__ = ["Proxy"]
 
 _PREFIX = struct.Struct(">II")
-_KEPT = 64  # number of messages stored for replay
+_REPLAY_BUFFER = 64  # number of messages stored for replay
 #: Upper bounds, in ns, for the delay of a delayed or duplicated message; one is chosen at random.
-_LATE = (SECOND // 100, SECOND // 10, SECOND, 4 * SECOND)
+_MAX_DELAYS = (SECOND // 100, SECOND // 10, SECOND, 4 * SECOND)
 
 
 class Proxy:
@@ -42,24 +42,26 @@ class Proxy:
         self.corrupt_rate = 0.0  # per frame
         self.withheld: frozenset[str] = frozenset()  # message type names to drop
         self.snapshot_frames = 0  # break a snapshot connection after this many frames; 0: never
-        self.kept: deque[Message] = deque(maxlen=_KEPT)  # sent messages, for replay on any connection
+        self.sent: deque[Message] = deque(
+            maxlen=_REPLAY_BUFFER
+        )  # sent messages, for replay on any connection
         self.rng = stream(link.source.engine.seed, "wire", f"{link.source.name}>{link.target.name}")
 
     @property
-    def calm(self) -> bool:
+    def inactive(self) -> bool:
         """Whether no fault is active."""
         rates = (self.duplicate_rate, self.delay_rate, self.corrupt_rate)
         return not (any(rates) or self.withheld or self.snapshot_frames)
 
     def open(self, engine: Engine, back: Link, sender: Endpoint, receiver: Endpoint) -> Pipe:
         """Return the pipe from the dialer to the listener for a new connection."""
-        if self.calm:
+        if self.inactive:
             return Pipe(engine, self.link, back, sender, receiver)
         return _ProxiedPipe(self, engine, back, sender, receiver)
 
-    def late(self) -> int:
+    def random_delay(self) -> int:
         """Return a random delay in ns."""
-        return 1 + self.rng.randrange(self.rng.choice(_LATE))
+        return 1 + self.rng.randrange(self.rng.choice(_MAX_DELAYS))
 
     def count(self, what: str) -> None:
         """Count a fault injected into a message."""
@@ -69,7 +71,7 @@ class Proxy:
 class _ProxiedPipe(Pipe):
     """The dialer's outgoing pipe, filtered by the proxy."""
 
-    __slots__ = ("_greeted", "_passes", "_proxy", "_rest", "_snapshot")
+    __slots__ = ("_passthrough", "_proxy", "_rest", "_saw_preamble", "_snapshot")
 
     def __init__(
         self, proxy: Proxy, engine: Engine, back: Link, sender: Endpoint, receiver: Endpoint
@@ -77,45 +79,45 @@ class _ProxiedPipe(Pipe):
         super().__init__(engine, proxy.link, back, sender, receiver)
         self._proxy = proxy
         self._rest = b""  # incomplete frame
-        self._greeted = False
-        self._passes = False  # forward everything without decoding
+        self._saw_preamble = False
+        self._passthrough = False  # forward everything without decoding
         self._snapshot = 0  # snapshot frames seen
 
     def send(self, data: bytes, fin: bool = False) -> None:
-        if not self._passes:
-            data = self._pass_on(self._rest + data)
+        if not self._passthrough:
+            data = self._forward(self._rest + data)
         if data or fin:
             super().send(data, fin)
-        self.taken_off()  # buffered or dropped data does not occupy the window
+        self.update_window()  # buffered or dropped data does not occupy the window
 
-    def _pass_on(self, data: bytes) -> bytes:
+    def _forward(self, data: bytes) -> bytes:
         """Return the bytes to forward now, and buffer any incomplete frame."""
         passed = b""
-        if not self._greeted:
+        if not self._saw_preamble:
             if not data.startswith(MAGIC):
-                self._passes, self._rest = True, b""
+                self._passthrough, self._rest = True, b""
                 return data
-            self._greeted = True
+            self._saw_preamble = True
             passed, data = MAGIC, data[len(MAGIC) :]
         while len(data) >= _PREFIX.size:
             end = _PREFIX.size + _PREFIX.unpack_from(data)[0]
             if len(data) < end:
                 break
-            passed += self._change(data[:end])
+            passed += self._filter_frame(data[:end])
             data = data[end:]
         self._rest = data
-        if self._proxy.calm and not data:
-            self._passes = True
+        if self._proxy.inactive and not data:
+            self._passthrough = True
         return passed
 
-    def _change(self, frame: bytes) -> bytes:
+    def _filter_frame(self, frame: bytes) -> bytes:
         """Apply faults to a complete frame and return the bytes to forward."""
         proxy = self._proxy
         (found,) = FrameDecoder(FRAME_BYTES_MAX).feed(frame)
         if self._snapshot or (isinstance(found, Hello) and found.snapshot):
-            return self._carry_snapshot(frame)
-        if isinstance(found, Batch) and not proxy.calm:
-            frame = b"".join([encode(Batch((one,))) for one in found.messages if self._goes_on(one)])
+            return self._filter_snapshot_frame(frame)
+        if isinstance(found, Batch) and not proxy.inactive:
+            frame = b"".join([encode(Batch((one,))) for one in found.messages if self._should_forward(one)])
         if frame and proxy.rng.random() < proxy.corrupt_rate:
             bit = proxy.rng.randrange(8 * len(frame))
             damaged = bytearray(frame)
@@ -124,7 +126,7 @@ class _ProxiedPipe(Pipe):
             proxy.count("damaged")
         return frame
 
-    def _carry_snapshot(self, frame: bytes) -> bytes:
+    def _filter_snapshot_frame(self, frame: bytes) -> bytes:
         """Forward a snapshot frame, or break the connection once the frame limit is exceeded."""
         self._snapshot += 1
         limit = self._proxy.snapshot_frames
@@ -139,22 +141,24 @@ class _ProxiedPipe(Pipe):
         woke = self.receiver.fail(errno.ECONNRESET)
         return self.sender.fail(errno.ECONNRESET) or woke
 
-    def _goes_on(self, message: Message) -> bool:
+    def _should_forward(self, message: Message) -> bool:
         """Return whether to forward a message now. May also schedule a delayed or duplicate delivery."""
         proxy, rng = self._proxy, self._proxy.rng
         if type(message).__name__ in proxy.withheld:
             proxy.count("withheld")
             return False
         if not isinstance(message, ProposeRequest):
-            proxy.kept.append(message)
+            proxy.sent.append(message)
             if rng.random() < proxy.duplicate_rate:
-                self.engine.after(proxy.late(), partial(self._comes_late, rng.choice(proxy.kept), "repeated"))
+                self.engine.after(
+                    proxy.random_delay(), partial(self._deliver_late, rng.choice(proxy.sent), "repeated")
+                )
         if rng.random() < proxy.delay_rate:
-            self.engine.after(proxy.late(), partial(self._comes_late, message, "delayed"))
+            self.engine.after(proxy.random_delay(), partial(self._deliver_late, message, "delayed"))
             return False
         return True
 
-    def _comes_late(self, message: Message, what: str, _: object) -> bool:
+    def _deliver_late(self, message: Message, what: str, _: object) -> bool:
         if not (self.dead or self.orphaned or self.sender.gone):
             self._proxy.count(what)
             super().send(encode(Batch((message,))))

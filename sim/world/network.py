@@ -15,7 +15,7 @@ from zlib import crc32
 import trio
 
 from ..engine.engine import SECOND, Engine
-from .connection import GIVE_UP, Endpoint, connected_pair
+from .connection import TCP_TIMEOUT, Endpoint, connected_pair
 from .host import Host, Process, Waiter
 from .link import Link
 
@@ -29,7 +29,7 @@ def _socket_number(path: str) -> int:
     return 1 << 31 | crc32(path.encode())
 
 
-def _nobody(process: Process, port: int) -> None:
+def _no_tap(process: Process, port: int) -> None:
     return None
 
 
@@ -43,7 +43,7 @@ class SimNetwork:
         self.services: dict[str, tuple[tuple[str, int], ...]] = {}
         #: Called for each connection that a process opens to a port. Returns a tap for the sent data, or
         #: None.
-        self.overhear: Callable[[Process, int], Callable[[bytes], None] | None] = _nobody
+        self.tap: Callable[[Process, int], Callable[[bytes], None] | None] = _no_tap
         self._links: dict[tuple[str, str], Link] = {}
         self._listeners: dict[tuple[str, int], SimListener] = {}
 
@@ -58,9 +58,9 @@ class SimNetwork:
         far = list(targets)
         return [self.link(self.hosts[a], self.hosts[b]) for a in sources for b in far if a != b]
 
-    def resolve(self, name: str, asking: Host) -> Host:
+    def resolve(self, name: str, caller: Host) -> Host:
         if name in _LOCAL:
-            return asking
+            return caller
         for host in self.hosts.values():
             if name in (host.name, host.address):
                 return host
@@ -94,7 +94,7 @@ class SimNetwork:
                 count += 1
         return count
 
-    def halve_between(self, one: Host, other: Host) -> int:
+    def half_open_between(self, one: Host, other: Host) -> int:
         """Drop ``one``'s end of its connections to ``other``, leaving them half-open. Return their number."""
         if one.process is None:
             return 0
@@ -167,30 +167,42 @@ class SimListener:
 class _Attempt:
     """One connection attempt: the SYN, its response, and retransmissions."""
 
-    __slots__ = ("back", "endpoint", "error", "forth", "given_up", "network", "pause", "port", "process",
-                 "started", "target", "waiter")  # fmt: skip
+    __slots__ = (
+        "aborted",
+        "back",
+        "backoff",
+        "endpoint",
+        "error",
+        "forward",
+        "network",
+        "port",
+        "process",
+        "started",
+        "target",
+        "waiter",
+    )  # fmt: skip
 
     def __init__(self, network: SimNetwork, process: Process, target: Host, port: int) -> None:
         self.network = network
         self.process = process
         self.target = target
         self.port = port
-        self.forth = network.link(process.host, target)
+        self.forward = network.link(process.host, target)
         self.back = network.link(target, process.host)
         self.waiter = Waiter(process)
         self.endpoint: Endpoint | None = None
         self.error = 0
-        self.given_up = False
-        self.pause = SECOND
+        self.aborted = False
+        self.backoff = SECOND
         self.started = network.engine.now
 
     def syn_sent(self) -> None:
-        self.network.engine.after(self.forth.delay(), self.syn_arrives)
+        self.network.engine.after(self.forward.delay(), self.syn_arrives)
 
     def syn_arrives(self, _: object) -> bool:
-        if self.given_up:
+        if self.aborted:
             return False
-        if self.forth.dead or self.forth.clogged:
+        if self.forward.dead or self.forward.clogged:
             return self.lost()
         listener = self.network.listening(self.target, self.port)
         engine = self.network.engine
@@ -202,23 +214,23 @@ class _Attempt:
         host = self.process.host
         addresses = (f"{host.address}:{self.network.free_port(host)}", listener.address)
         self.endpoint, far = connected_pair(
-            engine, self.forth, self.back, self.process, listener.process, addresses
+            engine, self.forward, self.back, self.process, listener.process, addresses
         )
-        self.endpoint.overhear = self.network.overhear(self.process, self.port)
+        self.endpoint.tap = self.network.tap(self.process, self.port)
         engine.note(_NOTE_CONNECT, host.index, self.target.index << 32 | self.port)
-        engine.after(self.back.delay(), self.answered)
+        engine.after(self.back.delay(), self.syn_ack_arrives)
         return listener.arrived(far)
 
-    def answered(self, _: object) -> bool:
-        if self.given_up:
+    def syn_ack_arrives(self, _: object) -> bool:
+        if self.aborted:
             return False
         if self.back.dead or self.back.clogged:
-            self.network.engine.after(SECOND, self.answered)
+            self.network.engine.after(SECOND, self.syn_ack_arrives)
             return self.timed_out()
         return self.waiter.fire()
 
     def refused(self, _: object) -> bool:
-        if self.given_up:
+        if self.aborted:
             return False
         if self.back.dead or self.back.clogged:
             return self.lost()
@@ -226,18 +238,18 @@ class _Attempt:
         return self.waiter.fire()
 
     def lost(self) -> bool:
-        self.network.engine.after(self.pause, self.syn_arrives)
-        self.pause *= 2
+        self.network.engine.after(self.backoff, self.syn_arrives)
+        self.backoff *= 2
         return self.timed_out()
 
     def timed_out(self) -> bool:
-        if self.network.engine.now - self.started < GIVE_UP:
+        if self.network.engine.now - self.started < TCP_TIMEOUT:
             return False
         self.error = errno.ETIMEDOUT
         return self.waiter.fire()
 
-    def give_up(self) -> None:
-        self.given_up = True
+    def abort(self) -> None:
+        self.aborted = True
         if self.endpoint is not None and self.process.alive:
             self.endpoint.cut(reset=True)
 
@@ -297,10 +309,10 @@ class NetworkPort:
         try:
             await attempt.waiter.wait()
         except BaseException:
-            attempt.give_up()
+            attempt.abort()
             raise
         self._process.check()
         if attempt.error or attempt.endpoint is None:
-            attempt.give_up()
+            attempt.abort()
             raise OSError(attempt.error, os.strerror(attempt.error))
         return attempt.endpoint

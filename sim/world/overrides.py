@@ -18,26 +18,26 @@ class Overrides:
         self._values: dict[tuple[object, str], dict[int, object]] = {}
         self._number = 0
 
-    def put(self, target: object, field: str, value: object, normal: object) -> Callable[[], None]:
+    def put(self, target: object, field: str, value: object, default: object) -> Callable[[], None]:
         """Override ``field`` of ``target``, and return an idempotent function that removes the override.
 
-        ``normal`` is the field's value when it has no overrides.
+        ``default`` is the field's value when it has no overrides.
         """
         self._number += 1
         number, key = self._number, (target, field)
         self._values.setdefault(key, {})[number] = value
         setattr(target, field, value)
 
-        def take_off() -> None:
-            layers = self._values.get(key, {})
-            if layers.pop(number, self) is self:
+        def remove() -> None:
+            overrides = self._values.get(key, {})
+            if overrides.pop(number, self) is self:
                 return
-            newest = next(reversed(layers.values()), normal)
+            newest = next(reversed(overrides.values()), default)
             setattr(target, field, newest)
-            if not layers:
+            if not overrides:
                 del self._values[key]
 
-        return take_off
+        return remove
 
     def __len__(self) -> int:
         """Return the number of overridden fields across all objects."""

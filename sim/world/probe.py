@@ -38,9 +38,9 @@ class SimProbe:
 
     @property
     def step(self) -> Callable[[object, object, object], None] | None:
-        return self._step and self._tell_step
+        return self._step and self._record_step
 
-    def _tell_step(self, event: object, effects: object, state: object) -> None:
+    def _record_step(self, event: object, effects: object, state: object) -> None:
         """Record a step of the core, after checking that the task that started the core took it."""
         assert self._step is not None
         process, task = self._process, trio.lowlevel.current_task()

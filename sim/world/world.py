@@ -35,7 +35,7 @@ T = TypeVar("T")
 Program: TypeAlias = Callable[[World], Awaitable[object]]
 StepRecorder: TypeAlias = Callable[[object, object, object], None]
 
-_NOTE_LIFE = 0x30
+_NOTE_LIFECYCLE = 0x30
 
 
 class SimWorld:
@@ -56,10 +56,10 @@ class SimWorld:
         *,
         full_log: bool = False,
         stand_ins: StandIns | None = None,
-        gate: SchedulerHook | None = None,
+        scheduler_hook: SchedulerHook | None = None,
     ) -> None:
         self.seed = seed
-        self.engine = Engine(seed, full_log=full_log, stand_ins=stand_ins, gate=gate)
+        self.engine = Engine(seed, full_log=full_log, stand_ins=stand_ins, scheduler_hook=scheduler_hook)
         self.network = SimNetwork(self.engine)
         self.programs: dict[str, Program] = {}
         #: (virtual ns, host, exception) for each program that failed without being killed.
@@ -170,7 +170,7 @@ class SimWorld:
         self.programs[name] = program
         host.up = True
         process = self._new_process(host)
-        self.engine.note(_NOTE_LIFE, host.index, process.number << 8)
+        self.engine.note(_NOTE_LIFECYCLE, host.index, process.number << 8)
         self._nursery.start_soon(self._supervise, process, program, name=f"{name}#{process.number}")
         return process
 
@@ -182,7 +182,7 @@ class SimWorld:
             with process.scope:
                 await program(self._worlds[host.name])
         except BaseException as error:
-            if self.engine.ending or _asks_to_stop(error):
+            if self.engine.aborting or _is_exit_request(error):
                 raise
             if process.alive:
                 process.error = error
@@ -244,9 +244,9 @@ class SimWorld:
         if power:
             host.up = False
             host.disk.power_cut(mode)
-        self.engine.note(_NOTE_LIFE, host.index, 1 + power)
+        self.engine.note(_NOTE_LIFECYCLE, host.index, 1 + power)
         host.disarm()
-        host.forget_held()
+        host.clear_deferred()
         if process is not None:
             process.die()
             process.scope.cancel()
@@ -269,10 +269,10 @@ class SimWorld:
             self.on_crash_point(host.name, operation)
 
 
-def _asks_to_stop(error: BaseException) -> bool:
+def _is_exit_request(error: BaseException) -> bool:
     """Return whether the error is or contains ``KeyboardInterrupt`` or ``SystemExit``, which must
     propagate.
     """
     if isinstance(error, BaseExceptionGroup):
-        return any(_asks_to_stop(inner) for inner in error.exceptions)
+        return any(_is_exit_request(inner) for inner in error.exceptions)
     return isinstance(error, KeyboardInterrupt | SystemExit)

@@ -54,25 +54,25 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
 
 
 def _run(arguments: Sequence[str] | None) -> NoReturn:
-    words = list(sys.argv[1:] if arguments is None else arguments)
-    command = words[0] if words else ""
+    args = list(sys.argv[1:] if arguments is None else arguments)
+    command = args[0] if args else ""
     if command == "sim":
-        _sim(words[1:])
+        _sim(args[1:])
     if command in COMMANDS:
         module, name = COMMANDS[command]
-        _click(module, name, words[1:], f"tercet {command}")
+        _click(module, name, args[1:], f"tercet {command}")
     if command and not command.startswith("-"):
-        from tercet.core.suggest import likely
+        from tercet.core.suggest import closest_match
 
-        near = likely(command, (*COMMANDS, "sim"))
-        meant = f" (did you mean {near}?)" if near else ""
-        sys.stderr.write(f"tercet: unknown command {command!r}{meant}; see 'tercet --help'\n")
+        suggestion = closest_match(command, (*COMMANDS, "sim"))
+        hint = f" (did you mean {suggestion}?)" if suggestion else ""
+        sys.stderr.write(f"tercet: unknown command {command!r}{hint}; see 'tercet --help'\n")
         sys.exit(1)
     gc.disable()  # imports create no garbage, and collections would take 10% of the import time
     from tercet.net.process import run_command_line
 
     gc.enable()
-    sys.exit(run_command_line(words, os.environ, _live_player))
+    sys.exit(run_command_line(args, os.environ, _live_player))
 
 
 def _live_player() -> LivePlayer:
@@ -81,11 +81,11 @@ def _live_player() -> LivePlayer:
     return LivePlayer()
 
 
-def _sim(words: list[str]) -> NoReturn:
-    if words and words[0] in SIM_COMMANDS:
-        module, name = SIM_COMMANDS[words[0]]
-        _click(module, name, words[1:], f"tercet sim {words[0]}")
-    out = sys.stdout if words in ([], ["--help"]) else sys.stderr
+def _sim(args: list[str]) -> NoReturn:
+    if args and args[0] in SIM_COMMANDS:
+        module, name = SIM_COMMANDS[args[0]]
+        _click(module, name, args[1:], f"tercet sim {args[0]}")
+    out = sys.stdout if args in ([], ["--help"]) else sys.stderr
     out.write(
         "Usage: tercet sim COMMAND [OPTIONS]...\n\n  run      simulate and check a whole cluster with "
         "clients and faults, from one seed\n  explore  search schedules of the Raft core, randomly or "
@@ -95,7 +95,7 @@ def _sim(words: list[str]) -> NoReturn:
     sys.exit(0 if out is sys.stdout else 2)
 
 
-def _click(module: str, name: str, words: list[str], shown_as: str) -> NoReturn:
+def _click(module: str, name: str, args: list[str], prog_name: str) -> NoReturn:
     import click
 
     from tercet.core.errors import TercetError
@@ -103,27 +103,27 @@ def _click(module: str, name: str, words: list[str], shown_as: str) -> NoReturn:
 
     command: click.Command = getattr(import_module(module), name)
     try:
-        status = command.main(words, shown_as, obj=_write_report, standalone_mode=False)
-    except click.ClickException as problem:
-        problem.show()
-        status = problem.exit_code
-    except (OSError, TercetError, BaseExceptionGroup) as problem:  # a bad file or an unreachable cluster
-        cause = only_leaf(problem)
+        status = command.main(args, prog_name, obj=_write_report, standalone_mode=False)
+    except click.ClickException as error:
+        error.show()
+        status = error.exit_code
+    except (OSError, TercetError, BaseExceptionGroup) as error:  # a bad file or an unreachable cluster
+        cause = only_leaf(error)
         if not isinstance(cause, (OSError, TercetError)):
             raise
         where = f"{cause.filename}: " if isinstance(cause, OSError) and cause.filename else ""
-        sys.stderr.write(f"{shown_as}: {where}{getattr(cause, 'strerror', None) or cause}\n")
+        sys.stderr.write(f"{prog_name}: {where}{getattr(cause, 'strerror', None) or cause}\n")
         status = 2
-    except click.Abort as problem:  # Ctrl-C, or end of input at a prompt
-        raise KeyboardInterrupt from problem
+    except click.Abort as error:  # Ctrl-C, or end of input at a prompt
+        raise KeyboardInterrupt from error
     sys.exit(status or 0)
 
 
-def _write_report(folder: Path) -> Path:
+def _write_report(directory: Path) -> Path:
     """Write a run's HTML report. Passed to commands so that campaigns do not import ``reports``."""
     from tercet.reports.run.report import write_report
 
-    return write_report(folder)
+    return write_report(directory)
 
 
 if __name__ == "__main__":

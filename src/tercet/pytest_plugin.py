@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from tercet.jepsen_like.testing.local_cluster import LocalCluster, SpareCluster
 
 __all__ = [
-    "keep_asserts",
+    "disable_assert_rewriting",
     "pytest_addoption",
     "pytest_itemcollected",
     "pytest_runtest_setup",
@@ -24,7 +24,7 @@ __all__ = [
 
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
-    keep_asserts(pluginmanager)
+    disable_assert_rewriting(pluginmanager)
     group = parser.getgroup("tercet", "simulated tests (tercet.simulate)")
     group.addoption(
         "--tercet-replay",
@@ -33,7 +33,7 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
     )
 
 
-def keep_asserts(manager: pytest.PytestPluginManager) -> None:
+def disable_assert_rewriting(manager: pytest.PytestPluginManager) -> None:
     """Exclude Tercet's modules from pytest's assertion rewriting.
 
     pytest rewrites every module of a distribution that contains a plugin, which slows simulations by 25%.
@@ -47,9 +47,9 @@ def keep_asserts(manager: pytest.PytestPluginManager) -> None:
 def pytest_itemcollected(item: pytest.Item) -> None:
     test = getattr(item, "obj", None)
     if hasattr(test, "tercet_simulation"):
-        from tercet.jepsen_like.testing.simulate import make_known
+        from tercet.jepsen_like.testing.simulate import register_with_hypothesis
 
-        make_known(getattr(test, "__func__", test))
+        register_with_hypothesis(getattr(test, "__func__", test))
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

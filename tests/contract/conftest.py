@@ -24,7 +24,7 @@ class Machine:
     folder: str
 
 
-def _on_the_real_machine(body: Body) -> None:
+def _run_real(body: Body) -> None:
     async def main() -> None:
         with trio.fail_after(60):
             await body(real_world("real", seed=1, log_level="fatal", environment={}))
@@ -35,5 +35,5 @@ def _on_the_real_machine(body: Body) -> None:
 @pytest.fixture(params=["real", "simulated"])
 def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Machine:
     if request.param == "real":
-        return Machine(_on_the_real_machine, str(tmp_path))
+        return Machine(_run_real, str(tmp_path))
     return Machine(lambda body: run_in_world(body, seed=11), "/")

@@ -187,26 +187,26 @@ def test_closing_wakes_a_pending_receive(machine: Machine) -> None:
 def test_receive_callback_gets_data_until_it_declines_then_eof(machine: Machine) -> None:
     async def body(world: World) -> None:
         client, server = await pair(world)
-        heard: list[bytes] = []
+        received: list[bytes] = []
 
-        def take(data: bytes) -> bool:
-            heard.append(data)
+        def on_data(data: bytes) -> bool:
+            received.append(data)
             return not data.endswith(b"!")
 
-        async def talk() -> None:
+        async def send_parts() -> None:
             for word in (b"one", b"two", b"three!"):
                 await trio.testing.wait_all_tasks_blocked()
                 await client.send_all(word)
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(talk)
-            await server.hear(take)
-        assert b"".join(heard) == b"onetwothree!"
+            nursery.start_soon(send_parts)
+            await server.receive_each(on_data)
+        assert b"".join(received) == b"onetwothree!"
         await client.send_all(b"four")
         assert await receive_exactly(server, 4) == b"four"
         client.close_sending()
-        await server.hear(take)
-        assert heard[-1] == b""
+        await server.receive_each(on_data)
+        assert received[-1] == b""
         client.close()
         server.close()
 
@@ -222,14 +222,14 @@ def test_receive_loop_ends_on_callback_error_cancellation_and_close(machine: Mac
 
         await client.send_all(b"x")
         with pytest.raises(BlockingIOError, match="x"):
-            await server.hear(fail)
-        with world.clock.timeout(0.01) as patience:
-            await server.hear(fail)
-        assert patience.cancelled_caught
+            await server.receive_each(fail)
+        with world.clock.timeout(0.01) as timeout_scope:
+            await server.receive_each(fail)
+        assert timeout_scope.cancelled_caught
 
         async def hear() -> None:
             with pytest.raises(trio.ClosedResourceError):
-                await server.hear(fail)
+                await server.receive_each(fail)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(hear)
@@ -248,7 +248,7 @@ def test_receive_loop_raises_when_connection_breaks(machine: Machine) -> None:
         await world.clock.sleep(0.05)
         client.close()
         with pytest.raises(trio.BrokenResourceError):
-            await server.hear(bool)
+            await server.receive_each(bool)
         server.close()
 
     machine.run(body)

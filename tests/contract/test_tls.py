@@ -40,7 +40,7 @@ def files(tmp_path: Path) -> Files:
 async def tls_pair(world: World, files: Files, *, mutual: bool = True) -> tuple[Connection, Connection]:
     """Return both ends of a TLS connection after the handshake: (client, server)."""
     authority, server, client = files.authority, files.server, files.client
-    world.disk.make_dirs(str(authority.folder))
+    world.disk.make_dirs(str(authority.directory))
     for pair in (server, client):
         world.disk.write_atomic(pair.cert_file, pair.certificate)
         world.disk.write_atomic(pair.key_file, pair.key)

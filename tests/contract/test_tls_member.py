@@ -22,13 +22,13 @@ from .conftest import Machine
 def test_member_serves_only_authenticated_tls_clients(machine: Machine, tmp_path: Path) -> None:
     authority = Authority(tmp_path, fixed_size=True)
     pair, alice = authority.sign("member", hosts=["127.0.0.1"]), authority.sign("alice")
-    folder = str(tmp_path) if machine.folder != "/" else "/files"
+    directory = str(tmp_path) if machine.folder != "/" else "/files"
 
     def path(name: str) -> str:
-        return f"{folder}/{name}"
+        return f"{directory}/{name}"
 
     async def body(world: World) -> None:
-        world.disk.make_dirs(folder)
+        world.disk.make_dirs(directory)
         for name, data in (
             ("ca", authority.certificate), ("cert", pair.certificate), ("key", pair.key),
             ("alice", alice.certificate), ("alice-key", alice.key),
@@ -39,21 +39,21 @@ def test_member_serves_only_authenticated_tls_clients(machine: Machine, tmp_path
         )
         peer = "https://127.0.0.1:22380" if machine.folder == "/" else "https://127.0.0.1:0"
         config = MemberConfig(
-            name="n1", data_dir=f"{folder}/data", seed=1, wal_segment_bytes=65536,
+            name="n1", data_dir=f"{directory}/data", seed=1, wal_segment_bytes=65536,
             listen_client_urls=("https://127.0.0.1:0",), listen_peer_urls=(peer,),
             initial_advertise_peer_urls=(peer,), client_tls=settings, peer_tls=settings,
         )  # fmt: skip
         async with trio.open_nursery() as nursery:
             running: RunningMember = await nursery.start(partial(run_member, world, config))
             address = running.client_addresses[0].replace("10.0.0.1", "127.0.0.1")
-            shown = ClientTls(ca_file=path("ca"), cert_file=path("alice"), key_file=path("alice-key"))
+            client_tls = ClientTls(ca_file=path("ca"), cert_file=path("alice"), key_file=path("alice-key"))
             for endpoint in (f"https://{address}", address):
-                async with open_client(world, [endpoint], tls=shown) as client:
+                async with open_client(world, [endpoint], tls=client_tls) as client:
                     await client.put(b"key", b"value" * 1000)
                     found = await client.get(b"key")
                     assert found.kvs[0].value == b"value" * 1000
-            for stranger in (None, ClientTls(ca_file=path("ca"))):
-                async with open_client(world, [f"https://{address}"], tls=stranger) as client:
+            for unauthenticated in (None, ClientTls(ca_file=path("ca"))):
+                async with open_client(world, [f"https://{address}"], tls=unauthenticated) as client:
                     with pytest.raises(TercetError):
                         await client.get(b"key", timeout=1.0)
             nursery.cancel_scope.cancel()

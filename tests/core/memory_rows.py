@@ -11,13 +11,13 @@ from tercet.core.mvcc.chunks import (
     chunk_key,
     encode_data,
     encode_index,
-    place_of,
+    position_of,
 )
 
-__all__ = ["Memory"]
+__all__ = ["MemoryRows"]
 
 
-class Memory:
+class MemoryRows:
     """Backend rows in a dict."""
 
     def __init__(self) -> None:
@@ -33,7 +33,7 @@ class Memory:
 
     def store(self, chunk: Chunk) -> bytes:
         """Store the two rows of a chunk and return their key."""
-        key = chunk_key(place_of(chunk[0]))
+        key = chunk_key(position_of(chunk[0]))
         self.rows[INDEX_BUCKET, key] = encode_index(chunk)
         self.rows[DATA_BUCKET, key] = encode_data(chunk)
         return key

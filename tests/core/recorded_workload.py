@@ -21,7 +21,7 @@ from tercet.core.errors import Rejected
 from tercet.core.machine import Command, Machine, encode_command
 from tercet.core.members import MemberCommand, added_member, bootstrap_entries, conf_change
 from tercet.core.raft.types import Entry, EntryKind, encode_conf_change
-from tercet.core.statemachine.batch import TOGETHER
+from tercet.core.statemachine.batch import BATCH
 from tercet.core.statemachine.declare import StateMachine, command
 from tercet.core.statemachine.definition import definition_of
 from tercet.core.v2.timestamps import SECOND
@@ -204,7 +204,7 @@ def _v2(machine: Machine) -> Iterator[Request]:
 
 
 def _expiry(machine: Machine, now: int) -> bytes:
-    return msgspec.msgpack.encode(Expiry(now, (*sorted(machine.v2.tree.ends.items()), ("/b", 1))))
+    return msgspec.msgpack.encode(Expiry(now, (*sorted(machine.v2.tree.expirations.items()), ("/b", 1))))
 
 
 def _call(method: str, arguments: str = "", version: int = 1) -> Request:
@@ -214,7 +214,7 @@ def _call(method: str, arguments: str = "", version: int = 1) -> Request:
 
 def _state_machine() -> Iterator[Request]:
     # Without code fingerprints, which depend on the version of Python.
-    having = dict.fromkeys(("stock", "stock.add", "stock.drain", "pool", "pool.exchange", TOGETHER), 1)
+    having = dict.fromkeys(("stock", "stock.add", "stock.drain", "pool", "pool.exchange", BATCH), 1)
     for member in MEMBERS:
         yield _call("add", '["early",1]')
         yield Command.MACHINES_OF_MEMBER, machines.MachinesOfMember(member_id=member, versions=having)
@@ -223,7 +223,7 @@ def _state_machine() -> Iterator[Request]:
     yield _call("add", '["tea",1]', version=2)
     calls = machines.Calls(machine="stock", method="add", version=1, arguments=['["b",1]', '["a",-1]'])
     batch = machines.CallManyRequest(calls=[calls])
-    yield Command.MACHINE_CALL, machines.CallRequest(machine=TOGETHER, version=1, together=batch)
+    yield Command.MACHINE_CALL, machines.CallRequest(machine=BATCH, version=1, together=batch)
     yield _call("drain")
     for arguments in ('[["m","z","a","k"]]', '[["b","y"]]'):
         call = machines.CallRequest(machine="pool", method="exchange", arguments=arguments, version=1)

@@ -27,7 +27,7 @@ def apply(machine: Machine, kind: int, request: Message) -> ApplyResult:
     return machine.apply(Entry(1, machine.applied_index + 1, data))
 
 
-def raised(member: int, kind: int) -> Machine:
+def machine_with_alarm(member: int, kind: int) -> Machine:
     """Return a machine with key k, lease 5 and the given alarm."""
     machine = Machine()
     apply(machine, Command.PUT, rpc.PutRequest(key=b"k", value=b"v"))
@@ -40,7 +40,7 @@ def alarm(action: int, member: int = 0, kind: int = 0) -> rpc.AlarmRequest:
     return rpc.AlarmRequest(action=action, memberID=member, alarm=kind)  # type: ignore[arg-type]
 
 
-def told(machine: Machine, action: int, member: int = 0, kind: int = 0) -> list[tuple[int, int]]:
+def request_alarm(machine: Machine, action: int, member: int = 0, kind: int = 0) -> list[tuple[int, int]]:
     """Apply an alarm request and return the alarms in the response."""
     outcome = apply(machine, Command.ALARM, alarm(action, member, kind))
     assert outcome.error is None
@@ -62,14 +62,14 @@ def inner(request: rpc.TxnRequest) -> rpc.RequestOp:
     (Command.TXN, txn(inner(txn(PUT)))), (Command.TXN, txn(inner(txn(RANGE)), inner(txn(failure=(PUT,))))),
 ])  # fmt: skip
 def test_nospace_alarm_rejects_commands_that_need_space(kind: int, request_: Message) -> None:
-    machine = raised(1, rpc.NOSPACE)
+    machine = machine_with_alarm(1, rpc.NOSPACE)
     assert apply(machine, kind, request_).error == rpc_errors.NO_SPACE
-    assert told(machine, DEACTIVATE, 1, rpc.NOSPACE) == [(1, rpc.NOSPACE)]
+    assert request_alarm(machine, DEACTIVATE, 1, rpc.NOSPACE) == [(1, rpc.NOSPACE)]
     assert apply(machine, kind, request_).error is None
 
 
 #: Commands that change keys or leases without needing space.
-ROOMY = [
+NEEDS_NO_SPACE = [
     (Command.TXN, txn(DELETE)), (Command.TXN, txn(inner(txn(DELETE)), RANGE)), (Command.TXN, txn()),
     (Command.DELETE_RANGE, rpc.DeleteRangeRequest(key=b"k")),
     (Command.COMPACTION, rpc.CompactionRequest(revision=2)),
@@ -77,59 +77,62 @@ ROOMY = [
     (Command.LEASE_EXPIRE, internal.LeaseExpire(ID=5, term=1)),
 ]  # fmt: skip
 #: Commands that affect neither keys nor leases.
-APART = [
+UNRELATED = [
     (Command.CLUSTER_VERSION, internal.ClusterVersion(version="3.4.0")),
     (AUTH_COMMANDS["UserAdd"], rpc.AuthUserAddRequest(name="root", hashedPassword="cnB3")),
     (AUTH_COMMANDS["UserList"], rpc.AuthUserListRequest()),
 ]
 
 
-@pytest.mark.parametrize(("kind", "request_"), ROOMY + APART)
+@pytest.mark.parametrize(("kind", "request_"), NEEDS_NO_SPACE + UNRELATED)
 def test_nospace_alarm_allows_all_other_commands(kind: int, request_: Message) -> None:
-    assert apply(raised(1, rpc.NOSPACE), kind, request_).error is None
+    assert apply(machine_with_alarm(1, rpc.NOSPACE), kind, request_).error is None
 
 
 @pytest.mark.parametrize(("kind", "request_"), [
-    *ROOMY, (Command.PUT, rpc.PutRequest(key=b"k")),
+    *NEEDS_NO_SPACE, (Command.PUT, rpc.PutRequest(key=b"k")),
     (Command.LEASE_GRANT, rpc.LeaseGrantRequest(ID=6, TTL=60)),
 ])  # fmt: skip
 def test_corrupt_alarm_rejects_key_and_lease_changes(kind: int, request_: Message) -> None:
-    machine = raised(1, rpc.CORRUPT)
+    machine = machine_with_alarm(1, rpc.CORRUPT)
     assert apply(machine, kind, request_).error == rpc_errors.CORRUPT
     assert machine.revision == 2
-    assert told(machine, DEACTIVATE, 1, rpc.CORRUPT) == [(1, rpc.CORRUPT)]
+    assert request_alarm(machine, DEACTIVATE, 1, rpc.CORRUPT) == [(1, rpc.CORRUPT)]
     assert apply(machine, kind, request_).error is None
 
 
 def test_every_command_is_classified_for_the_corrupt_alarm() -> None:
     """A new command that changes keys must be added to the commands that CORRUPT rejects."""
-    refused = {Command.PUT, Command.LEASE_GRANT, Command.MACHINE_CALL, *(kind for kind, _ in ROOMY)}
-    refused |= {Command.V2_WRITE, Command.V2_EXPIRE}
+    rejected = {Command.PUT, Command.LEASE_GRANT, Command.MACHINE_CALL, *(kind for kind, _ in NEEDS_NO_SPACE)}
+    rejected |= {Command.V2_WRITE, Command.V2_EXPIRE}
     versions = {Command.CLUSTER_VERSION, Command.DOWNGRADE}
-    apart = {
+    unrelated = {
         Command.ALARM, Command.AS_USER, Command.LEASE_CHECKPOINT, Command.MACHINES_OF_MEMBER, *versions,
         Command.CAPTURE_STATE, Command.APPLY_VERSION,
     }  # fmt: skip
-    assert {int(kind) for kind in Command} == {*map(int, refused | apart), *map(int, MemberCommand)}
+    assert {int(kind) for kind in Command} == {*map(int, rejected | unrelated), *map(int, MemberCommand)}
 
 
 def test_corrupt_alarm_allows_reads() -> None:
     """As in etcd, because most members still have correct data."""
-    machine = raised(1, rpc.CORRUPT)
+    machine = machine_with_alarm(1, rpc.CORRUPT)
     assert machine.range(rpc.RangeRequest(key=b"k"))[0] == machine.revision
     assert finish(machine.range_in_pages(rpc.RangeRequest(key=b"k")))[0] == machine.revision
     assert finish(machine.read_txn(txn(RANGE)))[0] == machine.revision
 
 
-@pytest.mark.parametrize(("kind", "request_"), APART)
+@pytest.mark.parametrize(("kind", "request_"), UNRELATED)
 def test_corrupt_alarm_allows_auth_and_version_commands(kind: int, request_: Message) -> None:
-    assert apply(raised(1, rpc.CORRUPT), kind, request_).error is None
+    assert apply(machine_with_alarm(1, rpc.CORRUPT), kind, request_).error is None
 
 
 def test_corrupt_alarm_allows_membership_commands() -> None:
     """The operator must be able to replace the corrupt member."""
     unknown = rpc.MemberUpdateRequest(ID=7, peerURLs=["http://far:2380"])
-    assert apply(raised(1, rpc.CORRUPT), MemberCommand.UPDATE, unknown).error == rpc_errors.MEMBER_NOT_FOUND
+    assert (
+        apply(machine_with_alarm(1, rpc.CORRUPT), MemberCommand.UPDATE, unknown).error
+        == rpc_errors.MEMBER_NOT_FOUND
+    )
 
 
 def test_root_can_authenticate_and_disarm_the_corrupt_alarm() -> None:
@@ -147,36 +150,36 @@ def test_root_can_authenticate_and_disarm_the_corrupt_alarm() -> None:
 
 
 def test_alarms_are_listed_by_type_and_disarmed_individually() -> None:
-    machine = raised(2, rpc.NOSPACE)
-    assert told(machine, ACTIVATE, 1, rpc.NOSPACE) == [(1, rpc.NOSPACE)]
-    assert told(machine, ACTIVATE, 1, rpc.NOSPACE) == [(1, rpc.NOSPACE)]
-    assert told(machine, ACTIVATE, 1, rpc.CORRUPT) == [(1, rpc.CORRUPT)]
+    machine = machine_with_alarm(2, rpc.NOSPACE)
+    assert request_alarm(machine, ACTIVATE, 1, rpc.NOSPACE) == [(1, rpc.NOSPACE)]
+    assert request_alarm(machine, ACTIVATE, 1, rpc.NOSPACE) == [(1, rpc.NOSPACE)]
+    assert request_alarm(machine, ACTIVATE, 1, rpc.CORRUPT) == [(1, rpc.CORRUPT)]
     assert machine.alarms == (Alarm(1, rpc.NOSPACE), Alarm(1, rpc.CORRUPT), Alarm(2, rpc.NOSPACE))
-    assert told(machine, GET) == [(1, rpc.NOSPACE), (1, rpc.CORRUPT), (2, rpc.NOSPACE)]
-    assert told(machine, GET, kind=rpc.NOSPACE) == [(1, rpc.NOSPACE), (2, rpc.NOSPACE)]
-    assert told(machine, DEACTIVATE) == []
-    assert told(machine, DEACTIVATE, 3, rpc.NOSPACE) == []
+    assert request_alarm(machine, GET) == [(1, rpc.NOSPACE), (1, rpc.CORRUPT), (2, rpc.NOSPACE)]
+    assert request_alarm(machine, GET, kind=rpc.NOSPACE) == [(1, rpc.NOSPACE), (2, rpc.NOSPACE)]
+    assert request_alarm(machine, DEACTIVATE) == []
+    assert request_alarm(machine, DEACTIVATE, 3, rpc.NOSPACE) == []
     assert len(machine.alarms) == 3
-    assert told(machine, DEACTIVATE, 1, rpc.NOSPACE) == [(1, rpc.NOSPACE)]
+    assert request_alarm(machine, DEACTIVATE, 1, rpc.NOSPACE) == [(1, rpc.NOSPACE)]
     assert machine.alarms == (Alarm(1, rpc.CORRUPT), Alarm(2, rpc.NOSPACE))
 
 
 def test_alarm_of_unknown_type_rejects_nothing() -> None:
-    machine = raised(1, 7)
+    machine = machine_with_alarm(1, 7)
     assert apply(machine, Command.PUT, rpc.PutRequest(key=b"k")).error is None
     assert machine.range(rpc.RangeRequest(key=b"k"))[1]
 
 
 def test_empty_alarm_and_unknown_action_are_ignored() -> None:
     machine = Machine()
-    assert told(machine, ACTIVATE) == told(machine, 3, 5, rpc.NOSPACE) == []
+    assert request_alarm(machine, ACTIVATE) == request_alarm(machine, 3, 5, rpc.NOSPACE) == []
     assert machine.alarms == ()
 
 
 @pytest.mark.parametrize(("member", "kind"), [(5, 0), (0, 7), (2**64 - 1, -1), (5, 2**31 - 1), (5, -(2**31))])
 def test_unknown_alarms_are_stored_unchanged(member: int, kind: int) -> None:
     machine = Machine()
-    assert told(machine, ACTIVATE, member, kind) == [(member, kind)]
+    assert request_alarm(machine, ACTIVATE, member, kind) == [(member, kind)]
     assert machine.alarms == (Alarm(member, kind),)
-    assert told(machine, DEACTIVATE, member, kind) == [(member, kind)]
+    assert request_alarm(machine, DEACTIVATE, member, kind) == [(member, kind)]
     assert machine.alarms == ()

@@ -8,12 +8,12 @@ from google.protobuf.message import Message
 from tercet.core.backend_schema import META_BUCKET, META_KEY, Meta, decode_meta, encode_meta, load_machine
 from tercet.core.errors import Corruption
 from tercet.core.machine import Command, Machine, encode_command
-from tercet.core.mvcc.chunks import GONE_BUCKET, Place, decode_gone, encode_gone, place_of
+from tercet.core.mvcc.chunks import GONE_BUCKET, RecordPosition, decode_gone, encode_gone, position_of
 from tercet.core.mvcc.record import Record
 from tercet.core.raft.types import Entry, SnapshotMeta
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
-from .memory_rows import Memory
+from .memory_rows import MemoryRows
 
 #: One operation per revision, from revision 2. Lowercase letters are puts, uppercase ones deletions.
 HISTORY = "abaabBcaAacc"
@@ -35,9 +35,9 @@ def written() -> Machine:
     return machine
 
 
-def stored(records: list[Record], compacted: int, size: int) -> Memory:
+def stored(records: list[Record], compacted: int, size: int) -> MemoryRows:
     """Return a backend with all ``records`` in chunks of ``size``, and a meta row."""
-    memory = Memory()
+    memory = MemoryRows()
     for begin in range(0, len(records), size):
         memory.store(records[begin : begin + size])
     meta = Meta(len(HISTORY) + 1, 1, len(HISTORY) + 1, compacted, SnapshotMeta(len(HISTORY) + 1, 1, (1,)))
@@ -46,11 +46,11 @@ def stored(records: list[Record], compacted: int, size: int) -> Memory:
 
 
 def by_age(machine: Machine) -> list[Record]:
-    return sorted(machine.store.records(), key=place_of)
+    return sorted(machine.store.records(), key=position_of)
 
 
-def places(records: list[Record]) -> list[Place]:
-    return list(map(place_of, records))
+def places(records: list[Record]) -> list[RecordPosition]:
+    return list(map(position_of, records))
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 5, 20])
@@ -70,7 +70,7 @@ def test_load_drops_compacted_records_and_marks_them_gone(compacted: int, size: 
     assert (loaded.machine.revision, loaded.machine.store.compacted) == (13, machine.store.compacted)
     assert (loaded.machine.applied_index, loaded.machine.applied_term) == (13, 1)
     assert places(by_age(loaded.machine)) == kept
-    gone: list[Place] = []
+    gone: list[RecordPosition] = []
     for bucket, key, row in loaded.chunks.take_gone([]):
         assert bucket == GONE_BUCKET and row is not None
         gone += decode_gone(row)
@@ -96,7 +96,7 @@ def test_compacted_deleted_key_does_not_reappear_on_load() -> None:
 
 
 def test_empty_backend_loads_as_a_new_machine() -> None:
-    loaded = load_machine(Memory())
+    loaded = load_machine(MemoryRows())
     assert (loaded.meta, len(loaded.chunks), loaded.machine.revision) == (None, 0, 1)
 
 

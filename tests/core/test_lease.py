@@ -59,28 +59,28 @@ def test_checkpoint_cannot_extend_a_lease() -> None:
 
 
 LEASES = st.integers(1, 6)
-MOMENTS = st.integers(0, 50).map(float)
+TIMES = st.integers(0, 50).map(float)
 
 
 @given(
-    st.lists(st.tuples(st.sampled_from(["set", "drop", "due"]), LEASES, MOMENTS), max_size=200),
+    st.lists(st.tuples(st.sampled_from(["set", "drop", "due"]), LEASES, TIMES), max_size=200),
     st.integers(1, 4),
 )
 def test_deadlines_match_a_dict_model(steps: list[tuple[str, int, float]], limit: int) -> None:
-    deadlines, twin = Deadlines(), dict[int, float]()
+    deadlines, model = Deadlines(), dict[int, float]()
     for step, lease_id, moment in steps:
         if step == "set":
             deadlines.set(lease_id, moment)
-            twin[lease_id] = moment
+            model[lease_id] = moment
         elif step == "drop":
             deadlines.drop(lease_id)
-            twin.pop(lease_id, None)
+            model.pop(lease_id, None)
         else:
-            expected = sorted((end, key) for key, end in twin.items() if end <= moment)[:limit]
+            expected = sorted((end, key) for key, end in model.items() if end <= moment)[:limit]
             assert deadlines.due(moment, limit) == [key for _, key in expected]
-        assert deadlines.next_end() == min(twin.values(), default=None)
-        assert len(deadlines) == len(twin)
-        assert deadlines.get(lease_id) == twin.get(lease_id)
+        assert deadlines.next_deadline() == min(model.values(), default=None)
+        assert len(deadlines) == len(model)
+        assert deadlines.get(lease_id) == model.get(lease_id)
 
 
 def test_repeated_renewals_keep_the_heap_bounded() -> None:

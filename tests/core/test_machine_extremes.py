@@ -100,7 +100,7 @@ def _variants(request: Message) -> Iterator[Message]:
         yield copy
 
 
-def _furnished() -> tuple[Machine, Callable[[int, Message], ApplyResult]]:
+def _populated_machine() -> tuple[Machine, Callable[[int, Message], ApplyResult]]:
     machine = Machine()
 
     def apply(kind: int, request: Message) -> ApplyResult:
@@ -116,9 +116,9 @@ def _furnished() -> tuple[Machine, Callable[[int, Message], ApplyResult]]:
 
 @pytest.mark.parametrize(("kind", "request_message"), REQUESTS, ids=lambda part: type(part).__name__)
 def test_commands_with_boundary_values_are_applied_or_rejected(kind: int, request_message: Message) -> None:
-    before = _furnished()[0].applied_index
+    before = _populated_machine()[0].applied_index
     for variant in _variants(request_message):
-        machine, apply = _furnished()
+        machine, apply = _populated_machine()
         apply(kind, variant)
         assert machine.applied_index == before + 1
 
@@ -127,8 +127,8 @@ def test_commands_with_boundary_values_are_applied_or_rejected(kind: int, reques
 def test_ranges_with_boundary_values_are_served_or_rejected(
     request_message: rpc.RangeRequest,
 ) -> None:
-    machine, _ = _furnished()
-    answered = 0
+    machine, _ = _populated_machine()
+    served = 0
     for variant in _variants(request_message):
         for revision in (0, 3):
             assert isinstance(variant, rpc.RangeRequest)
@@ -137,5 +137,5 @@ def test_ranges_with_boundary_values_are_served_or_rejected(
                 machine.range(variant)
             except RpcError:
                 continue
-            answered += 1
-    assert answered > 50
+            served += 1
+    assert served > 50

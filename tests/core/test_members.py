@@ -17,7 +17,7 @@ from tercet.core.members import (
     added_member_id,
     bootstrap_entries,
     conf_change,
-    first_voters,
+    initial_voters,
 )
 from tercet.core.raft.types import Change, ChangeKind, ConfChange, Entry, EntryKind, encode_conf_change
 from tercet.core.rpc_errors import RpcError
@@ -54,9 +54,9 @@ def test_learner_limit_is_taken_from_the_add_request() -> None:
     """All members must decide the same way, regardless of their flags. Older entries imply a limit of 1."""
     machine = cluster()
 
-    def join(member_id: int, most: int) -> RpcError | None:
+    def join(member_id: int, max_learners: int) -> RpcError | None:
         member = rpc.Member(ID=member_id, peerURLs=[f"http://{member_id}:2380"], isLearner=True)
-        return change(machine, MemberCommand.ADD, added_member(member, most)).error
+        return change(machine, MemberCommand.ADD, added_member(member, max_learners)).error
 
     assert add(machine, 4, "http://d:2380", learner=True).error is None
     assert add(machine, 5, "http://e:2380", learner=True).error == rpc_errors.TOO_MANY_LEARNERS
@@ -96,8 +96,8 @@ def test_bootstrap_entries_are_independent_of_flag_order() -> None:
 def test_initial_voters_exclude_later_changes() -> None:
     entries = bootstrap_entries(FIRST)
     later = Entry(2, 4, encode_conf_change(ConfChange((Change(ChangeKind.ADD_VOTER, 9),))), 1)
-    assert first_voters((*entries, later)) == (1, 2, 3)
-    assert first_voters(entries[1:]) == () == first_voters(())
+    assert initial_voters((*entries, later)) == (1, 2, 3)
+    assert initial_voters(entries[1:]) == () == initial_voters(())
 
 
 @pytest.mark.parametrize(("term", "kind", "header"), [
@@ -111,19 +111,23 @@ def test_only_bootstrap_entries_define_initial_voters(
     payload = rpc.Member(ID=9).SerializeToString()
     change = conf_change(MemberCommand.ADD, payload, encode_command(Command.MEMBER_ADD, *header, b""))
     later = Entry(term, 4, encode_conf_change(change), kind)
-    assert first_voters((*bootstrap_entries(FIRST), later)) == (1, 2, 3)
+    assert initial_voters((*bootstrap_entries(FIRST), later)) == (1, 2, 3)
     first = conf_change(MemberCommand.ADD, payload, encode_command(Command.MEMBER_ADD, 0, 0, b""))
     fourth = Entry(1, 4, encode_conf_change(first), EntryKind.CONF_CHANGE)
-    assert first_voters((*bootstrap_entries(FIRST), fourth)) == (1, 2, 3, 9)
+    assert initial_voters((*bootstrap_entries(FIRST), fourth)) == (1, 2, 3, 9)
 
 
 def test_added_member_is_listed_without_a_name() -> None:
     machine = cluster()
     outcome = add(machine, 9, "http://d:2380")
     assert (outcome.member, outcome.sequence, outcome.error) == (1, 7, None)
-    answer = rpc.MemberAddResponse.FromString(outcome.body)
-    assert (answer.member.ID, list(answer.member.peerURLs), answer.member.name) == (9, ["http://d:2380"], "")
-    assert [member.ID for member in answer.members] == ids(machine) == [1, 2, 3, 9]
+    response = rpc.MemberAddResponse.FromString(outcome.body)
+    assert (response.member.ID, list(response.member.peerURLs), response.member.name) == (
+        9,
+        ["http://d:2380"],
+        "",
+    )
+    assert [member.ID for member in response.members] == ids(machine) == [1, 2, 3, 9]
     added = machine.members.get(9)
     assert added is not None and not added.is_started
 
@@ -178,8 +182,8 @@ def test_published_attributes_are_ignored_for_a_removed_member() -> None:
     machine = cluster()
     remove(machine, 3)
     for member_id in (1, 3):
-        said = internal.MemberAttributes(member_id=member_id, name="new", client_urls=["http://c"])
-        data = encode_command(Command.MEMBER_ATTRIBUTES, member_id, 1, said.SerializeToString())
+        attributes = internal.MemberAttributes(member_id=member_id, name="new", client_urls=["http://c"])
+        data = encode_command(Command.MEMBER_ATTRIBUTES, member_id, 1, attributes.SerializeToString())
         assert machine.apply(Entry(2, machine.applied_index + 1, data)).error is None
     assert machine.members.get(1) == MemberView(1, "new", ("http://a:2380",), ("http://c",))
     assert machine.members.get(3) is None

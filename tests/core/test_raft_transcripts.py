@@ -1,7 +1,7 @@
 """Golden tests: every transcript must print its recorded output (``pytest --rewrite`` regenerates it).
 
-``FAMILIES`` maps the scenarios in the ``testdata`` directory of etcd's raft library to these transcripts.
-``UNSEEN`` lists the rules that no transcript can trigger.
+``ETCD_SCENARIOS`` maps the scenarios in the ``testdata`` directory of etcd's raft library to these
+transcripts. ``UNREACHABLE_RULES`` lists the rules that no transcript can trigger.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _HERE = Path(__file__).parent
 _FILES = sorted((_HERE / "transcripts").glob("raft_*.txt"))
 
 #: etcd scenario -> the transcripts that cover it. Empty if the feature does not exist here.
-FAMILIES: Final[dict[str, tuple[str, ...]]] = {
+ETCD_SCENARIOS: Final[dict[str, tuple[str, ...]]] = {
     "async_storage_writes": ("replication", "restart", "power_cut_and_votes"),
     "async_storage_writes_append_aba_race": ("disk_old_write",),
     "async_storage_writes_apply_nonlocally_committed": ("replication",),
@@ -55,7 +55,12 @@ FAMILIES: Final[dict[str, tuple[str, ...]]] = {
 }
 
 #: Rules for messages and data that a correct member never sends.
-UNSEEN: Final = ("append/ack-beyond-log", "read/no-such-round", "snapshot/malformed", "conf/malformed")
+UNREACHABLE_RULES: Final = (
+    "append/ack-beyond-log",
+    "read/no-such-round",
+    "snapshot/malformed",
+    "conf/malformed",
+)
 
 
 def test_transcripts_exist() -> None:
@@ -73,9 +78,9 @@ def test_transcript_matches_its_recorded_output(path: Path, request: pytest.Fixt
 
 
 def test_every_etcd_scenario_maps_to_existing_transcripts() -> None:
-    told = {name for names in FAMILIES.values() for name in names}
-    assert sorted(told - {path.stem.removeprefix("raft_") for path in _FILES}) == []
-    assert len(FAMILIES) >= 32
+    mapped = {name for names in ETCD_SCENARIOS.values() for name in names}
+    assert sorted(mapped - {path.stem.removeprefix("raft_") for path in _FILES}) == []
+    assert len(ETCD_SCENARIOS) >= 32
 
 
 def test_readme_documents_every_command_in_use() -> None:
@@ -90,7 +95,7 @@ def test_readme_documents_every_command_in_use() -> None:
 
 def test_every_rejection_rule_appears_in_a_transcript() -> None:
     everything = "".join(path.read_text() for path in _FILES)
-    assert {rule for rule in RULES if f"refuse {rule}" not in everything} == set(UNSEEN)
+    assert {rule for rule in RULES if f"refuse {rule}" not in everything} == set(UNREACHABLE_RULES)
 
 
 @pytest.mark.parametrize("path", _FILES, ids=lambda path: path.stem)

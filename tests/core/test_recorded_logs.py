@@ -85,8 +85,8 @@ def step(machine: Machine, entry: Entry) -> bytes:
     """Apply an entry and return its line."""
     before = hashes_of(machine)
     outcome = machine.apply(entry)
-    v2_events = list(machine.v2.untold)
-    machine.v2.untold.clear()
+    v2_events = list(machine.v2.unpublished)
+    machine.v2.unpublished.clear()
     return msgspec.json.encode(
         Step(
             command_of(entry), entry, outcome.revision, machine.v2.index,

@@ -90,7 +90,7 @@ def populated(code: type[StateMachine] = Stock) -> Machine:
     apply(machine, Command.MEMBER_REMOVE, rpc.MemberRemoveRequest(ID=2))
     apply(machine, Command.APPLY_VERSION, encode_activation(SUPPORTED[-1], (1,)))
     apply(machine, Command.CLUSTER_VERSION, internal.ClusterVersion(version="3.4.0"))
-    having = Machine([definition_of(Stock)]).custom.having()
+    having = Machine([definition_of(Stock)]).custom.local_support()
     apply(machine, Command.MACHINES_OF_MEMBER, machines.MachinesOfMember(member_id=1, versions=having))
     for number, name in enumerate(("pear", "apple", "quince", "fig"), 1):  # not sorted, unlike rows on disk
         add(machine, name, number)
@@ -143,7 +143,7 @@ def test_losing_any_bucket_of_the_backend_changes_the_hash(bucket: str) -> None:
 
 def test_every_attribute_of_the_machine_is_hashed_or_declared_local() -> None:
     """Add new replicated state to ``state_hash._sources``. List it here only if members may differ in it."""
-    local = {"tally", "counters", "changes", "captures", "scrubbing", "_handlers", "_leases"}
+    local = {"tally", "changes", "captures", "scrubbing", "_handlers", "_leases"}
     position = {"applied_index", "applied_term"}  # members are compared at the same entry
     read: set[str] = set()
 

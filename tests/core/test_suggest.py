@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from tercet.core.suggest import likely, no_such
+from tercet.core.suggest import closest_match, unknown_name_message
 
 
 @pytest.mark.parametrize(("name", "meant"), [
     ("kil", "kill"), ("KILL", "kill"), ("b4", "B4"), ("rain", ""), ("", ""),
 ])  # fmt: skip
 def test_closest_name_is_suggested_only_if_close(name: str, meant: str) -> None:
-    assert likely(name, ("pause", "kill", "B4")) == meant
+    assert closest_match(name, ("pause", "kill", "B4")) == meant
 
 
 def test_error_message_lists_the_valid_names() -> None:
-    assert no_such("fault", "kil", ("pause", "kill")) == (
+    assert unknown_name_message("fault", "kil", ("pause", "kill")) == (
         "unknown fault 'kil'; did you mean kill? Choices: pause, kill"
     )
-    assert no_such("fault", "rain", ("pause",)) == "unknown fault 'rain'; choices: pause"
+    assert unknown_name_message("fault", "rain", ("pause",)) == "unknown fault 'rain'; choices: pause"

@@ -21,15 +21,15 @@ from typing import Any
 from tercet.jepsen_like.real.port_reservation import HOST, hold_port
 
 #: Default timeout in seconds. It is generous so that results do not depend on the speed of the host.
-PATIENCE = 90.0
+TIMEOUT = 90.0
 #: Timeouts for etcdctl and tercetctl, whose defaults are only 2 s and 5 s.
-PATIENT_FLAGS = ("--dial-timeout=60s", "--command-timeout=60s")
+CTL_TIMEOUT_FLAGS = ("--dial-timeout=60s", "--command-timeout=60s")
 #: The same timeouts as environment variables. Passing both a flag and its variable is an error.
-PATIENT = {"ETCDCTL_DIAL_TIMEOUT": "60s", "ETCDCTL_COMMAND_TIMEOUT": "60s"}
+CTL_TIMEOUT_ENV = {"ETCDCTL_DIAL_TIMEOUT": "60s", "ETCDCTL_COMMAND_TIMEOUT": "60s"}
 
-_MOST_HELD = 200
+_MAX_RESERVED = 200
 #: Sockets that reserve the ports of ``free_ports``, so that the kernel does not assign them elsewhere.
-_held: deque[socket.socket] = deque()
+_reserved: deque[socket.socket] = deque()
 
 
 def free_ports(count: int) -> list[int]:
@@ -38,36 +38,36 @@ def free_ports(count: int) -> list[int]:
     A bound socket reserves each port. A server that sets SO_REUSEADDR, as all in these tests do, can still
     bind it.
     """
-    return [keep_port(0) for _ in range(count)]
+    return [reserve_port(0) for _ in range(count)]
 
 
-def keep_port(port: int) -> int:
+def reserve_port(port: int) -> int:
     """Reserve a port (0 for any) until it is evicted and return it. Raise ``OSError`` if it is in use."""
-    _held.append(hold_port(port))
-    while len(_held) > _MOST_HELD:
-        _held.popleft().close()
-    return int(_held[-1].getsockname()[1])
+    _reserved.append(hold_port(port))
+    while len(_reserved) > _MAX_RESERVED:
+        _reserved.popleft().close()
+    return int(_reserved[-1].getsockname()[1])
 
 
-def wait_until(what: str | Callable[[], str], condition: Callable[[], Any], seconds: float = PATIENCE) -> Any:
+def wait_until(what: str | Callable[[], str], condition: Callable[[], Any], seconds: float = TIMEOUT) -> Any:
     """Poll ``condition`` and return its first truthy result. On timeout, fail with ``what``."""
-    end = time.monotonic() + seconds
+    deadline = time.monotonic() + seconds
     while True:
         found = condition()
         if found:
             return found
-        if time.monotonic() > end:
+        if time.monotonic() > deadline:
             raise AssertionError(
                 f"timed out after {seconds} s waiting for: {what if isinstance(what, str) else what()}"
             )
         time.sleep(0.02)
 
 
-def die_at(port: int, name: str) -> None:
+def crash_at_failpoint(port: int, name: str) -> None:
     """Arm a failpoint through the ``GOFAIL_HTTP`` port, so that the member exits there with status 2."""
     request = urllib.request.Request(f"http://{HOST}:{port}/{name}", data=b"panic", method="PUT")
-    with urllib.request.urlopen(request, timeout=PATIENCE) as answer:
-        assert answer.status == 204
+    with urllib.request.urlopen(request, timeout=TIMEOUT) as response:
+        assert response.status == 204
 
 
 def environment() -> dict[str, str]:
@@ -78,12 +78,14 @@ def environment() -> dict[str, str]:
 class Member:
     """One member: its command line and, once started, its process."""
 
-    def __init__(self, name: str, client_port: int, peer_port: int, folder: Path, arguments: Sequence[str]):
+    def __init__(
+        self, name: str, client_port: int, peer_port: int, directory: Path, arguments: Sequence[str]
+    ):
         self.name = name
         self.client_port = client_port
         self.peer_port = peer_port
-        self.data_dir = folder / name
-        self.log_path = folder / f"{name}.log"
+        self.data_dir = directory / name
+        self.log_path = directory / f"{name}.log"
         self.arguments = list(arguments)
         self.program = [sys.executable, "-m", "tercet"]
         self.process: subprocess.Popen[bytes] | None = None
@@ -109,7 +111,7 @@ class Member:
         """Send a signal, wait for the process to exit, and return its exit status."""
         assert self.process is not None
         self.process.send_signal(number)
-        return self.process.wait(PATIENCE)
+        return self.process.wait(TIMEOUT)
 
     def running(self) -> bool:
         return self.process is not None and self.process.poll() is None
@@ -137,7 +139,7 @@ class Member:
     def apply_versions(self) -> tuple[int, ...]:
         """Return the active and the newest supported apply version; (0, 0) for etcd, which has neither."""
         url = f"{'http' if self.tls is None else 'https'}://{self.endpoint}/metrics"
-        with urllib.request.urlopen(url, timeout=PATIENCE, context=self.tls) as response:
+        with urllib.request.urlopen(url, timeout=TIMEOUT, context=self.tls) as response:
             found = re.findall(rb"^tercet_apply_version(_supported_max)? (\d+)", response.read(), re.M)
         return tuple(int(value) for _, value in sorted(found)) or (0, 0)
 
@@ -152,7 +154,7 @@ class Cluster:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         size: int = 1,
         *,
         token: str = "e2e",
@@ -160,22 +162,24 @@ class Cluster:
         peer_scheme: str = "http",
         tls: ssl.SSLContext | None = None,
     ) -> None:
-        self.folder = folder
-        folder.mkdir(parents=True, exist_ok=True)
+        self.directory = directory
+        directory.mkdir(parents=True, exist_ok=True)
         ports = free_ports(2 * size)
         names = [f"n{number + 1}" for number in range(size)]
-        roster = ",".join(f"{n}={peer_scheme}://{HOST}:{p}" for n, p in zip(names, ports[size:], strict=True))
+        initial_cluster = ",".join(
+            f"{n}={peer_scheme}://{HOST}:{p}" for n, p in zip(names, ports[size:], strict=True)
+        )
         self.members = []
         for name, client, peer in zip(names, ports[:size], ports[size:], strict=True):
             client_url = f"{'http' if tls is None else 'https'}://{HOST}:{client}"
             peer_url = f"{peer_scheme}://{HOST}:{peer}"
             arguments = [
-                "--name", name, "--data-dir", str(folder / name),
+                "--name", name, "--data-dir", str(directory / name),
                 "--listen-client-urls", client_url, "--advertise-client-urls", client_url,
                 "--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url,
-                "--initial-cluster", roster, "--initial-cluster-token", token, *flags,
+                "--initial-cluster", initial_cluster, "--initial-cluster-token", token, *flags,
             ]  # fmt: skip
-            self.members.append(Member(name, client, peer, folder, arguments))
+            self.members.append(Member(name, client, peer, directory, arguments))
             self.members[-1].tls = tls
 
     def __enter__(self) -> Cluster:
@@ -186,14 +190,14 @@ class Cluster:
             for member in self.members:  # after this, only requests add entries to the log
                 wait_until("the apply version is active", lambda m=member: len(set(m.apply_versions())) == 1)
         except BaseException:
-            self.end()
+            self.kill_all()
             raise
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.end()
+        self.kill_all()
 
-    def end(self) -> None:
+    def kill_all(self) -> None:
         for member in self.members:
             if member.process is not None and member.process.poll() is None:
                 member.process.kill()
@@ -225,17 +229,19 @@ class Cluster:
 
         return wait_until("the members agree on a leader", agreed)  # type: ignore[no-any-return]
 
-    def etcdctl(self, *words: str, check: bool = True, stdin: str = "", timeout: float = PATIENCE) -> str:
-        """Run etcdctl against all members, or the endpoints in ``words``, and return its stdout.
+    def etcdctl(self, *args: str, check: bool = True, stdin: str = "", timeout: float = TIMEOUT) -> str:
+        """Run etcdctl against all members, or the endpoints in ``args``, and return its stdout.
 
         With ``check=False``, ignore the exit status and append stderr.
         """
-        where = () if "--endpoints" in words else ("--endpoints", self.endpoints)  # repeated flags accumulate
+        endpoint_flags = (
+            () if "--endpoints" in args else ("--endpoints", self.endpoints)
+        )  # repeated flags accumulate
         done = subprocess.run(
-            ["etcdctl", *PATIENT_FLAGS, *where, *words],
+            ["etcdctl", *CTL_TIMEOUT_FLAGS, *endpoint_flags, *args],
             input=stdin, capture_output=True, text=True, timeout=timeout,
             env=environment() | {"ETCDCTL_API": "3"},
         )  # fmt: skip
         if check:
-            assert done.returncode == 0, f"etcdctl {words}: {done.returncode} {done.stdout} {done.stderr}"
+            assert done.returncode == 0, f"etcdctl {args}: {done.returncode} {done.stdout} {done.stderr}"
         return done.stdout if check else done.stdout + done.stderr

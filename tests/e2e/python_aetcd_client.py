@@ -69,15 +69,15 @@ async def denials(client, host, port, user):
     for key in (b"other", b"/other"):
         try:
             await client.get(key)
-        except aetcd.exceptions.ClientError as problem:
-            check("permission denied", "permission denied" in str(problem))
+        except aetcd.exceptions.ClientError as error:
+            check("permission denied", "permission denied" in str(error))
         else:
             check("a forbidden key is rejected", False)
     try:
         async with aetcd.Client(host=host, port=port, username=user, password="wrong", timeout=90):
             check("a wrong password is rejected", False)
-    except aetcd.exceptions.ClientError as problem:
-        check("wrong password", "invalid user ID or password" in str(problem))
+    except aetcd.exceptions.ClientError as error:
+        check("wrong password", "invalid user ID or password" in str(error))
 
 
 async def main():

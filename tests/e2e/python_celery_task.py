@@ -14,20 +14,20 @@ app.conf.update(
     broker_transport_options={"polling_interval": 0.1},
 )
 results = {}
-all_there = threading.Event()
+all_done = threading.Event()
 
 
 @app.task
 def add(left, right):
     results[left] = left + right
     if len(results) == 5:
-        all_there.set()
+        all_done.set()
 
 
 with start_worker(app, pool="solo", perform_ping_check=False, shutdown_timeout=30):
     for number in range(5):
         add.delay(number, 100)
-    done = all_there.wait(60)
+    done = all_done.wait(60)
 if not done or results != {number: number + 100 for number in range(5)}:
     raise SystemExit(f"celery: {results}")
 print("ok all")

@@ -38,13 +38,13 @@ def watches(client):
     seen = []
     done = threading.Event()
 
-    def note(response):
+    def on_response(response):
         for event in response.events:
             seen.append((type(event).__name__, event.key, event.value))
             if len(seen) == 3:
                 done.set()
 
-    watch = client.add_watch_prefix_callback("pw/", note)
+    watch = client.add_watch_prefix_callback("pw/", on_response)
     client.put("pw/a", "1")
     client.put("pw/b", "2")
     client.delete("pw/a")
@@ -82,14 +82,14 @@ def denials(client, connect):
     for key in ("other", "/other"):
         try:
             client.get(key)
-        except Exception as problem:
-            check("permission denied", "permission denied" in str(problem))
+        except Exception as error:
+            check("permission denied", "permission denied" in str(error))
         else:
             check("a forbidden key is rejected", False)
     try:
         connect(password="wrong")
-    except Exception as problem:
-        check("wrong password", "invalid user ID or password" in str(problem))
+    except Exception as error:
+        check("wrong password", "invalid user ID or password" in str(error))
     else:
         check("a wrong password is rejected", False)
 

@@ -39,11 +39,11 @@ def keys(client):
 def watching(client, other):
     """Check that a watch that resumes after the last event's index misses no event."""
     begin = other.write("/w/a", "0").modifiedIndex + 1
-    told = []
+    received = []
 
     def watch():
         for event in client.eternal_watch("/w", index=begin, recursive=True):
-            told.append(event.value)
+            received.append(event.value)
             if event.value == "9":
                 return
 
@@ -52,7 +52,7 @@ def watching(client, other):
     for number in range(1, 10):
         other.write(f"/w/{number % 3}", str(number))
     thread.join(60)
-    check("watch", told == [str(number) for number in range(1, 10)])
+    check("watch", received == [str(number) for number in range(1, 10)])
 
 
 def lock(client):

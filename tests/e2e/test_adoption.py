@@ -20,7 +20,7 @@ from tercet.net.storage.wal import Storage
 from tercet.net.world import World
 from tercet.sim.world.world import SimWorld
 
-from .processes import PATIENCE, Cluster, environment, wait_until
+from .processes import TIMEOUT, Cluster, environment, wait_until
 
 pytestmark = pytest.mark.needs("etcd", "etcdctl")
 
@@ -30,12 +30,14 @@ def run_as(cluster: Cluster, program: str) -> None:
         member.program = ["etcd"] if program == "etcd" else [sys.executable, "-m", "tercet"]
 
 
-def old_key(cluster: Cluster, path: str, form: bytes | None = None) -> str:
+def v2_key(cluster: Cluster, path: str, form: bytes | None = None) -> str:
     """Read or write a key through the v2 API."""
     method = "GET" if form is None else "PUT"
     url = f"http://{cluster.members[0].endpoint}/v2/keys/{path}"
-    with urllib.request.urlopen(urllib.request.Request(url, form, method=method), timeout=PATIENCE) as answer:
-        return str(answer.read().decode())
+    with urllib.request.urlopen(
+        urllib.request.Request(url, form, method=method), timeout=TIMEOUT
+    ) as response:
+        return str(response.read().decode())
 
 
 def test_separate_wal_dir_is_adopted_in_place(tmp_path: Path) -> None:
@@ -73,13 +75,13 @@ def test_adoption_preserves_every_write_acknowledged_by_etcd(
         ids = {line.split(",")[0] for line in cluster.etcdctl("member", "list").splitlines()}
         before = json.loads(cluster.etcdctl("get", "", "--prefix", "-w", "json"))
         for key in ("a", "_hidden/b", "a", "c/d"):
-            old_key(cluster, key, b"value=%d" % number)
-        before_v2 = old_key(cluster, "?recursive=true&sorted=true"), old_key(cluster, "_hidden/b")
+            v2_key(cluster, key, b"value=%d" % number)
+        before_v2 = v2_key(cluster, "?recursive=true&sorted=true"), v2_key(cluster, "_hidden/b")
         for member in cluster.members:
             member.stop(number)
     run_as(cluster, "tercet")
     with cluster:
-        after_v2 = old_key(cluster, "?recursive=true&sorted=true"), old_key(cluster, "_hidden/b")
+        after_v2 = v2_key(cluster, "?recursive=true&sorted=true"), v2_key(cluster, "_hidden/b")
         assert after_v2 == before_v2
         after = json.loads(cluster.etcdctl("get", "", "--prefix", "-w", "json"))
         assert (after["kvs"], after["header"]["revision"]) == (before["kvs"], before["header"]["revision"])
@@ -135,14 +137,14 @@ def etcds_files(tmp_path_factory: pytest.TempPathFactory) -> dict[str, bytes]:
         for key in range(5, 10):
             cluster.etcdctl("put", f"key/{key}", "in the log")
         member.stop(signal.SIGKILL)
-    folder = member.data_dir
-    found = {f"/data/{path.relative_to(folder)}": path.read_bytes()
-             for path in sorted(folder.rglob("*")) if path.is_file()}  # fmt: skip
+    directory = member.data_dir
+    found = {f"/data/{path.relative_to(directory)}": path.read_bytes()
+             for path in sorted(directory.rglob("*")) if path.is_file()}  # fmt: skip
     logs = [path for path in found if "/wal/" in path]
     return found | {path: found[path].rstrip(b"\0") + bytes(64) for path in logs}
 
 
-class TakeOver:
+class Adoption:
     """A simulated host that adopts the etcd files on its disk."""
 
     def __init__(self, seed: int, files: dict[str, bytes]) -> None:
@@ -150,7 +152,7 @@ class TakeOver:
         self.files = files
         self.found: tuple[int, list[tuple[int, bytes]]] | None = None
 
-    async def place(self, world: World) -> None:
+    async def write_files(self, world: World) -> None:
         for path, data in self.files.items():
             world.disk.make_dirs(posixpath.dirname(path))
             world.disk.write_atomic(path, data)
@@ -174,25 +176,27 @@ class TakeOver:
     async def run(self, operation: str, crash_at: int) -> bool:
         """Crash the first attempt at operation number ``crash_at``; return whether it got that far."""
         sim = self.sim
-        await sim.start("n", self.place).done.wait()
+        await sim.start("n", self.write_files).done.wait()
         host = sim.host("n")
         host.arm(operation, crash_at)
         await sim.start("n", self.adopt).done.wait()
         crashed = not host.is_armed(operation)
         host.disarm()
         sim.crash("n")
-        self.check_unharmed()
+        self.assert_etcd_files_intact()
         for program in (self.adopt, self.adopt, self.read):  # the second adoption is a no-op
             await sim.start("n", program).done.wait()
-        self.check_unharmed()
+        self.assert_etcd_files_intact()
         return crashed
 
-    def check_unharmed(self) -> None:
+    def assert_etcd_files_intact(self) -> None:
         """Assert that each etcd file is unchanged, at its original path or in ``wal.etcd``."""
         now = self.sim.host("n").disk.files
         for path, data in self.files.items():
             places = (path, path.replace("/wal/", "/wal.etcd/"))
-            assert data in [bytes(now[place].data) for place in places if place in now], path
+            assert data in [bytes(now[write_files].data) for write_files in places if write_files in now], (
+                path
+            )
 
 
 @pytest.mark.parametrize("operation", ["disk", "sync"])
@@ -200,15 +204,15 @@ def test_adoption_survives_a_crash_at_any_disk_operation(
     etcds_files: dict[str, bytes], operation: str
 ) -> None:
     """After each crash, etcd's files are intact and the next start recovers all data."""
-    whole = TakeOver(1, etcds_files)
-    whole.sim.run(whole.run, operation, 10_000)
-    assert whole.found is not None
-    assert whole.found[0] + len([data for _, data in whole.found[1] if b"in the log" in data]) == 10
+    baseline = Adoption(1, etcds_files)
+    baseline.sim.run(baseline.run, operation, 10_000)
+    assert baseline.found is not None
+    assert baseline.found[0] + len([data for _, data in baseline.found[1] if b"in the log" in data]) == 10
     for crash_at in range(1, 200):
-        life = TakeOver(crash_at, etcds_files)
-        crashed = life.sim.run(life.run, operation, crash_at)
-        assert life.sim.failures == []
-        assert life.found == whole.found
+        attempt = Adoption(crash_at, etcds_files)
+        crashed = attempt.sim.run(attempt.run, operation, crash_at)
+        assert attempt.sim.failures == []
+        assert attempt.found == baseline.found
         if not crashed:
             break
     assert crash_at > {"disk": 15, "sync": 4}[operation]
@@ -222,13 +226,13 @@ def test_wal_with_unsupported_pending_entries_is_rejected_untouched(tmp_path: Pa
         cluster.etcdctl("user", "add", "joe:pw")
         member.stop(signal.SIGKILL)
     run_as(cluster, "tercet")
-    folder = member.data_dir / "member"
-    before = sorted(path.name for path in folder.iterdir())
+    directory = member.data_dir / "member"
+    before = sorted(path.name for path in directory.iterdir())
     member.start()
     assert member.process is not None
-    assert member.process.wait(PATIENCE) == 1
+    assert member.process.wait(TIMEOUT) == 1
     assert "start and stop etcd once more" in member.log
-    assert sorted(path.name for path in folder.iterdir()) == before
+    assert sorted(path.name for path in directory.iterdir()) == before
     run_as(cluster, "etcd")
     with cluster:
         assert cluster.etcdctl("user", "list") == "joe\n"
@@ -244,20 +248,25 @@ def test_v2_backup_from_either_tool_starts_a_new_cluster(tmp_path: Path, backup:
     run_as(old, "etcd")
     run_as(new, program)
     with old:
-        old_key(old, "a/b", b"value=1")
+        v2_key(old, "a/b", b"value=1")
         old.etcdctl("put", "k", "v")
         old_cluster = old.members[0].status()["header"]["cluster_id"]
         old.members[0].stop()
-    folders = ["--data-dir", str(old.members[0].data_dir), "--backup-dir", str(new.members[0].data_dir)]
+    directory_flags = [
+        "--data-dir",
+        str(old.members[0].data_dir),
+        "--backup-dir",
+        str(new.members[0].data_dir),
+    ]
     ctl = [backup] if backup == "etcdctl" else [sys.executable, "-m", "tercet.net.cli.ctl"]
     done = subprocess.run(
-        [*ctl, "backup", "--with-v3", *folders],
-        capture_output=True, text=True, timeout=PATIENCE, env=environment() | {"ETCDCTL_API": "2"},
+        [*ctl, "backup", "--with-v3", *directory_flags],
+        capture_output=True, text=True, timeout=TIMEOUT, env=environment() | {"ETCDCTL_API": "2"},
     )  # fmt: skip
     assert done.returncode == 0, done.stderr
     new.members[0].arguments.append("--force-new-cluster")
     with new:
-        assert '"value":"1"' in old_key(new, "a/b")
+        assert '"value":"1"' in v2_key(new, "a/b")
         assert new.etcdctl("get", "k", "--print-value-only") == "v\n"
         assert new.members[0].status()["header"]["cluster_id"] != old_cluster
-        assert '"value":"2"' in old_key(new, "a/b", b"value=2")
+        assert '"value":"2"' in v2_key(new, "a/b", b"value=2")

@@ -14,7 +14,7 @@ import pytest
 
 from ..conftest import missing_program
 from ..net.tls.certificates import Authority
-from .processes import HOST, PATIENCE, PATIENT_FLAGS, Cluster, environment
+from .processes import CTL_TIMEOUT_FLAGS, HOST, TIMEOUT, Cluster, environment
 
 HERE = Path(__file__).parent
 TOOLS = HERE.parent.parent / ".tools"
@@ -23,7 +23,7 @@ _ROOT = ("--user", "root:rpw")
 _ALICE = ("--user", "alice:apw")
 
 
-def furnish(cluster: Cluster) -> None:
+def set_up_auth(cluster: Cluster) -> None:
     """Create root and alice, who has read-write access to ``app/``, and enable authentication."""
     for command in (
         ("user", "add", "root:rpw"),
@@ -40,15 +40,15 @@ def furnish(cluster: Cluster) -> None:
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(tmp_path_factory.mktemp("auth"), 3, flags=_FLAGS) as running:
-        furnish(running)
+        set_up_auth(running)
         yield running
 
 
 def failure(cluster: Cluster, *command: str) -> str:
     """Run a command that must fail, and return its output."""
-    said = cluster.etcdctl(*command, check=False)
-    assert "Error" in said
-    return said
+    output = cluster.etcdctl(*command, check=False)
+    assert "Error" in output
+    return output
 
 
 @pytest.mark.needs("etcdctl")
@@ -84,14 +84,14 @@ def test_gateway_accepts_tokens(cluster: Cluster) -> None:
         if token:
             request.add_header("Authorization", token)
         try:
-            with urllib.request.urlopen(request, timeout=PATIENCE) as response:
+            with urllib.request.urlopen(request, timeout=TIMEOUT) as response:
                 return response.status, json.loads(response.read())
         except urllib.error.HTTPError as error:
             return error.code, json.loads(error.read())
 
-    status, answer = post("auth/authenticate", {"name": "alice", "password": "apw"})
+    status, payload = post("auth/authenticate", {"name": "alice", "password": "apw"})
     assert status == 200
-    token = str(answer["token"])
+    token = str(payload["token"])
     get = {"key": "YXBwL2c="}
     assert post("kv/put", {**get, "value": "MQ=="}, token)[0] == 200
     assert post("kv/range", get, token)[1]["kvs"]
@@ -121,22 +121,22 @@ except Exception as error:
 def test_common_name_authenticates_only_grpc_and_a_token_overrides_it(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     server = authority.sign("server", hosts=[HOST])
-    people = {name: authority.sign(name) for name in ("root", "alice", "mallory")}
+    certificates = {name: authority.sign(name) for name in ("root", "alice", "mallory")}
     flags = [
         *_FLAGS, "--cert-file", server.cert_file, "--key-file", server.key_file,
         "--trusted-ca-file", authority.file, "--client-cert-auth",
     ]  # fmt: skip
     context = ssl.create_default_context(cafile=authority.file)
-    context.load_cert_chain(people["root"].cert_file, people["root"].key_file)
+    context.load_cert_chain(certificates["root"].cert_file, certificates["root"].key_file)
     with Cluster(tmp_path / "data", 1, flags=flags, tls=context) as cluster:
         endpoint = f"https://{cluster.members[0].endpoint}"
 
-        def etcdctl(name: str, *words: str) -> str:
-            pair = people[name]
-            shown = ("--cacert", authority.file, "--cert", pair.cert_file, "--key", pair.key_file)
+        def etcdctl(name: str, *args: str) -> str:
+            pair = certificates[name]
+            tls_args = ("--cacert", authority.file, "--cert", pair.cert_file, "--key", pair.key_file)
             done = subprocess.run(
-                ["etcdctl", *PATIENT_FLAGS, "--endpoints", endpoint, *shown, *words],
-                capture_output=True, text=True, timeout=PATIENCE, env=environment() | {"ETCDCTL_API": "3"},
+                ["etcdctl", *CTL_TIMEOUT_FLAGS, "--endpoints", endpoint, *tls_args, *args],
+                capture_output=True, text=True, timeout=TIMEOUT, env=environment() | {"ETCDCTL_API": "3"},
             )  # fmt: skip
             return done.stdout + done.stderr
 
@@ -161,15 +161,15 @@ def test_common_name_authenticates_only_grpc_and_a_token_overrides_it(tmp_path: 
         assert "permission denied" in etcdctl("alice", "lock", "other-lock", "echo", "held")
         request = urllib.request.Request(f"{endpoint}/v3/kv/range", data=b'{"key": "b3RoZXI="}')
         with pytest.raises(urllib.error.HTTPError) as caught:
-            urllib.request.urlopen(request, timeout=PATIENCE, context=context)
+            urllib.request.urlopen(request, timeout=TIMEOUT, context=context)
         assert "user name is empty" in caught.value.read().decode()
         python = TOOLS / "python-etcd3" / "bin" / "python"
         if not python.exists():
             missing_program("PyPI's etcd3 is not installed; run `make tools`")
-        shown = (authority.file, people["mallory"].cert_file, people["mallory"].key_file)
+        tls_args = (authority.file, certificates["mallory"].cert_file, certificates["mallory"].key_file)
         port = str(cluster.members[0].client_port)
         done = subprocess.run(
-            [str(python), "-c", _PYTHON_CLIENT, HOST, port, *shown],
-            capture_output=True, text=True, timeout=PATIENCE,
+            [str(python), "-c", _PYTHON_CLIENT, HOST, port, *tls_args],
+            capture_output=True, text=True, timeout=TIMEOUT,
         )  # fmt: skip
         assert (done.returncode, "permission denied" in done.stdout) == (0, True), done.stdout + done.stderr

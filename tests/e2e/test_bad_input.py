@@ -17,24 +17,24 @@ from pathlib import Path
 import pytest
 
 from ..conftest import missing_program
-from .processes import HOST, PATIENCE, Cluster, Member, die_at, environment, free_ports, wait_until
+from .processes import HOST, TIMEOUT, Cluster, Member, crash_at_failpoint, environment, free_ports, wait_until
 
 
-def run(*words: str, cwd: Path) -> subprocess.CompletedProcess[str]:
+def run(*args: str, cwd: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-m", "tercet", *words],
-        capture_output=True, text=True, timeout=PATIENCE, cwd=cwd, env=environment(),
+        [sys.executable, "-m", "tercet", *args],
+        capture_output=True, text=True, timeout=TIMEOUT, cwd=cwd, env=environment(),
     )  # fmt: skip
 
 
 def put(member: Member, key: str, value: bytes = b"v") -> bool:
     body = {"key": base64.b64encode(key.encode()).decode(), "value": base64.b64encode(value).decode()}
-    return member.http("/v3/kv/put", body, timeout=PATIENCE) is not None
+    return member.http("/v3/kv/put", body, timeout=TIMEOUT) is not None
 
 
 def count(member: Member) -> int:
     every = {"key": "AA==", "range_end": "AA==", "count_only": True}
-    found = member.http("/v3/kv/range", every, timeout=PATIENCE)
+    found = member.http("/v3/kv/range", every, timeout=TIMEOUT)
     assert found is not None
     return int(found.get("count", 0))
 
@@ -73,8 +73,8 @@ def test_unknown_command_is_reported(tmp_path: Path) -> None:
 
 def test_campaign_reports_an_unreachable_cluster_without_a_traceback(tmp_path: Path) -> None:
     (port,) = free_ports(1)
-    words = ("--endpoints", f"{HOST}:{port}", "--seeds", "1..1", "--seconds", "0.1")
-    done = run("campaign", "run", *words, cwd=tmp_path)
+    args = ("--endpoints", f"{HOST}:{port}", "--seeds", "1..1", "--seconds", "0.1")
+    done = run("campaign", "run", *args, cwd=tmp_path)
     assert done.returncode == 2
     expected = f"tercet campaign: timed out connecting to http://{HOST}:{port}"
     assert done.stderr.splitlines()[-1].startswith(expected)
@@ -112,12 +112,12 @@ def test_data_directory_of_another_cluster_is_rejected(tmp_path: Path) -> None:
         assert put(first.members[0], "mine")
         first.members[0].stop()
         other = Cluster(tmp_path / "two", 1, token="two")
-        stranger = other.members[0]
-        shutil.copytree(first.members[0].data_dir, stranger.data_dir)
-        stranger.start()
-        assert stranger.process is not None
-        assert stranger.process.wait(PATIENCE) == 1
-        assert 'of another cluster: its token is "one", not "two"' in last_line(stranger.log)
+        foreign = other.members[0]
+        shutil.copytree(first.members[0].data_dir, foreign.data_dir)
+        foreign.start()
+        assert foreign.process is not None
+        assert foreign.process.wait(TIMEOUT) == 1
+        assert 'of another cluster: its token is "one", not "two"' in last_line(foreign.log)
         first.members[0].start()
         first.wait_healthy()
         assert count(first.members[0]) == 1
@@ -131,7 +131,7 @@ def test_member_with_lost_data_is_rejected_while_the_others_serve(tmp_path: Path
         shutil.rmtree(lost.data_dir)
         lost.start()
         assert lost.process is not None
-        assert lost.process.wait(PATIENCE) == 1
+        assert lost.process.wait(TIMEOUT) == 1
         assert "has already been bootstrapped" in last_line(lost.log)
         assert put(second, "more")
         assert count(first) == 2
@@ -156,7 +156,7 @@ def test_corrupt_record_in_the_middle_of_the_wal_prevents_startup(tmp_path: Path
         segment.write_bytes(data)
         member.start()
         assert member.process is not None
-        assert member.process.wait(PATIENCE) == 1
+        assert member.process.wait(TIMEOUT) == 1
         line = last_line(member.log)
         assert segment.name in line
         assert line.startswith("tercet: ")
@@ -176,10 +176,10 @@ def test_torn_wal_tail_is_truncated_and_earlier_writes_are_served(
         member = cluster.members[0]
         for number in range(19):
             assert put(member, f"key{number}")
-        die_at(port, "raftAfterSave")
+        crash_at_failpoint(port, "raftAfterSave")
         assert not put(member, "torn", b"z" * 8192)
         assert member.process is not None
-        assert member.process.wait(PATIENCE) == 2
+        assert member.process.wait(TIMEOUT) == 2
         (segment,) = sorted((member.data_dir / "member" / "wal").glob("*.wal"))
         data = segment.read_bytes()
         sector = (data.index(b"z" * 8192) // 512 + 4) * 512
@@ -190,19 +190,19 @@ def test_torn_wal_tail_is_truncated_and_earlier_writes_are_served(
 
 
 def test_full_disk_stops_the_member_without_losing_writes(tmp_path: Path) -> None:
-    folder = tmp_path / "disk"
-    folder.mkdir()
-    mount = ["unshare", "-rm", "mount", "-t", "tmpfs", "tmpfs", str(folder)]
+    directory = tmp_path / "disk"
+    directory.mkdir()
+    mount = ["unshare", "-rm", "mount", "-t", "tmpfs", "tmpfs", str(directory)]
     probe = subprocess.run(mount, capture_output=True)
     if probe.returncode != 0:
         missing_program("this host does not allow mounting a tmpfs (unshare -rm)")
-    cluster = Cluster(folder, 1)
+    cluster = Cluster(directory, 1)
     member = cluster.members[0]
     member.log_path = tmp_path / "log"
     command = " ".join([sys.executable, "-m", "tercet", *member.arguments])
     script = (
-        f"mount -t tmpfs -o size=100m tmpfs {folder} || exit 9\n{command}\necho ended with $?\n"
-        f"mount -o remount,size=300m {folder}\nexec {command}\n"
+        f"mount -t tmpfs -o size=100m tmpfs {directory} || exit 9\n{command}\necho ended with $?\n"
+        f"mount -o remount,size=300m {directory}\nexec {command}\n"
     )
     with open(member.log_path, "wb") as log:
         member.process = subprocess.Popen(
@@ -222,7 +222,7 @@ def test_full_disk_stops_the_member_without_losing_writes(tmp_path: Path) -> Non
         cluster.wait_healthy()
         assert count(member) >= acknowledged
     finally:
-        cluster.end()
+        cluster.kill_all()
 
 
 def test_garbage_on_client_and_peer_ports_is_harmless(tmp_path: Path) -> None:
@@ -238,15 +238,15 @@ def test_garbage_on_client_and_peer_ports_is_harmless(tmp_path: Path) -> None:
         )
         for port in (member.client_port, peer_port):
             for data in garbage:
-                with socket.create_connection((HOST, port), timeout=PATIENCE) as connection:
-                    deadline = time.monotonic() + PATIENCE
+                with socket.create_connection((HOST, port), timeout=TIMEOUT) as connection:
+                    deadline = time.monotonic() + TIMEOUT
                     try:
                         connection.sendall(data)
                         connection.shutdown(socket.SHUT_WR)
                         while connection.recv(65536):
                             assert time.monotonic() < deadline
-                    except OSError as problem:  # the server closed; any of the three calls may fail
-                        assert problem.errno in (errno.ECONNRESET, errno.EPIPE, errno.ENOTCONN)
+                    except OSError as error:  # the server closed; any of the three calls may fail
+                        assert error.errno in (errno.ECONNRESET, errno.EPIPE, errno.ENOTCONN)
         assert put(member, "after")
         log = [json.loads(line) for line in member.log.splitlines()]
         assert not [line for line in log if line["level"] in ("error", "fatal")]

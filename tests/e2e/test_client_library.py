@@ -14,7 +14,7 @@ import trio
 import tercet
 
 from .etcd_servers import SERVERS, cluster_of
-from .processes import PATIENCE, PATIENT_FLAGS, Cluster, environment
+from .processes import CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster, environment
 
 Recipe = Callable[[tercet.Client, str], AbstractAsyncContextManager[tercet.LockHandle]]
 
@@ -38,7 +38,7 @@ def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
 
 
 def connect(cluster: Cluster) -> tercet.Client:
-    return tercet.connect(cluster.endpoints, timeout=PATIENCE)
+    return tercet.connect(cluster.endpoints, timeout=TIMEOUT)
 
 
 @pytest.mark.parametrize(("recipe", "acquisitions"), [("lock", 300), ("election", 40), ("semaphore", 40)])
@@ -141,7 +141,7 @@ async def test_registry_restores_a_deleted_entry(cluster: Cluster) -> None:
         async with registry.register("web", "blue", ttl=TTL), db.watch("registry/web") as changes:
             assert await registry.instances() == {"web": "blue"}
             await db.delete("registry/web")
-            with trio.fail_after(PATIENCE):
+            with trio.fail_after(TIMEOUT):
                 assert [(await anext(changes)).value for _ in range(2)] == [None, "blue"]
 
 
@@ -150,10 +150,10 @@ async def test_election_reports_the_leader_and_its_proclamations(cluster: Cluste
         election = db.election("observed")
         leaders = election.leaders()
         assert await anext(leaders) is None
-        async with election.campaign("first", ttl=TTL) as office:
-            await office.proclaim("second")
+        async with election.campaign("first", ttl=TTL) as leadership:
+            await leadership.proclaim("second")
             leader = await anext(leaders)
-            assert leader is not None and (leader.value, leader.lease) == ("second", office.lease.id)
+            assert leader is not None and (leader.value, leader.lease) == ("second", leadership.lease.id)
 
 
 async def test_transaction_retries_when_a_range_that_it_read_changes(cluster: Cluster) -> None:
@@ -249,7 +249,7 @@ def test_asyncio_body_is_cancelled_when_its_lease_is_lost(cluster: Cluster) -> N
             with pytest.raises(tercet.LeaseLost):
                 async with db.lock("l", ttl=2) as held:
                     await asyncio.to_thread(cluster.etcdctl, "lease", "revoke", f"{held.lease.id:x}")
-                    await asyncio.sleep(PATIENCE)
+                    await asyncio.sleep(TIMEOUT)
             assert task.cancelling() == 0
             assert await db.get("l") is None
 
@@ -258,8 +258,8 @@ def test_asyncio_body_is_cancelled_when_its_lease_is_lost(cluster: Cluster) -> N
 
 def test_asyncio_blocked_loop_loses_its_lock_and_registration(cluster: Cluster) -> None:
     async def take_over() -> None:
-        async with connect(cluster) as db, db.lock("hung", wait=PATIENCE):
-            with trio.fail_after(PATIENCE):
+        async with connect(cluster) as db, db.lock("hung", wait=TIMEOUT):
+            with trio.fail_after(TIMEOUT):
                 async for instances in db.registry("hung-service").changes():
                     if not instances:
                         break
@@ -271,7 +271,7 @@ def test_asyncio_blocked_loop_loses_its_lock_and_registration(cluster: Cluster) 
                 async with db.lock("hung", ttl=2):
                     with ThreadPoolExecutor() as pool:
                         pool.submit(trio.run, take_over).result()  # blocks the loop
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT):
                 async for instances in db.registry("hung-service").changes():
                     if instances:
                         break
@@ -281,15 +281,24 @@ def test_asyncio_blocked_loop_loses_its_lock_and_registration(cluster: Cluster) 
 
 @pytest.mark.needs("etcdctl")
 async def test_etcdctl_lock_waits_for_the_client_library_lock(cluster: Cluster) -> None:
-    command = ["etcdctl", *PATIENT_FLAGS, "--endpoints", cluster.endpoints, "lock", "shared", "echo", "mine"]
+    command = [
+        "etcdctl",
+        *CTL_TIMEOUT_FLAGS,
+        "--endpoints",
+        cluster.endpoints,
+        "lock",
+        "shared",
+        "echo",
+        "mine",
+    ]
     variables = environment() | {"ETCDCTL_API": "3"}
     done: list[subprocess.CompletedProcess[bytes]] = []
 
-    async def wait_for_it() -> None:
+    async def run_etcdctl_lock() -> None:
         done.append(await trio.run_process(command, capture_stdout=True, env=variables))
 
     async with connect(cluster) as db, trio.open_nursery() as nursery, db.lock("shared"):
-        nursery.start_soon(wait_for_it)
+        nursery.start_soon(run_etcdctl_lock)
         async for waiting in db.views(prefix="shared/"):
             if len(waiting) == 2:
                 break

@@ -20,18 +20,18 @@ import trio
 from tercet.net.cli.cluster import launcher as launching
 from tercet.net.cli.cluster.layout import ClusterLayout, lay_out
 
-from .processes import PATIENCE, PATIENT, environment, free_ports, keep_port, wait_until
+from .processes import CTL_TIMEOUT_ENV, TIMEOUT, environment, free_ports, reserve_port, wait_until
 
 
 class Launcher:
     """A ``tercet cluster`` process and its output."""
 
-    def __init__(self, folder: Path, port: int) -> None:
-        self.out = folder / "out"
+    def __init__(self, directory: Path, port: int) -> None:
+        self.out = directory / "out"
         with open(self.out, "ab") as out:
             self.process = subprocess.Popen(
                 [sys.executable, "-m", "tercet", "cluster", "--port", str(port), "--port-step", "10"],
-                cwd=folder, stdin=subprocess.DEVNULL, stdout=out, stderr=out, env=environment(),
+                cwd=directory, stdin=subprocess.DEVNULL, stdout=out, stderr=out, env=environment(),
             )  # fmt: skip
 
     @property
@@ -40,7 +40,7 @@ class Launcher:
 
     def stop(self) -> int:
         self.process.send_signal(signal.SIGINT)
-        return self.process.wait(PATIENCE)
+        return self.process.wait(TIMEOUT)
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ def port() -> int:
         try:
             for port in ports:
                 if port != first:
-                    keep_port(port)
+                    reserve_port(port)
         except (OSError, OverflowError):
             return None
         return first
@@ -65,7 +65,7 @@ def port() -> int:
 def assert_foreign_pages_are_rejected(port: int) -> None:
     def status(port: int, request: str, headers: dict[str, str]) -> int:
         method, path = request.split()
-        with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=PATIENCE)) as connection:
+        with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)) as connection:
             connection.request(method, path, b'{"key": "eA=="}' if method == "POST" else None, headers)
             return connection.getresponse().status
 
@@ -97,7 +97,7 @@ def test_cluster_prints_a_banner_serves_and_persists_its_data(tmp_path: Path, po
         wait_until("the startup banner", lambda: "Ctrl-C stops the cluster" in launcher.text)
         assert len(re.findall(r"^  n[123] .* leader$", launcher.text, re.MULTILINE)) == 1
         put, get, status = re.findall(r"^  (etcdctl --endpoints \S+ .*)$", launcher.text, re.MULTILINE)
-        shell = environment() | PATIENT | {"ETCDCTL_API": "3"}
+        shell = environment() | CTL_TIMEOUT_ENV | {"ETCDCTL_API": "3"}
         assert subprocess.check_output(put.split(), env=shell, text=True) == "OK\n"
         assert subprocess.check_output(get.split(), env=shell, text=True) == "hello\nworld\n"
         assert subprocess.check_output(status.split(), env=shell, text=True).count("3.4.35") == 3
@@ -105,7 +105,7 @@ def test_cluster_prints_a_banner_serves_and_persists_its_data(tmp_path: Path, po
         assert_foreign_pages_are_rejected(port)
 
         second = Launcher(tmp_path / "..", port)
-        assert second.process.wait(PATIENCE) == 1
+        assert second.process.wait(TIMEOUT) == 1
         assert f"port {port}, " in second.text
         second.out.unlink()
 
@@ -118,7 +118,7 @@ def test_cluster_prints_a_banner_serves_and_persists_its_data(tmp_path: Path, po
         assert launcher.stop() == 0
 
 
-def shown(launcher: Launcher, pattern: str) -> str:
+def wait_for_output(launcher: Launcher, pattern: str) -> str:
     """Wait until the output matches ``pattern``, and return the last match."""
     found = wait_until(pattern, lambda: re.findall(pattern, launcher.text))
     return str(found[-1])
@@ -127,8 +127,8 @@ def shown(launcher: Launcher, pattern: str) -> str:
 def members_of(port: int) -> dict[str, str]:
     """Return the member IDs by name."""
     request = urllib.request.Request(f"http://127.0.0.1:{port}/v3/cluster/member/list", data=b"{}")
-    with urllib.request.urlopen(request, timeout=PATIENCE) as answer:
-        return {row.get("name", ""): row["ID"] for row in json.load(answer)["members"]}
+    with urllib.request.urlopen(request, timeout=TIMEOUT) as response:
+        return {row.get("name", ""): row["ID"] for row in json.load(response)["members"]}
 
 
 def test_suggested_commands_restart_and_replace_a_member(tmp_path: Path, port: int) -> None:
@@ -136,24 +136,28 @@ def test_suggested_commands_restart_and_replace_a_member(tmp_path: Path, port: i
     launcher = Launcher(tmp_path, port)
 
     def run(command: str) -> str:
-        return subprocess.run(command.split(), capture_output=True, text=True, timeout=PATIENCE).stdout
+        return subprocess.run(command.split(), capture_output=True, text=True, timeout=TIMEOUT).stdout
 
     try:
         wait_until("the startup banner", lambda: "Ctrl-C stops the cluster" in launcher.text)
         children = Path(f"/proc/{launcher.process.pid}/task/{launcher.process.pid}/children")
         os.kill(int(children.read_text().split()[1]), signal.SIGKILL)
-        again = shown(launcher, r"n2 was killed \(SIGKILL\). Available \(2/3 up\).*\n.*Restart it: (.*)")
-        assert "n2 is running again. All 3 members are up." in run(again)
+        restart = wait_for_output(
+            launcher, r"n2 was killed \(SIGKILL\). Available \(2/3 up\).*\n.*Restart it: (.*)"
+        )
+        assert "n2 is running again. All 3 members are up." in run(restart)
 
         body = json.dumps({"ID": members_of(port)["n2"]}).encode()
-        wait_until("n2 is removed", lambda: removed(port, body))
-        replace = shown(launcher, r"n2 was removed from the cluster .*All 2 members are up.\n.*it: (.*)")
+        wait_until("n2 is removed", lambda: try_remove(port, body))
+        replace = wait_for_output(
+            launcher, r"n2 was removed from the cluster .*All 2 members are up.\n.*it: (.*)"
+        )
         assert launcher.stop() == 0
 
         launcher = Launcher(tmp_path, port)
         wait_until("the second startup banner", lambda: launcher.text.count("Ctrl-C stops the cluster") == 2)
         assert sorted(members_of(port)) == ["n1", "n3"]
-        turn_on_authentication(port)
+        enable_auth(port)
         assert "--user root" in run(replace)
         assert "root cannot log in" in run(f"{replace} --user root:wrong")
         assert "n2 was replaced by a new member" in run(f"{replace} --user root:secret")
@@ -166,7 +170,7 @@ def test_suggested_commands_restart_and_replace_a_member(tmp_path: Path, port: i
         assert launcher.stop() == 0
 
 
-def turn_on_authentication(port: int) -> None:
+def enable_auth(port: int) -> None:
     for path, body in {
         "user/add": {"name": "root", "password": "secret"},
         "role/add": {"name": "root"},
@@ -174,14 +178,14 @@ def turn_on_authentication(port: int) -> None:
         "enable": {},
     }.items():
         request = urllib.request.Request(f"http://127.0.0.1:{port}/v3/auth/{path}", json.dumps(body).encode())
-        urllib.request.urlopen(request, timeout=PATIENCE).close()
+        urllib.request.urlopen(request, timeout=TIMEOUT).close()
 
 
-def removed(port: int, body: bytes) -> bool:
+def try_remove(port: int, body: bytes) -> bool:
     """Try to remove a member. This is rejected until all members have been connected for a while."""
     request = urllib.request.Request(f"http://127.0.0.1:{port}/v3/cluster/member/remove", data=body)
     try:
-        with urllib.request.urlopen(request, timeout=PATIENCE):
+        with urllib.request.urlopen(request, timeout=TIMEOUT):
             return True
     except urllib.error.HTTPError:
         return False
@@ -204,20 +208,20 @@ def test_banner_is_printed_even_if_the_election_is_slow(
     tmp_path: Path, port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(launching, "READY_SECONDS", 0.0)
-    said: list[str] = []
+    messages: list[str] = []
     plans: list[ClusterLayout] = lay_out(tmp_path, size=1, first_client_port=port)
 
-    def say(text: str) -> None:
-        said.append(text)
+    def on_message(text: str) -> None:
+        messages.append(text)
         launcher.members["n1"].signal(signal.SIGCONT)
 
-    launcher = launching.Launcher(plans, (), str, say)
+    launcher = launching.Launcher(plans, (), str, on_message)
     launcher.start_all()
     launcher.members["n1"].signal(signal.SIGSTOP)
     try:
-        trio.run(launcher.greet, str)
+        trio.run(launcher.print_banner, str)
     finally:
         launcher.stop_all()
-    late, greeting = said
-    assert late == f"no leader within 0 s; the logs are in {tmp_path}"
-    assert "leader" in greeting
+    warning, banner = messages
+    assert warning == f"no leader within 0 s; the logs are in {tmp_path}"
+    assert "leader" in banner

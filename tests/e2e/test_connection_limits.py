@@ -15,7 +15,7 @@ import pytest
 
 from tercet.core.wal import SEGMENT_BYTES
 
-from .processes import HOST, PATIENCE, Cluster, Member, wait_until
+from .processes import HOST, TIMEOUT, Cluster, Member, wait_until
 
 OPEN_FILES = 192
 IDLE = 200  # idle connections per member
@@ -30,33 +30,33 @@ def _room_for_us() -> Iterator[None]:
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def crowd(port: int, stack: ExitStack) -> int:
+def open_idle_connections(port: int, stack: ExitStack) -> int:
     """Open idle connections to a port, and return how many the server closed."""
-    idle = [stack.enter_context(socket.create_connection((HOST, port), PATIENCE)) for _ in range(IDLE)]
-    refused = 0
+    idle = [stack.enter_context(socket.create_connection((HOST, port), TIMEOUT)) for _ in range(IDLE)]
+    rejected = 0
     for connection in idle:
         connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0")
         try:
-            refused += connection.recv(100) == b""
+            rejected += connection.recv(100) == b""
         except ConnectionResetError:
-            refused += 1
-    return refused
+            rejected += 1
+    return rejected
 
 
 class Writer:
     """A client that connects before the idle connections are opened."""
 
     def __init__(self, member: Member, stack: ExitStack) -> None:
-        self._connection = http.client.HTTPConnection(HOST, member.client_port, timeout=PATIENCE)
+        self._connection = http.client.HTTPConnection(HOST, member.client_port, timeout=TIMEOUT)
         stack.callback(self._connection.close)
         self.put(b"here")
 
     def put(self, value: bytes) -> None:
         body = {"key": "a2V5", "value": base64.b64encode(value).decode()}
         self._connection.request("POST", "/v3/kv/put", json.dumps(body))
-        answer = self._connection.getresponse()
-        assert answer.status == 200, answer.read()
-        answer.read()
+        response = self._connection.getresponse()
+        assert response.status == 200, response.read()
+        response.read()
 
 
 def test_idle_clients_leave_descriptors_for_the_wal_and_peers(tmp_path: Path) -> None:
@@ -66,7 +66,7 @@ def test_idle_clients_leave_descriptors_for_the_wal_and_peers(tmp_path: Path) ->
     with cluster, ExitStack() as stack:
         writers = [Writer(member, stack) for member in cluster.members]
         for member in cluster.members:
-            assert crowd(member.client_port, stack) > IDLE - OPEN_FILES
+            assert open_idle_connections(member.client_port, stack) > IDLE - OPEN_FILES
         value = bytes(1_500_000)
         for _ in range(SEGMENT_BYTES // len(value) + 1):  # force a new WAL segment on each member
             writers[0].put(value)
@@ -76,11 +76,11 @@ def test_idle_clients_leave_descriptors_for_the_wal_and_peers(tmp_path: Path) ->
             # needs the other, saturated member for quorum
             wait_until(f"{member.name} is back", member.healthy)
             writers[number] = Writer(member, stack)
-            assert crowd(member.client_port, stack)
+            assert open_idle_connections(member.client_port, stack)
             for writer in writers:
                 writer.put(b"on")
-        refusals = [line for line in cluster.members[0].log.splitlines() if "too many client" in line]
-        assert len(refusals) == 2  # once per process start
+        warnings = [line for line in cluster.members[0].log.splitlines() if "too many client" in line]
+        assert len(warnings) == 2  # once per process start
 
 
 def test_member_raises_its_soft_file_limit(tmp_path: Path) -> None:
@@ -88,4 +88,4 @@ def test_member_raises_its_soft_file_limit(tmp_path: Path) -> None:
     member = cluster.members[0]
     member.program = ["sh", "-c", 'ulimit -S -n 64; exec "$@"', "sh", *member.program]
     with cluster, ExitStack() as stack:
-        assert crowd(member.client_port, stack) == 0
+        assert open_idle_connections(member.client_port, stack) == 0

@@ -15,7 +15,7 @@ from .processes import Cluster, Member
 
 pytestmark = pytest.mark.needs("chromium")
 
-VILE = "<img src=x onerror=\"document.title='taken'\">"
+XSS_PAYLOAD = "<img src=x onerror=\"document.title='taken'\">"
 TEXT = "document.getElementById('view').innerText"
 
 
@@ -33,7 +33,11 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(tmp_path_factory.mktemp("console"), 3, flags=flags) as running:
         put(running.members[0], "app/settings", '{"size": 1, "name": "x"}')
         put(running.members[0], "app/settings", '{"size": 2, "name": "x"}')
-        put(running.members[0], f"app/{VILE}", f"<script>document.title = 'taken'</script>{VILE}")
+        put(
+            running.members[0],
+            f"app/{XSS_PAYLOAD}",
+            f"<script>document.title = 'taken'</script>{XSS_PAYLOAD}",
+        )
         put(running.members[0], b"bytes\xff", bytes(range(256)) * 4000)
         yield running
 
@@ -71,11 +75,11 @@ def go_to_key(page: Browser, key: str) -> None:
 
 
 def test_page_is_small_and_makes_no_external_requests(cluster: Cluster, page: Browser) -> None:
-    with urllib.request.urlopen(f"http://{cluster.members[0].endpoint}/ui") as answer:
-        assert len(answer.read()) < 300_000
-        assert "default-src 'none'" in answer.headers["Content-Security-Policy"]
-    asked = page.evaluate("performance.getEntriesByType('resource').map(one => one.name)")
-    assert asked and all(name.startswith(f"http://{cluster.members[0].endpoint}/") for name in asked)
+    with urllib.request.urlopen(f"http://{cluster.members[0].endpoint}/ui") as response:
+        assert len(response.read()) < 300_000
+        assert "default-src 'none'" in response.headers["Content-Security-Policy"]
+    requested = page.evaluate("performance.getEntriesByType('resource').map(one => one.name)")
+    assert requested and all(name.startswith(f"http://{cluster.members[0].endpoint}/") for name in requested)
     page.wait("document.getElementById('outlook').innerText.startsWith('Healthy')")
     page.wait("document.querySelectorAll('[data-role=leader]').length === 1")
 
@@ -104,9 +108,9 @@ def test_key_view_shows_value_history_and_live_changes(cluster: Cluster, page: B
 
 
 def test_markup_in_keys_and_values_is_escaped(cluster: Cluster, page: Browser) -> None:
-    go_to_key(page, f"app/{VILE}")
+    go_to_key(page, f"app/{XSS_PAYLOAD}")
     shown = page.evaluate("document.querySelector('.content').textContent")
-    assert shown == f"<script>document.title = 'taken'</script>{VILE}"
+    assert shown == f"<script>document.title = 'taken'</script>{XSS_PAYLOAD}"
     assert page.evaluate("document.title") == "Tercet"
     row = "[...document.querySelectorAll('[role=treeitem]')].find(row => row.title === 'bytes\\\\xff')"
     page.wait(f"Boolean({row})")
@@ -117,12 +121,12 @@ def test_markup_in_keys_and_values_is_escaped(cluster: Cluster, page: Browser) -
 
 
 def test_v2_keys_are_shown_in_a_separate_tree(cluster: Cluster, page: Browser) -> None:
-    def put_old(value: str) -> None:
+    def put_v2(value: str) -> None:
         address = f"http://{cluster.members[1].endpoint}/v2/keys/old/colour"
         request = urllib.request.Request(address, data=f"value={value}".encode(), method="PUT")
         urllib.request.urlopen(request).close()
 
-    put_old("blue")
+    put_v2("blue")
     page.press("2")
     click(page, "v2 API")
     page.wait(f"{TEXT}.includes('old/')")
@@ -130,7 +134,7 @@ def test_v2_keys_are_shown_in_a_separate_tree(cluster: Cluster, page: Browser) -
     page.type("old/colour")
     page.press("Enter")
     page.wait("document.querySelector('.content')?.textContent === 'blue'")
-    put_old("green")
+    put_v2("green")
     page.wait("document.querySelector('.content')?.textContent === 'green'")
 
 
@@ -155,13 +159,13 @@ def test_write_controls_appear_only_after_allowing_changes(cluster: Cluster, pag
 
 def test_console_endpoints_reject_cross_origin_requests(cluster: Cluster) -> None:
     address = f"http://{cluster.members[0].endpoint}/ui/cluster"
-    with pytest.raises(urllib.error.HTTPError) as refused:
+    with pytest.raises(urllib.error.HTTPError) as rejected:
         urllib.request.urlopen(address)
-    assert refused.value.code == 403
-    refused.value.close()
+    assert rejected.value.code == 403
+    rejected.value.close()
     preflight = urllib.request.Request(address, method="OPTIONS", headers={"Origin": "http://allowed"})
-    with urllib.request.urlopen(preflight) as answer:
-        assert "x-tercet-console" not in answer.headers["Access-Control-Allow-Headers"].lower()
+    with urllib.request.urlopen(preflight) as response:
+        assert "x-tercet-console" not in response.headers["Access-Control-Allow-Headers"].lower()
 
 
 def test_page_reports_a_member_going_down_and_recovering(cluster: Cluster, page: Browser) -> None:

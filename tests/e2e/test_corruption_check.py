@@ -62,4 +62,4 @@ def test_a_nondeterministic_command_raises_the_alarm_and_a_restore_recovers(tmp_
         wait_until("more checks have run", lambda: int(first.status()["raftAppliedIndex"]) >= applied + 3)
         assert ctl(first, "alarm", "list") == ""
     finally:
-        restored.end()
+        restored.kill_all()

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from .processes import HOST, PATIENCE, Cluster, Member, wait_until
+from .processes import HOST, TIMEOUT, Cluster, Member, wait_until
 
 CLIENTS = 16
 
@@ -58,7 +58,7 @@ class Writer(threading.Thread):
 def stored(member: Member) -> dict[str, str]:
     """Return the test's keys from one member's local state (a serializable read)."""
     body = {"key": encode("crash/"), "range_end": encode("crash0"), "serializable": True}
-    found = member.http("/v3/kv/range", body, timeout=PATIENCE)
+    found = member.http("/v3/kv/range", body, timeout=TIMEOUT)
     assert found is not None
     return {base64.b64decode(kv["key"]).decode(): kv["value"] for kv in found.get("kvs", [])}
 
@@ -68,7 +68,7 @@ def revision(member: Member) -> int:
     return int(member.status()["header"]["revision"])
 
 
-def revision_by_quorum(member: Member) -> int:
+def linearizable_revision(member: Member) -> int:
     """Return a revision at least as new as every write acknowledged before this call."""
     found = wait_until("a linearizable read", lambda: member.http("/v3/kv/range", {"key": encode("none")}))
     return int(found["header"]["revision"])
@@ -97,10 +97,10 @@ def test_no_acknowledged_write_is_lost_when_a_member_is_killed(tmp_path: Path, v
         cluster.wait_healthy([victim])
         stop.set()
         for writer in writers:
-            writer.join(PATIENCE)
+            writer.join(TIMEOUT)
             assert not writer.is_alive(), "the writer is still running, so its writes cannot be checked"
         acknowledged = {key for writer in writers for key in writer.acknowledged}
-        newest = revision_by_quorum(survivors[0])  # the local revision may lag
+        newest = linearizable_revision(survivors[0])  # the local revision may lag
         wait_until("all members catch up", lambda: min(map(revision, cluster.members)) >= newest)
         for member in cluster.members:
             held = stored(member)
@@ -112,9 +112,9 @@ def test_data_survives_a_restart_of_all_members(tmp_path: Path) -> None:
     with Cluster(tmp_path, 3) as cluster:
         for number in range(50):
             body = {"key": encode(f"crash/{number}"), "value": encode(str(number))}
-            answer = cluster.members[number % 3].http("/v3/kv/put", body)
-            assert answer is not None
-        before = answer["header"]["revision"]  # a member's status may lag behind the last response
+            response = cluster.members[number % 3].http("/v3/kv/put", body)
+            assert response is not None
+        before = response["header"]["revision"]  # a member's status may lag behind the last response
         for member in cluster.members:
             member.stop(signal.SIGKILL)
         for member in cluster.members:

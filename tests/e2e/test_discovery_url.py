@@ -10,15 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from .processes import PATIENCE, Cluster, wait_until
+from .processes import TIMEOUT, Cluster, wait_until
 
 SIZE = 3
 
 
 def put(url: str, value: str) -> None:
     request = urllib.request.Request(url, data=f"value={value}".encode(), method="PUT")
-    with urllib.request.urlopen(request, timeout=PATIENCE) as answer:
-        assert answer.status == 201
+    with urllib.request.urlopen(request, timeout=TIMEOUT) as response:
+        assert response.status == 201
 
 
 @pytest.fixture(scope="module")
@@ -29,25 +29,25 @@ def service(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 
 def test_members_bootstrap_through_v3_discovery(service: str, tmp_path: Path) -> None:
-    place = service.removesuffix("/v2/keys/discovery")
-    size = {"key": _text("/_etcd/registry/tok/_config/size"), "value": _text("2")}
-    request = urllib.request.Request(f"{place}/v3/kv/put", data=json.dumps(size).encode(), method="POST")
-    urllib.request.urlopen(request, timeout=PATIENCE).close()
-    cluster = newcomers(tmp_path, 2, "")
+    endpoint = service.removesuffix("/v2/keys/discovery")
+    size = {"key": _base64("/_etcd/registry/tok/_config/size"), "value": _base64("2")}
+    request = urllib.request.Request(f"{endpoint}/v3/kv/put", data=json.dumps(size).encode(), method="POST")
+    urllib.request.urlopen(request, timeout=TIMEOUT).close()
+    cluster = discovery_cluster(tmp_path, 2, "")
     for member in cluster.members:
-        member.arguments[-2:] = ["--discovery-token", "tok", "--discovery-endpoints", place]
+        member.arguments[-2:] = ["--discovery-token", "tok", "--discovery-endpoints", endpoint]
     with cluster:
         found = cluster.members[0].http("/v3/cluster/member/list", {})
         assert {row["name"] for row in found["members"]} == {"n1", "n2"}
 
 
-def _text(text: str) -> str:
+def _base64(text: str) -> str:
     return base64.b64encode(text.encode()).decode()
 
 
-def newcomers(folder: Path, size: int, url: str) -> Cluster:
+def discovery_cluster(directory: Path, size: int, url: str) -> Cluster:
     """Return an unstarted cluster whose members use ``--discovery`` instead of ``--initial-cluster``."""
-    cluster = Cluster(folder, size)
+    cluster = Cluster(directory, size)
     for member in cluster.members:
         known = member.arguments.index("--initial-cluster")
         member.arguments[known:] = ["--discovery", url]
@@ -56,7 +56,7 @@ def newcomers(folder: Path, size: int, url: str) -> Cluster:
 
 def test_extra_member_becomes_a_proxy_or_exits_when_the_cluster_is_full(service: str, tmp_path: Path) -> None:
     put(f"{service}/three/_config/size", str(SIZE))
-    cluster = newcomers(tmp_path, SIZE + 2, f"{service}/three")
+    cluster = discovery_cluster(tmp_path, SIZE + 2, f"{service}/three")
     *first, proxy, late = cluster.members
     late.arguments += ["--discovery-fallback", "exit"]
     try:
@@ -77,17 +77,17 @@ def test_extra_member_becomes_a_proxy_or_exits_when_the_cluster_is_full(service:
         first[0].start()  # a member with a WAL skips discovery
         cluster.wait_healthy(first)
     finally:
-        cluster.end()
+        cluster.kill_all()
 
 
 @pytest.mark.parametrize(
     ("url", "reason"), [("", "100: Key not found (/discovery"), ("host/token", "need http://HOST")]
 )
 def test_invalid_discovery_url_fails_startup(service: str, tmp_path: Path, url: str, reason: str) -> None:
-    cluster = newcomers(tmp_path, 1, url or f"{service}/none")
+    cluster = discovery_cluster(tmp_path, 1, url or f"{service}/none")
     cluster.members[0].start()
     try:
         wait_until("the member exits", lambda: not cluster.members[0].running())
         assert reason in cluster.members[0].log
     finally:
-        cluster.end()
+        cluster.kill_all()

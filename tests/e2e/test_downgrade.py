@@ -7,20 +7,20 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
-from .processes import PATIENCE, Cluster, Member, wait_until
+from .processes import TIMEOUT, Cluster, Member, wait_until
 
 
-def ask(member: Member, body: str) -> str:
+def downgrade(member: Member, body: str) -> str:
     """Send a downgrade request to the gateway; return the response body, even for an error."""
     request = urllib.request.Request(f"http://{member.endpoint}/v3/maintenance/downgrade", data=body.encode())
     try:
-        with urllib.request.urlopen(request, timeout=PATIENCE) as response:
+        with urllib.request.urlopen(request, timeout=TIMEOUT) as response:
             return str(response.read().decode())
     except urllib.error.HTTPError as error:
         return error.read().decode()
 
 
-def report(member: Member, version: str) -> None:
+def restart_as(member: Member, version: str) -> None:
     """Restart the member with another ``--reported-version``."""
     if member.running():
         assert member.stop(signal.SIGTERM) == 0
@@ -38,19 +38,19 @@ def test_cluster_downgrades_one_minor_version_and_upgrades_again(tmp_path: Path)
             return "" if found is None else str(found["etcdcluster"])
 
         wait_until("the version is decided", lambda: version() == "3.5.0")
-        assert '"version":"3.5.0"' in ask(first, '{"action":"VALIDATE","version":"3.4.0"}')
-        assert "invalid downgrade target version" in ask(first, '{"action":"ENABLE","version":"3.3.0"}')
-        assert '"version":"3.5.0"' in ask(first, '{"action":"ENABLE","version":"3.4.0"}')
-        assert "has a downgrade job in progress" in ask(first, '{"action":"ENABLE","version":"3.4.0"}')
+        assert '"version":"3.5.0"' in downgrade(first, '{"action":"VALIDATE","version":"3.4.0"}')
+        assert "invalid downgrade target version" in downgrade(first, '{"action":"ENABLE","version":"3.3.0"}')
+        assert '"version":"3.5.0"' in downgrade(first, '{"action":"ENABLE","version":"3.4.0"}')
+        assert "has a downgrade job in progress" in downgrade(first, '{"action":"ENABLE","version":"3.4.0"}')
         for member in cluster.members:
             assert version() == "3.5.0"
-            report(member, "3.4.35")
+            restart_as(member, "3.4.35")
             cluster.wait_healthy()
         wait_until("the cluster is downgraded", lambda: version() == "3.4.0")
         done = "the cluster has been downgraded"
         wait_until("the job is done", lambda: any(done in member.log for member in cluster.members))
         for member in cluster.members:
-            report(member, "3.5.9")
+            restart_as(member, "3.5.9")
             cluster.wait_healthy()
         wait_until("the cluster is upgraded again", lambda: version() == "3.5.0")
-        assert "no inflight downgrade job" in ask(first, '{"action":"CANCEL"}')
+        assert "no inflight downgrade job" in downgrade(first, '{"action":"CANCEL"}')

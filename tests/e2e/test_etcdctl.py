@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from .processes import PATIENCE, PATIENT, Cluster, environment, wait_until
+from .processes import CTL_TIMEOUT_ENV, TIMEOUT, Cluster, environment, wait_until
 
 pytestmark = pytest.mark.needs("etcdctl")
 
@@ -66,20 +66,22 @@ def test_txn_selects_the_branch_by_its_comparison(cluster: Cluster, value: str, 
 class Watcher:
     """An ``etcdctl watch`` process that runs in the background."""
 
-    def __init__(self, cluster: Cluster, folder: Path, *words: str) -> None:
-        self.path = folder / "watch.out"
+    def __init__(self, cluster: Cluster, directory: Path, *args: str) -> None:
+        self.path = directory / "watch.out"
         with open(self.path, "wb") as out:
             self.process = subprocess.Popen(
-                ["etcdctl", "--endpoints", cluster.endpoints, "watch", *words],
-                stdout=out, stderr=subprocess.STDOUT, env=environment() | PATIENT | {"ETCDCTL_API": "3"},
-            )  # fmt: skip
+                ["etcdctl", "--endpoints", cluster.endpoints, "watch", *args],
+                stdout=out,
+                stderr=subprocess.STDOUT,
+                env=environment() | CTL_TIMEOUT_ENV | {"ETCDCTL_API": "3"},
+            )
 
     def seen(self) -> list[str]:
         return self.path.read_text().split()
 
-    def end(self) -> None:
+    def stop(self) -> None:
         self.process.terminate()  # SIGINT may be ignored, depending on how pytest was started
-        self.process.wait(PATIENCE)
+        self.process.wait(TIMEOUT)
 
 
 def test_watch_from_an_old_revision_replays_history(cluster: Cluster, tmp_path: Path) -> None:
@@ -93,15 +95,15 @@ def test_watch_from_an_old_revision_replays_history(cluster: Cluster, tmp_path: 
         cluster.etcdctl("put", "w/old", "3")
         wait_until("the new event", lambda: watcher.seen()[-3:] == ["PUT", "w/old", "3"])
     finally:
-        watcher.end()
+        watcher.stop()
 
 
 def test_lease_expiry_deletes_attached_keys(cluster: Cluster) -> None:
 
     def leased() -> str:
         lease = cluster.etcdctl("lease", "grant", "2").split()[1]
-        said = cluster.etcdctl("put", f"--lease={lease}", "leased", "x", check=False)
-        return lease if said == "OK\n" else ""  # the 2 s lease may expire before etcdctl runs
+        output = cluster.etcdctl("put", f"--lease={lease}", "leased", "x", check=False)
+        return lease if output == "OK\n" else ""  # the 2 s lease may expire before etcdctl runs
 
     lease = wait_until("a put succeeds before its lease expires", leased)
     wait_until("the key is gone", lambda: cluster.etcdctl("get", "leased") == "")
@@ -122,8 +124,8 @@ def test_read_of_a_compacted_revision_is_rejected(cluster: Cluster) -> None:
     first = json.loads(cluster.etcdctl("put", "c", "1", "-w", "json"))["header"]["revision"]
     now = json.loads(cluster.etcdctl("put", "c", "2", "-w", "json"))["header"]["revision"]
     assert cluster.etcdctl("compact", str(now)) == f"compacted revision {now}\n"
-    refused = cluster.etcdctl("get", "c", f"--rev={first}", check=False)
-    assert "etcdserver: mvcc: required revision has been compacted" in refused
+    error = cluster.etcdctl("get", "c", f"--rev={first}", check=False)
+    assert "etcdserver: mvcc: required revision has been compacted" in error
 
 
 @pytest.mark.parametrize("form", ["simple", "json", "fields", "table"])
@@ -155,24 +157,24 @@ def test_binary_and_large_values_round_trip_up_to_the_size_limit(cluster: Cluste
     large = "x" * 1_500_000
     cluster.etcdctl("put", "large", stdin=large)
     assert len(cluster.etcdctl("get", "large", "--print-value-only")) == len(large) + 1
-    refused = cluster.etcdctl("put", "huge", stdin="x" * 1_600_000, check=False)
-    assert "etcdserver: request is too large" in refused
+    error = cluster.etcdctl("put", "huge", stdin="x" * 1_600_000, check=False)
+    assert "etcdserver: request is too large" in error
 
 
 def test_lock_provides_mutual_exclusion(cluster: Cluster) -> None:
-    script = cluster.folder / "count"
+    script = cluster.directory / "count"
     script.write_text(
         "#!/bin/sh\nset -e\n"
         "found=$(etcdctl get counted --print-value-only)\netcdctl put counted $((found+1))\n"
     )
     script.chmod(0o700)
     cluster.etcdctl("put", "counted", "0")
-    shared = environment() | PATIENT | {"ETCDCTL_API": "3", "ETCDCTL_ENDPOINTS": cluster.endpoints}
+    shared = environment() | CTL_TIMEOUT_ENV | {"ETCDCTL_API": "3", "ETCDCTL_ENDPOINTS": cluster.endpoints}
     holders = [
         subprocess.Popen(["etcdctl", "lock", "counter", str(script)], stdout=subprocess.DEVNULL, env=shared)
         for _ in range(4)
     ]
-    assert [holder.wait(PATIENCE) for holder in holders] == [0, 0, 0, 0]
+    assert [holder.wait(TIMEOUT) for holder in holders] == [0, 0, 0, 0]
     assert cluster.etcdctl("get", "counted", "--print-value-only") == "4\n"
 
 
@@ -195,4 +197,4 @@ def test_watch_survives_the_crash_of_its_member(tmp_path: Path) -> None:
             keys = watcher.seen()[1::3]
             assert list(dict.fromkeys(keys)) == expected
         finally:
-            watcher.end()
+            watcher.stop()

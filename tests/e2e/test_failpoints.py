@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from .processes import HOST, PATIENCE, Cluster, die_at, free_ports, wait_until
+from .processes import HOST, TIMEOUT, Cluster, crash_at_failpoint, free_ports, wait_until
 
 pytestmark = pytest.mark.needs("etcdctl")
 
@@ -21,10 +21,10 @@ def test_crash_at_a_failpoint_loses_no_acknowledged_write(
     with Cluster(tmp_path) as cluster:
         member = cluster.members[0]
         done = [key for key in range(5) if cluster.etcdctl("put", f"k{key}", "v") == "OK\n"]
-        die_at(port, name)
+        crash_at_failpoint(port, name)
         member.http("/v3/kv/put", {"key": "bGFzdA==", "value": "dg=="})  # may or may not get a response
         assert member.process is not None
-        assert member.process.wait(PATIENCE) == 2
+        assert member.process.wait(TIMEOUT) == 2
         assert f"panic: failpoint panic: {name}" in member.log
         member.start()
         wait_until("the member is healthy again", member.healthy)

@@ -19,11 +19,11 @@ from tercet.core.wire.http2.frames import PREFACE, settings_frame
 from tercet.core.wire.peer import MAGIC, HelloAck, Pong, encode
 from tercet.core.wire.services import METHODS
 from tercet.jepsen_like.fuzz.canaries import FLAGS, Canaries
-from tercet.jepsen_like.fuzz.messages import PREFIX, ask, change
+from tercet.jepsen_like.fuzz.messages import PREFIX, destructive_request, safe_request
 from tercet.jepsen_like.fuzz.peer import PeerTarget
-from tercet.jepsen_like.fuzz.run import Endpoint, Tally, legible
+from tercet.jepsen_like.fuzz.run import Endpoint, Tally, is_well_formed
 from tercet.jepsen_like.fuzz.run import fuzz as fuzz_members
-from tercet.jepsen_like.fuzz.seed_corpus import PLAIN, FuzzIdentity, every, every_json
+from tercet.jepsen_like.fuzz.seed_corpus import ANONYMOUS, FuzzIdentity, corpus_json_request, corpus_request
 from tercet.jepsen_like.fuzz.streams import stream_of
 from tercet.net.client.rpc import RpcClient
 from tercet.net.server.gateway.gateway import ROUTES
@@ -36,9 +36,9 @@ TARGETS = tuple(
 )
 
 
-def fuzz(*words: str) -> subprocess.CompletedProcess[str]:
+def fuzz(*args: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-m", "tercet", "fuzz", *words],
+        [sys.executable, "-m", "tercet", "fuzz", *args],
         capture_output=True, text=True, timeout=300, env=environment(),
     )  # fmt: skip
 
@@ -97,7 +97,7 @@ def test_all_streams_target_the_client_port_without_peer_targets() -> None:
 def test_fuzzer_requests_stay_within_its_key_prefix() -> None:
     rng = random.Random(3)
     for number in range(2000):
-        path, message = (ask if number % 2 else change)(rng)
+        path, message = (safe_request if number % 2 else destructive_request)(rng)
         name = path.rpartition("/")[2]
         if name in ("Put", "Range", "DeleteRange"):
             assert message.startswith(b"\x0a")
@@ -119,7 +119,7 @@ def test_fuzzer_requests_stay_within_its_key_prefix() -> None:
 def test_response_is_well_formed_only_in_the_protocol_of_the_request(
     port: str, sent: bytes, received: bytes, wanted: bool
 ) -> None:
-    assert legible(port, sent, received) is wanted
+    assert is_well_formed(port, sent, received) is wanted
 
 
 def test_fuzzing_with_auth_enabled_leaks_and_modifies_nothing() -> None:
@@ -138,12 +138,12 @@ def test_fuzzer_detects_leaks_and_modifications_given_a_root_token(tmp_path: Pat
     Streams run serially, because one eventually disables authentication and later ones reveal less.
     """
 
-    class Open(Canaries):
+    class RootCanaries(Canaries):
         async def fill(self, open_client: Callable[..., RpcClient]) -> None:
             await super().fill(open_client)
             async with open_client(login=self.login) as client:
                 await client.log_in()
-                self.guise = FuzzIdentity(aim=self.aim, tokens=(client.metadata[0][1],))
+                self.identity = FuzzIdentity(aim=self.aim, tokens=(client.metadata[0][1],))
 
     tally = Tally()
     with Cluster(tmp_path, 1, flags=FLAGS) as cluster:
@@ -152,7 +152,7 @@ def test_fuzzer_detects_leaks_and_modifications_given_a_root_token(tmp_path: Pat
         trio.run(
             partial(
                 fuzz_members, endpoints, seed=8, numbers=range(150), jobs=1, tally=tally,
-                progress=lambda done: None, alive=lambda: "", vault=Open("0123456789abcdef01234567"),
+                progress=lambda done: None, alive=lambda: "", vault=RootCanaries("0123456789abcdef01234567"),
             )
         )  # fmt: skip
     assert any(": leaked " in finding for finding in tally.findings)
@@ -171,7 +171,7 @@ def test_canary_is_detected_in_raw_bytes_and_base64(shift: int) -> None:
 
 def test_fuzzer_covers_every_grpc_method_and_gateway_route() -> None:
     vault, rng = Canaries("0" * 24), random.Random(1)
-    assert {every(rng, vault.aim)[0] for _ in range(2000)} == set(METHODS)
-    assert {every_json(rng, vault.aim)[0] for _ in range(2000)} == set(ROUTES)
-    left_out = set(METHODS) - {every(rng, PLAIN.aim)[0] for _ in range(2000)}
+    assert {corpus_request(rng, vault.aim)[0] for _ in range(2000)} == set(METHODS)
+    assert {corpus_json_request(rng, vault.aim)[0] for _ in range(2000)} == set(ROUTES)
+    left_out = set(METHODS) - {corpus_request(rng, ANONYMOUS.aim)[0] for _ in range(2000)}
     assert left_out == {"/etcdserverpb.Cluster/MemberAdd"}

@@ -15,40 +15,40 @@ from pathlib import Path
 import pytest
 
 from ..net.tls.certificates import Authority
-from .processes import HOST, PATIENCE, PATIENT_FLAGS, Cluster, environment, free_ports, wait_until
+from .processes import CTL_TIMEOUT_FLAGS, HOST, TIMEOUT, Cluster, environment, free_ports, wait_until
 
 pytestmark = pytest.mark.needs("etcd", "etcdctl")
 
 
-def start(words: Sequence[str], log: Path) -> subprocess.Popen[bytes]:
+def start(args: Sequence[str], log: Path) -> subprocess.Popen[bytes]:
     with log.open("wb") as file:
         return subprocess.Popen(
-            [sys.executable, "-m", "tercet", "grpc-proxy", "start", *words],
+            [sys.executable, "-m", "tercet", "grpc-proxy", "start", *args],
             stdin=subprocess.DEVNULL, stdout=file, stderr=file, env=environment(),
         )  # fmt: skip
 
 
 @contextmanager
-def proxy(cluster: Cluster, *words: str) -> Iterator[str]:
+def proxy(cluster: Cluster, *args: str) -> Iterator[str]:
     """Run a proxy in front of the cluster and yield its address."""
     address = f"{HOST}:{free_ports(1)[0]}"
-    log = cluster.folder / f"proxy-{address.rpartition(':')[2]}.log"
-    own = ["--listen-addr", address, "--advertise-client-url", address]
-    process = start(["--endpoints", cluster.endpoints, *own, *words], log)
+    log = cluster.directory / f"proxy-{address.rpartition(':')[2]}.log"
+    address_flags = ["--listen-addr", address, "--advertise-client-url", address]
+    process = start(["--endpoints", cluster.endpoints, *address_flags, *args], log)
     try:
         wait_until("the proxy has started", lambda: "started gRPC proxy" in log.read_text())
         yield address
         process.send_signal(signal.SIGTERM)
-        assert process.wait(PATIENCE) == 0
+        assert process.wait(TIMEOUT) == 0
     finally:
         process.kill()
         process.wait()
 
 
-def etcdctl(address: str, *words: str, stdin: str = "") -> str:
+def etcdctl(address: str, *args: str, stdin: str = "") -> str:
     done = subprocess.run(
-        ["etcdctl", *PATIENT_FLAGS, "--endpoints", address, *words],
-        input=stdin, capture_output=True, text=True, timeout=PATIENCE,
+        ["etcdctl", *CTL_TIMEOUT_FLAGS, "--endpoints", address, *args],
+        input=stdin, capture_output=True, text=True, timeout=TIMEOUT,
         env=environment() | {"ETCDCTL_API": "3"},
     )  # fmt: skip
     return done.stdout + done.stderr
@@ -57,7 +57,7 @@ def etcdctl(address: str, *words: str, stdin: str = "") -> str:
 def test_proxy_forwards_every_call_type_and_survives_a_member_failure(tmp_path: Path) -> None:
     with Cluster(tmp_path, 3) as cluster, proxy(cluster) as address:
         watch = subprocess.Popen(
-            ["etcdctl", *PATIENT_FLAGS, "--endpoints", address, "watch", "--prefix", "k"],
+            ["etcdctl", *CTL_TIMEOUT_FLAGS, "--endpoints", address, "watch", "--prefix", "k"],
             stdout=subprocess.PIPE, text=True, env=environment() | {"ETCDCTL_API": "3"},
         )  # fmt: skip
         try:
@@ -66,7 +66,7 @@ def test_proxy_forwards_every_call_type_and_survives_a_member_failure(tmp_path: 
             metrics = f"http://{address}/metrics"
 
             def watching() -> bool:
-                with urllib.request.urlopen(metrics, timeout=PATIENCE) as page:
+                with urllib.request.urlopen(metrics, timeout=TIMEOUT) as page:
                     text = page.read().decode()
                 return 'grpc_server_msg_sent_total{grpc_method="Watch",grpc_service="etcdserverpb.Watch"' \
                     ',grpc_type="bidi_stream"} 1.0' in text  # fmt: skip
@@ -93,8 +93,8 @@ def test_proxy_forwards_every_call_type_and_survives_a_member_failure(tmp_path: 
 
 def test_namespace_isolates_keys_and_proxy_lists_only_itself(tmp_path: Path) -> None:
     metrics = f"http://{HOST}:{free_ports(1)[0]}"
-    words = ("--namespace", "team/", "--metrics-addr", metrics, "--max-send-bytes", "5000")
-    with Cluster(tmp_path) as cluster, proxy(cluster, *words) as address:
+    args = ("--namespace", "team/", "--metrics-addr", metrics, "--max-send-bytes", "5000")
+    with Cluster(tmp_path) as cluster, proxy(cluster, *args) as address:
         cluster.etcdctl("put", "outside", "x")
         assert etcdctl(address, "put", "inside", "y") == "OK\n"
         assert etcdctl(address, "get", "", "--from-key", "--keys-only").split() == ["inside"]
@@ -104,14 +104,14 @@ def test_namespace_isolates_keys_and_proxy_lists_only_itself(tmp_path: Path) -> 
         listed = json.loads(etcdctl(address, "member", "list", "-w", "json"))["members"]
         assert [member["clientURLs"] for member in listed] == [[address]]
         assert "larger than max" in etcdctl(address, "put", "k", "x" * 6000)
-        with urllib.request.urlopen(f"{metrics}/health", timeout=PATIENCE) as page:
+        with urllib.request.urlopen(f"{metrics}/health", timeout=TIMEOUT) as page:
             assert page.read() == b'{"health":"true"}'
 
 
 def test_proxies_with_one_resolver_prefix_list_each_other_while_alive(tmp_path: Path) -> None:
     """One of the two proxies is etcd's."""
-    words = ("--resolver-prefix", "proxies", "--resolver-ttl", "1")
-    with Cluster(tmp_path) as cluster, proxy(cluster, *words) as address:
+    args = ("--resolver-prefix", "proxies", "--resolver-ttl", "1")
+    with Cluster(tmp_path) as cluster, proxy(cluster, *args) as address:
         other = f"{HOST}:{free_ports(1)[0]}"
 
         def listed(at: str) -> list[str]:
@@ -119,7 +119,7 @@ def test_proxies_with_one_resolver_prefix_list_each_other_while_alive(tmp_path: 
             return sorted(member["clientURLs"][0] for member in found)
 
         flags = ["--endpoints", cluster.endpoints, "--listen-addr", other, "--advertise-client-url", other]
-        process = subprocess.Popen(["etcd", "grpc-proxy", "start", *flags, *words], stderr=subprocess.DEVNULL)
+        process = subprocess.Popen(["etcd", "grpc-proxy", "start", *flags, *args], stderr=subprocess.DEVNULL)
         try:
             both = sorted((address, other))
             wait_until("Tercet's proxy lists both", lambda: listed(address) == both)
@@ -132,8 +132,8 @@ def test_proxies_with_one_resolver_prefix_list_each_other_while_alive(tmp_path: 
 
 def test_proxy_forwards_auth_tokens(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster, proxy(cluster) as address:
-        for words in (("user", "add", "root:r"), ("auth", "enable")):
-            etcdctl(address, *words)
+        for args in (("user", "add", "root:r"), ("auth", "enable")):
+            etcdctl(address, *args)
         assert "user name is empty" in etcdctl(address, "get", "k")
         assert etcdctl(address, "put", "k", "v", "--user=root:r") == "OK\n"
         assert "authentication failed" in etcdctl(address, "put", "k", "v", "--user=root:wrong")
@@ -149,7 +149,7 @@ def test_proxy_forwards_auth_tokens(tmp_path: Path) -> None:
 ])  # fmt: skip
 def test_invalid_flags_exit_with_an_error(tmp_path: Path, words: tuple[str, ...], said: str) -> None:
     log = tmp_path / "log"
-    assert start([*words, "--listen-addr", f"{HOST}:0"], log).wait(PATIENCE) == 1
+    assert start([*words, "--listen-addr", f"{HOST}:0"], log).wait(TIMEOUT) == 1
     assert said in log.read_text()
 
 
@@ -157,8 +157,8 @@ def test_proxy_client_certificate_must_have_no_common_name(tmp_path: Path) -> No
     """Otherwise the cluster would authenticate every client of the proxy as that user."""
     pair = Authority(tmp_path).sign("somebody")
     log = tmp_path / "log"
-    words = ["--cert", pair.cert_file, "--key", pair.key_file, "--listen-addr", f"{HOST}:0"]
-    assert start(words, log).wait(PATIENCE) == 1
+    args = ["--cert", pair.cert_file, "--key", pair.key_file, "--listen-addr", f"{HOST}:0"]
+    assert start(args, log).wait(TIMEOUT) == 1
     assert "cert has non empty Common Name (somebody)" in log.read_text()
 
 
@@ -169,9 +169,9 @@ def test_proxy_supports_tls_to_clients_and_members(tmp_path: Path) -> None:
     context.load_cert_chain(nameless.cert_file, nameless.key_file)
     flags = ("--cert-file", server.cert_file, "--key-file", server.key_file,
              "--client-cert-auth", "--trusted-ca-file", authority.file)  # fmt: skip
-    words = ("--cert", nameless.cert_file, "--key", nameless.key_file, "--cacert", authority.file,
+    args = ("--cert", nameless.cert_file, "--key", nameless.key_file, "--cacert", authority.file,
              "--cert-file", server.cert_file, "--key-file", server.key_file)  # fmt: skip
-    with Cluster(tmp_path / "c", flags=flags, tls=context) as cluster, proxy(cluster, *words) as address:
+    with Cluster(tmp_path / "c", flags=flags, tls=context) as cluster, proxy(cluster, *args) as address:
         tls = ("--cacert", authority.file)
         assert etcdctl(f"https://{address}", *tls, "put", "k", "v") == "OK\n"
         assert etcdctl(f"https://{address}", *tls, "get", "k", "--print-value-only") == "v\n"

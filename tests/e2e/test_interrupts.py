@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from .processes import PATIENCE, environment
+from .processes import TIMEOUT, environment
 
 CAMPAIGN = ("campaign", "run", "--seeds", "1..100000", "--seconds", "0.2", "--nodes", "1", "--json")
 RUNS = ("sim", "run", "--seeds", "1..100000", "--seconds", "0.2", "--nodes", "1")
@@ -34,15 +34,15 @@ def busy(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[subprocess.
 
 def test_sigint_exits_without_a_traceback(busy: subprocess.Popen[str]) -> None:
     os.killpg(busy.pid, signal.SIGINT)  # signal the whole process group, as a terminal does
-    _, said = busy.communicate(timeout=PATIENCE)
+    _, stderr = busy.communicate(timeout=TIMEOUT)
     assert busy.returncode == 130
-    assert "interrupted" in said
-    assert "Traceback" not in said
+    assert "interrupted" in stderr
+    assert "Traceback" not in stderr
 
 
 def test_closed_pipe_exits_without_a_traceback(busy: subprocess.Popen[str]) -> None:
     assert busy.stdout is not None and busy.stderr is not None
     busy.stdout.close()
-    said = busy.stderr.read()
-    busy.wait(PATIENCE)
-    assert "Traceback" not in said and "Exception ignored" not in said
+    stderr = busy.stderr.read()
+    busy.wait(TIMEOUT)
+    assert "Traceback" not in stderr and "Exception ignored" not in stderr

@@ -12,27 +12,27 @@ import trio
 
 from tercet.core.rpc_errors import RpcError
 from tercet.jepsen_like.real import Report, catch_up, grow, move_leaders, replace
-from tercet.jepsen_like.real.commands import told
+from tercet.jepsen_like.real.commands import format_report
 from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.config import MemberConfig
 from tercet.net.real.world import real_world
 
-from .processes import HOST, PATIENCE, Cluster, Member, free_ports, wait_until
+from .processes import HOST, TIMEOUT, Cluster, Member, free_ports, wait_until
 
-LOOSE = "--strict-reconfig-check=false"
+NO_STRICT_RECONFIG = "--strict-reconfig-check=false"
 TOO_MANY = "etcdserver: too many requests"
 LARGE = 1_400_000  # value size in bytes
 
 
-def play(scene: Any, folder: Path, **options: Any) -> Report:
+def run_scenario(scenario: Any, directory: Path, **options: Any) -> Report:
     async def main() -> Report:
-        report: Report = await scene(folder, **options)
+        report: Report = await scenario(directory, **options)
         return report
 
     report = trio.run(main)
     assert report.verdict == "valid", report.reason
     assert report.operations > 100
-    assert "no acknowledged write was lost" in told(report)
+    assert "no acknowledged write was lost" in format_report(report)
     return report
 
 
@@ -41,29 +41,29 @@ def etcdctl(cluster: Cluster, *arguments: str) -> str:
     return cluster.etcdctl("--endpoints", endpoints, *arguments)
 
 
-def newcomer(cluster: Cluster, name: str) -> Member:
+def new_member(cluster: Cluster, name: str) -> Member:
     """Return an unstarted member that is configured to join the cluster."""
     client, peer = free_ports(2)
     urls = f"http://{HOST}:{client}", f"http://{HOST}:{peer}"
     arguments = [
-        "--name", name, "--data-dir", str(cluster.folder / name), "--initial-cluster-state", "existing",
-        LOOSE,
+        "--name", name, "--data-dir", str(cluster.directory / name), "--initial-cluster-state", "existing",
+        NO_STRICT_RECONFIG,
         "--listen-client-urls", urls[0], "--advertise-client-urls", urls[0],
         "--listen-peer-urls", urls[1], "--initial-advertise-peer-urls", urls[1],
     ]  # fmt: skip
-    return Member(name, client, peer, cluster.folder, arguments)
+    return Member(name, client, peer, cluster.directory, arguments)
 
 
 def join(cluster: Cluster, member: Member, *flags: str) -> str:
     """Add a member with etcdctl, start it with the printed settings, and return its ID."""
-    said = etcdctl(
+    output = etcdctl(
         cluster, "member", "add", member.name, f"--peer-urls=http://{HOST}:{member.peer_port}", *flags
     )
-    told = dict(line.split("=", 1) for line in said.splitlines() if line.startswith("ETCD_"))
-    member.arguments += ["--initial-cluster", told["ETCD_INITIAL_CLUSTER"].strip('"')]
+    settings = dict(line.split("=", 1) for line in output.splitlines() if line.startswith("ETCD_"))
+    member.arguments += ["--initial-cluster", settings["ETCD_INITIAL_CLUSTER"].strip('"')]
     cluster.members.append(member)
     member.start()
-    return said.split()[1]
+    return output.split()[1]
 
 
 def listed(cluster: Cluster) -> dict[str, dict[str, Any]]:
@@ -73,24 +73,24 @@ def listed(cluster: Cluster) -> dict[str, dict[str, Any]]:
 
 @pytest.mark.needs("etcdctl")
 def test_cluster_grows_to_three_under_load_with_strict_reconfig_check(tmp_path: Path) -> None:
-    assert play(grow, tmp_path, largest=3).numbers["members"] == 3
+    assert run_scenario(grow, tmp_path, largest=3).numbers["members"] == 3
 
 
 def test_no_write_is_lost_with_a_leader_transfer_every_500_ms(tmp_path: Path) -> None:
-    report = play(move_leaders, tmp_path, wanted=7, every=0.5)
+    report = run_scenario(move_leaders, tmp_path, wanted=7, every=0.5)
     assert report.numbers["moves"] == 7
 
 
 @pytest.mark.needs("etcdctl")
 def test_learners_replace_a_follower_and_a_leader_that_lost_their_disks(tmp_path: Path) -> None:
-    report = play(replace, tmp_path)
+    report = run_scenario(replace, tmp_path)
     numbers = report.numbers
     assert 0 < numbers["follower_unavailable_ms"] <= report.longest_unavailable_ms
     assert 0 < numbers["leader_unavailable_ms"] <= report.longest_unavailable_ms < 10_000
 
 
 def test_follower_catches_up_after_an_interrupted_snapshot_transfer(tmp_path: Path) -> None:
-    numbers = play(catch_up, tmp_path, megabytes=10).numbers
+    numbers = run_scenario(catch_up, tmp_path, megabytes=10).numbers
     assert numbers["cuts"] == 1
     assert numbers["interruptions"] >= 1  # a newer snapshot may arrive during the installation
     # Under load the follower may need another snapshot, but no transfer restarts from the beginning.
@@ -99,68 +99,68 @@ def test_follower_catches_up_after_an_interrupted_snapshot_transfer(tmp_path: Pa
 
 @pytest.mark.needs("etcdctl")
 def test_learner_is_promoted_and_a_dead_member_is_replaced(tmp_path: Path) -> None:
-    with Cluster(tmp_path, 3, flags=[LOOSE]) as cluster:
+    with Cluster(tmp_path, 3, flags=[NO_STRICT_RECONFIG]) as cluster:
         etcdctl(cluster, "put", "k", "v")
-        learner = newcomer(cluster, "n4")
+        learner = new_member(cluster, "n4")
         learner_id = join(cluster, learner, "--learner")
         wait_until("the learner has the key", lambda: key_of(learner))
         wait_until("the learner has published its name", lambda: "n4" in listed(cluster))
         assert listed(cluster)["n4"]["isLearner"]
-        assert "promoted" in wait_until("the learner is promoted", lambda: promoted(cluster, learner_id))
+        assert "promoted" in wait_until("the learner is promoted", lambda: try_promote(cluster, learner_id))
         cluster.wait_healthy([learner])
 
         dead = cluster.members[0]
         dead_id = f"{listed(cluster)['n1']['ID']:x}"
         dead.stop(signal.SIGKILL)
         etcdctl(cluster, "member", "remove", dead_id)
-        replacement = newcomer(cluster, "n5")
+        replacement = new_member(cluster, "n5")
         join(cluster, replacement)
         cluster.wait_healthy([replacement])
         assert key_of(replacement)
         wait_until("four members are listed", lambda: sorted(listed(cluster)) == ["n2", "n3", "n4", "n5"])
 
         dead.start()  # it does not yet know that it was removed
-        assert dead.process is not None and dead.process.wait(PATIENCE) == 0
+        assert dead.process is not None and dead.process.wait(TIMEOUT) == 0
         assert "the member has been permanently removed from the cluster" in dead.log
 
 
 @pytest.mark.needs("etcdctl")
 def test_leader_without_quorum_rejects_writes_over_the_uncommitted_limit(tmp_path: Path) -> None:
     """The leader stays in its role for 45 s after the other member stops."""
-    with Cluster(tmp_path, 1, flags=[LOOSE, "--election-timeout=45000"]) as cluster:
-        leader, other = cluster.members[0], newcomer(cluster, "n2")
+    with Cluster(tmp_path, 1, flags=[NO_STRICT_RECONFIG, "--election-timeout=45000"]) as cluster:
+        leader, other = cluster.members[0], new_member(cluster, "n2")
         join(cluster, other)
         cluster.wait_healthy()
         assert other.process is not None
         other.process.send_signal(signal.SIGSTOP)
         limit = MemberConfig().max_uncommitted_bytes
-        answers: list[str] = []
-        told = ""
+        errors: list[str] = []
+        output = ""
 
         async def put(client: RpcClient, number: int) -> None:
             try:
                 await client.put(b"%d" % number, bytes(LARGE))
-                answers.append("")
+                errors.append("")
             except RpcError as error:
-                answers.append(error.message)
+                errors.append(error.message)
 
         async def main() -> None:
-            nonlocal told
+            nonlocal output
             world, urls = real_world("filler", write_log=lambda line: None), (f"http://{leader.endpoint}",)
             async with open_client(world, urls, request_timeout=60) as client, trio.open_nursery() as nursery:
                 for number in range(limit // LARGE + 5):
                     nursery.start_soon(put, client, number)
-                while len(answers) < 5:  # noqa: ASYNC110 - 5 rejections; the rest wait for a quorum
+                while len(errors) < 5:  # noqa: ASYNC110 - 5 rejections; the rest wait for a quorum
                     await trio.sleep(0.05)
                 where = ("--endpoints", leader.endpoint)
-                told = cluster.etcdctl(*where, "put", "big", check=False, stdin="x" * LARGE)
+                output = cluster.etcdctl(*where, "put", "big", check=False, stdin="x" * LARGE)
                 assert other.process is not None
                 other.process.send_signal(signal.SIGCONT)
 
         trio.run(main)
-        assert told.strip().endswith(f"Error: {TOO_MANY}"), told
-        assert set(answers) == {"", TOO_MANY}
-        assert limit - LARGE < answers.count("") * LARGE <= limit
+        assert output.strip().endswith(f"Error: {TOO_MANY}"), output
+        assert set(errors) == {"", TOO_MANY}
+        assert limit - LARGE < errors.count("") * LARGE <= limit
         cluster.wait_healthy()
         etcdctl(cluster, "put", "small", "v")
 
@@ -170,12 +170,12 @@ def key_of(member: Member) -> Any:
     return found and found.get("kvs")
 
 
-def promoted(cluster: Cluster, member_id: str) -> str:
+def try_promote(cluster: Cluster, member_id: str) -> str:
     try:
         return etcdctl(cluster, "member", "promote", member_id)
-    except AssertionError as problem:
+    except AssertionError as error:
         # etcdctl may send the request to the learner, which serves only reads.
-        assert "in sync with leader" in str(problem) or "not supported for learner" in str(problem)
+        assert "in sync with leader" in str(error) or "not supported for learner" in str(error)
         return ""
 
 
@@ -185,15 +185,15 @@ def test_leader_transfers_leadership_before_shutdown(tmp_path: Path) -> None:
         others = [member for member in cluster.members if member is not leader]
         term = int(leader.status()["raftTerm"])
         assert leader.stop() == 0
-        wait_until("another member leads", lambda: any(heir_of(term, member) for member in others))
+        wait_until("another member leads", lambda: any(won_by_transfer(term, member) for member in others))
 
 
-def heir_of(term: int, member: Member) -> bool:
+def won_by_transfer(term: int, member: Member) -> bool:
     """Return whether a member won the next term by transfer. After a timeout it would run PreVote first."""
     lines = [json.loads(line) for line in member.log.splitlines()]
-    said = [(line["role"], line["term"]) for line in lines if line["msg"] == "raft state changed"]
-    if ("leader", term + 1) not in said:
+    states = [(line["role"], line["term"]) for line in lines if line["msg"] == "raft state changed"]
+    if ("leader", term + 1) not in states:
         return False
-    candidate = said.index(("candidate", term + 1))
-    assert said[candidate - 1][0] == "follower", said
+    candidate = states.index(("candidate", term + 1))
+    assert states[candidate - 1][0] == "follower", states
     return True

@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from .processes import PATIENCE, Cluster, wait_until
+from .processes import TIMEOUT, Cluster, wait_until
 
 pytestmark = pytest.mark.needs("etcd", "etcdctl")
 OPERATIONS = Path(__file__).parent.parent.parent / "docs" / "operations.md"
 
 
-def scrape(folder: Path, program: str, size: int) -> str:
+def scrape(directory: Path, program: str, size: int) -> str:
     """Run a mixed workload, stop one member if there are several, and return the first one's metrics."""
-    cluster = Cluster(folder, size, flags=("--snapshot-count", "50"))
+    cluster = Cluster(directory, size, flags=("--snapshot-count", "50"))
     if program == "etcd":
         for member in cluster.members:
             member.program = ["etcd"]
@@ -24,7 +24,7 @@ def scrape(folder: Path, program: str, size: int) -> str:
         first = cluster.members[0]
 
         def page() -> str:
-            with urllib.request.urlopen(f"http://{first.endpoint}/metrics", timeout=PATIENCE) as response:
+            with urllib.request.urlopen(f"http://{first.endpoint}/metrics", timeout=TIMEOUT) as response:
                 return str(response.read().decode())
 
         cluster.etcdctl("put", "a", "1")

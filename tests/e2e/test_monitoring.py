@@ -37,29 +37,31 @@ ALERTS = re.findall(r"- alert: (\w+)", (SHIPPED / "alerts.yml").read_text())
 class Prometheus:
     """A Prometheus server with the shipped configuration, except for addresses and intervals."""
 
-    def __init__(self, folder: Path, cluster: Cluster) -> None:
-        folder.mkdir()
+    def __init__(self, directory: Path, cluster: Cluster) -> None:
+        directory.mkdir()
         settings = (SHIPPED / "prometheus.yml").read_text()
         settings = settings.replace("scrape_interval: 15s", "scrape_interval: 1s")  # leaves time to respond
         settings = settings.replace("evaluation_interval: 15s", "evaluation_interval: 500ms")
         targets = json.dumps([member.endpoint for member in cluster.members])
         settings = re.sub(r"targets: \[\"127.*\]", f"targets: {targets}", settings, count=1)
-        (folder / "prometheus.yml").write_text(settings)
+        (directory / "prometheus.yml").write_text(settings)
         rules = re.sub(r"\n +for: \w+", "", (SHIPPED / "alerts.yml").read_text())
-        (folder / "alerts.yml").write_text(rules)
+        (directory / "alerts.yml").write_text(rules)
         self.address = f"http://{HOST}:{free_ports(1)[0]}"
-        with open(folder / "log", "wb") as log:
+        with open(directory / "log", "wb") as log:
             self.process = subprocess.Popen(
                 ["prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=data",
                  f"--web.listen-address={self.address[7:]}"],
-                cwd=folder, stdout=log, stderr=log,
+                cwd=directory, stdout=log, stderr=log,
             )  # fmt: skip
 
     def query(self, expression: str) -> list[Any]:
-        words = urllib.parse.urlencode({"query": expression})
+        query_string = urllib.parse.urlencode({"query": expression})
         try:
-            with urllib.request.urlopen(f"{self.address}/api/v1/query?{words}", timeout=30) as answer:
-                return list(json.load(answer)["data"]["result"])
+            with urllib.request.urlopen(
+                f"{self.address}/api/v1/query?{query_string}", timeout=30
+            ) as response:
+                return list(json.load(response)["data"]["result"])
         except OSError:
             return []
 
@@ -103,9 +105,9 @@ def prometheus(tmp_path_factory: pytest.TempPathFactory, cluster: Cluster) -> It
         found.process.wait()
 
 
-def lead(cluster: Cluster, place: int) -> None:
+def make_leader(cluster: Cluster, index: int) -> None:
     """Transfer leadership to a member. Retry, because a transfer to a lagging member aborts after 1 s."""
-    target = cluster.members[place]
+    target = cluster.members[index]
     body = {"targetID": target.status()["header"]["member_id"]}
 
     def leads() -> bool:
@@ -162,7 +164,7 @@ def test_each_alert_fires_on_its_fault(cluster: Cluster, prometheus: Prometheus,
             prometheus.wait_for(alert, cause)
             seen.append(alert)
 
-    lead(cluster, 0)
+    make_leader(cluster, 0)
     stuck.touch()
     # The number of writes needed depends on the last fast fsync.
     expect("TercetMemberBehind", cause=lambda: write_many(cluster, 3000))
@@ -170,7 +172,7 @@ def test_each_alert_fires_on_its_fault(cluster: Cluster, prometheus: Prometheus,
     expect("TercetSlowDisk")
 
     for turn in range(1, 6):
-        lead(cluster, turn % 3)
+        make_leader(cluster, turn % 3)
     expect("TercetLeaderMoves")
 
     first = cluster.members[0].process

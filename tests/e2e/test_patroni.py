@@ -20,22 +20,22 @@ from typing import Any
 import pytest
 
 from ..conftest import missing_program
-from .processes import HOST, PATIENCE, Cluster, environment, free_ports, wait_until
+from .processes import HOST, TIMEOUT, Cluster, environment, free_ports, wait_until
 
 PATRONI = Path(__file__).parent.parent.parent / ".tools" / "patroni" / "bin"
 POSTGRESQL = sorted(Path("/usr/lib/postgresql").glob("*/bin"))
-AS_NOBODY = ("unshare", "--user", "--map-user=1000", "--map-group=1000") if os.geteuid() == 0 else ()
+AS_NON_ROOT = ("unshare", "--user", "--map-user=1000", "--map-group=1000") if os.geteuid() == 0 else ()
 
 
 class PatroniNode:
     """One Patroni process with its PostgreSQL."""
 
-    def __init__(self, name: str, folder: Path, cluster: Cluster, mode: str) -> None:
+    def __init__(self, name: str, directory: Path, cluster: Cluster, mode: str) -> None:
         self.name = name
         self._cluster, self._mode = cluster, mode
         self.api_port, self.sql_port = free_ports(2)
-        self._log = folder / f"{name}.log"
-        self._config = folder / f"{name}.json"
+        self._log = directory / f"{name}.log"
+        self._config = directory / f"{name}.json"
         password = {"password": "secret"}
         self._config.write_text(json.dumps({
             "scope": "demo", "name": name,
@@ -47,13 +47,13 @@ class PatroniNode:
             },
             "postgresql": {
                 "listen": f"{HOST}:{self.sql_port}", "connect_address": f"{HOST}:{self.sql_port}",
-                "data_dir": str(folder / f"{name}-data"), "bin_dir": str(POSTGRESQL[-1]),
-                "pgpass": str(folder / f"{name}.pgpass"),
+                "data_dir": str(directory / f"{name}-data"), "bin_dir": str(POSTGRESQL[-1]),
+                "pgpass": str(directory / f"{name}.pgpass"),
                 "authentication": {
                     "superuser": {"username": "postgres", **password},
                     "replication": {"username": "replicator", **password},
                 },
-                "parameters": {"unix_socket_directories": str(folder), "fsync": "off"},
+                "parameters": {"unix_socket_directories": str(directory), "fsync": "off"},
                 "pg_hba": ["local all all trust", f"host all all {HOST}/32 trust",
                            f"host replication all {HOST}/32 trust"],
             },
@@ -67,7 +67,7 @@ class PatroniNode:
     def start(self) -> None:
         with open(self._log, "ab") as log:
             self.process = subprocess.Popen(
-                [*AS_NOBODY, str(PATRONI / "patroni"), str(self._config)], stdin=subprocess.DEVNULL,
+                [*AS_NON_ROOT, str(PATRONI / "patroni"), str(self._config)], stdin=subprocess.DEVNULL,
                 stdout=log, stderr=log, env=environment(), start_new_session=True,
             )  # fmt: skip
 
@@ -76,8 +76,8 @@ class PatroniNode:
         if self._mode == "etcd3":
             return self._cluster.etcdctl("get", "/service/demo/leader", "--print-value-only").strip()
         url = f"http://{self._cluster.leader().endpoint}/v2/keys/service/demo/leader"
-        with urllib.request.urlopen(url, timeout=PATIENCE) as answer:
-            return str(json.load(answer)["node"]["value"])
+        with urllib.request.urlopen(url, timeout=TIMEOUT) as response:
+            return str(json.load(response)["node"]["value"])
 
     def kill(self) -> None:
         """Kill -9 the Patroni process and the PostgreSQL that it started."""
@@ -87,7 +87,7 @@ class PatroniNode:
                     os.kill(pid, signal.SIGKILL)
                 except ProcessLookupError:
                     continue
-            self.process.wait(PATIENCE)
+            self.process.wait(TIMEOUT)
             self.process = None
 
     def _postmasters(self) -> list[int]:
@@ -97,10 +97,10 @@ class PatroniNode:
     def state(self) -> dict[str, Any]:
         """Return the state from Patroni's REST API, or an empty dict if it does not respond."""
         try:
-            with urllib.request.urlopen(f"http://{HOST}:{self.api_port}/patroni", timeout=3) as answer:
-                return dict(json.loads(answer.read()))
-        except urllib.error.HTTPError as refusal:
-            return dict(json.loads(refusal.read()))
+            with urllib.request.urlopen(f"http://{HOST}:{self.api_port}/patroni", timeout=3) as response:
+                return dict(json.loads(response.read()))
+        except urllib.error.HTTPError as error:
+            return dict(json.loads(error.read()))
         except (OSError, ValueError):
             return {}
 
@@ -116,7 +116,7 @@ class PatroniNode:
         psql = [str(POSTGRESQL[-1] / "psql"), "-h", HOST, "-p", str(self.sql_port), "-U", "postgres"]
         done = subprocess.run(
             [*psql, "-Atc", text, "postgres"],
-            capture_output=True, text=True, timeout=PATIENCE, env=environment(),
+            capture_output=True, text=True, timeout=TIMEOUT, env=environment(),
         )  # fmt: skip
         return done.stdout.strip() if done.returncode == 0 else f"error: {done.stderr}"
 

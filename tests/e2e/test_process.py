@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from .processes import HOST, PATIENCE, Cluster, environment, free_ports, wait_until
+from .processes import HOST, TIMEOUT, Cluster, environment, free_ports, wait_until
 
 READY = "ready to serve client requests"
 
@@ -46,7 +46,7 @@ def test_invalid_log_flags_fail_at_startup(flags: list[str], words: str) -> None
         capture_output=True,
         text=True,
         env=environment(),
-        timeout=PATIENCE,
+        timeout=TIMEOUT,
     )
     assert done.returncode == 1
     assert words in done.stderr
@@ -64,7 +64,7 @@ def test_readiness_is_logged_and_sent_to_systemd_only_with_a_quorum(
             first.start()
             wait_until("the first member listens", lambda: first.http("/version"))
             for path in ("/livez", "/metrics"):
-                with urllib.request.urlopen(f"http://{first.endpoint}{path}", timeout=PATIENCE) as response:
+                with urllib.request.urlopen(f"http://{first.endpoint}{path}", timeout=TIMEOUT) as response:
                     assert response.status == 200
             assert READY not in first.log
             with pytest.raises(BlockingIOError):
@@ -72,11 +72,11 @@ def test_readiness_is_logged_and_sent_to_systemd_only_with_a_quorum(
 
             monkeypatch.delenv("NOTIFY_SOCKET")
             second.start()
-            supervisor.settimeout(PATIENCE)
+            supervisor.settimeout(TIMEOUT)
             assert supervisor.recv(100) == b"READY=1"
             assert READY in first.log
         finally:
-            cluster.end()
+            cluster.kill_all()
 
 
 def test_http_and_metrics_can_use_separate_ports(tmp_path: Path) -> None:
@@ -91,11 +91,11 @@ def test_http_and_metrics_can_use_separate_ports(tmp_path: Path) -> None:
     grpc_port, member.client_port = member.client_port, http
     with cluster:
         assert member.http("/version")["etcdserver"] == "3.4.35"
-        answer = member.http("/v3/kv/put", {"key": "YQ==", "value": "YQ=="})
-        assert answer["header"]["revision"] == "2"
-        with urllib.request.urlopen(f"http://{HOST}:{metrics}/metrics", timeout=PATIENCE) as response:
+        result = member.http("/v3/kv/put", {"key": "YQ==", "value": "YQ=="})
+        assert result["header"]["revision"] == "2"
+        with urllib.request.urlopen(f"http://{HOST}:{metrics}/metrics", timeout=TIMEOUT) as response:
             assert b"etcd_server_has_leader 1" in response.read()
-        with socket.create_connection((HOST, grpc_port), timeout=PATIENCE) as plain:
+        with socket.create_connection((HOST, grpc_port), timeout=TIMEOUT) as plain:
             plain.sendall(b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n")
             assert plain.recv(1000) == b""
 
@@ -117,7 +117,7 @@ def test_log_level_can_be_raised_at_runtime(tmp_path: Path) -> None:
         request = urllib.request.Request(
             f"http://{member.endpoint}/config/local/log", data=b'{"Level":"ERROR"}', method="PUT"
         )
-        with urllib.request.urlopen(request, timeout=PATIENCE) as response:
+        with urllib.request.urlopen(request, timeout=TIMEOUT) as response:
             assert response.status == 204
         quiet = len(member.log)
         member.stop()

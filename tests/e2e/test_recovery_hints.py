@@ -11,7 +11,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from .processes import PATIENCE, PATIENT, Cluster, Member, environment, wait_until
+from .processes import CTL_TIMEOUT_ENV, TIMEOUT, Cluster, Member, environment, wait_until
 
 
 def flip(path: Path, text: bytes) -> None:
@@ -25,27 +25,27 @@ def log_of(member: Member) -> Path:
     return min((member.data_dir / "member" / "wal").glob("*.wal"))
 
 
-def refused(member: Member) -> str:
+def failed_start(member: Member) -> str:
     """Start a member that must fail, and return its error message."""
     before = len(member.log)
     member.start()
-    assert member.process is not None and member.process.wait(PATIENCE) == 1
+    assert member.process is not None and member.process.wait(TIMEOUT) == 1
     return "\n".join(line for line in member.log[before:].splitlines() if not line.startswith("{"))
 
 
-def follow(member: Member, message: str) -> str:
+def run_suggested_commands(member: Member, message: str) -> str:
     """Run the commands in a message. The last one starts the member; return the output of the others."""
     *steps, start = [shlex.split(line) for line in re.findall(r"^  (.*)$", message, re.MULTILINE)]
-    said = ""
+    output = ""
     for step in steps:
         done = subprocess.run(
-            step, env=environment() | PATIENT, capture_output=True, text=True, timeout=PATIENCE
+            step, env=environment() | CTL_TIMEOUT_ENV, capture_output=True, text=True, timeout=TIMEOUT
         )
         assert done.returncode == 0, f"{step}: {done.stderr}"
-        said += done.stdout + done.stderr
+        output += done.stdout + done.stderr
     member.program, member.arguments = start[:1], start[1:]
     member.start()
-    return said
+    return output
 
 
 def text(value: str) -> str:
@@ -64,7 +64,7 @@ def status_of(member: Member) -> subprocess.CompletedProcess[str]:
     """Run ``snapshot status`` on the member's data directory."""
     program = Path(sys.executable).with_name("tercetutl")
     command = [program, "snapshot", "status", member.data_dir]
-    return subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=PATIENCE)
+    return subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=TIMEOUT)
 
 
 def test_single_member_recovers_from_a_corrupt_wal_and_backend(tmp_path: Path) -> None:
@@ -76,9 +76,9 @@ def test_single_member_recovers_from_a_corrupt_wal_and_backend(tmp_path: Path) -
         assert member.stop() == 0
         assert status_of(member).stdout.split(", ")[1] == "3"
         flip(log_of(member), b"one")
-        message = refused(member)
+        message = failed_start(member)
         assert "The database is intact up to revision 3;" in message
-        follow(member, message)
+        run_suggested_commands(member, message)
         cluster.wait_healthy()
         assert [get(member, key) for key in ("first", "second")] == [b"one", b"two"]
 
@@ -86,9 +86,11 @@ def test_single_member_recovers_from_a_corrupt_wal_and_backend(tmp_path: Path) -
         assert member.stop() == 0
         flip(log_of(member), b"three")
         flip(member.data_dir / "member" / "backend", b"one")
-        message = refused(member)
+        message = failed_start(member)
         assert "The database is also corrupt." in message
-        assert "values of these keys are damaged: 'first', 'second'" in follow(member, message)
+        assert "values of these keys are damaged: 'first', 'second'" in run_suggested_commands(
+            member, message
+        )
         cluster.wait_healthy()
         assert [get(member, key) for key in ("first", "second")] == [b"nne", b"two"]
 
@@ -99,9 +101,9 @@ def test_member_with_lost_data_rejoins_with_the_suggested_commands(tmp_path: Pat
         put(member, "key", "value")
         member.stop(signal.SIGKILL)
         shutil.rmtree(member.data_dir)
-        message = refused(member)
+        message = failed_start(member)
         assert f"If the member's data is not in {member.data_dir}, point" in message
-        follow(member, message)
+        run_suggested_commands(member, message)
         cluster.wait_healthy()
         assert get(member, "key") == b"value"
 
@@ -123,10 +125,10 @@ def test_corrupt_member_is_identified_and_replaced_after_a_full_restart(tmp_path
         flip(backend, b"value")
         for one in cluster.members[:2]:
             one.start()
-        message = refused(member)
+        message = failed_start(member)
         assert "does not match its checksum" in message
         assert "The other members have all the data." in message
         cluster.wait_healthy(cluster.members[:2])
-        follow(member, message)
+        run_suggested_commands(member, message)
         cluster.wait_healthy()
         assert get(member, "key") == b"value"

@@ -24,7 +24,7 @@ import pytest
 from tercet.core.apply_version import SUPPORTED, describe
 
 from ..conftest import missing_program
-from .processes import PATIENCE, Cluster, Member, wait_until
+from .processes import TIMEOUT, Cluster, Member, wait_until
 
 #: A commit of the main branch, and the newest apply version that it supports. See CONTRIBUTING.md.
 PINNED_COMMIT = "d403466b858bfe5c44e1220c0d02b2f9cf83ca4a"
@@ -55,7 +55,7 @@ def request(member: Member, path: str, body: bytes | None = None, method: str = 
     """Return the body of the response. Raises ``OSError`` or ``HTTPException`` for any failure."""
     headers = {"Authorization": token} if token else {}
     sent = urllib.request.Request(f"http://{member.endpoint}{path}", body, headers, method=method or None)
-    with urllib.request.urlopen(sent, timeout=PATIENCE) as response:
+    with urllib.request.urlopen(sent, timeout=TIMEOUT) as response:
         return str(response.read().decode())
 
 
@@ -191,5 +191,5 @@ def test_rolling_upgrade_keeps_members_equal_and_activates_the_version_last(
         assert last.stop() == 0
         last.program = old_build
         last.start()
-        assert last.process is not None and last.process.wait(PATIENCE) == 1
+        assert last.process is not None and last.process.wait(TIMEOUT) == 1
         assert f"requires apply version {SUPPORTED[-1]}, but this build supports {OLD_RANGE}" in last.log

@@ -22,16 +22,16 @@ from tercet.core.mvcc.record import value_of
 from tercet.net.real.world import real_world
 from tercet.net.startup.restore import RestoreError, RestoreOptions, restore
 
-from .processes import PATIENCE, Cluster, Member, environment, wait_until
+from .processes import TIMEOUT, Cluster, Member, environment, wait_until
 
 pytestmark = pytest.mark.needs("etcd", "etcdctl")
 
 PASSWORD = ["--user", "root:secret"]
 
 
-def one(folder: Path, program: str) -> Cluster:
+def single_member(directory: Path, program: str) -> Cluster:
     """Return a one-member cluster that runs ``etcd`` or ``tercet``."""
-    cluster = Cluster(folder, token="travel", flags=("--bcrypt-cost", "4"))  # every command authenticates
+    cluster = Cluster(directory, token="travel", flags=("--bcrypt-cost", "4"))  # every command authenticates
     use(cluster.members[0], program)
     return cluster
 
@@ -61,7 +61,7 @@ def write_history(cluster: Cluster) -> None:
     ctl("auth", "enable")
 
 
-def picture(cluster: Cluster) -> dict[str, Any]:
+def visible_state(cluster: Cluster) -> dict[str, Any]:
     """Return the client-visible state, without cluster-specific fields."""
     ctl = cluster.etcdctl
     found = json.loads(ctl(*PASSWORD, "get", "", "--prefix", "-w", "json"))
@@ -85,7 +85,7 @@ def picture(cluster: Cluster) -> dict[str, Any]:
     }
 
 
-def restore_here(snapshot: Path, cluster: Cluster, **options: Any) -> str:
+def restore_with_tercet(snapshot: Path, cluster: Cluster, **options: Any) -> str:
     """Restore a snapshot for the first member of ``cluster`` with Tercet's implementation."""
     members = {member.name: (peer_url(member),) for member in cluster.members}
     first = cluster.members[0]
@@ -106,7 +106,7 @@ def restore_with_etcdctl(snapshot: Path, cluster: Cluster) -> None:
         ["etcdctl", "snapshot", "restore", str(snapshot), "--data-dir", str(first.data_dir),
          "--name", first.name, "--initial-cluster", f"{first.name}={peer_url(first)}",
          "--initial-cluster-token", "travel", "--initial-advertise-peer-urls", peer_url(first)],
-        capture_output=True, text=True, timeout=PATIENCE, env=environment() | {"ETCDCTL_API": "3"},
+        capture_output=True, text=True, timeout=TIMEOUT, env=environment() | {"ETCDCTL_API": "3"},
     )  # fmt: skip
     assert done.returncode == 0, done.stderr
 
@@ -114,9 +114,9 @@ def restore_with_etcdctl(snapshot: Path, cluster: Cluster) -> None:
 @pytest.mark.parametrize(
     ("source", "restoring", "target"),
     [
-        ("etcd", restore_here, "tercet"),
-        ("tercet", restore_here, "tercet"),
-        ("tercet", restore_here, "etcd"),
+        ("etcd", restore_with_tercet, "tercet"),
+        ("tercet", restore_with_tercet, "tercet"),
+        ("tercet", restore_with_tercet, "etcd"),
         ("tercet", restore_with_etcdctl, "etcd"),
     ],
 )
@@ -124,14 +124,14 @@ def test_snapshot_restores_across_implementations(
     tmp_path: Path, source: str, restoring: Callable[[Path, Cluster], object], target: str
 ) -> None:
     snapshot = tmp_path / "snapshot.db"
-    with one(tmp_path / "source", source) as cluster:
+    with single_member(tmp_path / "source", source) as cluster:
         write_history(cluster)
-        before = picture(cluster)
+        before = visible_state(cluster)
         cluster.etcdctl(*PASSWORD, "snapshot", "save", str(snapshot))
-    cluster = one(tmp_path / "target", target)
+    cluster = single_member(tmp_path / "target", target)
     restoring(snapshot, cluster)
     with cluster:
-        assert picture(cluster) == before
+        assert visible_state(cluster) == before
         cluster.etcdctl(*PASSWORD, "put", "key/new", "1")
         members = cluster.etcdctl(*PASSWORD, "member", "list")
         assert "started, n1" in members and len(members.splitlines()) == 1
@@ -142,39 +142,39 @@ def test_snapshot_restores_across_implementations(
             assert cluster.etcdctl(*PASSWORD, "get", "key/new", "--print-value-only") == "1\n"
 
 
-def old_api(cluster: Cluster, target: str, form: str | None = None) -> str:
+def v2_request(cluster: Cluster, target: str, form: str | None = None) -> str:
     """GET a v2 API path, or PUT ``form`` to it."""
     url = f"http://{cluster.members[0].endpoint}/v2/{target}"
     data = None if form is None else form.encode()
     request = urllib.request.Request(url, data, method="GET" if form is None else "PUT")
-    with urllib.request.urlopen(request, timeout=PATIENCE) as answer:
-        return str(answer.read().decode())
+    with urllib.request.urlopen(request, timeout=TIMEOUT) as response:
+        return str(response.read().decode())
 
 
 @pytest.mark.parametrize(("restorer", "target"), [("ours", "etcd"), ("etcdctl", "tercet")])
 def test_snapshots_include_v2_keys(tmp_path: Path, restorer: str, target: str) -> None:
     """Cover both restore tools and both servers."""
-    source, other = one(tmp_path / "a", "tercet"), one(tmp_path / "b", target)
+    source, other = single_member(tmp_path / "a", "tercet"), single_member(tmp_path / "b", target)
     for member in (*source.members, *other.members):
         member.arguments.append("--enable-v2")
     snapshot = tmp_path / "s.db"
-    pages = ("keys/?recursive=true&sorted=true", "keys/_hidden/c", "auth/users/ann")
+    paths = ("keys/?recursive=true&sorted=true", "keys/_hidden/c", "auth/users/ann")
     with source:
         for key, form in (("a", "value=1"), ("a", "value=2"), ("dir/b", "value=%C3%A9&ttl=5000"),
                           ("_hidden/c", "value=3"), ("empty", "dir=true")):  # fmt: skip
-            old_api(source, f"keys/{key}", form)
-        old_api(source, "auth/users/ann", '{"user":"ann","password":"pw"}')
-        before = [_without_ttl(old_api(source, page)) for page in pages]
+            v2_request(source, f"keys/{key}", form)
+        v2_request(source, "auth/users/ann", '{"user":"ann","password":"pw"}')
+        before = [_without_ttl(v2_request(source, path)) for path in paths]
         source.etcdctl("put", "k", "v")
         source.etcdctl("snapshot", "save", str(snapshot))
     if restorer == "ours":
-        restore_here(snapshot, other)
+        restore_with_tercet(snapshot, other)
     else:
         restore_with_etcdctl(snapshot, other)
     with other:
-        assert [_without_ttl(old_api(other, page)) for page in pages] == before
+        assert [_without_ttl(v2_request(other, path)) for path in paths] == before
         assert other.etcdctl("get", "k", "--print-value-only") == "v\n"
-        made = json.loads(old_api(other, "keys/new", "value=1"))["node"]["createdIndex"]
+        made = json.loads(v2_request(other, "keys/new", "value=1"))["node"]["createdIndex"]
         newest = json.loads(before[0])["node"]["nodes"][-1]["modifiedIndex"]
         assert made > newest
 
@@ -186,15 +186,15 @@ def _without_ttl(text: str) -> str:
 @pytest.mark.parametrize("target", ["tercet", "etcd"])
 def test_bump_revision_skips_revisions_that_clients_have_seen(tmp_path: Path, target: str) -> None:
     snapshot = tmp_path / "snapshot.db"
-    with one(tmp_path / "source", "tercet") as cluster:
+    with single_member(tmp_path / "source", "tercet") as cluster:
         for number in range(5):
             cluster.etcdctl("put", f"key/{number}", "v")
         cluster.etcdctl("put", "key/1", "w")
         cluster.etcdctl("snapshot", "save", str(snapshot))
-    cluster = one(tmp_path / "target", target)
+    cluster = single_member(tmp_path / "target", target)
     with pytest.raises(RestoreError, match="--mark-compacted required"):
-        restore_here(snapshot, cluster, bump_revision=5)
-    restore_here(snapshot, cluster, bump_revision=1000, mark_compacted=True)
+        restore_with_tercet(snapshot, cluster, bump_revision=5)
+    restore_with_tercet(snapshot, cluster, bump_revision=1000, mark_compacted=True)
     with cluster:
         found = json.loads(cluster.etcdctl("get", "key/1", "-w", "json"))
         assert (found["header"]["revision"], found["kvs"][0]["mod_revision"]) == (1007, 7)
@@ -203,7 +203,7 @@ def test_bump_revision_skips_revisions_that_clients_have_seen(tmp_path: Path, ta
 
 
 def test_backend_hash_matches_etcd_for_the_same_history(tmp_path: Path) -> None:
-    cluster = one(tmp_path / "both", "etcd")
+    cluster = single_member(tmp_path / "both", "etcd")
     found = []
     for program in ("etcd", "tercet"):
         use(cluster.members[0], program)
@@ -218,13 +218,13 @@ def test_backend_hash_matches_etcd_for_the_same_history(tmp_path: Path) -> None:
 
 def test_three_members_restore_from_one_snapshot_and_agree(tmp_path: Path) -> None:
     snapshot = tmp_path / "snapshot.db"
-    with one(tmp_path / "source", "tercet") as source:
+    with single_member(tmp_path / "source", "tercet") as source:
         for number in range(50):
             source.etcdctl("put", f"key/{number}", "v" * 1000)
         source.etcdctl("snapshot", "save", str(snapshot))
     cluster = Cluster(tmp_path / "three", 3, token="travel")
     for member in cluster.members:
-        restore_here(
+        restore_with_tercet(
             snapshot, cluster, name=member.name, data_dir=str(member.data_dir),
             initial_advertise_peer_urls=(peer_url(member),),
         )  # fmt: skip
@@ -240,7 +240,7 @@ def test_three_members_restore_from_one_snapshot_and_agree(tmp_path: Path) -> No
 
 
 def test_invalid_restores_fail_with_etcd_error_messages(tmp_path: Path) -> None:
-    cluster = one(tmp_path / "source", "tercet")
+    cluster = single_member(tmp_path / "source", "tercet")
     with cluster:
         for number in range(20):
             cluster.etcdctl("put", f"key/{number}", "v" * 400)
@@ -252,31 +252,33 @@ def test_invalid_restores_fail_with_etcd_error_messages(tmp_path: Path) -> None:
         "flipped": bytes(flipped), "short": data[:-7], "bare": data[:-32], "garbage": b"not a database",
     }.items():  # fmt: skip
         (tmp_path / name).write_bytes(content)
-    target = one(tmp_path / "target", "tercet")
-    refusals = {
+    target = single_member(tmp_path / "target", "tercet")
+    errors = {
         "flipped": "expected sha256 [", "short": "snapshot missing hash but --skip-hash-check=false",
         "bare": "snapshot missing hash but --skip-hash-check=false",
         "missing": f"open {tmp_path}/missing: no such file or directory",
     }  # fmt: skip
-    for name, words in refusals.items():
+    for name, message in errors.items():
         with pytest.raises(RestoreError) as caught:
-            restore_here(tmp_path / name, target)
-        assert str(caught.value).startswith(words)
+            restore_with_tercet(tmp_path / name, target)
+        assert str(caught.value).startswith(message)
         assert not target.members[0].data_dir.exists()
     with pytest.raises(RestoreError, match='couldn\'t find local name "nX" in the initial cluster'):
-        restore_here(tmp_path / "good.db", target, name="nX")
+        restore_with_tercet(tmp_path / "good.db", target, name="nX")
     with pytest.raises(RestoreError, match="missing from --initial-cluster=n1="):
-        restore_here(tmp_path / "good.db", target, initial_advertise_peer_urls=("http://127.0.0.1:1",))
+        restore_with_tercet(tmp_path / "good.db", target, initial_advertise_peer_urls=("http://127.0.0.1:1",))
     with pytest.raises(DamagedDatabase, match="invalid database"):
-        restore_here(tmp_path / "garbage", target, skip_hash_check=True)
-    assert restore_here(tmp_path / "bare", target, skip_hash_check=True) == str(target.members[0].data_dir)
+        restore_with_tercet(tmp_path / "garbage", target, skip_hash_check=True)
+    assert restore_with_tercet(tmp_path / "bare", target, skip_hash_check=True) == str(
+        target.members[0].data_dir
+    )
     with pytest.raises(RestoreError, match=r"exists$"):
-        restore_here(tmp_path / "good.db", target)
+        restore_with_tercet(tmp_path / "good.db", target)
 
 
 def test_snapshot_is_consistent_under_concurrent_writes(tmp_path: Path) -> None:
     """Two keys are always written in one transaction, so they must match in every snapshot."""
-    with one(tmp_path / "source", "tercet") as cluster:
+    with single_member(tmp_path / "source", "tercet") as cluster:
         member = cluster.members[0]
         for number in range(30):
             cluster_put(member, f"fill/{number}", "v" * 30_000)
@@ -296,8 +298,8 @@ def test_snapshot_is_consistent_under_concurrent_writes(tmp_path: Path) -> None:
     for left, right in pairs:
         assert left == right
     assert len(set(pairs)) > 1, "no write happened between the snapshots"
-    target = one(tmp_path / "target", "tercet")
-    restore_here(snapshots[-1], target)
+    target = single_member(tmp_path / "target", "tercet")
+    restore_with_tercet(snapshots[-1], target)
     with target:
         got = target.etcdctl("get", "pair/", "--prefix", "--print-value-only").split()
     assert tuple(got) == tuple(value.decode() for _, value in pairs[-1])
@@ -312,8 +314,8 @@ def pair_in(data: bytes) -> tuple[tuple[int, bytes], ...]:
 
 
 def cluster_put(member: Member, key: str, value: str) -> None:
-    answer = member.http("/v3/kv/put", {"key": to_base64(key), "value": to_base64(value)})
-    assert answer is not None and answer["header"]["revision"]
+    response = member.http("/v3/kv/put", {"key": to_base64(key), "value": to_base64(value)})
+    assert response is not None and response["header"]["revision"]
 
 
 def to_base64(text: str) -> str:

@@ -8,19 +8,19 @@ from pathlib import Path
 
 import pytest
 
-from .processes import PATIENCE, PATIENT, Cluster, Member, environment, free_ports, wait_until
+from .processes import CTL_TIMEOUT_ENV, TIMEOUT, Cluster, Member, environment, free_ports, wait_until
 
 #: Paths that the first start of a member creates in its data directory, in order.
-_APPEARING = ("member", "member/wal/lock", "member/wal/*.wal", "member/backend*")
+_FIRST_START_PATHS = ("member", "member/wal/lock", "member/wal/*.wal", "member/backend*")
 #: Paths that a restore creates, in order.
-_RESTORED = ("member", "member/restoring", "member/snap/db", "member/wal/*.wal")
+_RESTORE_PATHS = ("member", "member/restoring", "member/snap/db", "member/wal/*.wal")
 
 
-def kill_when(process: subprocess.Popen[bytes], folder: Path, pattern: str) -> None:
+def kill_when(process: subprocess.Popen[bytes], directory: Path, pattern: str) -> None:
     """Kill the process as soon as a path matches ``pattern``, unless it has already exited."""
     wait_until(
         f"{pattern} appears or the process exits",
-        lambda: any(folder.glob(pattern)) or process.poll() is not None,
+        lambda: any(directory.glob(pattern)) or process.poll() is not None,
     )
     process.kill()
     process.wait()
@@ -37,7 +37,7 @@ def test_second_process_on_a_data_directory_exits_and_the_first_serves(tmp_path:
         second = Member("second", client, peer, tmp_path, arguments)
         second.start()
         assert second.process is not None
-        assert second.process.wait(PATIENCE) == 1
+        assert second.process.wait(TIMEOUT) == 1
         assert f"{first.data_dir} is in use by another process" in second.log
         assert first.process is not None
         assert f"\nProcess {first.process.pid} (python" in second.log
@@ -49,7 +49,7 @@ def test_second_process_on_a_data_directory_exits_and_the_first_serves(tmp_path:
         assert first.http("/v3/kv/range", {"key": "YQ=="})["count"] == "1"
 
 
-@pytest.mark.parametrize("appearing", _APPEARING)
+@pytest.mark.parametrize("appearing", _FIRST_START_PATHS)
 def test_member_killed_during_its_first_start_can_start_again(tmp_path: Path, appearing: str) -> None:
     cluster = Cluster(tmp_path)
     (member,) = cluster.members
@@ -62,23 +62,23 @@ def test_member_killed_during_its_first_start_can_start_again(tmp_path: Path, ap
             assert member.http("/v3/kv/range", {"key": "YQ=="})["count"] == "1"
             assert '"level":"error"' not in member.log
     finally:
-        cluster.end()
+        cluster.kill_all()
 
 
 @pytest.fixture(scope="module")
 def snapshot(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Create a snapshot with 50 keys."""
-    folder = tmp_path_factory.mktemp("snapshot")
-    with Cluster(folder / "source", token="old") as source:
+    directory = tmp_path_factory.mktemp("snapshot")
+    with Cluster(directory / "source", token="old") as source:
         for number in range(50):
             body = {"key": f"a{number:03d}", "value": "eHh4"}
             assert source.members[0].http("/v3/kv/put", body) is not None
-        done = tercetctl("--endpoints", source.endpoints, "snapshot", "save", str(folder / "snapshot.db"))
-        assert done.wait(PATIENCE) == 0
-    return folder / "snapshot.db"
+        done = tercetctl("--endpoints", source.endpoints, "snapshot", "save", str(directory / "snapshot.db"))
+        assert done.wait(TIMEOUT) == 0
+    return directory / "snapshot.db"
 
 
-@pytest.mark.parametrize("appearing", _RESTORED)
+@pytest.mark.parametrize("appearing", _RESTORE_PATHS)
 def test_interrupted_restore_is_never_served_as_complete(
     tmp_path: Path, snapshot: Path, appearing: str
 ) -> None:
@@ -86,16 +86,16 @@ def test_interrupted_restore_is_never_served_as_complete(
     target = Cluster(tmp_path / "target", token="new")
     (member,) = target.members
     peer = member.arguments[member.arguments.index("--initial-advertise-peer-urls") + 1]
-    words = (
+    args = (
         "snapshot", "restore", str(snapshot), "--data-dir", str(member.data_dir), "--name", member.name,
         "--initial-cluster", f"{member.name}={peer}", "--initial-cluster-token", "new",
         "--initial-advertise-peer-urls", peer,
     )  # fmt: skip
-    restoring = tercetctl(*words)
+    restoring = tercetctl(*args)
     kill_when(restoring, member.data_dir, appearing)
     began = any(path.name != "restoring.tmp" for path in (member.data_dir / "member").glob("*"))
     if member.data_dir.exists():
-        assert tercetctl(*words).wait(PATIENCE) == 1
+        assert tercetctl(*args).wait(TIMEOUT) == 1
     try:
         member.start()
         assert member.process is not None
@@ -108,11 +108,11 @@ def test_interrupted_restore_is_never_served_as_complete(
             assert "is incomplete: remove the directory and restore again" in member.log
             assert "Traceback" not in member.log
     finally:
-        target.end()
+        target.kill_all()
 
 
-def tercetctl(*words: str) -> subprocess.Popen[bytes]:
+def tercetctl(*args: str) -> subprocess.Popen[bytes]:
     return subprocess.Popen(
-        [sys.executable, "-m", "tercet.net.cli.ctl", *words],
-        stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env=environment() | PATIENT,
+        [sys.executable, "-m", "tercet.net.cli.ctl", *args],
+        stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env=environment() | CTL_TIMEOUT_ENV,
     )  # fmt: skip

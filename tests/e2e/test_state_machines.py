@@ -12,47 +12,47 @@ from typing import Any
 
 import pytest
 
-from .processes import PATIENCE, PATIENT_FLAGS, Cluster, Member, environment, wait_until
+from .processes import CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster, Member, environment, wait_until
 
-PAGE = Path(__file__).parents[2] / "docs" / "state-machines.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "state-machines.md"
 
 
 @pytest.fixture
 def machine(tmp_path: Path) -> str:
     """Write the guide's first class to a file and return its ``--machine`` argument."""
-    code = re.search(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
+    code = re.search(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)
     assert code is not None
     (tmp_path / "counter.py").write_text(code[1])
     return f"{tmp_path}/counter.py:Counter"
 
 
-def ctl(member: Member, *words: str) -> str:
+def ctl(member: Member, *args: str) -> str:
     command = [
         sys.executable,
         "-m",
         "tercet.net.cli.ctl",
-        *PATIENT_FLAGS,
+        *CTL_TIMEOUT_FLAGS,
         "--endpoints",
         member.endpoint,
-        *words,
+        *args,
     ]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, env=environment())
+    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, env=environment())
     return done.stdout + done.stderr
 
 
 def test_guide_example_works_and_survives_a_crash_and_a_restore(tmp_path: Path, machine: str) -> None:
     with Cluster(tmp_path / "one", flags=("--machine", machine)) as cluster:
         (member,) = cluster.members
-        for line, answer in re.findall(r"^\$ tercetctl (call .*)\n(\d+)$", PAGE.read_text(), re.MULTILINE):
-            assert ctl(member, *line.split()) == f"{answer}\n"
+        for line, expected in re.findall(r"^\$ tercetctl (call .*)\n(\d+)$", GUIDE.read_text(), re.MULTILINE):
+            assert ctl(member, *line.split()) == f"{expected}\n"
         assert "counter.add(name: str, n: int = 1) -> int  Add votes for somebody" in ctl(member, "call")
         wrong = ctl(member, "call", "counter.add", "1")
         assert "Counter.add(name: str, n: int = 1) -> int: Expected `str`" in wrong
         member.stop(signal.SIGKILL)
         member.start()
         cluster.wait_healthy()
-        asked = {"machine": "counter", "method": "add", "arguments": '["ann"]'}
-        assert member.http("/v3/machine/call", asked)["result"] == "3"
+        request = {"machine": "counter", "method": "add", "arguments": '["ann"]'}
+        assert member.http("/v3/machine/call", request)["result"] == "3"
         assert "Snapshot saved" in ctl(member, "snapshot", "save", str(tmp_path / "saved"))
     ctl(member, "snapshot", "restore", str(tmp_path / "saved"), "--data-dir", str(tmp_path / "two" / "n1"))
     with Cluster(tmp_path / "two", flags=("--machine", machine)) as cluster:
@@ -66,7 +66,7 @@ def test_nondeterministic_class_is_rejected_before_startup(tmp_path: Path) -> No
     )
     command = [sys.executable, "-m", "tercet", "--data-dir", str(tmp_path / "d"), "--machine"]
     done = subprocess.run(
-        [*command, f"{tmp_path}/clock.py:Clock"], capture_output=True, text=True, timeout=PATIENCE,
+        [*command, f"{tmp_path}/clock.py:Clock"], capture_output=True, text=True, timeout=TIMEOUT,
         env=environment(),
     )  # fmt: skip
     assert done.returncode == 1

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from .processes import PATIENCE, PATIENT, Cluster, environment, free_ports, wait_until
+from .processes import CTL_TIMEOUT_ENV, TIMEOUT, Cluster, environment, free_ports, wait_until
 
 CTL = [sys.executable, "-m", "tercet.net.cli.ctl"]
 UTL = [sys.executable, "-c", "from tercet.net.cli.ctl.main import etcdutl; etcdutl()"]
@@ -27,24 +27,24 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def run(
-    cluster: Cluster, *words: str, stdin: str = "", program: list[str] = CTL, **env: str
+    cluster: Cluster, *args: str, stdin: str = "", program: list[str] = CTL, **env: str
 ) -> subprocess.CompletedProcess[str]:
-    variables = environment() | PATIENT | {"ETCDCTL_ENDPOINTS": cluster.members[0].endpoint} | env
+    variables = environment() | CTL_TIMEOUT_ENV | {"ETCDCTL_ENDPOINTS": cluster.members[0].endpoint} | env
     return subprocess.run(
-        [*program, *words], input=stdin, capture_output=True, text=True, timeout=PATIENCE, env=variables
+        [*program, *args], input=stdin, capture_output=True, text=True, timeout=TIMEOUT, env=variables
     )
 
 
-def said(cluster: Cluster, *words: str, stdin: str = "", program: list[str] = CTL) -> str:
-    done = run(cluster, *words, stdin=stdin, program=program)
+def output_of(cluster: Cluster, *args: str, stdin: str = "", program: list[str] = CTL) -> str:
+    done = run(cluster, *args, stdin=stdin, program=program)
     assert done.returncode == 0, done.stderr
     return done.stdout
 
 
-def started(cluster: Cluster, *words: str) -> subprocess.Popen[str]:
-    variables = environment() | PATIENT | {"ETCDCTL_ENDPOINTS": cluster.members[0].endpoint}
+def spawn(cluster: Cluster, *args: str) -> subprocess.Popen[str]:
+    variables = environment() | CTL_TIMEOUT_ENV | {"ETCDCTL_ENDPOINTS": cluster.members[0].endpoint}
     return subprocess.Popen(
-        [*CTL, *words], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
+        [*CTL, *args], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
         env=variables,
     )  # fmt: skip
 
@@ -55,42 +55,44 @@ def line(process: subprocess.Popen[str]) -> str:
 
 
 def test_put_accepts_binary_keys_and_a_value_from_stdin(cluster: Cluster) -> None:
-    assert said(cluster, "put", "ctl/in", stdin="two\nlines\n") == "OK\n"
-    assert said(cluster, "get", "ctl/in") == "ctl/in\ntwo\nlines\n\n"
+    assert output_of(cluster, "put", "ctl/in", stdin="two\nlines\n") == "OK\n"
+    assert output_of(cluster, "get", "ctl/in") == "ctl/in\ntwo\nlines\n\n"
     raw = [os.fsencode(word) for word in CTL] + [b"put", b"ctl/\xff", b"\xfe"]
-    variables = environment() | PATIENT | {"ETCDCTL_ENDPOINTS": cluster.members[0].endpoint}
-    assert subprocess.run(raw, env=variables, timeout=PATIENCE, capture_output=True).stdout == b"OK\n"
-    assert said(cluster, "get", "ctl/", "--prefix", "--hex").endswith("\\x63\\x74\\x6c\\x2f\\xff\n\\xfe\n")
+    variables = environment() | CTL_TIMEOUT_ENV | {"ETCDCTL_ENDPOINTS": cluster.members[0].endpoint}
+    assert subprocess.run(raw, env=variables, timeout=TIMEOUT, capture_output=True).stdout == b"OK\n"
+    assert output_of(cluster, "get", "ctl/", "--prefix", "--hex").endswith(
+        "\\x63\\x74\\x6c\\x2f\\xff\n\\xfe\n"
+    )
 
 
 def test_txn_reads_its_script_from_stdin(cluster: Cluster) -> None:
     script = 'ver("ctl/txn") = "0"\n\nput ctl/txn "first value"\n\nget ctl/txn\n\n'
-    assert said(cluster, "txn", stdin=script) == "SUCCESS\n\nOK\n"
-    assert said(cluster, "txn", stdin=script) == "FAILURE\n\nctl/txn\nfirst value\n"
+    assert output_of(cluster, "txn", stdin=script) == "SUCCESS\n\nOK\n"
+    assert output_of(cluster, "txn", stdin=script) == "FAILURE\n\nctl/txn\nfirst value\n"
 
 
 def test_watch_prints_events_unbuffered_and_exits_on_sigint(cluster: Cluster) -> None:
-    watching = started(cluster, "watch", "ctl/w", "--prev-kv")
+    watching = spawn(cluster, "watch", "ctl/w", "--prev-kv")
     reached = wait_until("the watch is created", lambda: _watchers(cluster))
     assert reached
-    said(cluster, "put", "ctl/w", "1")
+    output_of(cluster, "put", "ctl/w", "1")
     assert [line(watching) for _ in range(3)] == ["PUT\n", "ctl/w\n", "1\n"]
     watching.send_signal(signal.SIGINT)
-    assert watching.wait(PATIENCE) == -signal.SIGINT
+    assert watching.wait(TIMEOUT) == -signal.SIGINT
     watching.communicate()
 
 
 def _watchers(cluster: Cluster) -> bool:
     import urllib.request
 
-    with urllib.request.urlopen(f"http://{cluster.members[0].endpoint}/metrics", timeout=PATIENCE) as answer:
-        text = answer.read().decode()
+    with urllib.request.urlopen(f"http://{cluster.members[0].endpoint}/metrics", timeout=TIMEOUT) as response:
+        text = response.read().decode()
     found = re.search(r"^etcd_debugging_mvcc_watcher_total (\d+)", text, re.M)
     return bool(found) and int(found[1]) > 0
 
 
 def test_watch_runs_a_command_for_each_event(cluster: Cluster) -> None:
-    said(cluster, "put", "ctl/exec", "v")
+    output_of(cluster, "put", "ctl/exec", "v")
     script = "echo $ETCD_WATCH_EVENT_TYPE $ETCD_WATCH_KEY $ETCD_WATCH_VALUE; exit 3"
     done = run(cluster, "watch", "ctl/exec", "--rev=1", "--", "sh", "-c", script)
     assert done.returncode == 1
@@ -99,76 +101,76 @@ def test_watch_runs_a_command_for_each_event(cluster: Cluster) -> None:
 
 
 def test_lock_is_held_while_its_command_runs(cluster: Cluster) -> None:
-    holder = started(cluster, "lock", "ctl/lock")
+    holder = spawn(cluster, "lock", "ctl/lock")
     key = line(holder).strip()
     assert key.startswith("ctl/lock/")
-    waiter = started(cluster, "lock", "ctl/lock", "--", "sh", "-c", "echo $ETCD_LOCK_KEY")
+    waiter = spawn(cluster, "lock", "ctl/lock", "--", "sh", "-c", "echo $ETCD_LOCK_KEY")
     keys = ("get", "ctl/lock", "--prefix", "--keys-only")
-    wait_until("the second contender waits", lambda: said(cluster, *keys).count("ctl/lock/") == 2)
+    wait_until("the second contender waits", lambda: output_of(cluster, *keys).count("ctl/lock/") == 2)
     assert waiter.poll() is None
     holder.send_signal(signal.SIGINT)
-    assert holder.wait(PATIENCE) == 0
-    out, _ = waiter.communicate(timeout=PATIENCE)
+    assert holder.wait(TIMEOUT) == 0
+    out, _ = waiter.communicate(timeout=TIMEOUT)
     assert waiter.returncode == 0
     assert out.startswith("ctl/lock/")
     assert out.strip() != key
-    assert said(cluster, *keys) == ""
+    assert output_of(cluster, *keys) == ""
     holder.communicate()
 
 
 def test_lock_terminates_its_command_when_the_key_is_deleted(cluster: Cluster) -> None:
-    holder = started(cluster, "lock", "ctl/lost", "--", "sh", "-c", "echo $ETCD_LOCK_KEY; exec sleep 600")
-    said(cluster, "del", line(holder).strip())
-    _, error = holder.communicate(timeout=PATIENCE)
+    holder = spawn(cluster, "lock", "ctl/lost", "--", "sh", "-c", "echo $ETCD_LOCK_KEY; exec sleep 600")
+    output_of(cluster, "del", line(holder).strip())
+    _, error = holder.communicate(timeout=TIMEOUT)
     assert (holder.returncode, error) == (1, "Error: session expired\n")
 
 
 def test_lock_does_not_run_its_command_when_the_key_was_deleted_during_the_wait(cluster: Cluster) -> None:
-    said(cluster, "put", "ctl/gone/holder", "x")
-    waiter = started(cluster, "lock", "ctl/gone", "--", "echo", "ran")
+    output_of(cluster, "put", "ctl/gone/holder", "x")
+    waiter = spawn(cluster, "lock", "ctl/gone", "--", "echo", "ran")
     keys = ("get", "ctl/gone/", "--prefix", "--keys-only")
-    wait_until("the contender waits", lambda: said(cluster, *keys).count("ctl/gone/") == 2)
-    said(cluster, "del", "ctl/gone/", "--prefix")
-    assert waiter.communicate(timeout=PATIENCE) == ("", "Error: session expired\n")
+    wait_until("the contender waits", lambda: output_of(cluster, *keys).count("ctl/gone/") == 2)
+    output_of(cluster, "del", "ctl/gone/", "--prefix")
+    assert waiter.communicate(timeout=TIMEOUT) == ("", "Error: session expired\n")
 
 
 def test_elect_exits_when_the_leader_key_is_deleted(cluster: Cluster) -> None:
-    leader = started(cluster, "elect", "ctl/deposed", "me")
-    said(cluster, "del", line(leader).strip())
-    _, error = leader.communicate(timeout=PATIENCE)
+    leader = spawn(cluster, "elect", "ctl/deposed", "me")
+    output_of(cluster, "del", line(leader).strip())
+    _, error = leader.communicate(timeout=TIMEOUT)
     assert (leader.returncode, error) == (1, "Error: elect: session expired\n")
 
 
 def test_elect_hands_over_when_the_leader_resigns(cluster: Cluster) -> None:
-    first = started(cluster, "elect", "ctl/el", "one")
+    first = spawn(cluster, "elect", "ctl/el", "one")
     assert line(first).startswith("ctl/el/")
     assert line(first) == "one\n"
-    watching = started(cluster, "elect", "-l", "ctl/el")
+    watching = spawn(cluster, "elect", "-l", "ctl/el")
     assert [line(watching)[:7], line(watching)] == ["ctl/el/", "one\n"]
-    second = started(cluster, "elect", "ctl/el", "two")
+    second = spawn(cluster, "elect", "ctl/el", "two")
     keys = ("get", "ctl/el", "--prefix", "--keys-only")
-    wait_until("the second candidate waits", lambda: said(cluster, *keys).count("ctl/el/") == 2)
+    wait_until("the second candidate waits", lambda: output_of(cluster, *keys).count("ctl/el/") == 2)
     first.send_signal(signal.SIGINT)
-    assert first.wait(PATIENCE) == 0
+    assert first.wait(TIMEOUT) == 0
     assert [line(second)[:7], line(second)] == ["ctl/el/", "two\n"]
     assert [line(watching)[:7], line(watching)] == ["ctl/el/", "two\n"]
     for process in (second, watching):
         process.send_signal(signal.SIGINT)
-        assert process.wait(PATIENCE) == 0
+        assert process.wait(TIMEOUT) == 0
         process.communicate()
     first.communicate()
 
 
 def test_lease_is_kept_alive_until_revoked(cluster: Cluster) -> None:
-    lease = said(cluster, "lease", "grant", "30").split()[1]
-    keeper = started(cluster, "lease", "keep-alive", lease)
-    assert line(keeper) == f"lease {lease} keepalived with TTL(30)\n"
-    once = said(cluster, "lease", "keep-alive", "--once", lease, "-w", "json")
+    lease = output_of(cluster, "lease", "grant", "30").split()[1]
+    keep_alive = spawn(cluster, "lease", "keep-alive", lease)
+    assert line(keep_alive) == f"lease {lease} keepalived with TTL(30)\n"
+    once = output_of(cluster, "lease", "keep-alive", "--once", lease, "-w", "json")
     assert json.loads(once)["TTL"] == 30
-    assert lease in said(cluster, "lease", "list")
-    assert said(cluster, "lease", "revoke", lease) == f"lease {lease} revoked\n"
-    keeper.kill()
-    keeper.communicate()
+    assert lease in output_of(cluster, "lease", "list")
+    assert output_of(cluster, "lease", "revoke", lease) == f"lease {lease} revoked\n"
+    keep_alive.kill()
+    keep_alive.communicate()
     gone = run(cluster, "lease", "keep-alive", lease)
     assert (gone.returncode, gone.stdout) == (0, f"lease {lease} expired or revoked.\n")
 
@@ -176,21 +178,21 @@ def test_lease_is_kept_alive_until_revoked(cluster: Cluster) -> None:
 def test_unreachable_endpoint_is_reported_after_the_timeout(cluster: Cluster) -> None:
     (port,) = free_ports(1)
     done = run(cluster, "get", "k", ETCDCTL_COMMAND_TIMEOUT="300ms", ETCDCTL_ENDPOINTS=f"127.0.0.1:{port}")
-    why, error = done.stderr.splitlines()
+    cause, error = done.stderr.splitlines()
     assert (done.returncode, error) == (1, "Error: context deadline exceeded")
-    assert f"127.0.0.1:{port}: connection refused" in json.loads(why)["error"]
+    assert f"127.0.0.1:{port}: connection refused" in json.loads(cause)["error"]
 
 
 def test_snapshot_save_status_and_restore(cluster: Cluster, tmp_path: Path) -> None:
-    said(cluster, "put", "ctl/snap", "kept")
+    output_of(cluster, "put", "ctl/snap", "kept")
     file = str(tmp_path / "a.db")
-    assert said(cluster, "snapshot", "save", file) == f"Snapshot saved at {file}\n"
-    status = json.loads(said(cluster, "snapshot", "status", file, "-w", "json"))
+    assert output_of(cluster, "snapshot", "save", file) == f"Snapshot saved at {file}\n"
+    status = json.loads(output_of(cluster, "snapshot", "status", file, "-w", "json"))
     assert list(status) == ["hash", "revision", "totalKey", "totalSize"]
-    assert said(cluster, "snapshot", "status", file, program=UTL).split(", ")[0] == f"{status['hash']:x}"
-    of_file = said(cluster, "hashkv", file, program=UTL).split(", ")
+    assert output_of(cluster, "snapshot", "status", file, program=UTL).split(", ")[0] == f"{status['hash']:x}"
+    of_file = output_of(cluster, "hashkv", file, program=UTL).split(", ")
     member = cluster.members[0].endpoint
-    assert said(cluster, "endpoint", "hashkv") == f"{member}, {of_file[0]}\n"
+    assert output_of(cluster, "endpoint", "hashkv") == f"{member}, {of_file[0]}\n"
     assert int(of_file[1]) == status["revision"]
     restored = str(tmp_path / "restored")
     for program in (CTL, UTL):
@@ -200,7 +202,7 @@ def test_snapshot_save_status_and_restore(cluster: Cluster, tmp_path: Path) -> N
             assert '"msg":"added member"' in done.stderr
         else:
             assert (done.returncode, done.stderr) == (1, f'Error: data-dir "{restored}" exists\n')
-    compacted = said(cluster, "defrag", "--data-dir", restored, program=UTL)
+    compacted = output_of(cluster, "defrag", "--data-dir", restored, program=UTL)
     assert compacted == f"Finished defragmenting etcd directory[{restored}]\n"
 
 
@@ -213,46 +215,52 @@ def test_snapshot_status_rejects_an_invalid_file(cluster: Cluster, tmp_path: Pat
 
 def test_make_mirror_copies_existing_keys_and_later_changes(cluster: Cluster, tmp_path: Path) -> None:
     with Cluster(tmp_path / "other", token="mirror") as other:
-        said(cluster, "put", "ctl/m/1", "old")
+        output_of(cluster, "put", "ctl/m/1", "old")
         destination = other.members[0].endpoint
-        mirror = started(cluster, "make-mirror", "--prefix", "ctl/m/", "--dest-prefix", "copy/", destination)
+        mirror = spawn(cluster, "make-mirror", "--prefix", "ctl/m/", "--dest-prefix", "copy/", destination)
         read = ("get", "copy/", "--prefix")
-        wait_until("the existing key is mirrored", lambda: said(other, *read) == "copy/1\nold\n")
-        said(cluster, "put", "ctl/m/2", "new")
-        said(cluster, "del", "ctl/m/1")
-        wait_until("the changes are mirrored", lambda: said(other, *read) == "copy/2\nnew\n")
+        wait_until("the existing key is mirrored", lambda: output_of(other, *read) == "copy/1\nold\n")
+        output_of(cluster, "put", "ctl/m/2", "new")
+        output_of(cluster, "del", "ctl/m/1")
+        wait_until("the changes are mirrored", lambda: output_of(other, *read) == "copy/2\nnew\n")
         mirror.kill()
         mirror.communicate()
 
 
 def test_auth_commands_and_password_prompt(tmp_path: Path) -> None:
     with Cluster(tmp_path, token="auth") as cluster:
-        said(cluster, "user", "add", "root:secret")
-        made = said(cluster, "user", "add", "ann", "--interactive=false", stdin="pw\n")
+        output_of(cluster, "user", "add", "root:secret")
+        made = output_of(cluster, "user", "add", "ann", "--interactive=false", stdin="pw\n")
         assert made == "User ann created\n"
-        said(cluster, "role", "add", "reader")
-        said(cluster, "role", "grant-permission", "reader", "read", "a", "--prefix")
-        assert said(cluster, "user", "grant-role", "ann", "reader") == "Role reader is granted to user ann\n"
-        assert said(cluster, "auth", "enable") == "Authentication Enabled\n"
+        output_of(cluster, "role", "add", "reader")
+        output_of(cluster, "role", "grant-permission", "reader", "read", "a", "--prefix")
+        assert (
+            output_of(cluster, "user", "grant-role", "ann", "reader")
+            == "Role reader is granted to user ann\n"
+        )
+        assert output_of(cluster, "auth", "enable") == "Authentication Enabled\n"
         assert run(cluster, "get", "a").stderr == "Error: etcdserver: user name is empty\n"
-        assert said(cluster, "get", "a", "--user", "ann:pw") == ""
+        assert output_of(cluster, "get", "a", "--user", "ann:pw") == ""
         denied = run(cluster, "put", "a", "1", "--user", "ann", "--password", "pw")
         assert (denied.returncode, denied.stderr) == (1, "Error: etcdserver: permission denied\n")
         wrong = run(cluster, "get", "a", "--user", "ann:no")
         assert wrong.returncode == 2
         assert wrong.stderr == "Error: etcdserver: authentication failed, invalid user ID or password\n"
-        assert _typed(cluster, "secret\n", "user", "list", "--user", "root") == "Password: \nann\nroot\n"
-        assert said(cluster, "auth", "status", "--user", "root:secret").startswith(
+        assert (
+            _run_with_prompt(cluster, "secret\n", "user", "list", "--user", "root")
+            == "Password: \nann\nroot\n"
+        )
+        assert output_of(cluster, "auth", "status", "--user", "root:secret").startswith(
             "Authentication Status: true\nAuthRevision: "
         )
-        assert said(cluster, "auth", "disable", "--user", "root:secret") == "Authentication Disabled\n"
+        assert output_of(cluster, "auth", "disable", "--user", "root:secret") == "Authentication Disabled\n"
 
 
-def _typed(cluster: Cluster, text: str, *words: str) -> str:
+def _run_with_prompt(cluster: Cluster, text: str, *args: str) -> str:
     """Run a command, type ``text`` at its password prompt, and return its output."""
     ours, theirs = pty.openpty()
-    variables = environment() | PATIENT | {"ETCDCTL_ENDPOINTS": cluster.members[0].endpoint}
-    command = [*CTL, *words]
+    variables = environment() | CTL_TIMEOUT_ENV | {"ETCDCTL_ENDPOINTS": cluster.members[0].endpoint}
+    command = [*CTL, *args]
     with subprocess.Popen(command, stdin=theirs, stdout=subprocess.PIPE, text=True, env=variables) as process:
         os.close(theirs)
         assert process.stdout is not None

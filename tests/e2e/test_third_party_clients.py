@@ -29,50 +29,50 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
-class Guarded:
+class SecuredCluster:
     """A cluster with TLS and authentication. ``alice`` can access the keys that the test clients use."""
 
     user = ("alice", "apw")
     prefixes = ("py/", "pw/", "pl/", "/locks/pk", "ay/", "aw/", "al/", "alock", "js/", "jw/", "jl/", "jk")
 
-    def __init__(self, folder: Path) -> None:
-        authority = Authority(folder)
+    def __init__(self, directory: Path) -> None:
+        authority = Authority(directory)
         server, client = authority.sign("server", hosts=[HOST]), authority.sign("mallory")
         self.certificates = (authority.file, client.cert_file, client.key_file)
         flags = ["--bcrypt-cost=4", f"--cert-file={server.cert_file}", f"--key-file={server.key_file}",
                  f"--trusted-ca-file={authority.file}", "--client-cert-auth"]  # fmt: skip
         context = ssl.create_default_context(cafile=authority.file)
         context.load_cert_chain(client.cert_file, client.key_file)
-        self.cluster = Cluster(folder / "data", 3, flags=flags, tls=context)
+        self.cluster = Cluster(directory / "data", 3, flags=flags, tls=context)
         for member in self.cluster.members:
             both = f"https://{member.endpoint},http://{member.endpoint}"
             member.arguments += ["--listen-client-urls", both]
 
-    def furnish(self) -> None:
+    def set_up_auth(self) -> None:
         """Create the users and enable authentication."""
-        self.ask("user/add", name="root", password="rpw")
-        self.ask("user/add", name="alice", password="apw")
-        self.ask("role/add", name="root")
-        self.ask("role/add", name="clients")
-        self.ask("user/grant", user="root", role="root")
-        self.ask("user/grant", user="alice", role="clients")
+        self.auth_request("user/add", name="root", password="rpw")
+        self.auth_request("user/add", name="alice", password="apw")
+        self.auth_request("role/add", name="root")
+        self.auth_request("role/add", name="clients")
+        self.auth_request("user/grant", user="root", role="root")
+        self.auth_request("user/grant", user="alice", role="clients")
         for prefix in self.prefixes:
             start = prefix.encode()
             end = start[:-1] + bytes([start[-1] + 1])
-            shown = [base64.b64encode(key).decode() for key in (start, end)]
-            self.ask("role/grant", name="clients",
-                     perm={"permType": "READWRITE", "key": shown[0], "range_end": shown[1]})  # fmt: skip
-        self.ask("enable")
+            encoded = [base64.b64encode(key).decode() for key in (start, end)]
+            self.auth_request("role/grant", name="clients",
+                     perm={"permType": "READWRITE", "key": encoded[0], "range_end": encoded[1]})  # fmt: skip
+        self.auth_request("enable")
 
-    def ask(self, path: str, **body: object) -> None:
+    def auth_request(self, path: str, **body: object) -> None:
         assert self.cluster.members[0].http(f"/v3/auth/{path}", body) is not None, path
 
 
 @pytest.fixture(scope="module")
-def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Guarded]:
-    made = Guarded(tmp_path_factory.mktemp("guarded"))
+def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredCluster]:
+    made = SecuredCluster(tmp_path_factory.mktemp("guarded"))
     with made.cluster:
-        made.furnish()
+        made.set_up_auth()
         yield made
 
 
@@ -90,7 +90,7 @@ def test_python_etcd3_works(cluster: Cluster) -> None:
     assert out.splitlines()[-1] == "ok a released lock is free"
 
 
-def test_python_etcd3_works_with_certificates_and_a_password(guarded: Guarded) -> None:
+def test_python_etcd3_works_with_certificates_and_a_password(guarded: SecuredCluster) -> None:
     python = TOOLS / "python-etcd3" / "bin" / "python"
     if not python.exists():
         missing_program("PyPI's etcd3 is not installed; run `make tools`")
@@ -112,7 +112,7 @@ def test_python_aetcd_works(cluster: Cluster) -> None:
     assert out.splitlines()[-1] == "ok a released lock is free"
 
 
-def test_python_aetcd_works_with_a_password(guarded: Guarded) -> None:
+def test_python_aetcd_works_with_a_password(guarded: SecuredCluster) -> None:
     python = TOOLS / "patroni" / "bin" / "python"
     if not python.exists():
         missing_program("PyPI's aetcd is not installed; run `make tools`")
@@ -133,7 +133,7 @@ def test_node_etcd3_works(cluster: Cluster) -> None:
 
 
 @pytest.mark.needs("node")
-def test_node_etcd3_works_with_certificates_and_a_password(guarded: Guarded) -> None:
+def test_node_etcd3_works_with_certificates_and_a_password(guarded: SecuredCluster) -> None:
     module = TOOLS / "node" / "node_modules" / "etcd3"
     if not module.exists():
         missing_program("npm's etcd3 is not installed; run `make tools`")

@@ -14,7 +14,7 @@ import trio
 import tercet
 
 from ..net.tls.certificates import Authority, Pair
-from .processes import HOST, PATIENCE, PATIENT_FLAGS, Cluster, environment, free_ports, wait_until
+from .processes import CTL_TIMEOUT_FLAGS, HOST, TIMEOUT, Cluster, environment, free_ports, wait_until
 
 pytestmark = pytest.mark.needs("etcdctl")
 
@@ -26,12 +26,13 @@ def context(authority: Authority, client: Pair | None = None) -> ssl.SSLContext:
     return found
 
 
-def etcdctl(*words: str, patient: bool = True) -> subprocess.CompletedProcess[str]:
-    """Run etcdctl. Turn ``patient`` off for calls that must fail, which etcdctl retries until timeout."""
-    times = PATIENT_FLAGS if patient else ("--command-timeout=2s",)
+def etcdctl(*args: str, long_timeout: bool = True) -> subprocess.CompletedProcess[str]:
+    """Run etcdctl. Turn ``long_timeout`` off for calls that must fail, which etcdctl retries until
+    timeout."""
+    timeouts = CTL_TIMEOUT_FLAGS if long_timeout else ("--command-timeout=2s",)
     return subprocess.run(
-        ["etcdctl", *times, *words],
-        capture_output=True, text=True, timeout=PATIENCE, env=environment() | {"ETCDCTL_API": "3"},
+        ["etcdctl", *timeouts, *args],
+        capture_output=True, text=True, timeout=TIMEOUT, env=environment() | {"ETCDCTL_API": "3"},
     )  # fmt: skip
 
 
@@ -49,23 +50,23 @@ def test_mutual_tls_between_members_and_with_clients(tmp_path: Path) -> None:
                  tls=context(authority, client)) as cluster:  # fmt: skip
         urls = ",".join(f"https://{member.endpoint}" for member in cluster.members)
         trust = ["--cacert", authority.file]
-        show = ["--cert", client.cert_file, "--key", client.key_file]
-        assert etcdctl("--endpoints", urls, *trust, *show, "put", "a", "1").stdout == "OK\n"
+        cert_flags = ["--cert", client.cert_file, "--key", client.key_file]
+        assert etcdctl("--endpoints", urls, *trust, *cert_flags, "put", "a", "1").stdout == "OK\n"
         for one in cluster.members:
-            assert etcdctl("--endpoints", one.endpoint, *trust, *show, "get", "a").stdout == "a\n1\n"
-        blind = ["--insecure-skip-tls-verify", "--insecure-transport=false"]
+            assert etcdctl("--endpoints", one.endpoint, *trust, *cert_flags, "get", "a").stdout == "a\n1\n"
+        insecure = ["--insecure-skip-tls-verify", "--insecure-transport=false"]
 
         async def read() -> str | None:
             shown = {"cert": client.cert_file, "key": client.key_file}
-            async with tercet.connect(urls, cacert=authority.file, timeout=PATIENCE, **shown) as db:
+            async with tercet.connect(urls, cacert=authority.file, timeout=TIMEOUT, **shown) as db:
                 return await db.get("a")
 
         assert trio.run(read) == "1"
-        assert etcdctl("--endpoints", urls, *blind, *show, "get", "a").stdout == "a\n1\n"
-        for refused in (trust, [*trust, "--cert", member.key_file, "--key", member.key_file], []):
-            assert etcdctl("--endpoints", urls, *refused, "get", "a", patient=False).returncode != 0
+        assert etcdctl("--endpoints", urls, *insecure, *cert_flags, "get", "a").stdout == "a\n1\n"
+        for bad_flags in (trust, [*trust, "--cert", member.key_file, "--key", member.key_file], []):
+            assert etcdctl("--endpoints", urls, *bad_flags, "get", "a", long_timeout=False).returncode != 0
         plain = urls.replace("https", "http")
-        assert etcdctl("--endpoints", plain, "get", "a", patient=False).returncode != 0
+        assert etcdctl("--endpoints", plain, "get", "a", long_timeout=False).returncode != 0
         assert "tls: client didn't provide a certificate" in "".join(one.log for one in cluster.members)
         assert cluster.members[0].http("/version")["etcdserver"] == "3.4.35"
 
@@ -83,7 +84,7 @@ def test_cluster_forms_with_peer_auto_tls(tmp_path: Path) -> None:
         assert (fixtures / "cert.pem").read_bytes() == made
         assert cluster.etcdctl("--endpoints", first.endpoint, "get", "a") == "a\n1\n"
         with socket.create_connection((HOST, first.peer_port)) as plain:
-            plain.settimeout(PATIENCE)
+            plain.settimeout(TIMEOUT)
             plain.sendall(b"GET /members HTTP/1.1\r\nHost: x\r\n\r\n")
             assert b"HTTP" not in plain.recv(1000)
 
@@ -111,12 +112,12 @@ def test_peer_with_a_disallowed_common_name_is_rejected(tmp_path: Path) -> None:
         for one in cluster.members:
             one.start()
         cluster.wait_healthy(cluster.members[:2])
-        refusal = '"error":"client certificate authentication failed"'
-        wait_until("the peer is rejected", lambda: refusal in cluster.members[0].log)
+        rejection = '"error":"client certificate authentication failed"'
+        wait_until("the peer is rejected", lambda: rejection in cluster.members[0].log)
         assert mallory.http("/health") in (None, {"health": "false"})
         assert not mallory.healthy()
     finally:
-        cluster.end()
+        cluster.kill_all()
 
 
 def test_member_serves_http_https_and_unix_sockets_together(tmp_path: Path) -> None:
@@ -135,10 +136,10 @@ def test_member_serves_http_https_and_unix_sockets_together(tmp_path: Path) -> N
         "--initial-cluster", f"n1=http://{HOST}:{peer}",
     ]  # fmt: skip
     with cluster:
-        blind = ["--insecure-skip-tls-verify", "--insecure-transport=false"]
+        insecure = ["--insecure-skip-tls-verify", "--insecure-transport=false"]
         assert etcdctl("--endpoints", f"http://{HOST}:{port}", "put", "a", "1").stdout == "OK\n"
         for endpoint, more in (
-            (f"https://{HOST}:{port}", blind), (f"unix://{plain}", []), (f"unixs://{secure}", blind),
+            (f"https://{HOST}:{port}", insecure), (f"unix://{plain}", []), (f"unixs://{secure}", insecure),
         ):  # fmt: skip
             assert etcdctl("--endpoints", endpoint, *more, "get", "a").stdout == "a\n1\n", endpoint
         made = (tmp_path / "n1" / "fixtures" / "client" / "cert.pem").read_text()
@@ -164,7 +165,7 @@ def test_alpn_selects_http1_for_browsers_and_http2_for_grpc(tmp_path: Path) -> N
             ):
                 assert tls.selected_alpn_protocol() == chosen
         url = f"https://{HOST}:{metrics}/metrics"
-        with urllib.request.urlopen(url, context=context(authority), timeout=PATIENCE) as page:
+        with urllib.request.urlopen(url, context=context(authority), timeout=TIMEOUT) as page:
             assert b"etcd_server_has_leader 1.0" in page.read()
 
 
@@ -181,7 +182,7 @@ def test_member_without_usable_certificates_exits_with_an_error(
     try:
         member.start()
         assert member.process is not None
-        assert member.process.wait(PATIENCE) == 1
+        assert member.process.wait(TIMEOUT) == 1
         assert words in member.log
     finally:
-        cluster.end()
+        cluster.kill_all()

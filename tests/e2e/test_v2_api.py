@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from ..conftest import missing_program
-from .processes import HOST, PATIENCE, Cluster, wait_until
+from .processes import HOST, TIMEOUT, Cluster, wait_until
 
 HERE = Path(__file__).parent
 TOOLS = HERE.parent.parent / ".tools"
@@ -30,7 +30,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield made
 
 
-def works(*command: str | Path) -> None:
+def assert_succeeds(*command: str | Path) -> None:
     """Run a program and assert that it succeeds and reports success on its last line."""
     done = subprocess.run(command, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -39,7 +39,7 @@ def works(*command: str | Path) -> None:
 
 @pytest.mark.parametrize("script", ["python_etcd_client.py", "python_celery_task.py"])
 def test_python_v2_clients_work(cluster: Cluster, script: str) -> None:
-    works(sys.executable, HERE / script, HOST, str(cluster.members[1].client_port))
+    assert_succeeds(sys.executable, HERE / script, HOST, str(cluster.members[1].client_port))
 
 
 @pytest.mark.needs("node")
@@ -48,7 +48,7 @@ def test_node_v2_client_works(cluster: Cluster) -> None:
     if not module.exists():
         missing_program("npm's node-etcd is not installed; run `make tools`")
     urls = ",".join(f"http://{member.endpoint}" for member in cluster.members)
-    works("node", HERE / "node_etcd_client.js", module, urls)
+    assert_succeeds("node", HERE / "node_etcd_client.js", module, urls)
 
 
 @pytest.mark.needs("curl", "ip")
@@ -56,15 +56,17 @@ def test_vip_manager_moves_the_address_with_the_leader(tmp_path: Path) -> None:
     manager = TOOLS / "vip-manager" / "usr" / "bin" / "vip-manager"
     if not manager.exists():
         missing_program("Debian's vip-manager is not installed; run `make tools`")
-    apart = ["unshare", "-n", "-r"]
-    if subprocess.run([*apart, "true"], stderr=subprocess.DEVNULL).returncode:
+    unshare = ["unshare", "-n", "-r"]
+    if subprocess.run([*unshare, "true"], stderr=subprocess.DEVNULL).returncode:
         pytest.skip("this host does not allow creating a network namespace")
-    works(*apart, "sh", HERE / "vip_manager.sh", sys.executable, manager, tmp_path)
+    assert_succeeds(*unshare, "sh", HERE / "vip_manager.sh", sys.executable, manager, tmp_path)
 
 
-def ask(cluster: Cluster, member: int, method: str, target: str, form: str | None = None) -> dict[str, Any]:
+def v2_request(
+    cluster: Cluster, member: int, method: str, target: str, form: str | None = None
+) -> dict[str, Any]:
     """Send one request. Raise ``OSError`` or ``HTTPException`` if the response is incomplete."""
-    connection = http.client.HTTPConnection(cluster.members[member].endpoint, timeout=PATIENCE)
+    connection = http.client.HTTPConnection(cluster.members[member].endpoint, timeout=TIMEOUT)
     try:
         headers = {"Content-Type": "application/x-www-form-urlencoded"} if form is not None else {}
         connection.request(method, f"/v2/keys{target}", form, headers)
@@ -74,17 +76,17 @@ def ask(cluster: Cluster, member: int, method: str, target: str, form: str | Non
         connection.close()
 
 
-class Crowd:
+class Workload:
     """Clients that write keys, some with a TTL, and watch them through all members. One may be down."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._enough = threading.Event()
+        self._stopping = threading.Event()
         self.written: set[str] = set()  # acknowledged values
-        self.told: dict[int, list[tuple[int, str, str]]] = {number: [] for number in range(WATCHERS)}
-        self._first = ask(cluster, 0, "PUT", "/crowd", "dir=true")["node"]["modifiedIndex"] + 1
+        self.events: dict[int, list[tuple[int, str, str]]] = {number: [] for number in range(WATCHERS)}
+        self._first = v2_request(cluster, 0, "PUT", "/crowd", "dir=true")["node"]["modifiedIndex"] + 1
         writers = [(self._write, number) for number in range(WRITERS)]
-        watchers = [(self._watch, number) for number in self.told]
+        watchers = [(self._watch, number) for number in self.events]
         self._writers, self._watchers = (
             [threading.Thread(target=role, args=(number,), daemon=True) for role, number in group]
             for group in (writers, watchers)
@@ -96,11 +98,13 @@ class Crowd:
         """Write until stopped. Every fourth writer sets a TTL of 1 s."""
         form = "&ttl=1" if writer % 4 == 0 else ""
         serial = 0
-        while not self._enough.wait(PAUSE):
+        while not self._stopping.wait(PAUSE):
             serial += 1
             value = f"{writer}.{serial}"
             try:
-                done = ask(self._cluster, (writer + serial) % 3, "POST", "/crowd", f"value={value}{form}")
+                done = v2_request(
+                    self._cluster, (writer + serial) % 3, "POST", "/crowd", f"value={value}{form}"
+                )
             except (OSError, http.client.HTTPException, ValueError):
                 continue  # the outcome is unknown
             if "node" in done:
@@ -108,21 +112,21 @@ class Crowd:
 
     def _watch(self, watcher: int) -> None:
         """Read the watch stream. If it breaks, resume after the last event on the next member."""
-        told = self.told[watcher]
+        events = self.events[watcher]
         member = 2  # the member that will be killed
         while True:
-            following = told[-1][0] + 1 if told else self._first
-            target = f"/v2/keys/crowd?wait=true&recursive=true&stream=true&waitIndex={following}"
-            connection = http.client.HTTPConnection(self._cluster.members[member].endpoint, timeout=PATIENCE)
+            next_index = events[-1][0] + 1 if events else self._first
+            target = f"/v2/keys/crowd?wait=true&recursive=true&stream=true&waitIndex={next_index}"
+            connection = http.client.HTTPConnection(self._cluster.members[member].endpoint, timeout=TIMEOUT)
             member = (member + 1) % 3
             try:
                 connection.request("GET", target)
-                answer = connection.getresponse()
-                while line := answer.readline():
+                response = connection.getresponse()
+                while line := response.readline():
                     event = json.loads(line)
                     node, before = event["node"], event.get("prevNode", {})
                     value = node.get("value", before.get("value", ""))
-                    told.append((node["modifiedIndex"], event["action"], value))
+                    events.append((node["modifiedIndex"], event["action"], value))
                     if value == "end":
                         return
             except (OSError, http.client.HTTPException, ValueError):
@@ -136,40 +140,40 @@ class Crowd:
 
     def end(self) -> None:
         """Stop the writers, wait for all TTLs to expire, and stop the watchers."""
-        self._enough.set()
+        self._stopping.set()
         for thread in self._writers:
-            thread.join(PATIENCE)
+            thread.join(TIMEOUT)
         self._cluster.wait_healthy()
 
         def all_expired() -> bool:
-            found = ask(self._cluster, 1, "GET", "/crowd?quorum=true")
+            found = v2_request(self._cluster, 1, "GET", "/crowd?quorum=true")
             return "node" in found and not any("expiration" in node for node in found["node"]["nodes"])
 
         wait_until("all keys with a TTL expire", all_expired)
-        ask(self._cluster, 1, "POST", "/crowd", "value=end")
+        v2_request(self._cluster, 1, "POST", "/crowd", "value=end")
         for thread in self._watchers:
-            thread.join(PATIENCE)
+            thread.join(TIMEOUT)
 
 
 def test_no_write_or_event_is_lost_when_a_member_is_killed(cluster: Cluster) -> None:
-    crowd = Crowd(cluster)
+    workload = Workload(cluster)
     for _ in range(2):
-        crowd.wait_for_writes(40)
+        workload.wait_for_writes(40)
         cluster.members[2].stop(signal.SIGKILL)
-        crowd.wait_for_writes(40)
+        workload.wait_for_writes(40)
         cluster.members[2].start()
-    crowd.end()
+    workload.end()
 
-    nodes = ask(cluster, 2, "GET", "/crowd?quorum=true&sorted=true")["node"]["nodes"]
-    first, *others = crowd.told.values()
-    assert all(told == first for told in others)
+    nodes = v2_request(cluster, 2, "GET", "/crowd?quorum=true&sorted=true")["node"]["nodes"]
+    first, *others = workload.events.values()
+    assert all(events == first for events in others)
     indexes = [index for index, _, _ in first]
     assert indexes == sorted(set(indexes))
     created, expired = (
         [value for _, action, value in first if action == wanted] for wanted in ("create", "expire")
     )
     assert len(set(created)) == len(created)
-    assert crowd.written <= set(created)
+    assert workload.written <= set(created)
     short = {value for value in created if value != "end" and int(value.partition(".")[0]) % 4 == 0}
     assert sorted(expired) == sorted(short)
     assert [node["value"] for node in nodes] == [value for value in created if value not in short]

@@ -23,21 +23,21 @@ HERE = Path(__file__).parent
 RECORDER = HERE / "recorder" / "record.py"
 #: Responses recorded from real etcd.
 RECORDINGS = HERE / "recordings"
-MOST_SECONDS = 1200
+RECORDER_TIMEOUT = 1200
 #: Some cases depend on timing, and more concurrent recorders would delay each other too much.
-AT_ONCE = 8
+CONCURRENCY = 8
 #: Ports of a recorder's members and other programs, as offsets from its base port.
-PLACES = (0, 1, 10, 11, 20, 21, 30, 31, 100, 101)
+PORT_OFFSETS = (0, 1, 10, 11, 20, 21, 30, 31, 100, 101)
 #: Ports in the search range that the README and runbook tests may bind at any time.
-OF_DOCUMENTS = {22379, 22380}
+DOC_TEST_PORTS = {22379, 22380}
 
 Record = dict[str, Any]
 
 
-def read(folder: Path, group: str = "") -> dict[str, Record]:
+def read(directory: Path, group: str = "") -> dict[str, Record]:
     """Return the recorded cases in a directory by ID, optionally only those of one group."""
     found = {}
-    for path in sorted(folder.glob("*.jsonl")):
+    for path in sorted(directory.glob("*.jsonl")):
         with open(path) as lines:  # split at line feeds only: records may contain other line separators
             for record in map(json.loads, lines):
                 if group in ("", record["group"]):
@@ -45,11 +45,11 @@ def read(folder: Path, group: str = "") -> dict[str, Record]:
     return found
 
 
-def play(folder: Path, groups: Sequence[str], *programs: str) -> None:
+def replay(directory: Path, groups: Sequence[str], *programs: str) -> None:
     """Record each group into a separate subdirectory. Groups run concurrently because they mostly wait.
 
     Args:
-        folder: The output directory.
+        directory: The output directory.
         groups: The groups to record, preferably the slowest first.
         programs: Recorder options that select the programs under test.
     """
@@ -57,21 +57,21 @@ def play(folder: Path, groups: Sequence[str], *programs: str) -> None:
     running: list[subprocess.Popen[bytes]] = []
 
     def record(group: str, port: int) -> None:
-        (folder / group).mkdir()
-        command = [sys.executable, str(RECORDER), "--out", str(folder / group), "--groups", group,
+        (directory / group).mkdir()
+        command = [sys.executable, str(RECORDER), "--out", str(directory / group), "--groups", group,
                    "--port-base", str(port), "--slow", *programs]  # fmt: skip
-        with open(folder / group / "log", "wb") as log:
+        with open(directory / group / "log", "wb") as log:
             process = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment()
             )
             running.append(process)
             try:
-                process.wait(MOST_SECONDS)
+                process.wait(RECORDER_TIMEOUT)
             except subprocess.TimeoutExpired:
                 process.terminate()
                 process.wait()
 
-    with ExitStack() as held, ThreadPoolExecutor(AT_ONCE) as pool:
+    with ExitStack() as held, ThreadPoolExecutor(CONCURRENCY) as pool:
         try:
             list(pool.map(record, groups, free_ports(len(groups), held)))
         except BaseException:  # interrupted: terminate the recorders, which stop their servers
@@ -81,10 +81,10 @@ def play(folder: Path, groups: Sequence[str], *programs: str) -> None:
             raise
 
 
-def compared(folder: Path, group: str) -> dict[str, tuple[Record, Record]]:
+def differences(directory: Path, group: str) -> dict[str, tuple[Record, Record]]:
     """Return (expected, actual) for each case of a group that differs from real etcd."""
-    ours, theirs = read(folder / group), read(RECORDINGS, group)
-    assert ours.keys() == theirs.keys(), (folder / group / "log").read_text()
+    ours, theirs = read(directory / group), read(RECORDINGS, group)
+    assert ours.keys() == theirs.keys(), (directory / group / "log").read_text()
     found = {}
     for name, record in theirs.items():
         skipped = {*record.get("ignore", []), *ours[name].get("ignore", [])}
@@ -111,7 +111,7 @@ def free_ports(count: int, held: ExitStack) -> list[int]:
     found: list[int] = []
     start = 20_000 + os.getpid() % 40 * 100
     for base in range(start, 32_000):
-        if _has_recorded_order(base) and (not found or base >= found[-1] + 140) and _take(base, held):
+        if _has_recorded_order(base) and (not found or base >= found[-1] + 140) and _reserve(base, held):
             found.append(base)
             if len(found) == count:
                 return found
@@ -122,15 +122,15 @@ def _has_recorded_order(base: int) -> bool:
     """Return whether the member IDs, which depend on the ports, sort in the same order as in the
     recordings.
     """
-    peers = (f"http://127.0.0.1:{base + place}" for place in (21, 11, 1))
+    peers = (f"http://127.0.0.1:{base + offset}" for offset in (21, 11, 1))
     third, second, first = (member_id((peer,), "golden") for peer in peers)
     return third < second < first
 
 
-def _take(base: int, held: ExitStack) -> bool:
+def _reserve(base: int, held: ExitStack) -> bool:
     """Reserve a recorder's ports. Return False if one is in use or belongs to the documentation tests."""
-    ports = [base + place for place in PLACES]
-    if not OF_DOCUMENTS.isdisjoint(ports):
+    ports = [base + offset for offset in PORT_OFFSETS]
+    if not DOC_TEST_PORTS.isdisjoint(ports):
         return False
     with ExitStack() as taken:
         try:

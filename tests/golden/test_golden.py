@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from .recorder.normal import Norm
-from .replay import HERE, OF_DOCUMENTS, PLACES, RECORDINGS, compared, free_ports, play, read
+from .replay import DOC_TEST_PORTS, HERE, PORT_OFFSETS, RECORDINGS, differences, free_ports, read, replay
 
 #: Each group uses a fresh server or cluster. `c3_` groups use etcdctl, `h3_` groups use the JSON gateway, and
 #: `m3_` groups use both.
@@ -23,7 +23,7 @@ GROUPS = (
     "h3_cluster", "h3_concurrency", "h3_swagger", "m3_txn", "m3_kv", "m3_lease", "m3_http", "m3_json",
     "m3_corrupt", "m3_quota", "m3_limits", "m3_cluster", "m3_tls", "m3_mutual", "m3_spelling", "m3_variables",
 )  # fmt: skip
-DISAGREE_MAX = 0.03
+MAX_DISAGREEMENT_RATIO = 0.03
 
 pytestmark = pytest.mark.needs("etcdctl")
 
@@ -31,9 +31,9 @@ pytestmark = pytest.mark.needs("etcdctl")
 @pytest.fixture(scope="module")
 def recorded(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Record every group against Tercet."""
-    folder = tmp_path_factory.mktemp("golden")
-    play(folder, GROUPS, "--etcd", f"{shlex.quote(sys.executable)} -m tercet")
-    return folder
+    directory = tmp_path_factory.mktemp("golden")
+    replay(directory, GROUPS, "--etcd", f"{shlex.quote(sys.executable)} -m tercet")
+    return directory
 
 
 def disagreements() -> dict[str, str]:
@@ -44,7 +44,7 @@ def disagreements() -> dict[str, str]:
 
 @pytest.mark.parametrize("group", GROUPS)
 def test_responses_match_etcd(recorded: Path, group: str) -> None:
-    differing, listed = compared(recorded, group), disagreements()
+    differing, listed = differences(recorded, group), disagreements()
     assert {name: pair for name, pair in differing.items() if name not in listed} == {}
     assert [name for name in read(RECORDINGS, group) if name in listed and name not in differing] == []
 
@@ -53,7 +53,7 @@ def test_disagreements_are_few_and_each_has_a_case_and_a_reason() -> None:
     cases, listed = read(RECORDINGS), disagreements()
     assert [name for name in listed if name not in cases] == []
     assert min(map(len, listed.values())) > 10
-    assert len(listed) <= DISAGREE_MAX * len(cases)
+    assert len(listed) <= MAX_DISAGREEMENT_RATIO * len(cases)
 
 
 def test_recorder_ports_exclude_those_of_the_documentation_tests(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -61,8 +61,8 @@ def test_recorder_ports_exclude_those_of_the_documentation_tests(monkeypatch: py
     monkeypatch.setattr(os, "getpid", lambda: 15)  # start the search just below those ports
     with ExitStack() as held:
         bases = free_ports(8, held)
-    assert bases[0] < min(OF_DOCUMENTS) < bases[-1]
-    assert OF_DOCUMENTS.isdisjoint(base + place for base in bases for place in PLACES)
+    assert bases[0] < min(DOC_TEST_PORTS) < bases[-1]
+    assert DOC_TEST_PORTS.isdisjoint(base + offset for base in bases for offset in PORT_OFFSETS)
 
 
 @pytest.mark.parametrize("form", ["%x", "%16x", "%016x", "%d"])

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from .replay import RECORDINGS, compared, play, read
+from .replay import RECORDINGS, differences, read, replay
 
 #: `m3_help` covers every help text.
 GROUPS = (
@@ -25,14 +25,14 @@ pytestmark = pytest.mark.needs("etcd")
 @pytest.fixture(scope="module")
 def recorded(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Record every group with tercetctl."""
-    folder = tmp_path_factory.mktemp("tercetctl")
-    play(folder, GROUPS, "--etcdctl", f"{shlex.quote(sys.executable)} -m tercet.net.cli.ctl")
-    return folder
+    directory = tmp_path_factory.mktemp("tercetctl")
+    replay(directory, GROUPS, "--etcdctl", f"{shlex.quote(sys.executable)} -m tercet.net.cli.ctl")
+    return directory
 
 
 @pytest.mark.parametrize("group", GROUPS)
 def test_tercetctl_output_matches_etcdctl(recorded: Path, group: str) -> None:
-    differing = compared(recorded, group)
+    differing = differences(recorded, group)
     differing.pop(UNORDERED, None)
     assert differing == {}
 

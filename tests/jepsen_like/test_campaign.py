@@ -11,23 +11,23 @@ from hypothesis import HealthCheck, Phase, given, settings
 from tercet.core.rpc_errors import NO_SPACE
 from tercet.core.trace import read_trace
 from tercet.jepsen_like.campaign.commands import campaign
-from tercet.jepsen_like.campaign.plan import Plan, RunResult, run_plan, written_out
+from tercet.jepsen_like.campaign.plan import Plan, RunResult, resolve_plan, run_plan
 from tercet.jepsen_like.campaign.runner import Summary, run_campaign
 from tercet.jepsen_like.campaign.store import load_outcomes, load_plan
-from tercet.jepsen_like.checkers.errors import KEY_REFUSALS
+from tercet.jepsen_like.checkers.errors import KEY_ERRORS
 from tercet.jepsen_like.checkers.linearizable import check_linearizable
 from tercet.jepsen_like.checkers.models import MODELS
 from tercet.jepsen_like.history.format import Response
 from tercet.jepsen_like.history.readers import read_history
 from tercet.jepsen_like.strategies import schedules
-from tercet.jepsen_like.workloads.kv import PROFILES
+from tercet.jepsen_like.workloads.kv import WORKLOADS
 from tercet.sim.faults.catalog import LEADER, Fault, Schedule
 
 #: A planted bug that a watch soon reveals. Bugs that break the cluster make a run 20 times slower.
 PLANTED = "premature-progress"
 
 
-@pytest.mark.parametrize("profile", sorted(PROFILES))
+@pytest.mark.parametrize("profile", sorted(WORKLOADS))
 def test_every_workload_is_valid_without_faults(profile: str) -> None:
     outcome, record = run_plan(
         Plan(seed=5, seconds=3.0, profile=profile, clients=3, pause_ms=400, schedule=())
@@ -36,17 +36,17 @@ def test_every_workload_is_valid_without_faults(profile: str) -> None:
     assert outcome.operations > 10
     assert outcome.faults_fired == {}
     assert {operation.process for operation in record.history.operations} == {0, 1, 2}
-    refusable = ("revoke", "cas", "delete", "refresh") if PROFILES[profile].v2 else ("revoke",)
-    failed = [o for o in record.history.operations if o.outcome != "ok" and o.f not in refusable]
-    fair = KEY_REFUSALS | ({NO_SPACE.message} if profile == "quota" else set())
-    assert {o.error for o in failed} <= fair, "no other error is allowed without faults"
-    if PROFILES[profile].watchers:
+    may_fail = ("revoke", "cas", "delete", "refresh") if WORKLOADS[profile].v2 else ("revoke",)
+    failed = [o for o in record.history.operations if o.outcome != "ok" and o.f not in may_fail]
+    allowed = KEY_ERRORS | ({NO_SPACE.message} if profile == "quota" else set())
+    assert {o.error for o in failed} <= allowed, "no other error is allowed without faults"
+    if WORKLOADS[profile].watchers:
         assert any(batch.events for watch in record.history.watches for batch in watch.batches)
 
 
 def test_run_is_identical_across_hash_seeds_and_processes() -> None:
     plans = [Plan(seed=seed, seconds=4.0) for seed in (11, 12)]
-    outcomes = list(run_campaign(plans, jobs=1, twice=True))
+    outcomes = list(run_campaign(plans, jobs=1, check_determinism=True))
     assert [outcome.verdict for outcome in outcomes] == ["valid", "valid"]
     for outcome in outcomes:
         again, _ = run_plan(Plan(seed=outcome.seed, seconds=4.0))
@@ -65,9 +65,9 @@ def test_tracing_keeps_the_digest_and_writes_a_readable_trace() -> None:
 
 def test_resolved_plan_gives_the_same_run() -> None:
     plan = Plan(seed=13, seconds=3.0)
-    full = written_out(plan)
+    full = resolve_plan(plan)
     assert full.schedule is not None and full.clients and full.profile
-    assert written_out(full) == full
+    assert resolve_plan(full) == full
     assert run_plan(plan)[0].digest == run_plan(full)[0].digest
 
 
@@ -87,8 +87,8 @@ def test_retried_indeterminate_call_is_recorded_as_two_operations() -> None:
         Plan(seed=1, profile="append", seconds=6.0, clients=5, schedule=faults, features=())
     )
     assert (outcome.verdict, outcome.reason) == ("valid", "")
-    asked = [(one.process, one.f, one.key, one.value) for one in record.history.operations]
-    assert 0 < outcome.points["tried again"] <= len(asked) - len({str(one) for one in asked})
+    requests = [(one.process, one.f, one.key, one.value) for one in record.history.operations]
+    assert 0 < outcome.points["tried again"] <= len(requests) - len({str(one) for one in requests})
 
 
 def parts_of(plan: Plan) -> int:

@@ -40,10 +40,10 @@ def start() -> Iterator[Start]:
     """Return a function that starts a Dask process, which is killed when the test ends."""
     with ExitStack() as stack:
 
-        def begin(*words: str, path: Path | None = None) -> subprocess.Popen[bytes]:
+        def begin(*arguments: str, path: Path | None = None) -> subprocess.Popen[bytes]:
             environment = {**os.environ, **({"PYTHONPATH": str(path)} if path else {})}
             process = subprocess.Popen(
-                [sys.executable, "-m", "distributed.cli." + words[0], *words[1:]],
+                [sys.executable, "-m", "distributed.cli." + arguments[0], *arguments[1:]],
                 env=environment,
                 stderr=subprocess.DEVNULL,
             )
@@ -92,7 +92,7 @@ def add_worker(start: Start, scheduler: str, path: Path | None = None) -> subpro
 def test_lost_worker_loses_no_results(start: Start, scheduler: str) -> None:
     workers = [add_worker(start, scheduler) for _ in range(2)]
     found = {}
-    for outcome in run_campaign(PLANS, on=scheduler):
+    for outcome in run_campaign(PLANS, dask_scheduler=scheduler):
         found[outcome.seed] = outcome.digest
         if len(found) == 3:
             workers[0].kill()
@@ -110,11 +110,11 @@ def test_incompatible_workers_are_excluded_and_failures_are_stored(
     for path in (None, tmp_path / "none", tmp_path / "other"):
         add_worker(start, scheduler, path)
     with DaskPool(scheduler) as pool:
-        wait_until(lambda: pool.places == 3)
+        wait_until(lambda: pool.capacity == 3)
 
     own, folder = tmp_path / "greedy.py", tmp_path / "campaign"
     own.write_text(GREEDY)
-    words = [
+    arguments = [
         "run",
         "--dask-scheduler",
         scheduler,
@@ -126,7 +126,7 @@ def test_incompatible_workers_are_excluded_and_failures_are_stored(
         str(own),
     ]
     invoked = CliRunner().invoke(
-        campaign, [*words, "--faults", "none", "--shrink", "0", "--folder", str(folder)], obj=write_report
+        campaign, [*arguments, "--faults", "none", "--shrink", "0", "--folder", str(folder)], obj=write_report
     )
     assert invoked.exit_code == 1, invoked.output
     assert "6 runs: 0 valid, 6 invalid" in invoked.output

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from tercet.jepsen_like.campaign.dedupe import causes_of, shape_of
-from tercet.jepsen_like.campaign.known_issues import known_fault
+from tercet.jepsen_like.campaign.dedupe import group_by_cause, signature_of
+from tercet.jepsen_like.campaign.known_issues import known_issue
 from tercet.jepsen_like.campaign.plan import Plan, RunResult
-from tercet.jepsen_like.campaign.progress import cause_lines, reach_lines
+from tercet.jepsen_like.campaign.progress import cause_lines, coverage_lines
 from tercet.jepsen_like.campaign.runner import Summary
 from tercet.jepsen_like.checkers.verdict import Status
 from tercet.sim.faults.catalog import Fault
@@ -32,11 +32,11 @@ def test_reasons_that_differ_only_in_names_and_numbers_share_a_cause() -> None:
         failed(3, "", "", 0, "valid"),
         failed(4, "watch", late.format(0, "m/2", 4, 5), 2),
     ]
-    frequent, rare = causes_of(outcomes)
+    frequent, rare = group_by_cause(outcomes)
     assert (frequent.seeds, frequent.example.seed, rare.seeds) == ((2, 4), 4, (1,))
-    told = cause_lines(outcomes, Path("runs"))
-    assert told[0].startswith("2 runs (watch): the watch of process … on '…' is not bookmarkable")
-    assert "  simplest run: runs/seed-4" in told
+    lines = cause_lines(outcomes, Path("runs"))
+    assert lines[0].startswith("2 runs (watch): the watch of process … on '…' is not bookmarkable")
+    assert "  simplest run: runs/seed-4" in lines
 
 
 @pytest.mark.parametrize(
@@ -63,21 +63,21 @@ def test_known_etcd_bug_is_noted_only_for_affected_versions(
 ) -> None:
     one = failed(1, checker, reason, 1)
     one.version = version
-    assert said in known_fault(one)
-    assert bool(said) == bool(known_fault(one))
+    assert said in known_issue(one)
+    assert bool(said) == bool(known_issue(one))
 
 
 def test_cause_includes_its_explanation() -> None:
     one = failed(1, "members", "data differ: n1 hash 0, n2 hash 1", 1)
-    told = "\n".join(cause_lines([one], Path("runs")))
-    assert "Replicas diverged" in told
+    lines = "\n".join(cause_lines([one], Path("runs")))
+    assert "Replicas diverged" in lines
 
 
 def test_coverage_summary_quotes_the_report_command() -> None:
     summary = Summary(reached={"compacted": (1, 2)})
-    first = reach_lines(summary, Path("runs/a b"))[0]
+    first = coverage_lines(summary, Path("runs/a b"))[0]
     assert "tercet campaign report 'runs/a b' shows all" in first
-    assert "rarest first" in reach_lines(summary)[0]
+    assert "rarest first" in coverage_lines(summary)[0]
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ def test_coverage_summary_quotes_the_report_command() -> None:
     ],
 )  # fmt: skip
 def test_signature_masks_values_but_keeps_the_cause(one: str, other: str, alike: bool) -> None:
-    assert (shape_of(one) == shape_of(other)) is alike
+    assert (signature_of(one) == signature_of(other)) is alike
 
 
 @pytest.mark.parametrize(("reason", "headline"), [

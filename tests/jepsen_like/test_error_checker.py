@@ -5,7 +5,7 @@ import pytest
 from tercet.jepsen_like.checkers.dispatch import check_history
 from tercet.jepsen_like.history.format import History, Kv, Operation, Response
 
-GONE = "etcdserver: mvcc: required revision has been compacted"
+COMPACTED_ERROR = "etcdserver: mvcc: required revision has been compacted"
 FUTURE = "etcdserver: mvcc: required revision is a future revision"
 PUTS = tuple(
     Operation(1, "put", 10 * n, 10 * n + 1, "ok", key="a", value=str(n), result=Response(n + 1))
@@ -26,9 +26,9 @@ def hashed(member: str, found: int, compacted: int = 4) -> Operation:
 @pytest.mark.parametrize(
     ("wrong", "fair"),
     [
-        (failed(GONE, 4), failed(GONE, 3)),
+        (failed(COMPACTED_ERROR, 4), failed(COMPACTED_ERROR, 3)),
         (failed(FUTURE, 6), failed(FUTURE, 7)),
-        (failed(GONE, 5, "compact"), failed(GONE, 4, "compact")),
+        (failed(COMPACTED_ERROR, 5, "compact"), failed(COMPACTED_ERROR, 4, "compact")),
         (Operation(3, "compact", 60, 61, "ok", at=7, result=Response(6)),
          Operation(3, "compact", 60, 61, "ok", at=7, result=Response(7))),  # other clients may have written
         (Operation(3, "get", 60, 61, "ok", key="a", at=3, result=OLD),

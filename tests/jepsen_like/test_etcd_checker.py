@@ -23,10 +23,10 @@ from tercet.jepsen_like.history.format import (  # fmt: skip
     WatchBatch,
     WatchEvent,
 )
-from tercet.jepsen_like.history.synthetic import LIES, etcd_history
+from tercet.jepsen_like.history.synthetic import ANOMALIES, etcd_history
 
 
-class Twin:
+class ReferenceStore:
     """A naive sequential reference implementation of etcd."""
 
     def __init__(self) -> None:
@@ -41,7 +41,7 @@ class Twin:
         else:
             self.keys[key] = Kv(key, value, old.create_revision, self.revision, old.version + 1)
 
-    def do(self, operation: Operation) -> Response:
+    def apply(self, operation: Operation) -> Response:
         key = operation.key
         if operation.f == "put":
             self.put(key, str(operation.value))
@@ -68,7 +68,7 @@ def by_brute_force(history: History) -> bool:
     known = [o for o in history.operations if o.outcome == "ok"]
     lost = [o for o in history.operations if o.outcome == "info" and o.f != "get"]
     for chosen in range(1 << len(lost)):
-        some = known + [o for place, o in enumerate(lost) if chosen >> place & 1]
+        some = known + [o for position, o in enumerate(lost) if chosen >> position & 1]
         if any(explains(order) for order in permutations(some)):
             return True
     return False
@@ -80,40 +80,42 @@ def explains(order: tuple[Operation, ...]) -> bool:
         latest = max(latest, operation.invoke)
         if operation.returned is not None and operation.returned < latest:
             return False
-    twin = Twin()
-    return all(twin.do(operation) == operation.result or operation.outcome == "info" for operation in order)
+    store = ReferenceStore()
+    return all(
+        store.apply(operation) == operation.result or operation.outcome == "info" for operation in order
+    )
 
 
-def disturbed(history: History, draw: random.Random) -> History:
+def mutated(history: History, rng: random.Random) -> History:
     """Make one random change, which usually makes the history invalid."""
     operations = list(history.operations)
-    place = draw.randrange(len(operations))
-    operation = operations[place]
-    answer = operation.result
-    if not isinstance(answer, Response):
+    position = rng.randrange(len(operations))
+    operation = operations[position]
+    response = operation.result
+    if not isinstance(response, Response):
         return history
-    choice = draw.randrange(5)
+    choice = rng.randrange(5)
     if choice == 0:
-        answer = msgspec.structs.replace(answer, revision=max(1, answer.revision + draw.choice((-1, 1))))
-    elif choice == 1 and answer.kvs:
-        kv = answer.kvs[0]
-        kv = draw.choice(
+        response = msgspec.structs.replace(response, revision=max(1, response.revision + rng.choice((-1, 1))))
+    elif choice == 1 and response.kvs:
+        kv = response.kvs[0]
+        kv = rng.choice(
             [
                 msgspec.structs.replace(kv, value="v1"),
                 msgspec.structs.replace(kv, version=kv.version + 1),
                 msgspec.structs.replace(kv, mod_revision=kv.mod_revision + 1),
             ]
         )
-        answer = msgspec.structs.replace(answer, kvs=(kv,))
+        response = msgspec.structs.replace(response, kvs=(kv,))
     elif choice == 2 and operation.f == "get":
-        answer = msgspec.structs.replace(answer, kvs=(), count=0)
+        response = msgspec.structs.replace(response, kvs=(), count=0)
     elif choice == 3:
-        operations[place] = msgspec.structs.replace(operation, outcome="info", returned=None, result=None)
+        operations[position] = msgspec.structs.replace(operation, outcome="info", returned=None, result=None)
         return msgspec.structs.replace(history, operations=tuple(operations))
     elif choice == 4:
-        operations[place] = msgspec.structs.replace(operation, outcome="fail", result=None)
+        operations[position] = msgspec.structs.replace(operation, outcome="fail", result=None)
         return msgspec.structs.replace(history, operations=tuple(operations))
-    operations[place] = msgspec.structs.replace(operation, result=answer)
+    operations[position] = msgspec.structs.replace(operation, result=response)
     return msgspec.structs.replace(history, operations=tuple(operations))
 
 
@@ -126,9 +128,9 @@ def disturbed(history: History, draw: random.Random) -> History:
 @settings(max_examples=300, deadline=None)
 def test_checker_agrees_with_brute_force(seed: int, count: int, lost: float, lies: int) -> None:
     history = etcd_history(count, seed, processes=3, keys=2, lost=lost, deletes=0.25, txns=0.25)
-    draw = random.Random(seed)
+    rng = random.Random(seed)
     for _ in range(lies):
-        history = disturbed(history, draw)
+        history = mutated(history, rng)
     found = check_etcd(history)
     assert found.verdict == ("valid" if by_brute_force(history) else "invalid"), found.reason
 
@@ -140,23 +142,23 @@ def test_correct_history_is_valid_with_many_lost_responses(seed: int) -> None:
     assert found.steps < 20_000
 
 
-@pytest.mark.parametrize("lie", sorted(LIES))
+@pytest.mark.parametrize("lie", sorted(ANOMALIES))
 def test_every_injected_anomaly_is_found_and_explained(lie: str) -> None:
-    told = 0
+    injected = 0
     for seed in range(25):
-        honest = etcd_history(150, seed, processes=5, keys=3, lost=0.1)
-        broken = LIES[lie](honest, random.Random(seed))
+        correct = etcd_history(150, seed, processes=5, keys=3, lost=0.1)
+        broken = ANOMALIES[lie](correct, random.Random(seed))
         if broken is None:
             continue
-        told += 1
+        injected += 1
         found = check_etcd(broken)
         assert found.verdict == "invalid", f"seed {seed}"
         assert found.reason and found.core and found.checked < found.total
-    assert told >= 20
+    assert injected >= 20
 
 
-def ok(process: int, f: str, span: tuple[int, int], answer: Response, **asked: object) -> Operation:
-    return Operation(process, f, span[0], span[1], "ok", key="k", result=answer, **asked)  # type: ignore[arg-type]
+def ok(process: int, f: str, span: tuple[int, int], response: Response, **fields: object) -> Operation:
+    return Operation(process, f, span[0], span[1], "ok", key="k", result=response, **fields)  # type: ignore[arg-type]
 
 
 def test_stale_read_is_valid_only_if_serializable() -> None:

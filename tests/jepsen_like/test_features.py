@@ -44,7 +44,9 @@ from tercet.sim.faults.catalog import Fault
 FAULTS = {"monotonic-reads": (Fault(1000, "power-cut-all", 300, (), 0),)}
 
 
-def visit(feature: str, seconds: float = 3.0, seed: int = 3, nodes: int = 3) -> tuple[RunResult, Record]:
+def run_workload(
+    feature: str, seconds: float = 3.0, seed: int = 3, nodes: int = 3
+) -> tuple[RunResult, Record]:
     return run_plan(
         Plan(
             seed=seed, nodes=nodes, seconds=seconds, profile="register", features=(feature,), clients=3,
@@ -53,8 +55,8 @@ def visit(feature: str, seconds: float = 3.0, seed: int = 3, nodes: int = 3) -> 
     )  # fmt: skip
 
 
-async def nobody(*_: object) -> None:
-    """Do nothing. As ``WaitQueue._before``, report that there is no earlier waiter."""
+async def do_nothing(*_: object) -> None:
+    """Do nothing. As ``WaitQueue._predecessor``, report that there is no earlier waiter."""
 
 
 def _look_at_first_keys(patch: pytest.MonkeyPatch) -> None:
@@ -82,7 +84,7 @@ def _join_any_round(patch: pytest.MonkeyPatch) -> None:
         rounds = [found.readers for found in reads._rounds.values()]
         [reads._waiting, *rounds][-1].append((done, deadline))
 
-    patch.setattr(ReadIndexQueue, "ask", ask)
+    patch.setattr(ReadIndexQueue, "enqueue", ask)
 
 
 def _drop_all(table: dict[object, dict[object, None]], place: object, _: object) -> bool:
@@ -90,7 +92,7 @@ def _drop_all(table: dict[object, dict[object, None]], place: object, _: object)
     return table.pop(place, None) is not None
 
 
-class _Kept(dict[object, object]):
+class _Unclearable(dict[object, object]):
     """A dict that ignores ``clear``."""
 
     def clear(self) -> None:
@@ -101,11 +103,11 @@ def _keep_what_is_prepared(patch: pytest.MonkeyPatch) -> None:
     """Keep prepared calls of the previous version across an upgrade."""
     begin = Machines.__init__
 
-    def begin_otherwise(machines: Machines, *arguments: Any) -> None:
+    def patched_init(machines: Machines, *arguments: Any) -> None:
         begin(machines, *arguments)
-        machines._ready = _Kept()  # type: ignore[assignment]
+        machines._ready = _Unclearable()  # type: ignore[assignment]
 
-    patch.setattr(Machines, "__init__", begin_otherwise)
+    patch.setattr(Machines, "__init__", patched_init)
 
 
 #: Longer runs for workloads that need contention or must wait for authentication.
@@ -115,16 +117,16 @@ SECONDS = {
 }  # fmt: skip
 
 #: For each feature workload, a bug that it must find.
-MISTAKES: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
+BUGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "v2-keys": lambda patch: patch.setattr(tree, "is_hidden", lambda _: False),
-    "lock": lambda patch: patch.setattr(WaitQueue, "_before", nobody),
+    "lock": lambda patch: patch.setattr(WaitQueue, "_predecessor", do_nothing),
     "stale-read": _join_any_round,
     "leases": lambda patch: patch.setattr(Lessor, "detach", lambda *_: None),
     "client-api": lambda patch: patch.setattr(Key, "missing", Key.exists),
     "machines": lambda patch: patch.setattr(Table, "__reversed__", Table.__iter__),
-    "members": lambda patch: patch.setattr(Members, "_refuse_known_urls", lambda *_, **__: None),
+    "members": lambda patch: patch.setattr(Members, "_check_urls_unused", lambda *_, **__: None),
     "monotonic-reads": lambda patch: patch.setattr(StartupGate, "_has_caught_up", lambda _: True),
-    "auto-compaction": lambda patch: patch.setattr(Compactor, "_compact", nobody),
+    "auto-compaction": lambda patch: patch.setattr(Compactor, "_compact", do_nothing),
     "permissions": _look_at_first_keys,
     "queues": lambda patch: patch.setattr(
         LockHandle, "is_held", lambda held: Compare.version(held.key, "=", 0)
@@ -133,21 +135,21 @@ MISTAKES: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "heavy-writes": lambda patch: patch.setattr(compare, "_range_holds", _holds_never),
     "signed-tokens": lambda patch: patch.setattr(watch, "_RENEWALS_MAX", 0),
     "tokens": lambda patch: patch.setattr(RpcClient, "lacks_token", lambda *_: False),
-    "ttls": lambda patch: patch.setattr(V2Expiry, "_follow", lambda *_: None),
+    "ttls": lambda patch: patch.setattr(V2Expiry, "_on_events", lambda *_: None),
     "upgrades": _keep_what_is_prepared,
     "watchers": lambda patch: patch.setattr(watch_index, "_drop", _drop_all),
 }
 
 
 def test_every_feature_has_a_planted_bug() -> None:
-    assert sorted(MISTAKES) == sorted(FEATURES)
+    assert sorted(BUGS) == sorted(FEATURES)
 
 
-@pytest.mark.parametrize("feature", sorted(MISTAKES))
+@pytest.mark.parametrize("feature", sorted(BUGS))
 def test_feature_workload_finds_its_planted_bug(feature: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Try several seeds, because not every run triggers the bug."""
-    MISTAKES[feature](monkeypatch)
-    runs = (visit(feature, SECONDS.get(feature, 3.0), seed) for seed in range(3, 13))
+    BUGS[feature](monkeypatch)
+    runs = (run_workload(feature, SECONDS.get(feature, 3.0), seed) for seed in range(3, 13))
     outcome, record = next(run for run in runs if run[0].verdict != "valid")
     assert (outcome.verdict, outcome.checker) == ("invalid", feature), outcome.reason
     assert outcome.reason.startswith(record.verdict.core[-1].error), (
@@ -169,19 +171,19 @@ def test_auto_compaction_workload_finds_early_compaction(monkeypatch: pytest.Mon
         return await compact(compactor, compactor._member.machine.revision)
 
     monkeypatch.setattr(Compactor, "_compact", compact_all)
-    outcomes = (visit("auto-compaction", 6.0, seed)[0] for seed in range(3, 13))
+    outcomes = (run_workload("auto-compaction", 6.0, seed)[0] for seed in range(3, 13))
     assert any("must be retained" in one.reason for one in outcomes)
 
 
 def test_v2_watch_works_on_a_single_member() -> None:
     """Requests made during the watch use another connection."""
-    outcome, _ = visit("v2-keys", nodes=1)
+    outcome, _ = run_workload("v2-keys", nodes=1)
     assert outcome.verdict == "valid", outcome.reason
 
 
 def test_ttls_workload_accepts_only_permanent_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ttl, "_TTLS", (0,))
-    outcome, _ = visit("ttls", nodes=1)
+    outcome, _ = run_workload("ttls", nodes=1)
     assert outcome.verdict == "valid", outcome.reason
 
 
@@ -195,7 +197,7 @@ def test_large_range_finds_lost_deletion_at_the_compact_revision(monkeypatch: py
 
     events_in_pages = Store.events_in_pages
     monkeypatch.setattr(Store, "events_in_pages", forget_deletions)
-    outcome, _ = visit("large-range")
+    outcome, _ = run_workload("large-range")
     assert outcome.checker == "large-range"
     assert "the events of a watch from" in outcome.reason
 
@@ -203,9 +205,9 @@ def test_large_range_finds_lost_deletion_at_the_compact_revision(monkeypatch: py
 def test_leases_workload_finds_renewal_of_an_expiring_lease(monkeypatch: pytest.MonkeyPatch) -> None:
     """A lease whose revocation is already in the log must not be renewable."""
     monkeypatch.setattr(leases, "_EXPIRY_FRACTION", 1.0)
-    assert visit("leases", 6.0)[0].verdict == "valid"
+    assert run_workload("leases", 6.0)[0].verdict == "valid"
     monkeypatch.setattr(Deadlines, "get", lambda known, lease: inf if lease in known._ends else None)
-    outcome, _ = visit("leases", 6.0)
+    outcome, _ = run_workload("leases", 6.0)
     assert outcome.checker == "leases"
     assert "the key count of renewed lease" in outcome.reason and ": 0, should be 1" in outcome.reason
 
@@ -214,11 +216,11 @@ def test_lease_workload_finds_missed_expiry_after_leader_flap(monkeypatch: pytes
     """A reelected leader wrongly assumes that the expiries it had started are complete."""
     begin = LeaseExpirer.__init__
 
-    def begin_otherwise(keeper: LeaseExpirer, *arguments: Any, **named: Any) -> None:
-        begin(keeper, *arguments, **named)
-        keeper._expiring = _Kept()  # type: ignore[assignment]
+    def patched_init(expirer: LeaseExpirer, *arguments: Any, **named: Any) -> None:
+        begin(expirer, *arguments, **named)
+        expirer._expiring = _Unclearable()  # type: ignore[assignment]
 
-    monkeypatch.setattr(LeaseExpirer, "__init__", begin_otherwise)
+    monkeypatch.setattr(LeaseExpirer, "__init__", patched_init)
     outcomes = (run_plan(Plan(seed=seed, profile="lease"))[0] for seed in range(100, 130))
     outcome = next(one for one in outcomes if one.verdict != "valid")
     assert "still existed" in outcome.reason
@@ -226,7 +228,7 @@ def test_lease_workload_finds_missed_expiry_after_leader_flap(monkeypatch: pytes
 
 def test_call_that_hangs_after_healing_is_invalid(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LeaseService, "revoke", lambda *_: None)
-    outcome, _ = visit("leases", 1.0, seed=4)
+    outcome, _ = run_workload("leases", 1.0, seed=4)
     assert (outcome.verdict, outcome.checker) == ("invalid", "leases")
     assert "no iteration completed after all faults had healed" in outcome.reason
 
@@ -239,7 +241,7 @@ def test_client_api_finds_transaction_reads_at_mixed_revisions(monkeypatch: pyte
         return await read(transaction, start, end)
 
     monkeypatch.setattr(Transaction, "_read", read_the_newest)
-    outcomes = (visit("client-api", seed=seed)[0] for seed in range(3, 13))
+    outcomes = (run_workload("client-api", seed=seed)[0] for seed in range(3, 13))
     outcome = next(one for one in outcomes if one.verdict != "valid")
     assert outcome.checker == "client-api"
     assert "in one transaction" in outcome.reason or "read as a range" in outcome.reason
@@ -252,12 +254,12 @@ def test_client_api_finds_missed_deletion_in_a_transaction_range(monkeypatch: py
         "_unchanged",
         lambda own, span, _: [Compare.mod_revision(span[0], "<", own._revision + 1, span[1])],
     )
-    outcomes = (visit("client-api", seed=seed)[0] for seed in range(3, 13))
+    outcomes = (run_workload("client-api", seed=seed)[0] for seed in range(3, 13))
     assert any("the range that a transaction recorded" in one.reason for one in outcomes)
 
 
 @pytest.mark.parametrize(
-    ("owner", "farewell"), [(LockQueue, "_withdraw"), (lease, "_say_goodbye")], ids=["service", "client-api"]
+    ("owner", "farewell"), [(LockQueue, "_withdraw"), (lease, "_revoke")], ids=["service", "client-api"]
 )
 def test_lock_workload_finds_canceled_waiter_left_in_queue(
     owner: object, farewell: str, monkeypatch: pytest.MonkeyPatch
@@ -266,7 +268,7 @@ def test_lock_workload_finds_canceled_waiter_left_in_queue(
         return True
 
     monkeypatch.setattr(owner, farewell, keep_lease if owner is lease else lambda *_: None)
-    outcomes = (visit("lock", seed=seed)[0] for seed in range(3, 13))
+    outcomes = (run_workload("lock", seed=seed)[0] for seed in range(3, 13))
     assert any("blocked by an earlier waiter that had canceled" in one.reason for one in outcomes)
 
 
@@ -280,7 +282,7 @@ def test_lock_workload_finds_canceled_waiter_left_in_queue(
 )
 def test_lock_workload_finds_planted_bug(mutation: str, symptom: str) -> None:
     with MUTATIONS[mutation].apply():
-        assert any(symptom in visit("lock", seed=seed)[0].reason for seed in range(3, 13))
+        assert any(symptom in run_workload("lock", seed=seed)[0].reason for seed in range(3, 13))
 
 
 def test_campaign_accepts_keys_only_ranges_without_leases() -> None:
@@ -291,9 +293,9 @@ def test_campaign_accepts_keys_only_ranges_without_leases() -> None:
 
 def test_v2_workload_finds_wrong_role_matching(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(features_tree, "_AUTH_FRACTION", 1.0)
-    assert visit("v2-keys", seed=7)[0].verdict == "valid"
+    assert run_workload("v2-keys", seed=7)[0].verdict == "valid"
     monkeypatch.setattr(auth, "_covers", lambda pattern, key, **_: key.startswith(pattern.rstrip("*")))
-    outcome, _ = visit("v2-keys", seed=7)
+    outcome, _ = run_workload("v2-keys", seed=7)
     assert outcome.checker == "v2-keys"
     assert "whether a client may" in outcome.reason
 
@@ -339,14 +341,14 @@ def test_killed_client_restarts_as_a_new_process() -> None:
     )
     assert outcome.verdict == "valid", outcome.reason
     assert outcome.faults_fired == {"kill": 1, "pause": 1}
-    judges = {one.process for one in record.history.operations if one.f == "lock.judged"}
-    assert judges == {0, 2, 1 + 3}
+    processes = {one.process for one in record.history.operations if one.f == "lock.judged"}
+    assert processes == {0, 2, 1 + 3}
     silent = [one for one in record.history.operations if one.process == 0 and one.returned]
     assert not any(1.6e9 < (one.returned or 0) < 3.4e9 for one in silent), "a paused client receives nothing"
 
 
 def test_feature_without_checks_makes_the_verdict_unknown() -> None:
-    _, record = visit("leases", 0.5)
+    _, record = run_workload("leases", 0.5)
     assert record.verdict.verdict == "valid", record.verdict.reason
     idle = [one for one in record.history.operations if one.f != "leases.judged"]
     assert check_history(msgspec.structs.replace(record.history, operations=tuple(idle))).verdict == "unknown"
@@ -368,5 +370,5 @@ def test_feature_does_not_retry_indeterminate_calls() -> None:
     assert outcome.verdict == "valid", outcome.reason
     own = [one for one in record.history.operations if one.f.startswith("v2-keys.")]
     assert any(one.outcome == "info" for one in own)
-    asked = [(one.f, one.key, one.value) for one in own if one.outcome == "info"]
-    assert len(asked) == len(set(asked))
+    requests = [(one.f, one.key, one.value) for one in own if one.outcome == "info"]
+    assert len(requests) == len(set(requests))

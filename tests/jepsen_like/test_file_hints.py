@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from tercet.core.trace import Header, Trace, write_trace
 from tercet.jepsen_like.campaign.commands import campaign
 from tercet.jepsen_like.check_command import check
-from tercet.jepsen_like.file_hints import meant
+from tercet.jepsen_like.file_hints import file_hint
 from tercet.jepsen_like.history.format import encode
 from tercet.jepsen_like.history.synthetic import etcd_history
 from tercet.jepsen_like.sim_commands import run
@@ -43,17 +43,17 @@ def folder(tmp_path: Path) -> Path:
 ])  # fmt: skip
 def test_known_file_gets_a_hint_with_its_command(folder: Path, name: str, words: str) -> None:
     what, _, known_by = words.partition(": tercet ")
-    said = meant(folder / name)
-    assert said.startswith(f"; this is {what}: ") and f"tercet {known_by} " in said
+    hint = file_hint(folder / name)
+    assert hint.startswith(f"; this is {what}: ") and f"tercet {known_by} " in hint
 
 
 @pytest.mark.parametrize("name", ["else", "nothing"])
 def test_unknown_file_gets_no_hint(folder: Path, name: str) -> None:
-    assert meant(folder / name) == ""
+    assert file_hint(folder / name) == ""
 
 
 def test_each_command_recognizes_files_of_the_others(folder: Path) -> None:
-    for command, words, said in (
+    for command, words, hint in (
         (check, ["run.trace"], "this is a trace"),
         (trace, ["verify", "history.cbor"], "this is a history"),
         (campaign, ["replay", "run.trace"], "this is a trace"),
@@ -62,7 +62,7 @@ def test_each_command_recognizes_files_of_the_others(folder: Path) -> None:
     ):
         found = CliRunner().invoke(command, [*words[:-1], str(folder / words[-1])])
         assert found.exit_code == 2
-        assert said in found.output
+        assert hint in found.output
 
 
 def test_check_reads_only_histories_in_a_campaign_directory(folder: Path) -> None:

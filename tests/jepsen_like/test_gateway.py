@@ -17,9 +17,9 @@ def test_missing_lease_is_distinguished_from_missing_gateway(gateway: bool, code
 
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with GatewayClient(cluster.client("c1", cluster.endpoints)) as client:
-            with pytest.raises(RpcError) as refusal:
+            with pytest.raises(RpcError) as raised:
                 await client.put(b"k", b"v", lease=7)
-        assert refusal.value.code == code
+        assert raised.value.code == code
 
     in_cluster(test, size=1, enable_grpc_gateway=gateway)
 

@@ -29,7 +29,7 @@ PUT = Operation(0, "put", at(1.3), at(1.4), "ok", key="k", value="v", lease=LEAS
 RENEW = Operation(0, "keepalive", at(2), at(2.1), "ok", lease=LEASE, result=2)
 
 
-def gone(seconds: float) -> Watch:
+def deleted_at(seconds: float) -> Watch:
     batches = (
         WatchBatch(at(1.5), 2, (WatchEvent("put", Kv("k", "v", 2, 2, 1, LEASE)),)),
         WatchBatch(at(seconds), 3, (WatchEvent("delete", Kv("k", "", 0, 3, 0)),)),
@@ -37,7 +37,7 @@ def gone(seconds: float) -> Watch:
     return Watch(1, "k", at(0.5), start_revision=2, batches=batches)
 
 
-def look(seconds: float, *kvs: Kv) -> Operation:
+def read_at(seconds: float, *kvs: Kv) -> Operation:
     revision = 2 if kvs else 3
     return Operation(
         1,
@@ -51,12 +51,12 @@ def look(seconds: float, *kvs: Kv) -> Operation:
 
 
 def test_key_deleted_at_lease_expiry_is_valid() -> None:
-    history = History((GRANT, EXPIRY, PUT, RENEW, look(6)), (gone(4.2),), Header(healed=at(1)))
+    history = History((GRANT, EXPIRY, PUT, RENEW, read_at(6)), (deleted_at(4.2),), Header(healed=at(1)))
     assert check_history(history).verdict == "valid"
 
 
 def test_key_deleted_before_renewed_lease_expires_is_invalid() -> None:
-    history = History((GRANT, EXPIRY, PUT, RENEW), (gone(3.5),))
+    history = History((GRANT, EXPIRY, PUT, RENEW), (deleted_at(3.5),))
     found = check_history(history)
     assert (found.verdict, found.checker) == ("invalid", "lease")
     assert "0.500 s before" in found.reason
@@ -64,7 +64,7 @@ def test_key_deleted_before_renewed_lease_expires_is_invalid() -> None:
 
 
 def test_fast_clocks_allow_earlier_expiry() -> None:
-    history = History((GRANT, EXPIRY, PUT, RENEW), (gone(3.95),), Header(fast_clocks=0.05))
+    history = History((GRANT, EXPIRY, PUT, RENEW), (deleted_at(3.95),), Header(fast_clocks=0.05))
     assert check_history(history).verdict == "valid"
     strict = msgspec.structs.replace(history, header=Header())
     assert check_history(strict).verdict == "invalid"
@@ -72,12 +72,12 @@ def test_fast_clocks_allow_earlier_expiry() -> None:
 
 def test_revoked_lease_may_end_immediately() -> None:
     revoke = Operation(0, "revoke", at(2.2), at(2.4), "ok", lease=LEASE, result=Response())
-    history = History((GRANT, EXPIRY, PUT, RENEW, revoke), (gone(2.3),))
+    history = History((GRANT, EXPIRY, PUT, RENEW, revoke), (deleted_at(2.3),))
     assert check_history(history).verdict == "valid"
 
 
 def test_key_that_outlives_its_lease_after_healing_is_invalid() -> None:
-    there = look(20, Kv("k", "v", 2, 2, 1, LEASE))
+    there = read_at(20, Kv("k", "v", 2, 2, 1, LEASE))
     history = History((GRANT, EXPIRY, PUT, RENEW, there), (), Header(healed=at(10)))
     found = check_leases(history)
     assert found.verdict == "invalid"

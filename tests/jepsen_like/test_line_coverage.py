@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from tercet.core.mvcc import pagination
 from tercet.jepsen_like.campaign.commands import campaign
-from tercet.jepsen_like.campaign.line_coverage import find_unvisited
+from tercet.jepsen_like.campaign.line_coverage import find_uncovered
 
 
 def test_campaign_reports_uncovered_code(tmp_path: Path) -> None:
@@ -17,8 +17,8 @@ def test_campaign_reports_uncovered_code(tmp_path: Path) -> None:
     invoked = CliRunner().invoke(campaign, ["run", *options.split(), str(tmp_path)])
     assert invoked.exit_code == 0, invoked.output
     assert "not covered in core and net" in invoked.output
-    told = (tmp_path / "lines.txt").read_text()
-    parts = dict(part.split("\n", 1) for part in told.split("\n\n"))
+    report = (tmp_path / "lines.txt").read_text()
+    parts = dict(part.split("\n", 1) for part in report.split("\n\n"))
     assert "Committer.install" in parts["net/storage/committer.py"]
     assert "Committer._commit:" not in parts["net/storage/committer.py"], "it ran"
     assert "never executed: " in parts["net/storage/committer.py"]
@@ -27,7 +27,7 @@ def test_campaign_reports_uncovered_code(tmp_path: Path) -> None:
 
 
 def test_every_function_is_uncovered_without_runs() -> None:
-    rows = {row.path: row for row in find_unvisited({})}
+    rows = {row.path: row for row in find_uncovered({})}
     assert f"{pagination.__name__.partition('.')[2].replace('.', '/')}.py" in rows
     assert not any(row.lines for row in rows.values())
     assert "net/real/disk.py" not in rows, "no simulated member uses it"

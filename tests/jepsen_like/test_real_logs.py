@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tercet.jepsen_like.real.logs import lines_of
+from tercet.jepsen_like.real.logs import parse_log
 
 
 def test_json_log_lines_get_run_times_and_others_are_skipped() -> None:
@@ -14,7 +14,7 @@ panic: runtime error
 {"level":"info","ts":"yesterday","msg":"?"}
 """
     began = 1_797_947_870_000_000_000  # 13:57:50
-    assert lines_of(text, began) == [
+    assert parse_log(text, began) == [
         (400_000_000, "warn", "peer is gone", {"id": "89"}),
         (1_500_000_000, "info", "back", {}),
     ]

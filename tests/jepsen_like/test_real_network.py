@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from tercet.core.wire.peer import MAGIC, Hello, encode
-from tercet.jepsen_like.real.network import CLIENTS, ProxyNetwork, Time
+from tercet.jepsen_like.real.network import CLIENTS, ProxyNetwork, RunClock
 from tercet.jepsen_like.real.port_reservation import HOST
 
 
@@ -25,15 +25,15 @@ async def echo(peers: bool = False) -> AsyncIterator[tuple[ProxyNetwork, int]]:
 
     async with trio.open_nursery() as nursery:
         (listener,) = await nursery.start(partial(trio.serve_tcp, serve, 0, host=HOST))
-        wires = ProxyNetwork(Time())
+        network = ProxyNetwork(RunClock())
         server = listener.socket.getsockname()[1]
-        relay = (wires.before_peers if peers else wires.before_clients)("n1", server)
+        relay = (network.peer_relay if peers else network.client_relay)("n1", server)
         nursery.start_soon(relay.run)
-        yield wires, relay.port
+        yield network, relay.port
         nursery.cancel_scope.cancel()
 
 
-async def heard(stream: trio.SocketStream, data: bytes, seconds: float) -> bool:
+async def echoed(stream: trio.SocketStream, data: bytes, seconds: float) -> bool:
     """Return whether the echo arrives within the timeout, which starts before the data is sent."""
     with trio.move_on_after(seconds):
         await stream.send_all(data)
@@ -42,16 +42,16 @@ async def heard(stream: trio.SocketStream, data: bytes, seconds: float) -> bool:
 
 
 async def test_one_way_cut_or_clog_holds_data_until_healed() -> None:
-    async with echo() as (wires, port), await trio.open_tcp_stream(HOST, port) as stream:
-        assert await heard(stream, b"a", 5)
+    async with echo() as (network, port), await trio.open_tcp_stream(HOST, port) as stream:
+        assert await echoed(stream, b"a", 5)
         for ends in ([CLIENTS], ["n1"]), (["n1"], [CLIENTS]):
-            (link,) = wires.links(*ends)
+            (link,) = network.links(*ends)
             link.cut += 1
-            assert not await heard(stream, b"b", 0.1)
+            assert not await echoed(stream, b"b", 0.1)
             link.cut -= 1
             assert bytes(await stream.receive_some()) == b"b"
             link.clogged += 1
-            assert not await heard(stream, b"c", 0.1)
+            assert not await echoed(stream, b"c", 0.1)
             link.release()
             assert bytes(await stream.receive_some()) == b"c"
 
@@ -60,49 +60,49 @@ async def test_one_way_cut_or_clog_holds_data_until_healed() -> None:
     ("field", "value"), [("extra_latency", 100_000_000), ("bytes_per_second", 10), ("loss", 0.999)]
 )
 async def test_latency_bandwidth_and_loss_delay_data(field: str, value: float) -> None:
-    async with echo() as (wires, port), await trio.open_tcp_stream(HOST, port) as stream:
-        assert await heard(stream, b"a", 5)
-        (link,) = wires.links([CLIENTS], ["n1"])
+    async with echo() as (network, port), await trio.open_tcp_stream(HOST, port) as stream:
+        assert await echoed(stream, b"a", 5)
+        (link,) = network.links([CLIENTS], ["n1"])
         setattr(link, field, value)
         began = trio.current_time()
-        assert not await heard(stream, b"b", 0.08)
+        assert not await echoed(stream, b"b", 0.08)
         if field != "loss":  # loss delays by seconds
             assert bytes(await stream.receive_some()) == b"b"
             assert trio.current_time() - began >= 0.1
 
 
 async def test_connections_can_be_reset_half_opened_and_refused() -> None:
-    async with echo() as (wires, port):
-        ends = wires.host(CLIENTS), wires.host("n1")
+    async with echo() as (network, port):
+        ends = network.host(CLIENTS), network.host("n1")
         async with await trio.open_tcp_stream(HOST, port) as stream:
-            assert await heard(stream, b"a", 5)
-            assert wires.reset_between(*ends) == 1
+            assert await echoed(stream, b"a", 5)
+            assert network.reset_between(*ends) == 1
             with pytest.raises(trio.BrokenResourceError):
                 await stream.receive_some()
         async with await trio.open_tcp_stream(HOST, port) as stream:
-            assert await heard(stream, b"a", 5)
-            assert wires.halve_between(*reversed(ends)) == 1
+            assert await echoed(stream, b"a", 5)
+            assert network.halve_between(*reversed(ends)) == 1
             with trio.move_on_after(0.1) as silence:
                 await stream.receive_some()
             assert silence.cancelled_caught, "the client must not notice a half-open connection"
             with pytest.raises(trio.BrokenResourceError):
-                await heard(stream, b"b", 5)
+                await echoed(stream, b"b", 5)
         ends[1].refuses = True
         async with await trio.open_tcp_stream(HOST, port) as stream:
-            assert not await heard(stream, b"a", 5)
+            assert not await echoed(stream, b"a", 5)
 
 
 @pytest.mark.parametrize("etcd", [False, True])
 async def test_peer_is_identified_by_its_advertised_url(etcd: bool) -> None:
-    async with echo(peers=True) as (wires, port), trio.open_nursery() as nursery:
-        own = wires.before_peers("n2", 1)
+    async with echo(peers=True) as (network, port), trio.open_nursery() as nursery:
+        own = network.peer_relay("n2", 1)
         nursery.start_soon(own.run)
         url = f"http://{HOST}:{own.port}"
         hello = MAGIC + encode(Hello(1, 2, 3, 4, peer_urls=(url,)))
         request = f"GET /raft/stream/message/1 HTTP/1.1\r\nX-Peerurls: {url}\r\n\r\n".encode()
         async with await trio.open_tcp_stream(HOST, port) as stream:
-            assert await heard(stream, request if etcd else hello, 5)
-            (link,) = wires.links(["n2"], ["n1"])
+            assert await echoed(stream, request if etcd else hello, 5)
+            (link,) = network.links(["n2"], ["n1"])
             link.cut += 1
-            assert not await heard(stream, b"b", 0.1)
+            assert not await echoed(stream, b"b", 0.1)
         nursery.cancel_scope.cancel()

@@ -21,10 +21,10 @@ from tercet.jepsen_like.campaign.commands import campaign
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.jepsen_like.campaign.store import load_outcomes, load_run
 from tercet.jepsen_like.real import runner
-from tercet.jepsen_like.real.flags import draw_flags, flags_of_fields
+from tercet.jepsen_like.real.flags import flags_of_fields, generate_flags
 from tercet.jepsen_like.real.processes import NeverStarted
-from tercet.jepsen_like.real.runner import RealRun, require_possible, run_against
-from tercet.jepsen_like.real.shrink import shrink_for_real
+from tercet.jepsen_like.real.runner import RealRun, require_supported, run_against
+from tercet.jepsen_like.real.shrink import shrink_on_processes
 from tercet.jepsen_like.real.world import Members
 from tercet.jepsen_like.testing.local_cluster import LocalCluster
 from tercet.jepsen_like.workloads.features.registry import FEATURES
@@ -106,7 +106,7 @@ def test_flag_is_not_passed_under_both_its_old_and_new_name(tmp_path: Path) -> N
     program = tmp_path / "etcd-3.6"
     program.write_text("#!/bin/sh\necho ' --compaction-batch-limit --experimental-compaction-batch-limit'\n")
     program.chmod(0o755)
-    drawn = {name for seed in range(20) for name in draw_flags(seed, (str(program),))}
+    drawn = {name for seed in range(20) for name in generate_flags(seed, (str(program),))}
     assert drawn == {"compaction-batch-limit"}
 
 
@@ -116,29 +116,29 @@ def test_feature_is_skipped_if_members_lack_its_flag(tmp_path: Path, monkeypatch
     program.write_text("#!/bin/sh\n")
     program.chmod(0o755)
     calm, record = run_plan(Plan(seed=1, nodes=1, seconds=0.2, profile="register", schedule=()))
-    invited: set[str] = set()
+    selected: set[str] = set()
 
     def see(plan: Plan, tell: Any) -> RealRun:
-        invited.update(plan.features or ())
+        selected.update(plan.features or ())
         return RealRun(calm, record, {})
 
-    monkeypatch.setattr(runner, "carry_out_for_real", see)
+    monkeypatch.setattr(runner, "run_plan_on_processes", see)
     assert list(run_against([Plan(seed=seed, against=str(program)) for seed in range(200)], tmp_path))
-    assert "leases" in invited and "auto-compaction" not in invited
+    assert "leases" in selected and "auto-compaction" not in selected
     with pytest.raises(
         ValueError, match="--features auto-compaction need members with --auto-compaction-retention"
     ):
-        require_possible(Plan(seed=1, against=str(program), features=("auto-compaction",)))
+        require_supported(Plan(seed=1, against=str(program), features=("auto-compaction",)))
 
 
 @pytest.mark.parametrize("command", ["run", "replay"])
 def test_program_that_fails_to_start_is_a_usage_error(command: str, tmp_path: Path) -> None:
     if command == "run":
-        words = ["--against", "sleep", "--seeds", "1..1", "--nodes", "1", "--folder", str(tmp_path)]
+        arguments = ["--against", "sleep", "--seeds", "1..1", "--nodes", "1", "--folder", str(tmp_path)]
     else:
         (tmp_path / "plan.json").write_bytes(msgspec.json.encode(Plan(seed=1, nodes=1, against="sleep")))
-        words = [str(tmp_path), "--trust", "sleep"]
-    shown = CliRunner().invoke(campaign, [command, *words])
+        arguments = [str(tmp_path), "--trust", "sleep"]
+    shown = CliRunner().invoke(campaign, [command, *arguments])
     assert shown.exit_code == 2, shown.output
     assert "sleep failed to serve in a cluster of 1 before any fault" in shown.output
     assert "unrecognized option" in shown.output
@@ -193,13 +193,13 @@ def test_existing_cluster_keeps_its_own_keys(tmp_path: Path, monkeypatch: pytest
 
     monkeypatch.setattr(RpcClient, "delete", spy)
     with LocalCluster(1, program=["etcd"]) as cluster:
-        trio.run(_own, cluster.endpoints, "written")
+        trio.run(_put_and_list, cluster.endpoints, "written")
         options = ["--endpoints", cluster.endpoints.removeprefix("http://"), "--folder", str(tmp_path)]
         shown = CliRunner().invoke(campaign, ["run", *options, "--seeds", "7..7", "--seconds", "1"])
         assert shown.exit_code == 0, shown.output
         (outcome,) = load_outcomes(tmp_path)
         assert outcome.operations > 10
-        assert trio.run(_own, cluster.endpoints, "") == {"mine": "written"}
+        assert trio.run(_put_and_list, cluster.endpoints, "") == {"mine": "written"}
     assert all(re.match(rb"tercet/[0-9a-f]{16}/", key) for key in deleted), (
         "only keys under the run's own prefix may be deleted"
     )
@@ -213,10 +213,10 @@ def test_kubernetes_workload_runs_on_a_server_with_a_partial_api(
 ) -> None:
     """Make etcd behave like kine, which supports only conditional deletes."""
 
-    async def refuse(*_: object, **__: object) -> None:
+    async def reject(*_: object, **__: object) -> None:
         raise RpcRejected(Status.UNIMPLEMENTED, "delete is not implemented")
 
-    monkeypatch.setattr(RpcClient, "delete", refuse)
+    monkeypatch.setattr(RpcClient, "delete", reject)
     with LocalCluster(1, program=["etcd"]) as cluster:
         options = ["--endpoints", cluster.endpoints, "--seeds", "7..7", "--seconds", "1"]
         lacking = CliRunner().invoke(campaign, ["run", *options, "--folder", str(tmp_path / "one")])
@@ -225,12 +225,12 @@ def test_kubernetes_workload_runs_on_a_server_with_a_partial_api(
         options += ["--workload", "kubernetes", "--folder", str(tmp_path / "other")]
         shown = CliRunner().invoke(campaign, ["run", *options])
         assert shown.exit_code == 0, shown.output
-        assert trio.run(_own, cluster.endpoints, "") == {}
+        assert trio.run(_put_and_list, cluster.endpoints, "") == {}
     (outcome,) = load_outcomes(tmp_path / "other")
     assert outcome.operations > 10
 
 
-async def _own(endpoints: str, value: str) -> dict[str, str]:
+async def _put_and_list(endpoints: str, value: str) -> dict[str, str]:
     """Put one key if ``value`` is not empty, then return all keys."""
     async with tercet.connect(endpoints) as db:
         if value:
@@ -250,7 +250,7 @@ def test_summary_is_printed_if_a_later_run_fails_to_start(
             raise NeverStarted("n1 does not serve")
         return found
 
-    monkeypatch.setattr(runner, "carry_out_for_real", carry_out_once)
+    monkeypatch.setattr(runner, "run_plan_on_processes", carry_out_once)
     options = ["--against", "true", "--seeds", "1..3", "--folder", str(tmp_path)]
     shown = CliRunner().invoke(campaign, ["run", *options])
     assert shown.exit_code == 2, shown.output
@@ -261,38 +261,40 @@ def test_summary_is_printed_if_a_later_run_fails_to_start(
 def test_shrinking_continues_if_a_candidate_fails_to_start(tmp_path: Path) -> None:
     calm, record = run_plan(Plan(seed=1, nodes=1, seconds=0.2, profile="register", schedule=()))
     plan = Plan(seed=1, schedule=SCHEDULE, against="etcd", profile="register", clients=1)
-    wrong = msgspec.structs.replace(calm, verdict="invalid", checker="members", plan=plan)
+    failure = msgspec.structs.replace(calm, verdict="invalid", checker="members", plan=plan)
 
     def carry_out_if_large(candidate: Plan) -> RealRun:
         if len(candidate.schedule or ()) < 3:
             raise NeverStarted("n1 does not serve\nits log")
-        return RealRun(msgspec.structs.replace(wrong, plan=candidate), record, {})
+        return RealRun(msgspec.structs.replace(failure, plan=candidate), record, {})
 
-    told: list[str] = []
-    short = shrink_for_real(plan, wrong, tmp_path, seconds=60, tell=told.append, carry_out=carry_out_if_large)
+    messages: list[str] = []
+    short = shrink_on_processes(
+        plan, failure, tmp_path, seconds=60, progress=messages.append, carry_out=carry_out_if_large
+    )
     assert short is not None
     assert len(short.outcome.plan.schedule or ()) == 3
-    assert told[0] == "no fault in 8 s, 1 clients, 0 flags: n1 does not serve"
+    assert messages[0] == "no fault in 8 s, 1 clients, 0 flags: n1 does not serve"
 
 
 def test_intermittent_failure_is_shrunk(tmp_path: Path) -> None:
     calm, record = run_plan(Plan(seed=1, nodes=1, seconds=0.2, profile="register", schedule=()))
     plan = Plan(seed=1, schedule=SCHEDULE, against="etcd", profile="register", clients=1)
-    wrong = msgspec.structs.replace(calm, verdict="invalid", checker="members", plan=plan)
+    failure = msgspec.structs.replace(calm, verdict="invalid", checker="members", plan=plan)
     runs = count()
 
     def carry_out_sometimes(candidate: Plan) -> RealRun:
         fails = any(fault.kind == "kill" for fault in candidate.schedule or ()) and next(runs) % 2
-        found = msgspec.structs.replace(wrong if fails else calm, plan=candidate)
+        found = msgspec.structs.replace(failure if fails else calm, plan=candidate)
         return RealRun(found, record, {"n1": b"said"})
 
-    told: list[str] = []
-    shrink = partial(shrink_for_real, plan, wrong, tmp_path, tell=told.append)
+    messages: list[str] = []
+    shrink = partial(shrink_on_processes, plan, failure, tmp_path, progress=messages.append)
     short = shrink(seconds=60, carry_out=carry_out_sometimes)
     assert short is not None
     assert [fault.kind for fault in short.outcome.plan.schedule or ()] == ["kill"]
     assert load_run(tmp_path).outcome == short.outcome
-    assert told[0] == "no fault in 8 s, 1 clients, 0 flags: passed 3 runs"
-    assert any(line.startswith("kill in ") and line.endswith("still fails") for line in told)
+    assert messages[0] == "no fault in 8 s, 1 clients, 0 flags: passed 3 runs"
+    assert any(line.startswith("kill in ") and line.endswith("still fails") for line in messages)
     assert (tmp_path / "n1.log").read_bytes() == b"said"
     assert shrink(seconds=0, carry_out=carry_out_sometimes) is None

@@ -12,22 +12,22 @@ from tercet.jepsen_like.checkers.linearizable import check_linearizable
 from tercet.jepsen_like.checkers.models import MODELS
 from tercet.jepsen_like.history.readers import read_history
 
-FOLDER = Path(__file__).parent / "histories"
-VERDICTS = json.loads((FOLDER / "verdicts.json").read_text())
-WORDS = {"linearizable": "valid", "illegal": "invalid"}
+DIRECTORY = Path(__file__).parent / "histories"
+VERDICTS = json.loads((DIRECTORY / "verdicts.json").read_text())
+STATUSES = {"linearizable": "valid", "illegal": "invalid"}
 
 
 def test_every_recorded_history_has_a_verdict() -> None:
-    files = {str(path.relative_to(FOLDER)) for path in FOLDER.glob("*/*")}
+    files = {str(path.relative_to(DIRECTORY)) for path in DIRECTORY.glob("*/*")}
     assert files == set(VERDICTS)
     assert len(files) == 56
 
 
 @pytest.mark.parametrize("name", sorted(VERDICTS))
 def test_recorded_history_gets_its_known_verdict(name: str) -> None:
-    history = read_history((FOLDER / name).read_bytes())
+    history = read_history((DIRECTORY / name).read_bytes())
     found = check_history(history)
-    assert found.verdict == WORDS[VERDICTS[name]]
+    assert found.verdict == STATUSES[VERDICTS[name]]
     if found.verdict == "valid":
         assert found.checked == found.total == len(history)
         return
@@ -37,13 +37,13 @@ def test_recorded_history_gets_its_known_verdict(name: str) -> None:
 
 
 def test_recorded_histories_need_few_steps() -> None:
-    steps = sum(check_history(read_history((FOLDER / n).read_bytes()), core=False).steps for n in VERDICTS)
+    steps = sum(check_history(read_history((DIRECTORY / n).read_bytes()), core=False).steps for n in VERDICTS)
     assert steps < 60_000  # about 0.5 µs per step
 
 
 def test_check_exits_with_the_worst_verdict() -> None:
     def code(*names: str) -> int:
-        return CliRunner().invoke(check, [str(FOLDER / name) for name in names]).exit_code
+        return CliRunner().invoke(check, [str(DIRECTORY / name) for name in names]).exit_code
 
     assert code("kv/c01-ok.txt") == 0
     assert code("kv/c01-ok.txt", "kv/c01-bad.txt") == 1
@@ -52,13 +52,13 @@ def test_check_exits_with_the_worst_verdict() -> None:
 
 
 def test_check_draws_the_failing_core() -> None:
-    result = CliRunner().invoke(check, [str(FOLDER / "kv/c01-bad.txt")])
+    result = CliRunner().invoke(check, [str(DIRECTORY / "kv/c01-bad.txt")])
     assert "smallest failing core, 3 operations" in result.output
     assert "append 7 'x 0 3 y'" in result.output
 
 
 def test_check_json_prints_one_object_per_line() -> None:
-    result = CliRunner().invoke(check, ["--json", str(FOLDER / "kv")])
+    result = CliRunner().invoke(check, ["--json", str(DIRECTORY / "kv")])
     rows = [json.loads(line) for line in result.output.splitlines()]
     assert [row["verdict"]["verdict"] for row in rows] == ["invalid", "valid", "invalid", "valid"]
     assert all(row["cpu_seconds"] >= 0 for row in rows)

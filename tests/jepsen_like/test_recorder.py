@@ -9,10 +9,10 @@ import trio
 
 from tercet.core.errors import OutcomeUnknown
 from tercet.jepsen_like.history.format import Header, Operation
-from tercet.jepsen_like.workloads.recorder import REPEATS_MAX, Recorder
+from tercet.jepsen_like.workloads.recorder import ATTEMPTS_MAX, Recorder
 
 
-@pytest.mark.parametrize(("insists", "calls"), [(False, 1), (True, REPEATS_MAX)])
+@pytest.mark.parametrize(("insists", "calls"), [(False, 1), (True, ATTEMPTS_MAX)])
 async def test_retrying_client_records_each_attempt(insists: bool, calls: int) -> None:
     recorder = Recorder(Header(model="etcd", seed=0))
     recorder.tries_again = lambda: insists
@@ -20,10 +20,10 @@ async def test_retrying_client_records_each_attempt(insists: bool, calls: int) -
     async def lost() -> None:
         raise OutcomeUnknown("outcome unknown")
 
-    asked = Operation(0, "put", 0, key="k", value="v")
-    assert await recorder.call(asked, lost, itertools.count(1).__next__) is None
+    operation = Operation(0, "put", 0, key="k", value="v")
+    assert await recorder.call(operation, lost, itertools.count(1).__next__) is None
     assert [one.outcome for one in recorder.history().operations] == ["info"] * calls
-    assert REPEATS_MAX > 1
+    assert ATTEMPTS_MAX > 1
 
 
 async def test_call_of_a_killed_client_has_an_error_text() -> None:

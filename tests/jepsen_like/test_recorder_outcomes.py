@@ -8,7 +8,7 @@ from tercet.jepsen_like.history.format import Header, Operation, Response
 from tercet.jepsen_like.workloads.recorder import Recorder
 
 
-async def answer() -> Response:
+async def succeed() -> Response:
     return Response(2)
 
 
@@ -23,14 +23,14 @@ async def lose() -> Response:
 async def test_outcome_follows_the_exception_type() -> None:
     recorder = Recorder(Header())
     put = Operation(1, "put", 0, key="a", value="x")
-    assert await recorder.call(put, answer, lambda: 5) == Response(2)
+    assert await recorder.call(put, succeed, lambda: 5) == Response(2)
     assert await recorder.call(put, reject, lambda: 5) is None
     assert await recorder.call(put, lose, lambda: 5) is None
     ok, fail, info = recorder.history().operations
     assert (ok.outcome, ok.invoke, ok.returned, ok.result) == ("ok", 5, 6, Response(2))
     assert (fail.outcome, fail.invoke, fail.returned, fail.error) == ("fail", 7, 8, "no")
     assert (info.outcome, info.invoke, info.returned, info.error) == ("info", 9, None, "perhaps")
-    assert recorder.asked == 3
+    assert recorder.invoked == 3
 
 
 async def test_canceled_operation_stays_open() -> None:

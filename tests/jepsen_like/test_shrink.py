@@ -11,7 +11,7 @@ from tercet.jepsen_like.campaign.scenarios import SCENARIOS, draw_scenarios
 from tercet.jepsen_like.campaign.shrink import shrink_plan
 from tercet.jepsen_like.strategies import schedules
 from tercet.sim.faults.catalog import KINDS, Fault, Schedule
-from tercet.sim.faults.knobs import draw_knobs
+from tercet.sim.faults.knobs import generate_knobs
 
 NODES = ("n1", "n2", "n3")
 
@@ -38,7 +38,7 @@ def test_shrinking_keeps_the_two_faults_that_matter(schedule: Schedule, pick: in
 
 
 def test_irrelevant_knobs_are_reset_to_defaults() -> None:
-    sizes = draw_knobs(3)
+    sizes = generate_knobs(3)
     plan = Plan(seed=3, schedule=(), clients=1, sizes=sizes)
     shrunk = shrink_plan(plan, lambda plan: "snapshot_count" in (plan.sizes or {}))
     assert shrunk.plan.sizes == {"snapshot_count": sizes["snapshot_count"]}
@@ -46,15 +46,15 @@ def test_irrelevant_knobs_are_reset_to_defaults() -> None:
 
 def test_shrinking_stops_at_its_limit() -> None:
     schedule = tuple(Fault(at, "isolate", 1000, ("n1",)) for at in range(100, 5000, 100))
-    asked = 0
+    calls = 0
 
     def fails(plan: Plan) -> bool:
-        nonlocal asked
-        asked += 1
+        nonlocal calls
+        calls += 1
         return len(plan.schedule or ()) > 20
 
     shrunk = shrink_plan(Plan(seed=1, schedule=schedule, clients=1), fails, runs=10)
-    assert asked == shrunk.runs == 10
+    assert calls == shrunk.runs == 10
     assert len(shrunk.plan.schedule or ()) > 20
 
 

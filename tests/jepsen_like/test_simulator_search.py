@@ -10,8 +10,8 @@ from tercet.jepsen_like.campaign.runner import run_campaign
 from tercet.jepsen_like.campaign.scenarios import SCENARIOS, draw_scenarios, scenarios_named
 from tercet.jepsen_like.campaign.worker import Job
 from tercet.jepsen_like.mutations import MUTATIONS
-from tercet.jepsen_like.mutations.simulator_search import AIMS, hunt_simulated
-from tercet.jepsen_like.workloads.kv import PROFILES
+from tercet.jepsen_like.mutations.simulator_search import SEARCH_HINTS, hunt_simulated
+from tercet.jepsen_like.workloads.kv import WORKLOADS
 
 
 def test_campaign_can_be_closed_early() -> None:
@@ -45,10 +45,10 @@ def test_search_reports_when_it_finds_nothing() -> None:
 
 
 def test_every_search_hint_names_an_existing_bug_and_scenarios() -> None:
-    for name, aim in AIMS.items():
+    for name, aim in SEARCH_HINTS.items():
         assert name in MUTATIONS
         assert scenarios_named(aim.scenarios)
-        assert not aim.profile or aim.profile in PROFILES
+        assert not aim.profile or aim.profile in WORKLOADS
     assert scenarios_named("scenarios") == tuple(SCENARIOS)
     with pytest.raises(ValueError, match="unknown scenario 'x'"):
         scenarios_named("scenarios:x")

@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from tercet.jepsen_like.campaign.commands import campaign
-from tercet.jepsen_like.campaign.plan import Plan, run_plan, written_out
+from tercet.jepsen_like.campaign.plan import Plan, resolve_plan, run_plan
 from tercet.jepsen_like.campaign.store import save_run
 from tercet.jepsen_like.campaign.trust import require_trusted
 from tercet.reports.run.report import write_report
@@ -74,7 +74,7 @@ def test_trust_does_not_extend_to_other_fields(fields: dict[str, Any], named: st
 
 def test_generated_plans_need_no_trust() -> None:
     for seed in range(200):
-        require_trusted(written_out(Plan(seed=seed, nodes=1 + seed % 5)), ())
+        require_trusted(resolve_plan(Plan(seed=seed, nodes=1 + seed % 5)), ())
 
 
 def test_other_files_of_a_run_execute_and_overwrite_nothing() -> None:

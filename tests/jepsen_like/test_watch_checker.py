@@ -3,9 +3,9 @@
 import msgspec
 import pytest
 
-from tercet.jepsen_like.campaign.dedupe import shape_of
+from tercet.jepsen_like.campaign.dedupe import signature_of
 from tercet.jepsen_like.checkers.dispatch import check_history
-from tercet.jepsen_like.checkers.kubernetes import as_etcd_tells
+from tercet.jepsen_like.checkers.kubernetes import normalize_to_etcd
 from tercet.jepsen_like.checkers.watch import without_progress
 from tercet.jepsen_like.history.format import (
     Header,
@@ -57,8 +57,8 @@ def check(watch: Watch) -> str:
     return verdict.reason
 
 
-def watch(*told: WatchBatch, **asked: object) -> Watch:
-    fields: dict[str, object] = {"start_revision": 2, "prev_kv": True, **asked}
+def watch(*told: WatchBatch, **options: object) -> Watch:
+    fields: dict[str, object] = {"start_revision": 2, "prev_kv": True, **options}
     return Watch(7, "a", 1, batches=told, **fields)  # type: ignore[arg-type]
 
 
@@ -102,7 +102,7 @@ def test_premature_progress_has_one_cause_for_late_and_lost_events() -> None:
     never = check(watch(WatchBatch(90, 5)))
     assert late.startswith("the watch of process 7 on 'a' is not bookmarkable: after a progress notification")
     assert "for revision 5, 'a' at revision 2 was still undelivered; it arrived later" in late
-    assert shape_of(late) == shape_of(never) != late
+    assert signature_of(late) == signature_of(never) != late
     assert never.endswith("it never arrived")
 
 
@@ -168,12 +168,12 @@ def test_revision_split_across_batches_is_invalid() -> None:
 
 
 def test_read_older_than_a_delivered_event_is_invalid() -> None:
-    heard = Watch(7, "a", 1, start_revision=2, batches=batches(*EVENTS[:2]))  # delivered at 100 and 101
+    recorded = Watch(7, "a", 1, start_revision=2, batches=batches(*EVENTS[:2]))  # delivered at 100 and 101
     old = Operation(2, "get", 15, 16, "ok", key="a", result=Response(2, kvs=(A2,), count=1))
     stale = msgspec.structs.replace(old, invoke=105, returned=106)
     lost = (OPERATIONS[0], Operation(1, "put", 20, key="a", value="2"))
-    assert check_history(History((*lost, old), (heard,))).verdict == "valid"
-    found = check_history(History((*lost, stale), (heard,)))
+    assert check_history(History((*lost, old), (recorded,))).verdict == "valid"
+    found = check_history(History((*lost, stale), (recorded,)))
     assert "a watch had seen revision 3" in found.reason
 
 
@@ -186,10 +186,10 @@ def test_event_before_its_write_is_invalid() -> None:
 
 def test_watch_event_is_evidence_for_an_indeterminate_put() -> None:
     lost = (OPERATIONS[0], Operation(1, "put", 20, key="a", value="2"), *OPERATIONS[2:])
-    heard = Watch(7, "a", 1, start_revision=2, batches=batches(*EVENTS))
-    assert check_history(History(lost, (heard,))).verdict == "valid"
+    recorded = Watch(7, "a", 1, start_revision=2, batches=batches(*EVENTS))
+    assert check_history(History(lost, (recorded,))).verdict == "valid"
     wrong = (EVENTS[0], WatchEvent("put", msgspec.structs.replace(A3, value="other")), *EVENTS[2:])
-    found = check_history(History(lost, (msgspec.structs.replace(heard, batches=batches(*wrong)),)))
+    found = check_history(History(lost, (msgspec.structs.replace(recorded, batches=batches(*wrong)),)))
     assert found.verdict == "invalid"
     assert "other" in found.reason
 
@@ -268,6 +268,6 @@ def test_fields_that_kubernetes_does_not_need_are_optional() -> None:
     )  # fmt: skip
     history = History(OPERATIONS, (watch(*batches(*events)),))
     assert check_history(history).verdict == "invalid"
-    assert check_history(as_etcd_tells(history)).verdict == "valid"
+    assert check_history(normalize_to_etcd(history)).verdict == "valid"
     lost = History(OPERATIONS, (watch(*batches(events[0], *events[2:])),))
-    assert "'a' at revision 3 is missing" in check_history(as_etcd_tells(lost)).reason
+    assert "'a' at revision 3 is missing" in check_history(normalize_to_etcd(lost)).reason

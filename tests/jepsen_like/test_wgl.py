@@ -18,9 +18,10 @@ from tercet.jepsen_like.history.format import Operation
 
 def explained(order: tuple[Operation, ...], model: Model) -> bool:
     """Return whether an order respects real time and explains every result."""
-    for place, operation in enumerate(order):
+    for position, operation in enumerate(order):
         if any(
-            later.returned is not None and later.returned < operation.invoke for later in order[place + 1 :]
+            later.returned is not None and later.returned < operation.invoke
+            for later in order[position + 1 :]
         ):
             return False
     state = model.initial()
@@ -36,7 +37,7 @@ def by_brute_force(operations: list[Operation], model: Model) -> bool:
     known = [o for o in operations if o.outcome == "ok"]
     unknown = [o for o in operations if o.outcome == "info"]
     for chosen in range(1 << len(unknown)):
-        some = known + [o for place, o in enumerate(unknown) if chosen >> place & 1]
+        some = known + [o for position, o in enumerate(unknown) if chosen >> position & 1]
         if any(explained(order, model) for order in permutations(some)):
             return True
     return False
@@ -77,7 +78,7 @@ def agree(operations: list[Operation], model: Model) -> None:
     found = search(operations, model)
     assert found.verdict == ("valid" if expected else "invalid")
     if expected:
-        assert explained(tuple(operations[place] for place in found.order), model), (
+        assert explained(tuple(operations[position] for position in found.order), model), (
             "the witness must be a valid linearization"
         )
         assert {p for p, o in enumerate(operations) if o.outcome == "ok"} <= set(found.order)

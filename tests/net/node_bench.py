@@ -49,7 +49,7 @@ class HeldStorage:
         await trio.lowlevel.checkpoint()
 
 
-class Sent:
+class FakeOutbox:
     """A fake outbox that records the messages sent to peers."""
 
     def __init__(self) -> None:
@@ -75,13 +75,13 @@ class Sent:
         return found
 
 
-class Steps:
+class RecordingProbe:
     """A probe that records the core's events, the metrics and the log messages."""
 
     def __init__(self) -> None:
         self.events: list[Any] = []
         self.counted: list[tuple[str, float]] = []
-        self.said: list[str] = []
+        self.logged: list[str] = []
 
     def step(self, event: object, effects: object, state: object) -> None:
         self.events.append(event)
@@ -90,13 +90,13 @@ class Steps:
         self.counted.append((metric, amount))
 
     def log(self, level: str, message: str, /, **fields: object) -> None:
-        self.said.append(message)
+        self.logged.append(message)
 
     def point(self, name: str) -> None:
         """Ignore failpoints."""
 
 
-class Jumping:
+class JumpingClock:
     """A clock that the test can advance to simulate a process pause."""
 
     def __init__(self, clock: Clock) -> None:
@@ -114,11 +114,11 @@ class Bench:
     def __init__(
         self, world: World, members: int = 1, *, max_request_bytes: int = 1000, lease: int = 0
     ) -> None:
-        self.steps = Steps()
-        self.clock = Jumping(world.clock)
+        self.steps = RecordingProbe()
+        self.clock = JumpingClock(world.clock)
         self.world = world = replace(world, probe=cast("Any", self.steps), clock=cast("Any", self.clock))
         self.storage = HeldStorage()
-        self.sent = Sent()
+        self.sent = FakeOutbox()
         ids = tuple(range(1, members + 1))
         config = raft.Config(node_id=1, voters=ids, election_ticks=10, read_only_lease=bool(lease))
         self.node = Node(

@@ -8,32 +8,32 @@ import pytest
 import trio
 import trio.testing
 
-from tercet.net.connection_limits import OWN_DESCRIPTORS, ConnectionLimiter, share_out
+from tercet.net.connection_limits import RESERVED_DESCRIPTORS, ConnectionLimiter, divide_descriptors
 from tercet.net.real.world import real_world
 from tercet.net.world import Connection, World
 
 
 @pytest.mark.parametrize("descriptors", [175, 256, 1024, 4096, 1 << 20])
 def test_budget_leaves_reserved_descriptors_free(descriptors: int) -> None:
-    shares = share_out(descriptors)
+    shares = divide_descriptors(descriptors)
     assert min(shares.clients, shares.peers, shares.scrapers) > 0
-    assert shares.clients + shares.peers + shares.scrapers <= descriptors - OWN_DESCRIPTORS
+    assert shares.clients + shares.peers + shares.scrapers <= descriptors - RESERVED_DESCRIPTORS
 
 
 def test_low_descriptor_limit_error_states_minimum() -> None:
     with pytest.raises(
         ValueError, match=r"open file limit is 64, .* at least 175: raise the limit \(ulimit -n 1024"
     ):
-        share_out(64)
+        divide_descriptors(64)
 
 
-class Scene:
+class LimitedServer:
     """A limited server that holds each connection until it is closed."""
 
-    def __init__(self, most: int) -> None:
+    def __init__(self, max_clients: int) -> None:
         self.log: list[str] = []
         self.world: World = real_world("places", write_log=self.log.append)
-        self.places = ConnectionLimiter(self.world, "client", most)
+        self.places = ConnectionLimiter(self.world, "client", max_clients)
         self.held: list[Connection] = []
 
     async def hold(self, connection: Connection) -> None:
@@ -54,30 +54,30 @@ class Scene:
 
 
 async def test_excess_connections_are_closed_with_one_warning_per_overload() -> None:
-    scene = Scene(2)
-    listener = await scene.world.net.listen("127.0.0.1", 0)
+    server = LimitedServer(2)
+    listener = await server.world.net.listen("127.0.0.1", 0)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(scene.places.fill, listener, scene.hold)
+        nursery.start_soon(server.places.accept_loop, listener, server.hold)
         for _ in range(2):
-            visits = [await scene.visit(listener.address) for _ in range(5)]
-            assert [said for _, said in visits] == [b"welcome", b"welcome", b"", b"", b""]
+            visits = [await server.visit(listener.address) for _ in range(5)]
+            assert [received for _, received in visits] == [b"welcome", b"welcome", b"", b"", b""]
             for connection, _ in visits:
                 connection.close()
-            while scene.places.taken:
+            while server.places.active:
                 await trio.testing.wait_all_tasks_blocked()
         nursery.cancel_scope.cancel()
     listener.close()
-    assert [line.count("too many client connections") for line in scene.log] == [1, 1]
+    assert [line.count("too many client connections") for line in server.log] == [1, 1]
 
 
 async def test_eviction_admits_new_connection() -> None:
-    scene = Scene(1)
-    listener = await scene.world.net.listen("127.0.0.1", 0)
+    server = LimitedServer(1)
+    listener = await server.world.net.listen("127.0.0.1", 0)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(scene.places.fill, listener, scene.hold, scene.drop_oldest)
-        first, _ = await scene.visit(listener.address)
-        second, said = await scene.visit(listener.address)
-        assert said == b"welcome"
+        nursery.start_soon(server.places.accept_loop, listener, server.hold, server.drop_oldest)
+        first, _ = await server.visit(listener.address)
+        second, received = await server.visit(listener.address)
+        assert received == b"welcome"
         assert await first.receive(1) == b""
         for connection in (first, second):
             connection.close()

@@ -8,7 +8,7 @@ import h11
 import pytest
 
 from tercet.net import failpoints
-from tercet.net.failpoints import PLACES, FailPoints
+from tercet.net.failpoints import ETCD_FAILPOINTS, FailPoints
 from tercet.net.server.http.handlers import Request
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
@@ -46,7 +46,7 @@ def test_panic_term_exits_with_status_2(
     monkeypatch.setattr(failpoints.os, "_exit", lambda status: (_ for _ in ()).throw(SystemExit(status)))
     points = FailPoints("beforeCommit=panic")
     with pytest.raises(SystemExit) as caught:
-        points.reach(PLACES["beforeCommit"])
+        points.reach(ETCD_FAILPOINTS["beforeCommit"])
     assert caught.value.code == 2
     assert capsys.readouterr().err == "panic: failpoint panic: beforeCommit\n"
 
@@ -57,31 +57,31 @@ def test_unknown_name_or_malformed_term_is_rejected(initial: str) -> None:
         FailPoints(initial)
 
 
-def asking(points: FailPoints) -> Callable[[str, str, bytes], tuple[int, bytes]]:
-    def ask(method: str, path: str, body: bytes) -> tuple[int, bytes]:
+def http_client(points: FailPoints) -> Callable[[str, str, bytes], tuple[int, bytes]]:
+    def send(method: str, path: str, body: bytes) -> tuple[int, bytes]:
         async def run(world: World) -> tuple[int, bytes]:
             event = h11.Request(method=method, target=path, headers=[("Host", "h")])
             request = Request(event, "r:1")
             request.body = body
-            answer = await points.answer(world, request)
-            return answer.status, answer.body
+            response = await points.answer(world, request)
+            return response.status, response.body
 
         return run_in_world(run)
 
-    return ask
+    return send
 
 
 def test_http_api_lists_sets_and_clears_failpoints(slept: list[float]) -> None:
     points = FailPoints()
-    ask = asking(points)
-    status, listed = ask("GET", "/", b"")
-    assert (status, listed.split()) == (200, [f"{name}=".encode() for name in sorted(PLACES)])
-    assert ask("GET", "/afterCommit", b"")[0] == 404
-    assert ask("PUT", "/afterCommit", b"sleep(7)") == (204, b"")
-    assert ask("GET", "/afterCommit", b"") == (200, b"sleep(7)\n")
+    send = http_client(points)
+    status, listed = send("GET", "/", b"")
+    assert (status, listed.split()) == (200, [f"{name}=".encode() for name in sorted(ETCD_FAILPOINTS)])
+    assert send("GET", "/afterCommit", b"")[0] == 404
+    assert send("PUT", "/afterCommit", b"sleep(7)") == (204, b"")
+    assert send("GET", "/afterCommit", b"") == (200, b"sleep(7)\n")
     points.reach("keeper.commit.after")
-    assert ask("DELETE", "/afterCommit", b"") == (204, b"")
+    assert send("DELETE", "/afterCommit", b"") == (204, b"")
     points.reach("keeper.commit.after")
     assert slept == [0.007]
     wrong = [("DELETE", "/afterCommit"), ("PUT", "/nope"), ("PUT", "/afterCommit"), ("POST", "/")]
-    assert [ask(method, path, b"?")[0] for method, path in wrong] == [400, 400, 400, 405]
+    assert [send(method, path, b"?")[0] for method, path in wrong] == [400, 400, 400, 405]

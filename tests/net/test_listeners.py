@@ -12,7 +12,7 @@ import trio
 
 from tercet.net.config import MemberConfig
 from tercet.net.listeners import Listeners
-from tercet.net.real.bind_errors import holder
+from tercet.net.real.bind_errors import port_owner
 from tercet.net.real.world import real_world
 from tercet.net.tls.settings import TlsSettings
 
@@ -66,7 +66,7 @@ def test_port_held_by_own_process_gets_specific_advice() -> None:
 def test_bound_port_without_listener_has_no_holder() -> None:
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
-        assert holder(bound.getsockname()[1]) == ""
+        assert port_owner(bound.getsockname()[1]) == ""
 
 
 def test_non_local_address_error_names_flag() -> None:

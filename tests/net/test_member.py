@@ -24,7 +24,7 @@ from tercet.net.startup.url_compare import UnknownHost, same_urls
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-PATIENCE = 60.0  # seconds; guards against hangs
+TIMEOUT = 60.0  # seconds; guards against hangs
 Test = Callable[[SimWorld, Cluster], Awaitable[None]]
 
 
@@ -120,14 +120,14 @@ def test_follower_holds_request_until_new_leader_is_elected() -> None:
 
 def test_partitioned_leader_serves_no_writes_or_linearizable_reads() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
-        alone = await leader_of(sim, cluster)
-        others = tuple(name for name in cluster.names if name != alone)
+        isolated = await leader_of(sim, cluster)
+        others = tuple(name for name in cluster.names if name != isolated)
         async with (
-            cluster.client("c1", (f"http://{alone}:2379",)) as inside,
+            cluster.client("c1", (f"http://{isolated}:2379",)) as inside,
             cluster.client("c2", tuple(f"http://{name}:2379" for name in others)) as outside,
         ):
             await inside.put(b"key", b"old")
-            for link in [*sim.network.links([alone], others), *sim.network.links(others, [alone])]:
+            for link in [*sim.network.links([isolated], others), *sim.network.links(others, [isolated])]:
                 link.cut += 1
             with pytest.raises(OutcomeUnknown):
                 await inside.put(b"key", b"lost", timeout=1.0)
@@ -137,7 +137,7 @@ def test_partitioned_leader_serves_no_writes_or_linearizable_reads() -> None:
                 await inside.get(b"key", timeout=2.0)
             stale = await inside.get(b"key", serializable=True)
             assert [kv.value for kv in stale.kvs] == [b"old"]
-            for link in [*sim.network.links([alone], others), *sim.network.links(others, [alone])]:
+            for link in [*sim.network.links([isolated], others), *sim.network.links(others, [isolated])]:
                 link.cut -= 1
             fresh = await inside.get(b"key", timeout=10.0)
             assert [kv.value for kv in fresh.kvs] == [b"new"]
@@ -189,8 +189,8 @@ def test_member_with_wiped_data_cannot_rejoin_under_old_id() -> None:
             sim.restart(victim)
             await sim.sleep(5.0)
             assert not sim.running(victim)
-            told = [str(error) for _, name, error in sim.failures if name == victim]
-            assert len(told) == 1 and told[0].endswith("has already been bootstrapped")
+            errors = [str(error) for _, name, error in sim.failures if name == victim]
+            assert len(errors) == 1 and errors[0].endswith("has already been bootstrapped")
             sim.failures.clear()
             with suppress(RequestTimedOut):
                 await client.get(b"key")
@@ -212,12 +212,12 @@ def test_new_cluster_bootstraps_with_all_disks_empty() -> None:
     in_cluster(test, seed=8)
 
 
-def config(folder: Path, **changes: Any) -> MemberConfig:
+def config(directory: Path, **changes: Any) -> MemberConfig:
     """Return the configuration of a single member on free local ports."""
     return replace(
         MemberConfig(
             name="one",
-            data_dir=str(folder),
+            data_dir=str(directory),
             listen_client_urls=("http://127.0.0.1:0",),
             listen_peer_urls=("http://127.0.0.1:0",),
             wal_segment_bytes=1 << 16,
@@ -246,7 +246,7 @@ def error_of(group: BaseExceptionGroup[BaseException]) -> BaseException:
     return error_of(error) if isinstance(error, BaseExceptionGroup) else error
 
 
-async def refusal(settings: MemberConfig) -> BaseException:
+async def startup_error(settings: MemberConfig) -> BaseException:
     """Return the error that keeps a member from starting."""
     with pytest.raises(BaseExceptionGroup) as caught:
         await start_and_stop(settings)
@@ -276,7 +276,7 @@ async def test_member_cancelled_during_startup_exits(tmp_path: Path) -> None:
         seen: list[str] = []
         with trio.CancelScope() as scope:
             world = real_world("n1", seed=1, write_log=partial(stop_at, moments, seen, scope))
-            with trio.fail_after(PATIENCE):
+            with trio.fail_after(TIMEOUT):
                 async with trio.open_nursery() as nursery:
                     running: RunningMember = await nursery.start(run_member, world, config(tmp_path))
                     await running.ready.wait()
@@ -298,7 +298,7 @@ async def test_port_in_use_fails_before_anything_is_written(tmp_path: Path) -> N
     world = real_world("other", seed=1)
     listener = await world.net.listen("127.0.0.1", 0)
     url = f"http://{listener.address}"
-    error = await refusal(config(tmp_path / "data", listen_client_urls=(url,)))
+    error = await startup_error(config(tmp_path / "data", listen_client_urls=(url,)))
     listener.close()
     assert isinstance(error, OSError)
     assert not (tmp_path / "data").exists()
@@ -351,7 +351,7 @@ def test_peer_urls_are_compared_by_resolved_address() -> None:
 
 
 async def test_advertised_url_missing_from_initial_cluster_is_rejected(tmp_path: Path) -> None:
-    error = await refusal(config(tmp_path, initial_cluster={"one": ("http://127.0.0.1:1",)}))
+    error = await startup_error(config(tmp_path, initial_cluster={"one": ("http://127.0.0.1:1",)}))
     assert str(error) == (
         "--initial-cluster has one=http://127.0.0.1:1 but missing from"
         " --initial-advertise-peer-urls=http://localhost:2380"
@@ -360,23 +360,23 @@ async def test_advertised_url_missing_from_initial_cluster_is_rejected(tmp_path:
 
 async def test_data_with_different_cluster_token_is_rejected(tmp_path: Path) -> None:
     await start_and_stop(config(tmp_path))
-    error = await refusal(config(tmp_path, initial_cluster_token="another"))
+    error = await startup_error(config(tmp_path, initial_cluster_token="another"))
     assert isinstance(error, BootstrapError) and 'its token is "etcd-cluster"' in str(error)
 
 
 async def test_member_missing_from_initial_cluster_is_rejected(tmp_path: Path) -> None:
     others = {"two": ("http://127.0.0.1:1",)}
-    error = await refusal(config(tmp_path, initial_cluster=others))
+    error = await startup_error(config(tmp_path, initial_cluster=others))
     assert isinstance(error, ValueError) and 'local name "one"' in str(error)
 
 
 async def test_bootstrap_raises_deferred_initial_cluster_error(tmp_path: Path) -> None:
     problem = parse(["--name=one", "--initial-cluster=nonsense"], {}).config.initial_cluster_problem
-    error = await refusal(config(tmp_path, initial_cluster_problem=problem))
+    error = await startup_error(config(tmp_path, initial_cluster_problem=problem))
     assert isinstance(error, ValueError) and str(error) == problem != ""
 
 
 async def test_invalid_incarnation_file_raises_corruption(tmp_path: Path) -> None:
     await start_and_stop(config(tmp_path))
     (tmp_path / "member" / "incarnation").write_bytes(b"\0\0\0")
-    assert isinstance(await refusal(config(tmp_path)), Corruption)
+    assert isinstance(await startup_error(config(tmp_path)), Corruption)

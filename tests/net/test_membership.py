@@ -85,11 +85,11 @@ async def move_leader(sim: SimWorld, cluster: Cluster, name: str) -> None:
         await client.call("/etcdserverpb.Maintenance/MoveLeader", request, rpc.MoveLeaderResponse.FromString)
 
 
-async def agree(sim: SimWorld, cluster: Cluster, names: Sequence[str]) -> None:
+async def wait_converged(sim: SimWorld, cluster: Cluster, names: Sequence[str]) -> None:
     """Wait until the members report the same revision and KV hash."""
-    answers: list[tuple[int, int]] = []
+    responses: list[tuple[int, int]] = []
     for _ in range(200):
-        answers = []
+        responses = []
         for name in names:
             async with cluster.client(f"judge-{name}", (url(name),)) as client:
                 try:
@@ -98,11 +98,11 @@ async def agree(sim: SimWorld, cluster: Cluster, names: Sequence[str]) -> None:
                     found = await client.call(path, rpc.HashKVRequest(), answer, timeout=1)
                 except TercetError:
                     break
-                answers.append((found.header.revision, found.hash))
-        if len(answers) == len(names) and len(dict.fromkeys(answers)) == 1:
+                responses.append((found.header.revision, found.hash))
+        if len(responses) == len(names) and len(dict.fromkeys(responses)) == 1:
             return
         await sim.sleep(0.1)
-    raise AssertionError(f"{names} do not agree: {answers}")
+    raise AssertionError(f"{names} do not agree: {responses}")
 
 
 async def write(client: RpcClient, done: list[int], count: int = 10_000, pause: float = 0.0) -> None:
@@ -116,7 +116,7 @@ async def write(client: RpcClient, done: list[int], count: int = 10_000, pause: 
         done.append(number)
 
 
-async def all_there(client: RpcClient, done: list[int]) -> None:
+async def assert_all_present(client: RpcClient, done: list[int]) -> None:
     found = await client.get(b"n", range_end=b"o", timeout=10)
     there = {kv.key for kv in found.kvs}
     assert done and [number for number in done if b"n%06d" % number not in there] == []
@@ -143,9 +143,9 @@ def test_cluster_grows_and_shrinks_under_load(seed: int) -> None:
             assert not sim.running("n2"), "a removed member must stop"
             nursery.cancel_scope.cancel()
         async with cluster.client("c2", (url("n3"),)) as client:
-            await all_there(client, done)
+            await assert_all_present(client, done)
             assert sorted(await ids(client)) == ["n1", "n3"]
-        await agree(sim, cluster, ["n1", "n3"])
+        await wait_converged(sim, cluster, ["n1", "n3"])
 
     async def agree_soon(sim: SimWorld, cluster: Cluster, name: str) -> None:
         """Wait until the new member serves linearizable reads."""
@@ -191,7 +191,7 @@ def test_removed_leader_stops_and_cluster_continues() -> None:
             assert not sim.running(leader)
             await client.put(b"k", b"after", timeout=10)
             assert sorted(await ids(client)) == sorted(others)
-        await agree(sim, cluster, others)
+        await wait_converged(sim, cluster, others)
 
     in_cluster(test, **LOOSE)
 
@@ -258,7 +258,7 @@ def test_dead_member_is_replaced_by_empty_one() -> None:
             await remove(client, victim)
             await add(client, "n4")
             cluster.join("n4", rest)
-            await agree(sim, cluster, [*rest, "n4"])
+            await wait_converged(sim, cluster, [*rest, "n4"])
             sim.kill(leader)
         async with cluster.client("c2", (url("n4"),)) as client:
             await client.put(b"k", b"v", timeout=10)
@@ -294,9 +294,9 @@ def test_learner_serves_only_serializable_reads_until_promoted() -> None:
             cluster.join("n4", ("n1", "n2", "n3"))
             await agree_on(sim, cluster, "n4", b"k")
             async with cluster.client("c2", (url("n4"),)) as learner:
-                for refused in (learner.get(b"k"), learner.put(b"k", b"w"), learner.members()):
+                for request in (learner.get(b"k"), learner.put(b"k", b"w"), learner.members()):
                     with pytest.raises(RpcError, match="not supported for learner"):
-                        await refused
+                        await request
                 await promote(client, "n4")
                 await sim.sleep(1)
                 assert (await learner.get(b"k")).kvs[0].value == b"v"
@@ -342,7 +342,7 @@ def test_frequent_leader_transfers_lose_no_write_and_stall_briefly(seed: int) ->
                 assert await leader_of(sim, cluster) == target
             nursery.cancel_scope.cancel()
         async with cluster.client("c2") as client:
-            await all_there(client, done)
+            await assert_all_present(client, done)
         assert longest < 0.5, f"nothing was acknowledged for {longest} s"
 
     in_cluster(test, seed=seed)
@@ -374,7 +374,7 @@ def test_lagging_follower_gets_snapshot_and_watchers_miss_no_event(
             for other in others:  # drop the messages still in flight
                 sim.network.reset_between(sim.host(away), sim.host(other))
             cut(sim, away, others, -1)
-            await agree(sim, cluster, cluster.names)
+            await wait_converged(sim, cluster, cluster.names)
             await sim.sleep(1)
             nursery.cancel_scope.cancel()
         assert cluster.states[away].log.base_index > held
@@ -399,15 +399,15 @@ def test_snapshot_transfer_resumes_after_connection_reset() -> None:
                 sim.network.reset_between(sim.host(leader), sim.host(away))
             for link in sim.network.links([leader], [away]):
                 link.bytes_per_second = 0
-            await agree(sim, cluster, cluster.names)
-        assert said(sim, leader, "sending a snapshot was interrupted") >= 2
-        assert said(sim, leader, "sent database snapshot") == 1
-        assert said(sim, away, "receiving database snapshot") == 1, "it must not restart"
+            await wait_converged(sim, cluster, cluster.names)
+        assert log_count(sim, leader, "sending a snapshot was interrupted") >= 2
+        assert log_count(sim, leader, "sent database snapshot") == 1
+        assert log_count(sim, away, "receiving database snapshot") == 1, "it must not restart"
 
     in_cluster(test, **SMALL)
 
 
-def said(sim: SimWorld, name: str, message: str) -> int:
+def log_count(sim: SimWorld, name: str, message: str) -> int:
     """Count how often a member has logged the message since its last start."""
     return sum(line[2] == message for line in sim.world_for(name).probe.lines)  # type: ignore[attr-defined]
 
@@ -434,7 +434,7 @@ def test_slow_snapshot_load_under_writes_needs_no_second_snapshot(
             cut(sim, away, others, -1)
             await sim.sleep(7)
             nursery.cancel_scope.cancel()
-        assert said(sim, away, "applied snapshot") == 1
+        assert log_count(sim, away, "applied snapshot") == 1
         assert cluster.states[away].applied_index > cluster.states[leader].log.base_index
 
     monkeypatch.setattr(InlineCompute, "run", slowly)
@@ -461,9 +461,9 @@ def test_member_catches_up_after_crash_during_snapshot_install(
             assert not sim.running(away), "the crash must have happened"
             sim.host(away).disarm()
             sim.restart(away)
-            await agree(sim, cluster, cluster.names)
+            await wait_converged(sim, cluster, cluster.names)
             await write(client, [], 20)
-            await agree(sim, cluster, cluster.names)
+            await wait_converged(sim, cluster, cluster.names)
 
     in_cluster(test, **SMALL)
 
@@ -475,12 +475,12 @@ def test_new_member_gets_snapshot_after_log_truncation() -> None:
             await sim.sleep(1)
             await add(client, "n4")
             cluster.join("n4", ("n1", "n2", "n3"))
-            await agree(sim, cluster, cluster.names)
+            await wait_converged(sim, cluster, cluster.names)
             assert cluster.states["n4"].log.base_index > 4
             sim.kill("n4")
             await write(client, [], 20)
             sim.restart("n4")
-            await agree(sim, cluster, cluster.names)
+            await wait_converged(sim, cluster, cluster.names)
 
     in_cluster(test, **SMALL, **LOOSE)
 
@@ -488,41 +488,46 @@ def test_new_member_gets_snapshot_after_log_truncation() -> None:
 @pytest.mark.parametrize("seed", range(1, 5))
 def test_random_churn_crashes_and_transfers_lose_no_write(seed: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
-        draw = stream(seed, "membership-churn")
+        rng = stream(seed, "membership-churn")
         present = list(cluster.names)
         done: list[int] = []
 
-        async def come() -> None:
+        async def add_member() -> None:
             name = f"n{len(cluster.names) + 1}"
             async with cluster.client(f"adder-{name}", urls(present)) as client:
                 await add(client, name)
             cluster.join(name, tuple(present))
             present.append(name)
 
-        async def go() -> None:
-            name = draw.choice(present)
+        async def remove_member() -> None:
+            name = rng.choice(present)
             async with cluster.client(f"remover-{name}", urls(present)) as client:
                 await remove(client, name)
             present.remove(name)
 
         async def crash() -> None:
-            name = draw.choice(present)
+            name = rng.choice(present)
             sim.crash(name)
-            await sim.sleep(draw.randrange(3000) / 1000)
+            await sim.sleep(rng.randrange(3000) / 1000)
             sim.restart(name)
 
         async def move() -> None:
-            await move_leader(sim, cluster, draw.choice(present))
+            await move_leader(sim, cluster, rng.choice(present))
 
         async with cluster.client("c1") as client, trio.open_nursery() as nursery:
             nursery.start_soon(write, client, done, 10_000, 0.03)
             for turn in range(10):
-                choices = [crash, move, come if len(present) < 5 else go, go if len(present) > 3 else come]
+                choices = [
+                    crash,
+                    move,
+                    add_member if len(present) < 5 else remove_member,
+                    remove_member if len(present) > 3 else add_member,
+                ]
                 try:
-                    await draw.choice(choices)()
+                    await rng.choice(choices)()
                 except TercetError:
                     await sim.sleep(1)
-                await sim.sleep(draw.randrange(2000) / 1000)
+                await sim.sleep(rng.randrange(2000) / 1000)
                 async with cluster.client(f"lister-{turn}", urls(present)) as lister:
                     listed = await ids_in_time(sim, lister)
                 for name in [one for one in listed if one not in cluster.names]:
@@ -531,9 +536,9 @@ def test_random_churn_crashes_and_transfers_lose_no_write(seed: int) -> None:
             nursery.cancel_scope.cancel()
         for name in present:
             sim.restart(name)
-        await agree(sim, cluster, present)
+        await wait_converged(sim, cluster, present)
         async with cluster.client("c2", urls(present)) as client:
-            await all_there(client, done)
+            await assert_all_present(client, done)
 
     in_cluster(test, seed=seed, **SMALL, **LOOSE)
 
@@ -566,8 +571,8 @@ def test_separate_wal_directory_survives_crash() -> None:
                 sim.crash(name)
             for name in cluster.names:
                 sim.restart(name)
-            await all_there(client, done)
-        await agree(sim, cluster, cluster.names)
+            await assert_all_present(client, done)
+        await wait_converged(sim, cluster, cluster.names)
 
     in_cluster(test, wal_dir="/log")
 

@@ -234,9 +234,9 @@ def test_reads_in_one_iteration_share_a_read_index_round() -> None:
         for _ in range(100):
             bench.node.read_index(served.append)
         await bench.settle()
-        asked = {m.context for m in bench.sent.take(HeartbeatRequest) if m.to == 2 and m.context}
-        assert len(asked) == 1 and served == []
-        bench.receive(HeartbeatReply(sender=2, to=1, term=bench.node.term, context=asked.pop()))
+        contexts = {m.context for m in bench.sent.take(HeartbeatRequest) if m.to == 2 and m.context}
+        assert len(contexts) == 1 and served == []
+        bench.receive(HeartbeatReply(sender=2, to=1, term=bench.node.term, context=contexts.pop()))
         await bench.settle()
         assert served == [None] * 100
 
@@ -264,23 +264,23 @@ def test_slow_apply_is_logged_and_counted() -> None:
         bench.put(b"a")
         await bench.settle()
         assert ("etcd_server_slow_apply_total", 1.0) in bench.steps.counted
-        assert "apply request took too long" in bench.steps.said
+        assert "apply request took too long" in bench.steps.logged
 
     on_bench(test)
 
 
 def test_subscribers_are_notified_per_batch_until_unsubscribed() -> None:
     async def test(bench: Bench) -> None:
-        told: list[tuple[int, int]] = []
-        unsubscribe = bench.node.subscribe(lambda events, revision: told.append((len(events), revision)))
+        notified: list[tuple[int, int]] = []
+        unsubscribe = bench.node.subscribe(lambda events, revision: notified.append((len(events), revision)))
         for key in (b"a", b"b", b"c"):
             bench.put(key)
         await bench.settle()
-        assert told == [(3, 4)]
+        assert notified == [(3, 4)]
         unsubscribe()
         bench.put(b"d")
         await bench.settle()
-        assert told == [(3, 4)]
+        assert notified == [(3, 4)]
 
     on_bench(test)
 
@@ -302,11 +302,11 @@ def test_peer_messages_beyond_inbox_limit_are_dropped() -> None:
 
 
 def test_call_leader_forwards_runs_locally_or_reports_no_leader() -> None:
-    async def answer(payload: bytes) -> bytes:
+    async def echo(payload: bytes) -> bytes:
         return b"here " + payload
 
     async def test(bench: Bench) -> None:
-        bench.node.calls["echo"] = answer
+        bench.node.calls["echo"] = echo
         with pytest.raises(RpcError) as error:
             await bench.node.call_leader("echo", b"x")
         assert error.value == rpc_errors.NO_LEADER
@@ -315,7 +315,7 @@ def test_call_leader_forwards_runs_locally_or_reports_no_leader() -> None:
         assert await bench.node.call_leader("echo", b"x") == b"called 2 echo"
 
     async def alone(bench: Bench) -> None:
-        bench.node.calls["echo"] = answer
+        bench.node.calls["echo"] = echo
         assert await bench.node.call_leader("echo", b"x") == b"here x"
         with pytest.raises(RpcError):
             await bench.node.call_leader("other", b"x")
@@ -337,7 +337,7 @@ def test_propose_and_wait_raises_apply_error() -> None:
 def test_proposals_forwarded_during_transfer_reach_new_leader() -> None:
     async def test(bench: Bench) -> None:
         await bench.lead()
-        bench.node.happen(TransferLeader(2))
+        bench.node.post_event(TransferLeader(2))
         await bench.settle()
         theirs = encode_command(Command.PUT, 3, 77, put(b"theirs"))
         bench.put(b"ours")
@@ -378,8 +378,8 @@ def test_learner_rejects_client_requests_but_publishes_attributes() -> None:
         reads: list[RpcError | None] = []
         bench.node.read_index(reads.append)
         assert bench.outcomes[1:] == reads == [rpc_errors.NOT_SUPPORTED_FOR_LEARNER]
-        said = internal.MemberAttributes(member_id=1, name="n1").SerializeToString()
-        await bench.node.propose_and_wait(Command.MEMBER_ATTRIBUTES, said)
+        attributes = internal.MemberAttributes(member_id=1, name="n1").SerializeToString()
+        await bench.node.propose_and_wait(Command.MEMBER_ATTRIBUTES, attributes)
         assert [member.name for member in bench.node.members()] == ["n1"]
 
     on_bench(test)

@@ -68,14 +68,14 @@ def test_leader_lease_expires_during_slow_loop_iterations(stall: float, times: i
         left = times
         note = bench.steps.step
 
-        def stand_still(event: object, effects: object, state: object) -> None:
+        def stall_on_tick(event: object, effects: object, state: object) -> None:
             nonlocal left
             note(event, effects, state)
             if isinstance(event, Tick) and left:
                 left -= 1
                 bench.clock.ahead += stall
 
-        bench.steps.step = stand_still  # type: ignore[method-assign]
+        bench.steps.step = stall_on_tick  # type: ignore[method-assign]
         while left:
             bench.node.read_index(lambda _: None)
             await bench.world.clock.sleep(0.01)

@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any
 
 PROGRAM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
-_PATIENCE_SECONDS = 60.0
+_TIMEOUT_SECONDS = 60.0
 #: Collects a page's errors and warnings. Runs before the page's first script.
-_GATHER = """
+_COLLECT_ERRORS = """
 window.problems = [];
 addEventListener("error", (event) => problems.push(event.message));
 addEventListener("unhandledrejection", (event) => problems.push(String(event.reason)));
@@ -28,28 +28,28 @@ class Browser:
 
     def __init__(self, profile: Path, width: int = 1440, height: int = 900) -> None:
         assert PROGRAM is not None
-        their_input, self._input = os.pipe()
-        self._output, their_output = os.pipe()
+        child_input, self._input = os.pipe()
+        self._output, child_output = os.pipe()
         flags = (
             "--headless --no-sandbox --disable-gpu --disable-background-networking --no-first-run "
             f"--disable-dev-shm-usage --remote-debugging-pipe --window-size={width},{height}"
         )
-        script = f'exec "$0" {flags} "--user-data-dir=$1" about:blank 3<&{their_input} 4>&{their_output}'
+        script = f'exec "$0" {flags} "--user-data-dir=$1" about:blank 3<&{child_input} 4>&{child_output}'
         self._process = subprocess.Popen(
             ["bash", "-c", script, PROGRAM, str(profile)],
-            pass_fds=(their_input, their_output),
+            pass_fds=(child_input, child_output),
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
         )
-        os.close(their_input)
-        os.close(their_output)
+        os.close(child_input)
+        os.close(child_output)
         self._buffer = b""
         self._number = 0
         target = self._call("Target.createTarget", {"url": "about:blank"})["targetId"]
         attached = self._call("Target.attachToTarget", {"targetId": target, "flatten": True})
         self._session: str | None = attached["sessionId"]
         self._call("Page.enable", {})
-        self._call("Page.addScriptToEvaluateOnNewDocument", {"source": _GATHER})
+        self._call("Page.addScriptToEvaluateOnNewDocument", {"source": _COLLECT_ERRORS})
         self.emulate(width, height)
 
     def __enter__(self) -> Browser:
@@ -57,7 +57,7 @@ class Browser:
 
     def __exit__(self, *_: object) -> None:
         self._process.terminate()
-        self._process.wait(timeout=_PATIENCE_SECONDS)
+        self._process.wait(timeout=_TIMEOUT_SECONDS)
         os.close(self._input)
         os.close(self._output)
 
@@ -68,14 +68,14 @@ class Browser:
 
     def evaluate(self, expression: str) -> Any:
         """Return the value of a JavaScript expression. An exception fails the test."""
-        wanted = {"expression": expression, "returnByValue": True, "awaitPromise": True}
-        result = self._call("Runtime.evaluate", wanted)
+        parameters = {"expression": expression, "returnByValue": True, "awaitPromise": True}
+        result = self._call("Runtime.evaluate", parameters)
         assert "exceptionDetails" not in result, result["exceptionDetails"]
         return result["result"].get("value")
 
     def wait(self, expression: str) -> None:
         """Wait until an expression is true."""
-        end = time.monotonic() + _PATIENCE_SECONDS
+        end = time.monotonic() + _TIMEOUT_SECONDS
         while not self.evaluate(expression):
             assert time.monotonic() < end, f"timed out waiting for: {expression}"
             time.sleep(0.02)
@@ -95,12 +95,12 @@ class Browser:
         """Emulate a screen size and a ``light`` or ``dark`` color scheme, with reduced motion."""
         screen = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
         self._call("Emulation.setDeviceMetricsOverride", screen)
-        wishes = {"prefers-color-scheme": scheme, "prefers-reduced-motion": "reduce"}
-        features = [{"name": name, "value": value} for name, value in wishes.items()]
+        preferences = {"prefers-color-scheme": scheme, "prefers-reduced-motion": "reduce"}
+        features = [{"name": name, "value": value} for name, value in preferences.items()]
         self._call("Emulation.setEmulatedMedia", {"features": features})
         self.evaluate("new Promise(done => requestAnimationFrame(() => requestAnimationFrame(done)))")
 
-    def picture(self, file: Path) -> None:
+    def screenshot(self, file: Path) -> None:
         """Save a screenshot as PNG."""
         file.write_bytes(base64.b64decode(self._call("Page.captureScreenshot", {"format": "png"})["data"]))
 
@@ -111,15 +111,15 @@ class Browser:
             message["sessionId"] = self._session
         os.write(self._input, json.dumps(message).encode() + b"\0")
         while True:
-            answer = self._receive()
-            if answer.get("id") == self._number:
-                assert "error" not in answer, answer["error"]
-                result: dict[str, Any] = answer["result"]
+            response = self._receive()
+            if response.get("id") == self._number:
+                assert "error" not in response, response["error"]
+                result: dict[str, Any] = response["result"]
                 return result
 
     def _receive(self) -> dict[str, Any]:
         while b"\0" not in self._buffer:
-            ready, _, _ = select.select([self._output], [], [], _PATIENCE_SECONDS)
+            ready, _, _ = select.select([self._output], [], [], _TIMEOUT_SECONDS)
             assert ready, "timed out waiting for the browser"
             part = os.read(self._output, 1 << 16)
             assert part, "the browser closed the pipe"

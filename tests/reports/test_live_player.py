@@ -6,11 +6,11 @@ import json
 
 from tercet.core.raft.types import Effects, Entry, HardState, Role, SnapshotMeta, SoftState, Tick
 from tercet.core.trace import Header, Step, Trace
-from tercet.reports.i18n import catalogue
+from tercet.reports.i18n import catalog
 from tercet.reports.player.live import LivePlayer, live_view
 
 
-def truth(node: int, time: int, last: int, commit: int) -> Step:
+def checkpoint(node: int, time: int, last: int, commit: int) -> Step:
     """Return the checkpoint step with which a member starts a recording."""
     entries = tuple(Entry(4, index, b"x") for index in range(last - 1, last + 1))
     effects = Effects(
@@ -21,17 +21,19 @@ def truth(node: int, time: int, last: int, commit: int) -> Step:
 
 
 def test_checkpoint_is_shown_as_state_not_as_event() -> None:
-    trace = Trace(Header(members=((1, "n1"), (2, "n2"))), (truth(1, 1, 90, 90), truth(1, 2, 500, 499)), False)
+    trace = Trace(
+        Header(members=((1, "n1"), (2, "n2"))), (checkpoint(1, 1, 90, 90), checkpoint(1, 2, 500, 499)), False
+    )
     view = live_view(trace)
-    first, again = view.steps
+    first, resumed = view.steps
     assert first.title == "already running when the recording started"
-    assert again.title == "some steps were dropped; the recording resumes here"
-    assert first.details == again.details == ()
-    assert {first.title, again.title, view.title} <= catalogue("zh").keys()
-    assert (again.change["commit"], again.change["base"]) == (499, 498)
+    assert resumed.title == "some steps were dropped; the recording resumes here"
+    assert first.details == resumed.details == ()
+    assert {first.title, resumed.title, view.title} <= catalog("zh").keys()
+    assert (resumed.change["commit"], resumed.change["base"]) == (499, 498)
 
 
 def test_page_accepts_view_updates() -> None:
-    trace = Trace(Header(members=((1, "n1"),)), (truth(1, 1, 90, 90),), False)
+    trace = Trace(Header(members=((1, "n1"),)), (checkpoint(1, 1, 90, 90),), False)
     assert b"window.tercet" in LivePlayer().page(trace)
     assert len(json.loads(LivePlayer().view(trace))["steps"]) == 1

@@ -11,7 +11,7 @@ import pytest
 from tercet.core.raft import RULES
 from tercet.core.trace import Header, Trace
 from tercet.reports.ablations import WITHOUT
-from tercet.reports.i18n import Phrase, catalogue, numbered, say
+from tercet.reports.i18n import Phrase, catalog, extract_numbers, render_phrase
 from tercet.reports.trace.view import View, view_of
 from tercet.sim.model.transcript import Transcript
 
@@ -29,7 +29,7 @@ def templates(phrase: Phrase | int, *, outer: bool = True) -> Iterator[str]:
         yield str(phrase)
 
 
-def said(view: View) -> Iterator[str]:
+def view_templates(view: View) -> Iterator[str]:
     for step in view.steps:
         for phrase in (step.title, *step.details):
             yield from templates(phrase)
@@ -39,21 +39,21 @@ def said(view: View) -> Iterator[str]:
         yield from templates(flight.text)
 
 
-def played(file: Path) -> View:
+def transcript_view(file: Path) -> View:
     """Run a transcript and return the player's view of it."""
     transcript = Transcript()
     for block in file.read_text().strip().split("\n\n"):
         head = block.split("\n----")[0].split("\n")
         transcript.run([line for line in head if line and not line.startswith("#")])
-    return view_of(Trace(Header(world="transcript"), tuple(transcript.room.records), False))
+    return view_of(Trace(Header(world="transcript"), tuple(transcript.env.records), False))
 
 
 def untranslated(found: set[str]) -> set[str]:
-    return found - catalogue("zh").keys()
+    return found - catalog("zh").keys()
 
 
 def test_transcript_phrases_are_translated() -> None:
-    found = {template for file in TRANSCRIPTS for template in said(played(file))}
+    found = {template for file in TRANSCRIPTS for template in view_templates(transcript_view(file))}
     assert len(found) > 100
     assert {each for each in untranslated(found) if not each.startswith("{0} stops: ")} == set()
 
@@ -64,22 +64,22 @@ def test_rejection_reasons_and_rule_names_are_translated() -> None:
 
 def test_script_strings_are_translated() -> None:
     text = "".join(script.read_text() for script in (ROOT / "reports/player/static").glob("*.js"))
-    said_at_once = re.findall(r'\btranslate\(\[?"([^"]+)"', text)
+    literals = re.findall(r'\btranslate\(\[?"([^"]+)"', text)
     choices = re.findall(r'\["((?:it|its|a|this|all) [^"]+)"', text)
-    assert len(said_at_once) > 20 < len(choices) + 15
-    assert untranslated({*said_at_once, *choices}) == set()
+    assert len(literals) > 20 < len(choices) + 15
+    assert untranslated({*literals, *choices}) == set()
 
 
 def test_translations_preserve_placeholders() -> None:
-    for english, chinese in catalogue("zh").items():
+    for english, chinese in catalog("zh").items():
         assert sorted(re.findall(r"\{\d\}", english)) == sorted(re.findall(r"\{\d\}", chinese)), english
 
 
 @pytest.mark.parametrize(("language", "words"), [("en", "follows {0}"), ("zh", "跟随 {0}")])
 def test_arguments_are_not_expanded_as_templates(language: str, words: str) -> None:
-    assert say(("follows {0}", "{1} {0}"), language) == words.replace("{0}", "{1} {0}")
+    assert render_phrase(("follows {0}", "{1} {0}"), language) == words.replace("{0}", "{1} {0}")
 
 
 def test_numbers_become_placeholders() -> None:
-    assert numbered("candidate 3 in term 2") == ("candidate {0} in term {1}", "3", "2")
-    assert say(numbered("candidate 3 in term 2")) == "candidate 3 in term 2"
+    assert extract_numbers("candidate 3 in term 2") == ("candidate {0} in term {1}", "3", "2")
+    assert render_phrase(extract_numbers("candidate 3 in term 2")) == "candidate 3 in term 2"

@@ -14,14 +14,14 @@ from tercet.core.trace import Trace, read_trace, verify
 from tercet.reports.lessons.lesson import load_lesson
 from tercet.reports.lessons.runner import play_lesson, play_view
 from tercet.reports.player.page import packed, render_page
-from tercet.reports.player.pyodide_bundle import core_script, our_modules
+from tercet.reports.player.pyodide_bundle import core_script, zip_modules
 from tercet.reports.player.what_if import Branch, what_if
 
 from ..conftest import missing_program
 from .browser import PROGRAM, Browser
 
-PARTS = Path(__file__).parents[2] / ".tools" / "browser"
-_ALONE = """
+PYODIDE_DIR = Path(__file__).parents[2] / ".tools" / "browser"
+_STANDALONE_SCRIPT = """
 import sys
 sys.path[:0] = sys.argv[1:3]
 from tercet.reports.player.what_if import answer_packed
@@ -33,10 +33,10 @@ print(answer_packed(sys.stdin.read(), '{"turns": [{"at": 40, "do": ["go 5"]}]}')
 
 
 def test_bundled_modules_depend_only_on_msgspec(trace: Trace, tmp_path: Path) -> None:
-    (tmp_path / "tercet.zip").write_bytes(our_modules())
+    (tmp_path / "tercet.zip").write_bytes(zip_modules())
     (tmp_path / "msgspec").symlink_to(Path(msgspec.__file__).parent)
     done = subprocess.run(
-        [sys.executable, "-S", "-c", _ALONE, str(tmp_path / "tercet.zip"), str(tmp_path)],
+        [sys.executable, "-S", "-c", _STANDALONE_SCRIPT, str(tmp_path / "tercet.zip"), str(tmp_path)],
         input=packed(trace), capture_output=True, text=True, cwd=tmp_path,
     )  # fmt: skip
     assert (done.stdout.strip(), done.stderr) == ('{"view":', "")
@@ -45,18 +45,18 @@ def test_bundled_modules_depend_only_on_msgspec(trace: Trace, tmp_path: Path) ->
 @pytest.mark.skipif(PROGRAM is None, reason="needs chromium")
 def test_exported_lesson_runs_what_if_offline(tmp_path: Path) -> None:
     """The in-browser core produces the same records as the local one."""
-    if not (PARTS / "msgspec.whl").is_file():
+    if not (PYODIDE_DIR / "msgspec.whl").is_file():
         missing_program("needs Pyodide: run make tools")
     played = play_lesson(load_lesson("election"))
-    (tmp_path / "lesson.core.js").write_text(core_script(PARTS))
+    (tmp_path / "lesson.core.js").write_text(core_script(PYODIDE_DIR))
     file = tmp_path / "lesson.html"
     file.write_text(render_page([play_view(played)], core="lesson.core.js"), encoding="utf-8")
-    here = what_if(played.trace, (Branch(12, ("crash n1", "go 20")),))
-    assert verify(here.records).verdict == "valid"
+    local = what_if(played.trace, (Branch(12, ("crash n1", "go 20")),))
+    assert verify(local.records).verdict == "valid"
     with Browser(tmp_path / "profile") as page:
         page.open(f"{file.as_uri()}#election/?12:crash%20n1,go%2020")
         page.wait("document.querySelectorAll('.board').length === 2 || !!document.querySelector('.problem')")
         assert page.evaluate("document.querySelector('.problem')?.textContent") is None
         saved = page.evaluate("document.querySelector('a[download]').href").partition(",")[2]
         assert page.evaluate("problems") == []
-    assert read_trace(b64decode(saved)).records == here.records
+    assert read_trace(b64decode(saved)).records == local.records

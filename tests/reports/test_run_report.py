@@ -14,7 +14,7 @@ import msgspec
 import pytest
 
 from tercet.core.trace import read_trace
-from tercet.jepsen_like.campaign.explanations import meaning_of
+from tercet.jepsen_like.campaign.explanations import explain_verdict
 from tercet.jepsen_like.campaign.plan import Plan, RunResult, run_plan
 from tercet.jepsen_like.campaign.store import StoredLogLine, load_run, save_run
 from tercet.reports.run.chart import Window
@@ -44,10 +44,10 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Path:
         parts: list[bytes] = []
         outcome, record = run_plan(plan, parts.append)
         if (outcome.verdict, outcome.checker) == ("invalid", "watch"):
-            folder = tmp_path_factory.mktemp("campaign") / f"seed-{plan.seed}"
-            save_run(folder, outcome, record, b"".join(parts))
-            write_report(folder)
-            return folder
+            directory = tmp_path_factory.mktemp("campaign") / f"seed-{plan.seed}"
+            save_run(directory, outcome, record, b"".join(parts))
+            write_report(directory)
+            return directory
     raise AssertionError("no run failed")
 
 
@@ -69,7 +69,7 @@ def test_report_explains_failure_and_how_to_reproduce_it(run: Path) -> None:
     ("cas-register", "Linearizability violated"),
 ])  # fmt: skip
 def test_headline_matches_checker(checker: str, headline: str) -> None:
-    assert meaning_of("invalid", checker, "")[0] == headline
+    assert explain_verdict("invalid", checker, "")[0] == headline
 
 
 def test_log_table_collapses_repeated_messages() -> None:
@@ -88,9 +88,11 @@ def test_player_omits_replay_status_for_failed_run(run: Path) -> None:
 
 @pytest.mark.parametrize("checker", ["crash", "members", "liveness", "invariants", "etcd", "a new one"])
 def test_report_renders_for_any_checker_without_trace(run: Path, checker: str) -> None:
-    kept = load_run(run)
-    outcome: RunResult = msgspec.structs.replace(kept.outcome, checker=checker, reason="<b>7</b> is missing")
-    page = render_report(msgspec.structs.replace(kept, outcome=outcome, trace=b""), "run")
+    stored = load_run(run)
+    outcome: RunResult = msgspec.structs.replace(
+        stored.outcome, checker=checker, reason="<b>7</b> is missing"
+    )
+    page = render_report(msgspec.structs.replace(stored, outcome=outcome, trace=b""), "run")
     assert "&lt;b&gt;7&lt;/b&gt; is missing." in page
     assert '<a href="#step-' not in page
 

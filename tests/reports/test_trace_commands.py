@@ -83,11 +83,11 @@ def test_verify_accepts_truncated_trace(file: Path) -> None:
 
 def test_show_prints_steps_and_applies_filters(file: Path) -> None:
     lines = run("show", file).output.splitlines()
-    story = "n1  receives from n2: vote granted · becomes leader in term 1 · appends entry 1"
-    assert any(story in line for line in lines)
+    elected = "n1  receives from n2: vote granted · becomes leader in term 1 · appends entry 1"
+    assert any(elected in line for line in lines)
     assert any("cut off: n1" in line for line in lines)
-    why = "The response is for a request that is no longer pending. (vote of 3 in term 1) [Raft 5.2]"
-    assert any(line.endswith(why) for line in lines)
+    rejection = "The response is for a request that is no longer pending. (vote of 3 in term 1) [Raft 5.2]"
+    assert any(line.endswith(rejection) for line in lines)
     some = run("show", file, "--node", "n2", "--count", "5").output.splitlines()
     assert len(some) == 5
     assert all("n2" in line for line in some)

@@ -72,10 +72,10 @@ needs_browser = pytest.mark.skipif(PROGRAM is None, reason="needs chromium")
 
 @pytest.fixture(scope="module")
 def page(tmp_path_factory: pytest.TempPathFactory, history: Trace) -> Iterator[Browser]:
-    folder = tmp_path_factory.mktemp("browser")
-    file = folder / "player.html"
+    directory = tmp_path_factory.mktemp("browser")
+    file = directory / "player.html"
     file.write_text(render_player(history), encoding="utf-8")
-    with Browser(folder / "profile") as browser:
+    with Browser(directory / "profile") as browser:
         browser.open(file.as_uri())
         yield browser
 
@@ -97,11 +97,11 @@ def test_last_step_shows_two_leaders_and_conflicting_entries(page: Browser) -> N
 
 @needs_browser
 def test_event_list_shows_change_vote_and_violation(page: Browser) -> None:
-    words = page.evaluate("document.getElementById('events').textContent")
+    text = page.evaluate("document.getElementById('events').textContent")
     for part in (
         "remove n2, remove n3",
         "voters: n1; joint with outgoing voters n1, n2, n3",
         "receives from n3: vote granted",
         "leader completeness: the leader of term 2 lacks entry 4 of term 1, committed in term 1",
     ):
-        assert part in words
+        assert part in text

@@ -10,10 +10,10 @@ import pytest
 
 from tercet.core.raft import RULES
 from tercet.core.trace import Trace, read_trace, verify
-from tercet.reports.i18n import say
+from tercet.reports.i18n import render_phrase
 from tercet.reports.player.page import render_player
 from tercet.reports.trace.svg import render_still
-from tercet.reports.trace.view import LEARNS, OUTSIDE, VOTES, StepView, View, view_of
+from tercet.reports.trace.view import LEARNER, NON_MEMBER, VOTER, StepView, View, view_of
 
 from ..core.traced_members import member_history
 from .browser import PROGRAM, Browser
@@ -29,16 +29,16 @@ def view(trace: Trace) -> View:
     return view_of(trace)
 
 
-def first(view: View, words: str) -> int:
-    """Return the first step whose title, details or rejections contain ``words``."""
+def first(view: View, text: str) -> int:
+    """Return the first step whose title, details or rejections contain ``text``."""
     for place, step in enumerate(view.steps):
-        said = map(say, (step.title, *step.details, *(sentence for sentence, _ in step.refused)))
-        if any(words in each for each in said):
+        texts = map(render_phrase, (step.title, *step.details, *(sentence for sentence, _ in step.refused)))
+        if any(text in each for each in texts):
             return place
-    raise AssertionError(f"no step contains {words!r}")
+    raise AssertionError(f"no step contains {text!r}")
 
 
-def seats(view: View, node: int) -> list[object]:
+def memberships(view: View, node: int) -> list[object]:
     return [step.change["seat"] for step in view.steps if step.node == node and "seat" in step.change]
 
 
@@ -51,9 +51,9 @@ def test_history_replays_through_core(trace: Trace) -> None:
 
 def test_new_member_becomes_learner_then_voter(view: View) -> None:
     assert [name for name, _ in view.nodes] == ["n1", "n2", "n3", "n4", "n5"]
-    assert seats(view, 3) == [OUTSIDE, LEARNS, VOTES]
-    assert seats(view, 4)[-1] == VOTES
-    assert seats(view, 0) == [VOTES, OUTSIDE]
+    assert memberships(view, 3) == [NON_MEMBER, LEARNER, VOTER]
+    assert memberships(view, 4)[-1] == VOTER
+    assert memberships(view, 0) == [VOTER, NON_MEMBER]
 
 
 def test_members_enter_and_leave_joint_configuration(view: View) -> None:
@@ -85,7 +85,11 @@ def test_snapshot_replaces_log_prefix(view: View) -> None:
 
 
 def test_rejections_include_reason_and_source(view: View) -> None:
-    said = {say(sentence).split(" (")[0]: source for step in view.steps for sentence, source in step.refused}
+    texts = {
+        render_phrase(sentence).split(" (")[0]: source
+        for step in view.steps
+        for sentence, source in step.refused
+    }
     for rule in (
         "append/no-match",  # an append
         "append/installing",
@@ -93,15 +97,15 @@ def test_rejections_include_reason_and_source(view: View) -> None:
         "conf/pending",  # a change
         "read/no-leader",  # a read
     ):
-        assert said[RULES[rule].sentence] == f"Raft {RULES[rule].source}"
+        assert texts[RULES[rule].sentence] == f"Raft {RULES[rule].source}"
 
 
 def test_admin_events_are_visible_by_default(view: View) -> None:
-    orders: list[StepView] = [
+    admin_steps: list[StepView] = [
         step for step in view.steps if step.kind in ("transferleader", "snapshotready", "snapshotsent")
     ]
-    assert len(orders) == 5
-    assert all(step.weight >= 2 for step in orders)
+    assert len(admin_steps) == 5
+    assert all(step.weight >= 2 for step in admin_steps)
 
 
 def test_svg_of_membership_change_is_well_formed(trace: Trace, view: View) -> None:
@@ -118,10 +122,10 @@ needs_browser = pytest.mark.skipif(PROGRAM is None, reason="needs chromium")
 
 @pytest.fixture(scope="module")
 def page(tmp_path_factory: pytest.TempPathFactory, trace: Trace) -> Iterator[Browser]:
-    folder = tmp_path_factory.mktemp("browser")
-    file = folder / "player.html"
+    directory = tmp_path_factory.mktemp("browser")
+    file = directory / "player.html"
     file.write_text(render_player(trace), encoding="utf-8")
-    with Browser(folder / "profile") as browser:
+    with Browser(directory / "profile") as browser:
         browser.open(file.as_uri())
         browser.evaluate("document.getElementById('filter').value = 0")
         browser.evaluate("document.getElementById('filter').dispatchEvent(new Event('change'))")
@@ -155,9 +159,9 @@ def test_badges_show_learner_non_member_and_joint(page: Browser, view: View) -> 
     assert badges(page) == {"n4": "joint", "n5": "non-member"}
     go(page, len(view.steps) - 1)
     assert badges(page) == {"n1": "non-member"}
-    words = "document.querySelector('[data-node=n5] .role').textContent"
+    text = "document.querySelector('[data-node=n5] .role').textContent"
     go(page, 0)
-    assert page.evaluate(words) == "not started"
+    assert page.evaluate(text) == "not started"
 
 
 @needs_browser
@@ -185,5 +189,5 @@ def test_rejection_is_highlighted_with_source(page: Browser, view: View, rule: s
 @needs_browser
 def test_leadership_transfer_is_drawn_and_labeled(page: Browser, view: View) -> None:
     go(page, first(view, "TimeoutNow"))
-    words = "[...document.querySelectorAll('.flight.transfer text')].map(t => t.textContent)"
-    assert page.evaluate(words) == ["transfer"]
+    text = "[...document.querySelectorAll('.flight.transfer text')].map(t => t.textContent)"
+    assert page.evaluate(text) == ["transfer"]

@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from tercet.core.trace import Note, Step, Trace
-from tercet.reports.i18n import say
+from tercet.reports.i18n import render_phrase
 from tercet.reports.player.page import render_player
 from tercet.reports.trace.svg import render_still
 from tercet.reports.trace.view import view_of
@@ -29,7 +29,7 @@ def test_view_has_one_step_per_record(trace: Trace) -> None:
     assert len(view.steps) == len(trace.records)
     assert [name for name, _ in view.nodes] == ["n1", "n2", "n3"]
     steps = sum(isinstance(record, Step) for record in trace.records)
-    assert say(dict(view.facts)["replay"]) == f"all {steps} steps match"
+    assert render_phrase(dict(view.facts)["replay"]) == f"all {steps} steps match"
 
 
 def test_messages_depart_before_arrival_and_some_are_lost(trace: Trace) -> None:
@@ -61,7 +61,7 @@ def test_diverging_step_is_marked(trace: Trace) -> None:
     records[place] = replace(records[place], digest=bytes(16))
     view = view_of(replace(trace, records=tuple(records)))
     assert view.steps[place].mismatch.startswith("digest")
-    assert say(dict(view.facts)["replay"]).startswith("differs")
+    assert render_phrase(dict(view.facts)["replay"]).startswith("differs")
     commits = [step.change["commit"] for step in view.steps if "commit" in step.change]
     assert 7 in commits
 
@@ -116,10 +116,10 @@ needs_browser = pytest.mark.skipif(PROGRAM is None, reason="needs chromium")
 def page(tmp_path_factory: pytest.TempPathFactory, trace_bytes: bytes) -> Iterator[Browser]:
     from tercet.core.trace import read_trace
 
-    folder = tmp_path_factory.mktemp("browser")
-    file = folder / "player.html"
+    directory = tmp_path_factory.mktemp("browser")
+    file = directory / "player.html"
     file.write_text(render_player(read_trace(trace_bytes)), encoding="utf-8")
-    with Browser(folder / "profile") as browser:
+    with Browser(directory / "profile") as browser:
         browser.open(file.as_uri())
         yield browser
 
@@ -146,7 +146,7 @@ def click(page: Browser, name: str) -> None:
 
 
 #: Serializes the visible state of the members, logs and messages.
-SEEN = """[...document.querySelectorAll('.node')].map(node => JSON.stringify(node.dataset)).join()
+VISIBLE_STATE = """[...document.querySelectorAll('.node')].map(node => JSON.stringify(node.dataset)).join()
     + [...document.querySelectorAll('.flight')].map(flight => flight.outerHTML).join()
     + document.querySelector('.logs').innerHTML"""
 
@@ -155,15 +155,15 @@ SEEN = """[...document.querySelectorAll('.node')].map(node => JSON.stringify(nod
 def test_stepping_back_restores_previous_state(page: Browser) -> None:
     click(page, "first")
     assert roles(page) == {"n1": "follower", "n2": "down", "n3": "down"}
-    seen = [page.evaluate(SEEN)]
+    seen = [page.evaluate(VISIBLE_STATE)]
     for _ in range(12):
         page.press("ArrowRight")
-        seen.append(page.evaluate(SEEN))
+        seen.append(page.evaluate(VISIBLE_STATE))
     assert roles(page)["n1"] == "leader"
     assert len(set(seen)) == len(seen)
     for expected in reversed(seen[:-1]):
         click(page, "back")
-        assert page.evaluate(SEEN) == expected
+        assert page.evaluate(VISIBLE_STATE) == expected
     click(page, "forward")
     assert position(page) == 1
 
@@ -200,8 +200,8 @@ def test_in_flight_messages_and_rejections_are_shown(page: Browser) -> None:
         page.press("ArrowRight")
     labels = page.evaluate("[...document.querySelectorAll('.flight text')].map(t => t.textContent)")
     assert labels == ["PreVote", "PreVote"]
-    words = page.evaluate("document.getElementById('events').textContent")
-    assert "The response is for a request that is no longer pending." in words
+    text = page.evaluate("document.getElementById('events').textContent")
+    assert "The response is for a request that is no longer pending." in text
 
 
 @needs_browser

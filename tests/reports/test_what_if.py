@@ -14,31 +14,31 @@ from msgspec.structs import replace
 
 from tercet.core.raft import Role
 from tercet.core.trace import Record, Step, Trace, read_trace, verify
-from tercet.reports.i18n import say
+from tercet.reports.i18n import render_phrase
 from tercet.reports.lessons.lesson import load_lesson
 from tercet.reports.lessons.runner import play_lesson
 from tercet.reports.player.page import play_of
 from tercet.reports.player.server import PlayerServer
-from tercet.reports.player.what_if import Branch, Question, answer, what_if
+from tercet.reports.player.what_if import Branch, WhatIfRequest, handle_request, what_if
 from tercet.sim.model.transcript import BadCommand
 
 from ..sim import load
 from .browser import PROGRAM, Browser
 
 
-def ask(trace: Trace, *turns: tuple[int, str]) -> Trace:
+def branch_trace(trace: Trace, *turns: tuple[int, str]) -> Trace:
     return what_if(trace, tuple(Branch(at, tuple(commands.split(", "))) for at, commands in turns))
 
 
 def elected(records: tuple[Record, ...]) -> list[int]:
     """Return the nodes that became leader, in order."""
-    told = [(step.node, step.effects.soft_state) for step in records if isinstance(step, Step)]
-    return [node for node, state in told if state and state.role == Role.LEADER]
+    states = [(step.node, step.effects.soft_state) for step in records if isinstance(step, Step)]
+    return [node for node, state in states if state and state.role == Role.LEADER]
 
 
 def test_branch_from_any_step_replays_through_core(trace: Trace) -> None:
     for at in range(2, len(trace.records), 37):
-        after = ask(trace, (at, "go 10"))
+        after = branch_trace(trace, (at, "go 10"))
         assert after.records[: at + 1] == trace.records[: at + 1]
         assert len(after.records) > at + 10
         assert verify(after.records).mismatches == ()
@@ -49,14 +49,14 @@ def test_simulator_trace_can_be_branched() -> None:
     load.run(4, schedule=(), seconds=1.0, trace=chunks.append)
     trace = read_trace(b"".join(chunks))
     leader = elected(trace.records)[-1]
-    after = ask(trace, (len(trace.records) - 1, f"crash {trace.name_of(leader)}, go 60"))
+    after = branch_trace(trace, (len(trace.records) - 1, f"crash {trace.name_of(leader)}, go 60"))
     assert verify(after.records).verdict == "valid"
     assert elected(after.records[len(trace.records) :])
 
 
 def test_chained_branch_continues_previous_branch(trace: Trace) -> None:
-    once = ask(trace, (60, "crash n1, go 5"))
-    twice = ask(trace, (60, "crash n1, go 5"), (len(once.records) - 1, "restart n1, go 5"))
+    once = branch_trace(trace, (60, "crash n1, go 5"))
+    twice = branch_trace(trace, (60, "crash n1, go 5"), (len(once.records) - 1, "restart n1, go 5"))
     assert twice.records[: len(once.records)] == once.records
     assert verify(twice.records).verdict == "valid"
 
@@ -65,14 +65,14 @@ def test_disabled_rule_reports_violated_property() -> None:
     """The first run of the lesson "durable" is safe. With one rule disabled, it elects two leaders."""
     played = play_lesson(load_lesson("durable"))
     start = 2  # three members have started
-    story = "disk hold 2, campaign 1, deliver 1->2, deliver 2->1, crash 2, restart 2"
-    story += ", campaign 3, deliver 3->2, deliver 2->3"
+    commands = "disk hold 2, campaign 1, deliver 1->2, deliver 2->1, crash 2, restart 2"
+    commands += ", campaign 3, deliver 3->2, deliver 2->3"
     with pytest.raises(BadCommand, match="no message n2->n1"):
-        ask(played.trace, (start, story))
-    less = Branch(start, ("without votes on disk before they are given", *story.split(", ")))
-    reply = answer(played.trace, Question((less,)))
+        branch_trace(played.trace, (start, commands))
+    ablated = Branch(start, ("without votes on disk before they are given", *commands.split(", ")))
+    reply = handle_request(played.trace, WhatIfRequest((ablated,)))
     assert reply.view is not None
-    broken = [say(step.title) for step in reply.view.steps if step.kind == "broken"]
+    broken = [render_phrase(step.title) for step in reply.view.steps if step.kind == "broken"]
     assert broken[0].startswith("election safety")
     assert [step.mismatch for step in reply.view.steps if step.mismatch] == []
 
@@ -87,12 +87,14 @@ def test_disabled_rule_reports_violated_property() -> None:
     ],
 )
 def test_invalid_branch_returns_error_message(trace: Trace, turn: Branch, message: str) -> None:
-    assert message in answer(trace, Question((turn,))).problem
+    assert message in handle_request(trace, WhatIfRequest((turn,))).problem
 
 
 def test_trace_without_start_records_suggests_trace_flag(trace: Trace) -> None:
     late = replace(trace, records=trace.records[10:])
-    assert "start members with --trace" in answer(late, Question((Branch(20, ("go 1",)),))).problem
+    assert (
+        "start members with --trace" in handle_request(late, WhatIfRequest((Branch(20, ("go 1",)),))).problem
+    )
 
 
 # -- the local server -------------------------------------------------------------------------------
@@ -117,12 +119,12 @@ def post(served: PlayerServer, body: bytes, **headers: str) -> bytes:
 
 
 def test_server_rejects_foreign_and_malformed_requests(served: PlayerServer) -> None:
-    question = json.dumps({"play": "trace", "turns": [{"at": 50, "do": ["go 3"]}]}).encode()
-    assert "view" in json.loads(post(served, question))
+    request = json.dumps({"play": "trace", "turns": [{"at": 50, "do": ["go 3"]}]}).encode()
+    assert "view" in json.loads(post(served, request))
     assert "invalid request" in json.loads(post(served, b"{"))["problem"]
     for headers in ({"Host": "elsewhere.example"}, {"Origin": "null"}, {"Content-Type": "text/plain"}):
         with pytest.raises(urllib.error.HTTPError):
-            post(served, question, **headers)
+            post(served, request, **headers)
 
 
 @pytest.mark.skipif(PROGRAM is None, reason="needs chromium")

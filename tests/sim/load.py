@@ -13,25 +13,25 @@ class Load:
 
     def __init__(self, per_second: int = 20) -> None:
         self.operations = 0
-        self.answered = 0
+        self.completed = 0
         self._pause = 2 / per_second
 
-    async def client(self, setting: ClientContext) -> None:
-        clock = setting.world.clock
-        chance = setting.world.rng.stream("load")
-        async with setting.client() as client:
-            while not setting.stop.is_set():
+    async def client(self, context: ClientContext) -> None:
+        clock = context.world.clock
+        rng = context.world.rng.stream("load")
+        async with context.client() as client:
+            while not context.stop.is_set():
                 self.operations += 1
                 try:
-                    key = b"key/%d" % chance.randrange(4)
-                    if chance.random() < 0.5:
-                        await client.put(key, b"%d/%d" % (setting.number, self.operations))
+                    key = b"key/%d" % rng.randrange(4)
+                    if rng.random() < 0.5:
+                        await client.put(key, b"%d/%d" % (context.number, self.operations))
                     else:
                         await client.get(key)
-                    self.answered += 1
+                    self.completed += 1
                 except TercetError:
                     pass
-                await clock.sleep(chance.random() * self._pause)
+                await clock.sleep(rng.random() * self._pause)
 
 
 def run(seed: int, **options: object) -> tuple[Result, Load]:

@@ -37,7 +37,7 @@ def in_cluster(test: Test, seed: int, **options: Any) -> SimWorld:
     return sim
 
 
-async def ask(client: RpcClient, method: str, request: Any) -> Any:
+async def call_unary(client: RpcClient, method: str, request: Any) -> Any:
     """Make a unary call."""
     path = f"/etcdserverpb.{method}"
     return await client.call(path, request, METHODS[path].response.FromString)
@@ -46,13 +46,13 @@ async def ask(client: RpcClient, method: str, request: Any) -> Any:
 async def make_users(client: RpcClient) -> None:
     """Create root, and alice with full access to a/."""
     for name in ("root", "alice"):
-        await ask(client, "Auth/UserAdd", rpc.AuthUserAddRequest(name=name, password=f"{name}'s"))
-    await ask(client, "Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user="root", role="root"))
-    await ask(client, "Auth/RoleAdd", rpc.AuthRoleAddRequest(name="a"))
+        await call_unary(client, "Auth/UserAdd", rpc.AuthUserAddRequest(name=name, password=f"{name}'s"))
+    await call_unary(client, "Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user="root", role="root"))
+    await call_unary(client, "Auth/RoleAdd", rpc.AuthRoleAddRequest(name="a"))
     grant = rpc.AuthRoleGrantPermissionRequest(name="a")
     grant.perm.permType, grant.perm.key, grant.perm.range_end = 2, b"a/", b"a0"  # type: ignore[assignment]
-    await ask(client, "Auth/RoleGrantPermission", grant)
-    await ask(client, "Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user="alice", role="a"))
+    await call_unary(client, "Auth/RoleGrantPermission", grant)
+    await call_unary(client, "Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user="alice", role="a"))
 
 
 def user(sim: SimWorld, host: str, name: str, *endpoints: str) -> RpcClient:
@@ -73,8 +73,8 @@ async def hashes(sim: SimWorld, cluster: Cluster) -> list[int]:
                     client.metadata = tokens[number]
                     await client.get(b"a/x")
                     tokens[number] = client.metadata  # may be new, if a snapshot skipped the login entry
-                    answer = await ask(client, "Maintenance/Hash", rpc.HashRequest())
-                    found.append(((await client.status()).raft_applied_index, answer.hash))
+                    response = await call_unary(client, "Maintenance/Hash", rpc.HashRequest())
+                    found.append(((await client.status()).raft_applied_index, response.hash))
             if len({applied for applied, _ in found}) == 1:
                 return [number for _, number in found]
             await sim.sleep(0.2)
@@ -91,7 +91,7 @@ def test_members_converge_when_auth_is_enabled_while_one_lags(seed: int, snapsho
             await client.put(b"a/x", b"before")
             await make_users(client)
             sim.crash(lagging)
-            await ask(client, "Auth/AuthEnable", rpc.AuthEnableRequest())
+            await call_unary(client, "Auth/AuthEnable", rpc.AuthEnableRequest())
             with pytest.raises(RpcError, match="user name is empty"):
                 await client.put(b"a/x", b"refused")
         async with user(sim, "c2", "alice", *others) as alice:
@@ -107,15 +107,15 @@ def test_members_converge_when_auth_is_enabled_while_one_lags(seed: int, snapsho
             assert (await alice.get(b"a/x")).kvs[0].value == b"29"
             with pytest.raises(RpcError, match="permission denied"):
                 await alice.get(b"b")
-        async with cluster.client("c4", (f"http://{lagging}:2379",)) as nobody:
+        async with cluster.client("c4", (f"http://{lagging}:2379",)) as anonymous:
             with pytest.raises(RpcError, match="user name is empty"):
-                await nobody.get(b"a/x", serializable=True)
+                await anonymous.get(b"a/x", serializable=True)
         assert len(set(await hashes(sim, cluster))) == 1
 
     in_cluster(test, seed, snapshot_count=snapshot_count)
 
 
-async def change_something(client: RpcClient, rng: random.Random) -> None:
+async def random_auth_change(client: RpcClient, rng: random.Random) -> None:
     """Make a random change to users or roles, ignoring rejections."""
     name, role = rng.choice(["alice", "bob", "carol"]), rng.choice(["a", "b"])
     grant = rpc.AuthRoleGrantPermissionRequest(name=role)
@@ -133,7 +133,7 @@ async def change_something(client: RpcClient, rng: random.Random) -> None:
         ("AuthEnable", rpc.AuthEnableRequest()),
     ])  # fmt: skip
     with suppress(TercetError):
-        await ask(client, f"Auth/{method}", request)
+        await call_unary(client, f"Auth/{method}", request)
 
 
 async def write_as(sim: SimWorld, cluster: Cluster, name: str, done: trio.Event) -> None:
@@ -156,7 +156,7 @@ def test_members_converge_after_crashes_during_user_and_role_changes(seed: int) 
         done = trio.Event()
         async with cluster.client("c1") as client:
             await make_users(client)
-            await ask(client, "Auth/AuthEnable", rpc.AuthEnableRequest())
+            await call_unary(client, "Auth/AuthEnable", rpc.AuthEnableRequest())
         async with user(sim, "c2", "root", *cluster.endpoints) as root, trio.open_nursery() as nursery:
             for name in ("alice", "bob"):
                 nursery.start_soon(write_as, sim, cluster, name, done)
@@ -169,13 +169,13 @@ def test_members_converge_after_crashes_during_user_and_role_changes(seed: int) 
                             sim.restart(name)
                 with suppress(TercetError):
                     await root.log_in()
-                await change_something(root, rng)
+                await random_auth_change(root, rng)
                 await sim.sleep(0.1)
             done.set()
         async with user(sim, "c3", "root", *cluster.endpoints) as root:
             with suppress(RpcError):  # fails if auth is disabled, in which case no token is needed
                 await root.log_in()
-            await ask(root, "Auth/AuthEnable", rpc.AuthEnableRequest())
+            await call_unary(root, "Auth/AuthEnable", rpc.AuthEnableRequest())
         assert len(set(await hashes(sim, cluster))) == 1
 
     in_cluster(test, seed, snapshot_count=50)
@@ -185,7 +185,7 @@ def test_token_is_immediately_valid_on_all_members() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with cluster.client("c1") as client:
             await make_users(client)
-            await ask(client, "Auth/AuthEnable", rpc.AuthEnableRequest())
+            await call_unary(client, "Auth/AuthEnable", rpc.AuthEnableRequest())
         for round_number in range(5):
             async with user(sim, f"c2-{round_number}", "alice", cluster.endpoints[0]) as alice:
                 await alice.log_in()
@@ -207,7 +207,7 @@ def test_same_seed_gives_same_tokens_and_digest() -> None:
         async def test(sim: SimWorld, cluster: Cluster) -> None:
             async with cluster.client("c1") as client:
                 await make_users(client)
-                await ask(client, "Auth/AuthEnable", rpc.AuthEnableRequest())
+                await call_unary(client, "Auth/AuthEnable", rpc.AuthEnableRequest())
             async with user(sim, "c2", "alice", *cluster.endpoints) as alice:
                 await alice.log_in()
                 tokens.append(alice.metadata[0][1])

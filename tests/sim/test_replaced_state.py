@@ -16,11 +16,11 @@ from .load import run
 def test_replaced_state_is_freed_without_garbage_collection(monkeypatch: pytest.MonkeyPatch) -> None:
     """The cycle collector is disabled in simulation, and skips the frozen startup state in production."""
     kept: list[bool] = []
-    right = CoreLoop._install
+    original = CoreLoop._install
 
     async def install(self: CoreLoop, meta: SnapshotMeta) -> None:
         before = weakref.ref(self.machine.auth)
-        await right(self, meta)
+        await original(self, meta)
         kept.append(before() is not None)
 
     monkeypatch.setattr(CoreLoop, "_install", install)

@@ -27,7 +27,7 @@ from . import load
 def test_three_members_serve_and_converge_without_faults() -> None:
     result, clients = load.run(1, schedule=())
     assert result.problems == []
-    assert result.operations == clients.answered > 300
+    assert result.operations == clients.completed > 300
     assert result.faults_fired == {}
 
 
@@ -37,7 +37,7 @@ def test_other_cluster_sizes_survive_a_power_cut(nodes: int) -> None:
     result, clients = load.run(2, nodes=nodes, schedule=schedule)
     assert result.problems == []
     assert result.faults_fired == {"power-cut": 1}
-    assert clients.answered > 100
+    assert clients.completed > 100
 
 
 def test_runs_with_random_faults_pass_and_reproduce_across_processes() -> None:
@@ -59,7 +59,7 @@ def test_acknowledged_writes_survive_power_loss_on_all_members() -> None:
     result, clients = load.run(3, schedule=schedule)
     assert result.problems == []
     assert result.faults_fired == {"power-cut-all": 2}
-    assert clients.answered > 100
+    assert clients.completed > 100
 
 
 def test_recorded_trace_verifies() -> None:
@@ -78,14 +78,14 @@ def test_recorded_trace_verifies() -> None:
 
 
 def test_member_exception_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    original: Callable[..., Any] = Node._turn
+    original: Callable[..., Any] = Node._iterate
 
     def turn(self: Any) -> None:
         if self.applied_index > 50 and self.is_leader:
             raise ZeroDivisionError("planted")
         original(self)
 
-    monkeypatch.setattr(Node, "_turn", turn)
+    monkeypatch.setattr(Node, "_iterate", turn)
     result, _ = load.run(5, schedule=())
     assert any("ZeroDivisionError: planted" in problem for problem in result.problems)
 
@@ -97,11 +97,11 @@ def test_unavailability_after_healing_is_reported() -> None:
                 link.cut += 1
             return False
 
-        async def client(self, setting: Any) -> None:
-            if setting.number == 0:
-                engine = setting._sim.engine
-                engine.after(2_000_000_001, self.cut, setting._sim)  # just after everything has healed
-            await super().client(setting)
+        async def client(self, context: Any) -> None:
+            if context.number == 0:
+                engine = context._sim.engine
+                engine.after(2_000_000_001, self.cut, context._sim)  # just after everything has healed
+            await super().client(context)
 
     result = run_simulation(6, Sabotage(), seconds=2.0, schedule=())
     assert any("after healing: members unavailable: n2" in problem for problem in result.problems)
@@ -116,7 +116,7 @@ class _Harness:
     def experiment(self, workload: str, seed: int) -> Experiment:
         return load.Load()
 
-    def judge(self, experiment: Experiment) -> tuple[str, str]:
+    def check(self, experiment: Experiment) -> tuple[str, str]:
         return self.verdict, "because"
 
     def mutation(self, name: str) -> AbstractContextManager[None]:

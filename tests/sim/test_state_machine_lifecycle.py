@@ -10,7 +10,7 @@ from tercet.core.statemachine.definition import definition_of
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.sim.checkers.convergence import ConvergenceChecker
 from tercet.sim.cluster import Cluster
-from tercet.sim.faults.operator import ask
+from tercet.sim.faults.operator import call_unary
 from tercet.sim.world.world import SimWorld
 
 #: Compact the log early, so that a new member needs a snapshot.
@@ -51,10 +51,10 @@ def start(cluster: Cluster, name: str, *machines: type[tercet.StateMachine]) -> 
     cluster.start_one(name)
 
 
-async def agree(sim: SimWorld, cluster: Cluster) -> None:
+async def converge(sim: SimWorld, cluster: Cluster) -> None:
     """Wait until all members have converged, in memory and on disk."""
-    agreement = ConvergenceChecker(cluster)
-    while agreement.problem():
+    checker = ConvergenceChecker(cluster)
+    while checker.problem():
         await sim.sleep(0.1)
 
 
@@ -77,11 +77,11 @@ def test_rolling_upgrade_then_new_member_joins_from_snapshot() -> None:
             assert await db.call(TillInCents.best) == "tea 0"
             assert await db.call("till.sell", "tea 1", 50) == 3350
             request = rpc.MemberAddRequest(peerURLs=["http://n4:2380"])
-            await ask(db._client, "Cluster/MemberAdd", request)
+            await call_unary(db._client, "Cluster/MemberAdd", request)
             cluster.options_of["n4"] = {"machines": (definition_of(TillInCents),)}
             cluster.join("n4", cluster.names)
             assert await db.call("till.sell", "tea 1", 50) == 3400
-            await agree(sim, cluster)
+            await converge(sim, cluster)
 
     sim.run(main)
     assert sim.failures == []
@@ -131,7 +131,7 @@ def test_member_stops_if_code_changed_without_version_bump() -> None:
                 await sim.sleep(0.1)
             assert await db.call(Till.sell, "tea", 1) == 2, "the other members must continue"
             start(cluster, "n3", Till)
-            await agree(sim, cluster)
+            await converge(sim, cluster)
 
     sim.run(main)
     ((_, name, error),) = sim.failures

@@ -19,7 +19,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc import RpcClient
 from tercet.sim.checkers.convergence import ConvergenceChecker
 from tercet.sim.cluster import Cluster
-from tercet.sim.faults.operator import ask
+from tercet.sim.faults.operator import call_unary
 from tercet.sim.world.world import SimWorld
 
 OLD = apply_version.SUPPORTED[-1]
@@ -81,7 +81,7 @@ def test_version_rises_only_after_the_last_member_and_the_learner(monkeypatch: p
 
     async def body(client: RpcClient) -> None:
         request = rpc.MemberAddRequest(peerURLs=["http://n4:2380"], isLearner=True)
-        learner = (await ask(client, "Cluster/MemberAdd", request)).member.ID
+        learner = (await call_unary(client, "Cluster/MemberAdd", request)).member.ID
         upgrade.cluster.join("n4", upgrade.cluster.names)
         for name in ("n1", "n2", "n3"):
             upgrade.restart(name)
@@ -159,7 +159,7 @@ def test_older_build_that_joins_stops_at_the_log_entry_or_the_snapshot(
         await upgrade.upgrade_all()
         for number in range(30):
             await client.put(b"key", b"%d" % number)
-        await ask(client, "Cluster/MemberAdd", rpc.MemberAddRequest(peerURLs=["http://n4:2380"]))
+        await call_unary(client, "Cluster/MemberAdd", rpc.MemberAddRequest(peerURLs=["http://n4:2380"]))
         upgrade.use_build(OLD)
         upgrade.cluster.join("n4", upgrade.cluster.names)
         await upgrade.settled_versions()

@@ -35,18 +35,18 @@ async def accept(world: World, nursery: trio.Nursery) -> None:
         nursery.start_soon(serve_one, world, await listener.accept())
 
 
-async def talk(world: World, peer: str) -> None:
-    chance = world.rng.stream("talk")
+async def run_client(world: World, peer: str) -> None:
+    rng = world.rng.stream("talk")
     while True:
         try:
             connection = await world.net.connect(peer, 4000)
             try:
-                for _ in range(chance.randrange(1, 30)):
+                for _ in range(rng.randrange(1, 30)):
                     with world.clock.timeout(0.5):
-                        letter = bytes([97 + chance.randrange(26)])
-                        await connection.send_all(letter * chance.randrange(1, 900))
+                        letter = bytes([97 + rng.randrange(26)])
+                        await connection.send_all(letter * rng.randrange(1, 900))
                         await connection.receive(100)
-                    await world.clock.sleep(chance.random() / 50)
+                    await world.clock.sleep(rng.random() / 50)
             finally:
                 connection.close()
         except OSError as error:
@@ -68,12 +68,12 @@ async def program(world: World) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(accept, world, nursery)
         for peer in NAMES:
-            nursery.start_soon(talk, world, peer)
+            nursery.start_soon(run_client, world, peer)
         for _ in range(5):
             nursery.start_soon(tick, world, event)
 
 
-async def chaos(sim: SimWorld) -> int:
+async def nemesis(sim: SimWorld) -> int:
     for name in NAMES:
         sim.start(name, program)
     network = sim.network
@@ -94,7 +94,7 @@ async def chaos(sim: SimWorld) -> int:
     await sim.sleep(0.4)
     sim.resume("c")
     network.reset_between(sim.host("a"), sim.host("c"))
-    network.halve_between(sim.host("a"), sim.host("b"))
+    network.half_open_between(sim.host("a"), sim.host("b"))
     sim.host("c").clock.advance(3_000_000_000)
     sim.host("a").clock.jump(-5_000_000_000)
     sim.host("a").disk.slow_factor = 20
@@ -115,7 +115,7 @@ async def chaos(sim: SimWorld) -> int:
 def digest(seed: int, full_log: bool = False) -> str:
     """Run the toy and return its digest."""
     sim = SimWorld(seed, full_log=full_log)
-    sim.run(chaos, sim)
+    sim.run(nemesis, sim)
     return f"{sim.engine.digest}/{sim.engine.events}/{len(sim.failures)}"
 
 

@@ -39,8 +39,8 @@ PACKAGES = "golang-go golang-etcd-server-dev etcd-server etcd-client"
 #: Use Debian's compiler for Debian's sources, regardless of which Go is first on the PATH.
 GO = Path("/usr/lib/go/bin/go")
 #: The patch that extends the per-test timeout: file, original expression, replacement.
-HURRIED = ("ctl_v3_test.go", "2*cx.dialTimeout + time.Second", "2*cx.dialTimeout + 90*time.Second")
-MOST_OUTPUT_LINES = 25
+TIMEOUT_PATCH = ("ctl_v3_test.go", "2*cx.dialTimeout + time.Second", "2*cx.dialTimeout + 90*time.Second")
+MAX_OUTPUT_LINES = 25
 #: Commands that create network and PID namespaces: as root, or through a user namespace.
 ISOLATE = ("unshare", "-n", "-p", "-f", "--kill-child", "--mount-proc")
 ISOLATE_WITHOUT_ROOT = (*ISOLATE, "-r")
@@ -84,10 +84,10 @@ class Suite:
         missing = [name for name in ("etcd", "etcdctl", "unshare") if shutil.which(name) is None]
         if missing or not available():
             raise FileNotFoundError(f"the suite needs Debian's packages: apt-get install {PACKAGES}")
-        self._folder = tempfile.TemporaryDirectory(prefix="etcd-suite-")
-        folder = Path(self._folder.name)
-        self._binary = folder / "e2e.test"
-        self._programs = folder / "bin"
+        self._directory = tempfile.TemporaryDirectory(prefix="etcd-suite-")
+        directory = Path(self._directory.name)
+        self._binary = directory / "e2e.test"
+        self._programs = directory / "bin"
         self._programs.mkdir()
         #: Command prefix that isolates a test; empty if unsupported, in which case tests run serially.
         self.isolation = next(filter(_works, (ISOLATE, ISOLATE_WITHOUT_ROOT)), ())
@@ -106,7 +106,7 @@ class Suite:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._folder.cleanup()
+        self._directory.cleanup()
 
     def _wrap(self, name: str, program: Path, **environment: str) -> None:
         if not program.is_file():
@@ -119,12 +119,12 @@ class Suite:
 
     def _compile(self) -> None:
         """Compile the suite with a longer timeout than its 15 s per test, so that a slow host passes."""
-        patient, replaced = self._binary.with_name("patient_test.go"), self._binary.with_name("overlay.json")
-        text = (SOURCES / HURRIED[0]).read_text()
-        if HURRIED[1] not in text:
-            raise FileNotFoundError(f"{HURRIED[0]} does not match etcd {VERSION}")
-        patient.write_text(text.replace(HURRIED[1], HURRIED[2]))
-        replaced.write_text(json.dumps({"Replace": {str(SOURCES / HURRIED[0]): str(patient)}}))
+        patched, replaced = self._binary.with_name("patient_test.go"), self._binary.with_name("overlay.json")
+        text = (SOURCES / TIMEOUT_PATCH[0]).read_text()
+        if TIMEOUT_PATCH[1] not in text:
+            raise FileNotFoundError(f"{TIMEOUT_PATCH[0]} does not match etcd {VERSION}")
+        patched.write_text(text.replace(TIMEOUT_PATCH[1], TIMEOUT_PATCH[2]))
+        replaced.write_text(json.dumps({"Replace": {str(SOURCES / TIMEOUT_PATCH[0]): str(patched)}}))
         environment = {
             **os.environ, "GOPATH": "/usr/share/gocode", "GO111MODULE": "off", "GOFLAGS": "", "GOROOT": "",
         }  # fmt: skip
@@ -156,17 +156,17 @@ class Suite:
                     stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace",
                     check=False,
                 )  # fmt: skip
-            except subprocess.TimeoutExpired as late:
-                output = (late.stdout or b"").decode(errors="replace")
+            except subprocess.TimeoutExpired as timeout:
+                output = (timeout.stdout or b"").decode(errors="replace")
                 return Outcome(test, "timeout", time.monotonic() - started, output)
-        spent, output = time.monotonic() - started, finished.stdout
+        elapsed, output = time.monotonic() - started, finished.stdout
         if "panic: test timed out" in output:
-            return Outcome(test, "timeout", spent, output)
+            return Outcome(test, "timeout", elapsed, output)
         if f"--- SKIP: {test}" in output:
-            return Outcome(test, "skip", spent, output)
+            return Outcome(test, "skip", elapsed, output)
         # Ignore a failure after PASS: it concerns the suite's own goroutines.
         passed = finished.returncode == 0 or f"--- PASS: {test} " in output
-        return Outcome(test, "pass" if passed else "fail", spent, output)
+        return Outcome(test, "pass" if passed else "fail", elapsed, output)
 
     def run_all(self, names: list[str], jobs: int) -> Iterator[Outcome]:
         """Run tests in parallel and yield their results in the order of ``names``."""
@@ -188,18 +188,18 @@ def main() -> int:
     arguments = parser.parse_args()
     reasons = expected_failures(arguments.server, arguments.ctl)
     counts: dict[str, int] = {}
-    surprises = []
+    unexpected = []
     with Suite(arguments.server, arguments.ctl) as suite:
         for outcome in suite.run_all(suite.names(arguments.run), arguments.jobs):
             counts[outcome.verdict] = counts.get(outcome.verdict, 0) + 1
             reason = reasons.get(outcome.test, "") if outcome.verdict != "pass" else ""
             if outcome.verdict in ("fail", "timeout") and not reason:
-                surprises.append(outcome.test)
+                unexpected.append(outcome.test)
             _show(outcome, reason, as_json=arguments.json, verbose=arguments.verbose)
     if not arguments.json:
         print(", ".join(f"{count} {verdict}" for verdict, count in sorted(counts.items())))
-        print(f"{len(surprises)} unexpected failures{': ' if surprises else ''}{' '.join(surprises)}")
-    return 1 if surprises else 0
+        print(f"{len(unexpected)} unexpected failures{': ' if unexpected else ''}{' '.join(unexpected)}")
+    return 1 if unexpected else 0
 
 
 def _works(isolation: tuple[str, ...]) -> bool:
@@ -214,7 +214,7 @@ def _show(outcome: Outcome, reason: str, *, as_json: bool, verbose: bool) -> Non
         print(f"{outcome.verdict:8}{outcome.seconds:6.1f} s  {outcome.test}  {reason}", flush=True)
     if verbose and outcome.verdict in ("fail", "timeout"):
         lines = [line for line in outcome.output.splitlines() if not line.startswith('{"level"')]
-        for line in lines[-MOST_OUTPUT_LINES:]:
+        for line in lines[-MAX_OUTPUT_LINES:]:
             print(f"    {line[:400]}", file=sys.stderr, flush=True)
 
 

@@ -11,14 +11,14 @@ from .suite import PACKAGES, Suite, available, expected_failures
 
 #: One test per area: key-value, TLS, auth, tokens, leases, membership, maintenance, watches, peers, gateway,
 #: metrics, JSON.
-OUR_SERVER = (
+SERVER_TESTS = (
     "TestCtlV3PutClientTLS", "TestCtlV3AuthCertCN", "TestCtlV3AuthLeaseGrantLeasesJWT",
     "TestCtlV3LeaseKeepAlivePeerTLS", "TestCtlV3MemberRemove", "TestCtlV3Snapshot",
     "TestCtlV3WatchInteractive", "TestEtcdPeerCNAuth", "TestEtcdUnixPeers", "TestGateway",
     "TestV3MetricsSecure", "TestV3CurlTxn", "TestV2CurlIssue5182",
 )  # fmt: skip
 #: Tests that run with tercetctl against Tercet.
-OUR_CTL = (
+CTL_TESTS = (
     "TestCtlV3AuthLeaseRevoke", "TestCtlV3GetFormat", "TestCtlV3TxnInteractiveSuccess",
     "TestCtlV3SnapshotStatusBeforeRestore", "TestCtlV3MemberUpdate", "TestCtlV2BackupV3",
 )  # fmt: skip
@@ -36,7 +36,7 @@ def suite(request: pytest.FixtureRequest) -> Iterator[Suite]:
 @pytest.mark.needs("etcd", "etcdctl", "unshare")
 @pytest.mark.parametrize(
     ("suite", "test"),
-    [("real", test) for test in OUR_SERVER] + [("ours", test) for test in OUR_CTL],
+    [("real", test) for test in SERVER_TESTS] + [("ours", test) for test in CTL_TESTS],
     indirect=["suite"],
     scope="module",
 )

@@ -87,15 +87,15 @@ class Database:
         size = self.meta.page_bytes
         if not 2 <= number < self.meta.page_count:
             raise DamagedDatabase(f"page {number} is outside of the database")
-        head = self._exactly(number * size, size)
+        head = self._read_exactly(number * size, size)
         own_number, _, _, more = PAGE_HEADER.unpack_from(head)
         if own_number != number:
             raise DamagedDatabase(f"page {number} has the page number {own_number} in its header")
         if number + more >= self.meta.page_count:
             raise DamagedDatabase(f"page {number} is longer than the database")
-        return head + self._exactly((number + 1) * size, more * size) if more else head
+        return head + self._read_exactly((number + 1) * size, more * size) if more else head
 
-    def _exactly(self, offset: int, length: int) -> bytes:
+    def _read_exactly(self, offset: int, length: int) -> bytes:
         data = self._read(offset, length)
         if len(data) != length:
             raise DamagedDatabase(f"the file ends before byte {offset + length}")
@@ -205,11 +205,11 @@ def _children(page: bytes, number: int) -> list[int]:
 
 def _leaf_elements(page: bytes) -> Iterator[tuple[bytes, bytes, bool]]:
     end = PAGE_HEADER_BYTES + _count(page) * ELEMENT_BYTES
-    place, size = PAGE_HEADER_BYTES, len(page)
+    element_offset, size = PAGE_HEADER_BYTES, len(page)
     for flags, offset, key_bytes, value_bytes in LEAF_ELEMENT.iter_unpack(page[PAGE_HEADER_BYTES:end]):
-        start = place + offset
+        start = element_offset + offset
         middle = start + key_bytes
         if start < end or middle + value_bytes > size:
             raise DamagedDatabase("an element lies outside of its page")
         yield page[start:middle], page[middle : middle + value_bytes], bool(flags & BUCKET_FLAG)
-        place += ELEMENT_BYTES
+        element_offset += ELEMENT_BYTES

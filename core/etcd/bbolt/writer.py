@@ -43,7 +43,7 @@ class DatabaseWriter:
     def __init__(self, plan: Meta | None) -> None:
         self.plan = plan
         self._pages: list[bytes] = []
-        self._waiting = 0
+        self._pending_bytes = 0
         self.next_page = _FIRST_PAGE
         self._last_name: bytes | None = None
         self._open: BucketWriter | None = None
@@ -63,15 +63,15 @@ class DatabaseWriter:
         return self._open
 
     @property
-    def waiting(self) -> int:
+    def pending_bytes(self) -> int:
         """The number of bytes that ``take`` would return."""
-        return self._waiting
+        return self._pending_bytes
 
     def take(self) -> bytes:
         """Return the bytes produced since the last call."""
         data = b"".join(self._pages)
         self._pages.clear()
-        self._waiting = 0
+        self._pending_bytes = 0
         return data
 
     def finish(self) -> Meta:
@@ -96,7 +96,7 @@ class DatabaseWriter:
         self._root.add(self._last_name, value, flags=BUCKET_FLAG)
         self._open = None
 
-    def place(self, kind: int, elements: list[tuple[bytes, bytes]], size: int, flags: int) -> int:
+    def append_page(self, kind: int, elements: list[tuple[bytes, bytes]], size: int, flags: int) -> int:
         """Append a page to the file and return its number.
 
         Args:
@@ -114,7 +114,7 @@ class DatabaseWriter:
 
     def _push(self, data: bytes) -> None:
         self._pages.append(data)
-        self._waiting += len(data)
+        self._pending_bytes += len(data)
 
 
 class BucketWriter:
@@ -152,7 +152,7 @@ class BucketWriter:
     def close(self) -> int:
         """Write the remaining pages and return the root page number."""
         if not self._levels:
-            return self._database.place(LEAF, self._elements, self._size, self._flags)
+            return self._database.append_page(LEAF, self._elements, self._size, self._flags)
         self._flush()
         for height, level in enumerate(self._levels):  # the list grows during the iteration
             if height == len(self._levels) - 1 and len(level.elements) == 1:
@@ -161,7 +161,7 @@ class BucketWriter:
         raise AssertionError("unreachable: every tree has a root")
 
     def _flush(self) -> None:
-        number = self._database.place(LEAF, self._elements, self._size, self._flags)
+        number = self._database.append_page(LEAF, self._elements, self._size, self._flags)
         first = self._elements[0][0]
         self._elements = []
         self._size = PAGE_HEADER_BYTES
@@ -178,7 +178,7 @@ class BucketWriter:
     def _flush_level(self, height: int) -> None:
         level = self._levels[height]
         first = level.elements[0][0]
-        number = self._database.place(BRANCH, level.elements, level.size, 0)
+        number = self._database.append_page(BRANCH, level.elements, level.size, 0)
         level.clear()
         self._add_child(height + 1, first, number)
 
@@ -205,20 +205,20 @@ class _Level:
 def _leaf_parts(elements: list[tuple[bytes, bytes]], flags: int) -> list[bytes]:
     heads: list[bytes] = []
     data: list[bytes] = []
-    place = len(elements) * ELEMENT_BYTES
+    offset = len(elements) * ELEMENT_BYTES
     pack = LEAF_ELEMENT.pack
     for key, value in elements:
         key_bytes, value_bytes = len(key), len(value)
-        heads.append(pack(flags, place, key_bytes, value_bytes))
+        heads.append(pack(flags, offset, key_bytes, value_bytes))
         data += (key, value)
-        place += key_bytes + value_bytes - ELEMENT_BYTES
+        offset += key_bytes + value_bytes - ELEMENT_BYTES
     return heads + data
 
 
 def _branch_parts(elements: list[tuple[bytes, bytes]], _: int) -> list[bytes]:
     heads: list[bytes] = []
-    place = len(elements) * ELEMENT_BYTES
+    offset = len(elements) * ELEMENT_BYTES
     for key, child in elements:
-        heads.append(BRANCH_ELEMENT.pack(place, len(key), int.from_bytes(child, "little")))
-        place += len(key) - ELEMENT_BYTES
+        heads.append(BRANCH_ELEMENT.pack(offset, len(key), int.from_bytes(child, "little")))
+        offset += len(key) - ELEMENT_BYTES
     return heads + [key for key, _ in elements]

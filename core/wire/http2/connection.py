@@ -21,7 +21,7 @@ from typing import Any
 from tercet.core.rpc_errors import RpcError, Status
 
 from ..grpc import MessageReader, parse_timeout
-from .control import ConnectionFault, Control, StreamFault, greeting
+from .control import ConnectionFault, Control, StreamFault, server_preface
 from .frames import FRAME, MAX_STREAM_ID, PREFACE, ErrorCode, Flag, FrameType
 from .hpack_decode import Field, HeaderDecoder, HeaderListTooLarge, HpackError
 from .limits import Http2Limits
@@ -62,7 +62,7 @@ class ServerConnection(Control):
         self._block_stream = 0
         self._block_flags = 0
         self._block_bytes = 0
-        self._put(greeting(limits))
+        self._put(server_preface(limits))
 
     def receive(self, data: bytes, now: float) -> list[Event]:
         """Process received bytes.
@@ -80,14 +80,14 @@ class ServerConnection(Control):
             if self._rest:
                 data = self._rest + data
             try:
-                used = self._walk(data)
+                used = self._process_frames(data)
                 self._rest = data[used:] if used else data
             except ConnectionFault as fault:
                 self._rest = b""
                 self._abort(fault.code, fault.text)
         return self.take_events()
 
-    def _walk(self, data: bytes) -> int:
+    def _process_frames(self, data: bytes) -> int:
         """Process all complete frames and return the number of bytes consumed."""
         position = 0
         end = len(data)
@@ -116,7 +116,7 @@ class ServerConnection(Control):
                 kind == 1
                 and flags == 4
                 and self._block_parts is None
-                and self.greeted
+                and self.settings_received
                 and self.last_stream_id < stream_id <= MAX_STREAM_ID
                 and stream_id & 1
             ):
@@ -147,21 +147,21 @@ class ServerConnection(Control):
                         )
                         streams[stream_id] = request
                         events.append(request)
-                        self._owed += framed
-                        if self._owed > self._owed_limit:
-                            self._repay()
+                        self._uncredited_bytes += framed
+                        if self._uncredited_bytes > self._credit_threshold:
+                            self._credit_connection()
                         continue
                     position = stop
-                self._begin(stream_id, head, timeout, ended=False)
+                self._start_stream(stream_id, head, timeout, ended=False)
                 continue
-            if kind == 0 and flags == 1 and self._whole_request(stream_id, data, start, stop):
+            if kind == 0 and flags == 1 and self._try_single_frame_request(stream_id, data, start, stop):
                 continue
             self._frame(kind, flags, stream_id & 0x7FFFFFFF, data[start:stop])
             if self.closed:
                 break
         return position
 
-    def _whole_request(self, stream_id: int, data: bytes, start: int, stop: int) -> bool:
+    def _try_single_frame_request(self, stream_id: int, data: bytes, start: int, stop: int) -> bool:
         """Handle a DATA frame that holds a whole unary request; return False to use the general path.
 
         Clients with several requests ready send all HEADERS frames before the DATA frames, so this is the
@@ -183,13 +183,13 @@ class ServerConnection(Control):
         )
         self.streams[stream_id] = request
         self._events.append(request)
-        self._owed += stop - start
-        if self._owed > self._owed_limit:
-            self._repay()
+        self._uncredited_bytes += stop - start
+        if self._uncredited_bytes > self._credit_threshold:
+            self._credit_connection()
         return True
 
     def _frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
-        if not self.greeted and (kind != FrameType.SETTINGS or flags & Flag.ACK):
+        if not self.settings_received and (kind != FrameType.SETTINGS or flags & Flag.ACK):
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "the first frame is not SETTINGS")
         if self._block_parts is not None and (
             kind != FrameType.CONTINUATION or stream_id != self._block_stream
@@ -247,9 +247,9 @@ class ServerConnection(Control):
             self._on_trailers(stream_id, fields, ended)
             return
         head, timeout = self._request_head(block)
-        self._begin(stream_id, head, timeout, ended, bool(flags & _DEPENDS_ON_ITSELF))
+        self._start_stream(stream_id, head, timeout, ended, bool(flags & _DEPENDS_ON_ITSELF))
 
-    def _begin(
+    def _start_stream(
         self,
         stream_id: int,
         head: RequestHead,
@@ -267,13 +267,13 @@ class ServerConnection(Control):
             if len(self.streams) >= self._stream_limit:
                 raise StreamFault(stream_id, ErrorCode.REFUSED_STREAM, "too many streams")
             if head.refusal is not None:
-                self._refuse_head(stream_id, head.refusal, ended)
+                self._reject_head(stream_id, head.refusal, ended)
                 return
             self._open(stream_id, head, None if timeout is None else self._deadline(timeout), ended)
         except StreamFault as fault:
             self._stream_fault(fault)
 
-    def _refuse_head(self, stream_id: int, block: bytes, ended: bool) -> None:
+    def _reject_head(self, stream_id: int, block: bytes, ended: bool) -> None:
         self._spend_nuisance(1.0)
         self._headers(stream_id, block, end_stream=True)
         if not ended:
@@ -348,9 +348,9 @@ class ServerConnection(Control):
 
     def _on_data(self, flags: int, stream_id: int, payload: bytes) -> None:
         framed = len(payload)
-        self._owed += framed
-        if self._owed > self._owed_limit:
-            self._repay()
+        self._uncredited_bytes += framed
+        if self._uncredited_bytes > self._credit_threshold:
+            self._credit_connection()
         if flags & Flag.PADDED:
             padding = payload[0] if payload else 0
             if padding >= framed:
@@ -360,7 +360,7 @@ class ServerConnection(Control):
             self._spend_nuisance(1.0)
         stream = self.streams.get(stream_id)
         if not isinstance(stream, PartialRequest) and not (isinstance(stream, Stream) and stream.remote_open):
-            self._stray_data(stream_id)
+            self._on_unexpected_data(stream_id)
             return
         stream.recv_window -= framed
         if stream.recv_window < 0:
@@ -373,7 +373,7 @@ class ServerConnection(Control):
         try:
             self._feed(stream, payload)
         except RpcError as error:
-            self._refuse_message(stream, error, ended)
+            self._reject_message(stream, error, ended)
             return
         if self.buffered_bytes > self.limits.max_buffered_bytes:
             raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "too much buffered input")
@@ -382,7 +382,7 @@ class ServerConnection(Control):
         elif not self.closed:
             self._grant(stream)
 
-    def _stray_data(self, stream_id: int) -> None:
+    def _on_unexpected_data(self, stream_id: int) -> None:
         if stream_id in self._resets:
             return
         if stream_id == 0 or stream_id > self.last_stream_id:
@@ -404,23 +404,23 @@ class ServerConnection(Control):
         if stream.finished:
             return
         for message in messages:
-            self._hold(stream, message)
+            self._account_message(stream, message)
             self._events.append(MessageReceived(stream, message))
 
-    def _refuse_message(self, stream: PartialRequest | Stream, error: RpcError, ended: bool) -> None:
+    def _reject_message(self, stream: PartialRequest | Stream, error: RpcError, ended: bool) -> None:
         """End the call with an error status because a message prefix is invalid."""
         if isinstance(stream, PartialRequest):
             if ended:
-                self._settle(stream)
+                self._release_buffers(stream)
                 del self.streams[stream.stream_id]
                 self._headers(stream.stream_id, self._status(error.code, error.message, True), True)
             else:
-                self._refuse(stream, self._status(error.code, error.message, initial=True))
+                self._reject(stream, self._status(error.code, error.message, initial=True))
             return
         if ended:
             stream.remote_open = False
         self.finish(stream, error.code, error.message)
-        self._lost(stream)
+        self._emit_reset(stream)
 
     def _end_of_stream(self, stream: PartialRequest | Stream) -> None:
         expected = stream.head.content_length
@@ -434,7 +434,7 @@ class ServerConnection(Control):
             return
         message = stream.message
         torn = stream.reader.pending > 0
-        self._settle(stream)
+        self._release_buffers(stream)
         if message is None:
             del self.streams[stream.stream_id]
             block = self._status(Status.UNKNOWN, "unexpected EOF" if torn else "EOF", initial=True)

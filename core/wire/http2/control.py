@@ -28,7 +28,7 @@ from .limits import Http2Limits
 from .send import Sender
 from .streams import Outgoing, PartialRequest, Stream, StreamReset, UnaryRequest
 
-__all__ = ["ConnectionFault", "Control", "StreamFault", "greeting"]
+__all__ = ["ConnectionFault", "Control", "StreamFault", "server_preface"]
 
 _MESSAGE_OVERHEAD = 128  # memory overhead of a queued message, in bytes
 _SETTINGS_ACK = FRAME.pack(0, 0, FrameType.SETTINGS, Flag.ACK, 0)
@@ -55,7 +55,7 @@ class StreamFault(Exception):
 
 
 @cache
-def greeting(limits: Http2Limits) -> bytes:
+def server_preface(limits: Http2Limits) -> bytes:
     """Return the server preface: SETTINGS and the connection's WINDOW_UPDATE."""
     settings = settings_frame(
         (
@@ -79,10 +79,10 @@ class Control(Sender):
         self._now = 0.0
         self._table_cleared = False
         #: The client preface and the first SETTINGS frame have been received.
-        self.greeted = False
+        self.settings_received = False
         self._stream_limit = limits.max_streams
-        self._owed = 0  # received bytes not yet returned to the client's window
-        self._owed_limit = limits.connection_window // 4
+        self._uncredited_bytes = 0  # received bytes not yet returned to the client's window
+        self._credit_threshold = limits.connection_window // 4
         #: Received bytes that no handler has consumed yet, including overhead.
         self.buffered_bytes = 0
         self._final_id: int | None = None
@@ -95,11 +95,11 @@ class Control(Sender):
     # -- budgets -------------------------------------------------------------------------------------
 
     def _spend_nuisance(self, cost: float) -> None:
-        if not self._nuisance.take(self._now, self.answers, cost):
+        if not self._nuisance.take(self._now, self.responses, cost):
             raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "too many unproductive frames")
 
     def _spend_reset(self) -> None:
-        if not self._reset_budget.take(self._now, self.answers):
+        if not self._reset_budget.take(self._now, self.responses):
             raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "too many reset streams")
 
     def _deadline(self, timeout: float) -> float:
@@ -110,9 +110,9 @@ class Control(Sender):
 
     # -- receive windows -----------------------------------------------------------------------------
 
-    def _repay(self) -> None:
-        self._put(window_frame(0, self._owed))
-        self._owed = 0
+    def _credit_connection(self) -> None:
+        self._put(window_frame(0, self._uncredited_bytes))
+        self._uncredited_bytes = 0
 
     def _grant(self, stream: PartialRequest | Stream) -> None:
         unread = stream.unread if isinstance(stream, Stream) else 0
@@ -122,7 +122,7 @@ class Control(Sender):
             stream.recv_window += missing
             self._put(window_frame(stream.stream_id, missing))
 
-    def _hold(self, stream: Stream, message: bytes) -> None:
+    def _account_message(self, stream: Stream, message: bytes) -> None:
         cost = len(message) + _MESSAGE_OVERHEAD
         stream.unread += cost
         self.buffered_bytes += cost
@@ -140,7 +140,7 @@ class Control(Sender):
         self.buffered_bytes -= stream.reader.pending
         stream.reader.clear()
 
-    def _settle(self, stream: UnaryRequest | PartialRequest | Outgoing) -> None:
+    def _release_buffers(self, stream: UnaryRequest | PartialRequest | Outgoing) -> None:
         if not isinstance(stream, PartialRequest | Stream):
             return
         self._drop_partial(stream)
@@ -151,7 +151,7 @@ class Control(Sender):
             self.buffered_bytes -= len(stream.message)
             stream.message = None
 
-    def _lost(self, stream: Stream) -> None:
+    def _emit_reset(self, stream: Stream) -> None:
         self._events.append(StreamReset(stream))
 
     # -- frames --------------------------------------------------------------------------------------
@@ -161,7 +161,7 @@ class Control(Sender):
         self._spend_reset()
         stream = self.streams.get(fault.stream_id)
         if stream is not None:
-            self._forget(stream)
+            self._discard_stream(stream)
         self._send_reset(fault.stream_id, fault.code)
 
     def _strip_headers(self, flags: int, payload: bytes) -> tuple[bytes, int]:
@@ -218,7 +218,7 @@ class Control(Sender):
         self._spend_reset()
         stream = self.streams.get(stream_id)
         if stream is not None:
-            self._forget(stream)
+            self._discard_stream(stream)
 
     def _on_ping(self, flags: int, stream_id: int, payload: bytes) -> None:
         if stream_id:
@@ -231,7 +231,7 @@ class Control(Sender):
                 self.finish_drain()
             return
         self._put(FRAME.pack(0, 8, FrameType.PING, Flag.ACK, 0) + payload)
-        if not self._pings.ping(self._now, self.answers, len(self.streams)):
+        if not self._pings.ping(self._now, self.responses, len(self.streams)):
             raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "too_many_pings")
 
     def _on_goaway(self, stream_id: int, payload: bytes) -> None:
@@ -283,14 +283,14 @@ class Control(Sender):
         self._spend_nuisance(10.0)
         for key, value in struct.iter_unpack(">HI", payload):
             self._apply_setting(key, value)
-        self.greeted = True
+        self.settings_received = True
         self._put(_SETTINGS_ACK)
 
     def _apply_setting(self, key: int, value: int) -> None:
         if key == Setting.INITIAL_WINDOW_SIZE:
             if value > MAX_WINDOW:
                 raise ConnectionFault(ErrorCode.FLOW_CONTROL_ERROR, "initial window exceeds 2**31 - 1")
-            self._move_windows(value)
+            self._adjust_send_windows(value)
         elif key == Setting.MAX_FRAME_SIZE:
             if not 16384 <= value <= (1 << 24) - 1:
                 raise ConnectionFault(
@@ -307,7 +307,7 @@ class Control(Sender):
             self._table_cleared = True
             self._direct_limit = -1
 
-    def _move_windows(self, value: int) -> None:
+    def _adjust_send_windows(self, value: int) -> None:
         change = value - self._initial_send_window
         self._initial_send_window = value
         if not change:

@@ -15,27 +15,27 @@ __all__ = ["KeepaliveEnforcer", "TokenBucket"]
 class TokenBucket:
     """Starts full with ``burst`` tokens; refills by ``rate`` per second and ``per_answer`` per response."""
 
-    __slots__ = ("_answers", "_burst", "_last", "_per_answer", "_rate", "_tokens")
+    __slots__ = ("_burst", "_last", "_per_response", "_rate", "_responses", "_tokens")
 
-    def __init__(self, burst: int, rate: float, per_answer: float) -> None:
+    def __init__(self, burst: int, rate: float, per_response: float) -> None:
         self._burst = self._tokens = float(burst)
         self._rate = rate
-        self._per_answer = per_answer
+        self._per_response = per_response
         self._last: float | None = None
-        self._answers = 0
+        self._responses = 0
 
-    def take(self, now: float, answers: int, cost: float = 1.0) -> bool:
+    def take(self, now: float, responses: int, cost: float = 1.0) -> bool:
         """Take ``cost`` tokens; return False if there were not enough.
 
         Args:
             now: monotonic seconds.
-            answers: the connection's cumulative response count.
+            responses: the connection's cumulative response count.
         """
         if self._last is not None:
-            gained = (now - self._last) * self._rate + (answers - self._answers) * self._per_answer
+            gained = (now - self._last) * self._rate + (responses - self._responses) * self._per_response
             self._tokens = min(self._burst, self._tokens + max(gained, 0.0))
         self._last = now
-        self._answers = answers
+        self._responses = responses
         self._tokens -= cost
         return self._tokens >= 0.0
 
@@ -43,28 +43,28 @@ class TokenBucket:
 class KeepaliveEnforcer:
     """Counts keepalive PINGs that arrive too early. Sending HEADERS or DATA resets the count."""
 
-    __slots__ = ("_allowed", "_answers", "_idle", "_last", "_least", "_strikes")
+    __slots__ = ("_allowed", "_idle", "_last", "_min_seconds", "_responses", "_strikes")
 
-    def __init__(self, least_seconds: float, idle_seconds: float, strikes: int) -> None:
-        self._least = least_seconds
+    def __init__(self, min_seconds: float, idle_seconds: float, strikes: int) -> None:
+        self._min_seconds = min_seconds
         self._idle = idle_seconds
         self._allowed = strikes
         self._strikes = 0
-        self._answers = 0
+        self._responses = 0
         self._last: float | None = None
 
-    def ping(self, now: float, answers: int, open_streams: int) -> bool:
+    def ping(self, now: float, responses: int, open_streams: int) -> bool:
         """Record a PING; return False if it exceeds the limit (GOAWAY ``too_many_pings``).
 
         Args:
-            answers: the number of HEADERS or DATA frames sent so far, or any count that grows with it.
+            responses: the number of HEADERS or DATA frames sent so far, or any count that grows with it.
         """
         last, self._last = self._last, now
-        if answers != self._answers:
-            self._answers = answers
+        if responses != self._responses:
+            self._responses = responses
             self._strikes = 0
             return True
-        wait = self._least if open_streams else self._idle
+        wait = self._min_seconds if open_streams else self._idle
         if last is not None and now - last < wait:
             self._strikes += 1
         return self._strikes <= self._allowed

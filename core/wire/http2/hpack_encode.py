@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from .hpack_static import STATIC_PLACES
+from .hpack_static import STATIC_INDEXES
 
 __all__ = ["encode_plain"]
 
@@ -30,7 +30,7 @@ def encode_plain(fields: Iterable[tuple[bytes, bytes]]) -> bytes:
     """Encode fields with lowercase names. An exact match in the static table is encoded as its index."""
     out = []
     for name, value in fields:
-        index, values = STATIC_PLACES.get(name, (0, {}))
+        index, values = STATIC_INDEXES.get(name, (0, {}))
         exact = values.get(value)
         if exact is not None:
             out.append(bytes((0x80 | exact,)))

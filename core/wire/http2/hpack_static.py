@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["STATIC", "STATIC_PLACES"]
+__all__ = ["STATIC", "STATIC_INDEXES"]
 
 _ROWS: Final = """\
 :authority
@@ -79,6 +79,6 @@ STATIC: Final[tuple[tuple[bytes, bytes], ...]] = tuple(
     (name, value) for name, _, value in (row.partition(b" ") for row in _ROWS.encode().splitlines())
 )
 #: Maps a name to its first index, and to the index of each of its values.
-STATIC_PLACES: Final[dict[bytes, tuple[int, dict[bytes, int]]]] = {}
+STATIC_INDEXES: Final[dict[bytes, tuple[int, dict[bytes, int]]]] = {}
 for _index, (_name, _value) in enumerate(STATIC, 1):
-    STATIC_PLACES.setdefault(_name, (_index, {}))[1][_value] = _index
+    STATIC_INDEXES.setdefault(_name, (_index, {}))[1][_value] = _index

@@ -19,7 +19,7 @@ from ..grpc import percent_encode
 from .hpack_decode import Field
 from .hpack_encode import encode_plain
 
-__all__ = ["NOWHERE", "RequestHead", "Route", "build_head", "malformed_trailers", "status_block"]
+__all__ = ["NO_ROUTE", "RequestHead", "Route", "build_head", "malformed_trailers", "status_block"]
 
 _PSEUDO = (b":method", b":scheme", b":path", b":authority")
 _CONNECTION_SPECIFIC = (b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade")
@@ -54,7 +54,7 @@ class Route:
         #: Per-version copies of this route; empty in the copies.
         self.versions: dict[str, Route] = {}
 
-    def of_version(self, version: str) -> Route:
+    def for_version(self, version: str) -> Route:
         """Return the route for a client API version; ``self`` if it is empty or exceeds the version limit."""
         found = self.versions.get(version)
         if found is not None or not version or len(self.versions) >= _VERSIONS_MAX:
@@ -71,7 +71,7 @@ class Route:
 
 
 #: The route of requests with an unknown path.
-NOWHERE = Route(streaming=False, handler=None)
+NO_ROUTE = Route(streaming=False, handler=None)
 
 
 class RequestHead(msgspec.Struct, frozen=True, kw_only=True):
@@ -135,7 +135,7 @@ def malformed_trailers(fields: list[Field]) -> bool:
     return any(not _legal_name(name) for name, _ in fields)
 
 
-def _refusal(method: str, path: str, content_type: str, routes: Mapping[str, Route]) -> bytes | None:
+def _rejection(method: str, path: str, content_type: str, routes: Mapping[str, Route]) -> bytes | None:
     """Return the error response for an unroutable request, or None. The texts match grpc-go."""
     if method != "POST":
         return _http_block(b"405", b"http2: only POST is served here")
@@ -177,10 +177,10 @@ def build_head(fields: list[Field], routes: Mapping[str, Route]) -> RequestHead:
         else:
             malformed = malformed or "content-length is not a number"
     path = pseudo.get(b":path", "")
-    route = routes.get(path, NOWHERE)
-    if route is not NOWHERE:
-        route = route.of_version(metadata.get("client-api-version", ""))
-    refusal = None if malformed else _refusal(pseudo.get(b":method", ""), path, content_type, routes)
+    route = routes.get(path, NO_ROUTE)
+    if route is not NO_ROUTE:
+        route = route.for_version(metadata.get("client-api-version", ""))
+    refusal = None if malformed else _rejection(pseudo.get(b":method", ""), path, content_type, routes)
     plain = malformed is None and refusal is None and content_length is None
     return RequestHead(
         path=path,
@@ -190,5 +190,5 @@ def build_head(fields: list[Field], routes: Mapping[str, Route]) -> RequestHead:
         content_length=content_length,
         malformed=malformed,
         refusal=refusal,
-        direct=plain and route is not NOWHERE and not route.streaming,
+        direct=plain and route is not NO_ROUTE and not route.streaming,
     )

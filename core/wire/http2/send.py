@@ -39,14 +39,14 @@ _HEADERS_BLOCK = encode_plain([(b":status", b"200"), (b"content-type", b"applica
 _OK_BLOCK = status_block(0, "", initial=False)
 _HEADERS_START = FRAME.pack(0, len(_HEADERS_BLOCK), FrameType.HEADERS, Flag.END_HEADERS, 0)[:5]
 _OK_START = FRAME.pack(0, len(_OK_BLOCK), FrameType.HEADERS, Flag.END_HEADERS | Flag.END_STREAM, 0)[:5]
-_ANSWER = struct.Struct(f">5sI{len(_HEADERS_BLOCK)}sHBHIBI")
-_answer = _ANSWER.pack
+_RESPONSE = struct.Struct(f">5sI{len(_HEADERS_BLOCK)}sHBHIBI")
+_pack_response = _RESPONSE.pack
 _trailer = struct.Struct(f">5sI{len(_OK_BLOCK)}s").pack
 _SIZE_UPDATE_ZERO = b"\x20"  # HPACK dynamic table size update to 0
 _MAX_CACHED_STATUSES = 256
 _BURST_BYTES = 256 << 10  # maximum queued DATA per output
 _USEFUL_BYTES = 1024  # a DATA frame of at least this size counts as productive work
-_REMEMBERED_RESETS = 512
+_MAX_TRACKED_RESETS = 512
 
 
 class Sender:
@@ -67,7 +67,7 @@ class Sender:
         #: The reason for closing, for logs; "" for a normal close.
         self.reason = ""
         #: Cumulative count of responses (messages and errors), which measures productive work.
-        self.answers = 0
+        self.responses = 0
         #: Bytes blocked by flow control.
         self.queued_bytes = 0
         #: A lower bound on the deadlines of all streams (monotonic); None if no stream has one.
@@ -85,14 +85,14 @@ class Sender:
         self._resets: dict[int, None] = {}  # streams that the server reset; late frames are ignored
         self._statuses: dict[tuple[int, str, bool], bytes] = {}
         self._events: list[Event] = []  # raised while sending; returned by the next ``receive``
-        self._on_read: Callable[[], None] | None = None
+        self._on_caught_up: Callable[[], None] | None = None
 
     def take_output(self) -> bytes:
         """Return the pending output and clear it."""
         data = b"".join(self._out)
         self._out.clear()
         self._burst = _BURST_BYTES
-        self._tell_read()
+        self._notify_caught_up()
         return data
 
     @property
@@ -100,20 +100,20 @@ class Sender:
         """Whether the client has too many unread responses, so that more should be deferred."""
         return self.queued_bytes > self.limits.max_unread_bytes
 
-    def when_read(self, callback: Callable[[], None]) -> None:
+    def when_drained(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` once, when the client catches up or disconnects. Replaces any earlier
         callback.
         """
-        self._on_read = callback
+        self._on_caught_up = callback
 
-    def _tell_read(self) -> None:
-        callback = self._on_read
+    def _notify_caught_up(self) -> None:
+        callback = self._on_caught_up
         if callback is not None and not self.is_behind:
-            self._on_read = None
+            self._on_caught_up = None
             callback()
 
     @property
-    def holds_back(self) -> bool:
+    def has_deferred_output(self) -> bool:
         """Whether the burst limit held back data; call ``resume`` after writing the output."""
         return bool(self._waiting) and self._send_window > 0
 
@@ -126,7 +126,7 @@ class Sender:
     def reply_unary(self, request: UnaryRequest, message: bytes) -> None:
         """Respond to a unary request. ``UnaryRequest.reply`` calls this at most once."""
         request.answered = True
-        self.answers += 1
+        self.responses += 1
         request.head.route.ok += 1
         stream_id = request.stream_id
         size = len(message)
@@ -138,7 +138,7 @@ class Sender:
             if not out:
                 self._dirty.append(self)
             out += (
-                _answer(
+                _pack_response(
                     _HEADERS_START,
                     stream_id,
                     _HEADERS_BLOCK,
@@ -162,7 +162,7 @@ class Sender:
     def reply_unary_in_parts(self, request: UnaryRequest, parts: Sequence[bytes]) -> None:
         """Like ``reply_unary``, for a large message in parts, which are not copied."""
         request.answered = True
-        self.answers += 1
+        self.responses += 1
         request.head.route.ok += 1
         outgoing = Outgoing(request.stream_id, request.send_window)
         self.streams[request.stream_id] = outgoing
@@ -173,7 +173,7 @@ class Sender:
     def fail_unary(self, request: UnaryRequest, code: int, message: str) -> None:
         """Fail a unary request with a status. ``UnaryRequest.fail`` calls this at most once."""
         request.answered = True
-        self.answers += 1
+        self.responses += 1
         request.head.route.count(code)
         del self.streams[request.stream_id]
         self._headers(request.stream_id, self._status(code, message, initial=True), end_stream=True)
@@ -187,7 +187,7 @@ class Sender:
         """
         if stream.finished:
             return 0
-        self.answers += 1
+        self.responses += 1
         if not stream.headers_sent:
             stream.headers_sent = True
             self._headers(stream.stream_id, _HEADERS_BLOCK, end_stream=False)
@@ -201,7 +201,7 @@ class Sender:
         if stream.finished:
             return
         stream.finished = True
-        self.answers += 1
+        self.responses += 1
         stream.head.route.count(code)
         stream.trailers = self._status(code, message, initial=not stream.headers_sent)
         if not stream.chunks:
@@ -223,7 +223,7 @@ class Sender:
                 self.finish(stream, 4, "context deadline exceeded")
                 self._events.append(StreamReset(stream))
             elif isinstance(stream, PartialRequest):
-                self._refuse(stream, self._status(4, "context deadline exceeded", initial=True))
+                self._reject(stream, self._status(4, "context deadline exceeded", initial=True))
         left = [s.deadline for s in self.streams.values() if s.deadline is not None]
         self.next_deadline = min(left, default=None)
 
@@ -255,20 +255,20 @@ class Sender:
             block = self._statuses[key] = status_block(code, message, initial)
         return block
 
-    def _settle(self, stream: UnaryRequest | PartialRequest | Outgoing) -> None:
+    def _release_buffers(self, stream: UnaryRequest | PartialRequest | Outgoing) -> None:
         """Release the receive buffers of a stream that is ending."""
         raise NotImplementedError
 
-    def _refuse(self, stream: PartialRequest, block: bytes) -> None:
+    def _reject(self, stream: PartialRequest, block: bytes) -> None:
         """Reject a request that is still arriving, and reset its stream."""
-        self._settle(stream)
+        self._release_buffers(stream)
         del self.streams[stream.stream_id]
         self._headers(stream.stream_id, block, end_stream=True)
         self._send_reset(stream.stream_id, ErrorCode.NO_ERROR)
 
     def _send_reset(self, stream_id: int, code: int) -> None:
         resets = self._resets
-        if len(resets) >= _REMEMBERED_RESETS:
+        if len(resets) >= _MAX_TRACKED_RESETS:
             del resets[next(iter(resets))]
         resets[stream_id] = None
         self._put(reset_frame(stream_id, code))
@@ -277,7 +277,7 @@ class Sender:
 
     def _queue(self, stream: Outgoing, *data: bytes) -> None:
         size = sum(map(len, data))
-        if self.queued_bytes > self.limits.max_queued_bytes and self._queues_too_much():
+        if self.queued_bytes > self.limits.max_queued_bytes and self._exceeds_queue_limit():
             self._abort(ErrorCode.ENHANCE_YOUR_CALM, "too much response data blocked by flow control")
             return
         idle = not stream.chunks
@@ -287,7 +287,7 @@ class Sender:
         if idle:
             self._pump(stream)
 
-    def _queues_too_much(self) -> bool:
+    def _exceeds_queue_limit(self) -> bool:
         """Return whether the queue exceeds its limit without the largest response, which may have any
         size.
         """
@@ -320,7 +320,7 @@ class Sender:
             self._put(FRAME.pack(size >> 8, size & 255, FrameType.DATA, 0, stream.stream_id))
             self._put(chunk)
             if size >= _USEFUL_BYTES:
-                self.answers += 1
+                self.responses += 1
         if stream.trailers is not None:
             self._end(stream)
         elif isinstance(stream, Stream) and stream.starved:
@@ -335,15 +335,15 @@ class Sender:
     def _end(self, stream: Outgoing) -> None:
         assert stream.trailers is not None
         self._waiting.pop(stream.stream_id, None)  # its window may have opened while it was queued
-        self._settle(stream)
+        self._release_buffers(stream)
         del self.streams[stream.stream_id]
         self._headers(stream.stream_id, stream.trailers, end_stream=True)
         if stream.remote_open:
             self._send_reset(stream.stream_id, ErrorCode.NO_ERROR)
 
-    def _forget(self, stream: UnaryRequest | PartialRequest | Outgoing) -> None:
+    def _discard_stream(self, stream: UnaryRequest | PartialRequest | Outgoing) -> None:
         """Discard all state of a stream that was reset."""
-        self._settle(stream)
+        self._release_buffers(stream)
         del self.streams[stream.stream_id]
         if isinstance(stream, UnaryRequest):
             stream.answered = True
@@ -353,7 +353,7 @@ class Sender:
             self.queued_bytes -= stream.queued
             stream.queued = 0
             stream.chunks.clear()
-            self._tell_read()
+            self._notify_caught_up()
             if isinstance(stream, Stream):
                 if not stream.finished:
                     stream.finished = True
@@ -368,13 +368,13 @@ class Sender:
             return
         self._put(goaway_frame(self.last_stream_id, code, reason.encode("ascii", "replace")))
         self.reason = reason
-        self.cut_off()
+        self.connection_lost()
 
-    def cut_off(self) -> None:
+    def connection_lost(self) -> None:
         """Handle the loss of the connection: end all streams and ignore later responses."""
         self.closed = True
         for stream in list(self.streams.values()):
-            self._forget(stream)
+            self._discard_stream(stream)
 
     def announce_goaway(self) -> None:
         """Start a graceful shutdown: ask the client to open no more streams (RFC 9113, 6.8)."""

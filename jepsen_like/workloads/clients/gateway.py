@@ -25,17 +25,17 @@ from tercet.net.server.gateway.gateway import ROUTES
 from tercet.net.world import Connection, World
 
 from .gateway_stream import GatewayStream, headers_of
-from .http_variants import READ_BYTES, send_bit_by_bit, written
+from .http_variants import READ_BYTES, encode_request, send_pieces
 
 if TYPE_CHECKING:
     from tercet.net.client.rpc.connection import GrpcConnection
     from tercet.sim.run import ClientContext
 
-__all__ = ["GatewayClient", "by_gateway"]
+__all__ = ["GatewayClient", "via_gateway"]
 
 _PATHS: Final = {method: f"/v3{path}" for path, method in reversed(tuple(ROUTES.items()))}
 #: Calls that may block for a long time and would delay the requests pipelined after them.
-_WAITING: Final = ("/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign")
+_BLOCKING: Final = ("/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign")
 
 
 class GatewayClient(RpcClient):
@@ -50,7 +50,7 @@ class GatewayClient(RpcClient):
         super().__init__(like.world, like.endpoints, request_timeout=like.request_timeout, login=login)
         self._range_streams = False  # not supported by the gateway
 
-    def _speak(self, connection: Connection, authority: str) -> GrpcConnection:
+    def _open_channel(self, connection: Connection, authority: str) -> GrpcConnection:
         return cast("GrpcConnection", GatewayConnection(self.world, connection, authority))
 
     async def command(self, machine: str, method: str, arguments: str) -> str:
@@ -59,14 +59,14 @@ class GatewayClient(RpcClient):
         return (await self.call(CALL, request, machines.CallResponse.FromString)).result
 
 
-class _Setting:
+class _GatewayContext:
     """A proxy for a ``ClientContext`` that creates gateway clients."""
 
-    def __init__(self, setting: ClientContext) -> None:
-        self._setting = setting
+    def __init__(self, context: ClientContext) -> None:
+        self._context = context
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._setting, name)
+        return getattr(self._context, name)
 
     def client(
         self,
@@ -74,12 +74,12 @@ class _Setting:
         request_timeout: float = 5.0,
         login: tuple[str, str] | None = None,
     ) -> RpcClient:
-        return GatewayClient(self._setting.client(endpoint, request_timeout), login)
+        return GatewayClient(self._context.client(endpoint, request_timeout), login)
 
 
-def by_gateway(setting: ClientContext) -> ClientContext:
+def via_gateway(context: ClientContext) -> ClientContext:
     """Return a view of the context whose clients use the JSON gateway."""
-    return cast("ClientContext", _Setting(setting))
+    return cast("ClientContext", _GatewayContext(context))
 
 
 class GatewayConnection:
@@ -90,23 +90,23 @@ class GatewayConnection:
         self._world = world
         self._connection = connection
         self._authority = authority
-        self._draw = world.rng.stream("gateway")
-        self._line: deque[_Exchange] = deque()  # in-flight requests, in response order
+        self._rng = world.rng.stream("gateway")
+        self._in_flight: deque[_Exchange] = deque()  # in-flight requests, in response order
         self._sending = trio.Lock()
 
     async def unary(self, path: str, message: bytes, metadata: tuple[tuple[str, str], ...] = ()) -> bytes:
         """See ``GrpcConnection.unary``."""
         if not self.usable:
             raise NotProcessed("the connection has been closed")
-        if path in _WAITING:
+        if path in _BLOCKING:
             self.usable = False  # later requests would be blocked behind this one
         method = METHODS[path]
         body = MessageToJson(method.request.FromString(message), indent=None).encode()
         exchange = _Exchange()
         headers = headers_of(self._authority, metadata)
-        bits = written(self._draw, exchange.http, "POST", _PATHS[path], headers, body)
+        chunks = encode_request(self._rng, exchange.http, "POST", _PATHS[path], headers, body)
         try:
-            await self._send(exchange, bits)
+            await self._send(exchange, chunks)
             await exchange.ended.wait()
         finally:
             exchange.ended.set()  # the caller is no longer waiting
@@ -116,16 +116,16 @@ class GatewayConnection:
         # Some servers have no gateway. A gateway's 404 for a missing lease or member has a JSON body.
         if exchange.status == 404 and not exchange.body.startswith(b"{"):
             raise rpc_error(Status.UNIMPLEMENTED, "the server has no JSON gateway")
-        answer = msgspec.json.decode(exchange.body)
+        response = msgspec.json.decode(exchange.body)
         if exchange.status != 200:
-            raise rpc_error(answer["code"], answer["message"])
-        return bytes(ParseDict(answer, method.response()).SerializeToString())
+            raise rpc_error(response["code"], response["message"])
+        return bytes(ParseDict(response, method.response()).SerializeToString())
 
-    async def _send(self, exchange: _Exchange, bits: list[bytes]) -> None:
+    async def _send(self, exchange: _Exchange, chunks: list[bytes]) -> None:
         async with self._sending:
-            self._line.append(exchange)
+            self._in_flight.append(exchange)
             try:
-                await send_bit_by_bit(self._world.clock, self._connection, bits)
+                await send_pieces(self._world.clock, self._connection, chunks)
             except (OSError, trio.ClosedResourceError) as problem:
                 self.close(str(problem) or "closed")
             except trio.Cancelled:
@@ -142,11 +142,11 @@ class GatewayConnection:
         try:
             while data := await self._connection.receive(READ_BYTES):
                 while data:
-                    if not self._line:
+                    if not self._in_flight:
                         raise ValueError(f"{self._authority} sent an unsolicited response: {data[:200]!r}")
-                    data, whole = self._line[0].take(data)
-                    if whole:
-                        self._line.popleft()
+                    data, complete = self._in_flight[0].take(data)
+                    if complete:
+                        self._in_flight.popleft()
                 self._close_if_idle()
         except (OSError, trio.ClosedResourceError) as problem:
             reason = str(problem) or "closed"
@@ -159,15 +159,15 @@ class GatewayConnection:
         self._close_if_idle()
 
     def _close_if_idle(self) -> None:
-        if not self.usable and all(exchange.ended.is_set() for exchange in self._line):
+        if not self.usable and all(exchange.ended.is_set() for exchange in self._in_flight):
             self.close("retired")
 
     def close(self, reason: str) -> None:
         """Close immediately. In-flight calls become indeterminate."""
         self.usable = False
         self._connection.close()
-        while self._line:
-            self._line.popleft().lose(reason)
+        while self._in_flight:
+            self._in_flight.popleft().lose(reason)
 
 
 class _Exchange:

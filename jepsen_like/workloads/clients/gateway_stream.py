@@ -22,12 +22,12 @@ from tercet.core.wire.services import Method
 from tercet.net.client.rpc.errors import ConnectionLost, rpc_error
 from tercet.net.world import Connection, World
 
-from .http_variants import READ_BYTES, Headers, send_bit_by_bit, written
+from .http_variants import READ_BYTES, Headers, encode_request, send_pieces
 
 __all__ = ["GatewayStream", "headers_of"]
 
-_POSTED: Final = 0.5  # fraction of eligible calls that use POST
-_TORN: Final = 0.3  # fraction of messages that are split into two frames
+_POST_FRACTION: Final = 0.5  # fraction of eligible calls that use POST
+_SPLIT_FRACTION: Final = 0.3  # fraction of messages that are split into two frames
 _BROKEN: Final = (OSError, trio.ClosedResourceError)
 _TEXT, _CONTINUED, _LAST = 1, 0, 0x80
 _KEY: Final = "dGhlIHNhbXBsZSBub25jZQ=="
@@ -55,11 +55,11 @@ class GatewayStream:
         self._method = method
         self._path = path
         self._headers = headers_of(authority, metadata)
-        self._draw = world.rng.stream("gateway")
+        self._rng = world.rng.stream("gateway")
         self._connection: Connection | None = None
         self._http = h11.Connection(h11.CLIENT)
         self._frames: Frames | None = None  # WebSocket state, set after the handshake
-        self._said: list[str] = []  # messages queued until the handshake
+        self._queued: list[str] = []  # messages queued until the handshake
         self._unsent = b""
         self._may_post = True
         self._texts: deque[str | bytes] = deque()  # received but not yet consumed
@@ -75,10 +75,10 @@ class GatewayStream:
     def send(self, message: bytes, *, end: bool = False) -> None:
         """See ``Call.send``."""
         request = self._method.request.FromString(message)
-        self._may_post = not self._said and (end or _is_all(request))
+        self._may_post = not self._queued and (end or _is_only_request(request))
         text = MessageToJson(request, indent=None)
         if self._frames is None:
-            self._said.append(text)
+            self._queued.append(text)
         else:
             self._unsent += self._framed(text)
             self._flush()
@@ -86,7 +86,7 @@ class GatewayStream:
     def _framed(self, text: str) -> bytes:
         """Encode a message as 1 or 2 frames. The mask is zero, so the payload is unchanged."""
         data = text.encode()
-        if self._draw.random() >= _TORN:
+        if self._rng.random() >= _SPLIT_FRACTION:
             return _frame(_TEXT | _LAST, data)
         middle = len(data) // 2
         return _frame(_TEXT, data[:middle]) + _frame(_CONTINUED | _LAST, data[middle:])
@@ -98,20 +98,20 @@ class GatewayStream:
         except _BROKEN:
             self._unsent = b""  # the receiver will see the error
 
-    async def _begin(self) -> None:
+    async def _connect(self) -> None:
         """Connect and send the POST request or the WebSocket handshake."""
         host, _, port = self._authority.partition(":")
         self._connection = connection = await self._world.net.connect(host, int(port))
-        if not self._method.server_streaming or (self._may_post and self._draw.random() < _POSTED):
-            body = "".join(self._said).encode()
-            bits = written(self._draw, self._http, "POST", self._path, self._headers, body)
-            await send_bit_by_bit(self._world.clock, connection, bits)
+        if not self._method.server_streaming or (self._may_post and self._rng.random() < _POST_FRACTION):
+            body = "".join(self._queued).encode()
+            chunks = encode_request(self._rng, self._http, "POST", self._path, self._headers, body)
+            await send_pieces(self._world.clock, connection, chunks)
             return
-        asking = [
+        upgrade = [
             ("Connection", "Upgrade"), ("Upgrade", "websocket"),
             ("Sec-WebSocket-Version", "13"), ("Sec-WebSocket-Key", _KEY),
         ]  # fmt: skip
-        request = h11.Request(method="GET", target=self._path, headers=[*self._headers, *asking])
+        request = h11.Request(method="GET", target=self._path, headers=[*self._headers, *upgrade])
         await connection.send_all(
             (self._http.send(request) or b"") + (self._http.send(h11.EndOfMessage()) or b"")
         )
@@ -122,25 +122,25 @@ class GatewayStream:
         """See ``Call.receive``."""
         try:
             if self._connection is None:
-                await self._begin()
+                await self._connect()
             while not self._texts and not self.ended:
-                await self._hear()
+                await self._receive_more()
         except _BROKEN as problem:
             self.cancel()
             raise ConnectionLost(f"{self._authority}: {problem}") from problem
         if not self._texts:
             return None
-        answer: dict[str, Any] = msgspec.json.decode(self._texts.popleft())
+        response: dict[str, Any] = msgspec.json.decode(self._texts.popleft())
         if not self._method.server_streaming:  # a unary response has no envelope
-            if "error" in answer:
-                raise rpc_error(answer["code"], answer["message"])
-            answer = {"result": answer}
-        if "error" in answer:
+            if "error" in response:
+                raise rpc_error(response["code"], response["message"])
+            response = {"result": response}
+        if "error" in response:
             self.cancel()
-            raise rpc_error(answer["error"]["grpc_code"], answer["error"]["message"])
-        return bytes(ParseDict(answer["result"], self._method.response()).SerializeToString())
+            raise rpc_error(response["error"]["grpc_code"], response["error"]["message"])
+        return bytes(ParseDict(response["result"], self._method.response()).SerializeToString())
 
-    async def _hear(self) -> None:
+    async def _receive_more(self) -> None:
         """Receive and parse the next bytes."""
         assert self._connection is not None
         data = await self._connection.receive(READ_BYTES)
@@ -149,18 +149,18 @@ class GatewayStream:
             raise ConnectionLost(f"{self._authority} closed the connection")
         if self._frames is None:
             self._http.receive_data(data)
-            self._read_answer()
+            self._read_response()
         else:
             self._frames.receive_data(data)
             self._read_frames(self._frames)
         if self._unsent:
             self._flush()
 
-    def _read_answer(self) -> None:
+    def _read_response(self) -> None:
         while (event := self._http.next_event()) is not h11.NEED_DATA:
             if isinstance(event, h11.InformationalResponse) and event.status_code == 101:
                 self._frames = Frames(ConnectionType.CLIENT, trailing_data=self._http.trailing_data[0])
-                self._unsent = b"".join(map(self._framed, self._said))
+                self._unsent = b"".join(map(self._framed, self._queued))
                 self._read_frames(self._frames)
                 return
             if isinstance(event, h11.Data):
@@ -188,7 +188,7 @@ class GatewayStream:
             self._connection.close()
 
 
-def _is_all(request: Any) -> bool:
+def _is_only_request(request: Any) -> bool:
     """Return whether no further request will follow: a watch that never requests progress."""
     return isinstance(request, rpc.WatchRequest) and not request.create_request.progress_notify
 

@@ -15,7 +15,7 @@ from tercet.net.client import rpc as net
 from tercet.net.client.rpc import values
 from tercet.net.client.rpc.values import read_get
 
-__all__ = ["bytes_of", "filled", "kv_of", "perform"]
+__all__ = ["bytes_of", "kv_of", "padded", "perform"]
 
 _RANGE: Final = "/etcdserverpb.KV/Range"
 _PUT: Final = "/etcdserverpb.KV/Put"
@@ -24,40 +24,40 @@ _FIELDS: Final = {"create": "create_revision", "mod": "mod_revision"}
 _SHORT_BYTES: Final = 100  # minimum size of an abbreviated value
 
 
-async def perform(client: net.RpcClient, asked: Operation) -> Response:
+async def perform(client: net.RpcClient, operation: Operation) -> Response:
     """Execute the call that an operation describes.
 
     Raises:
         Rejected, OutcomeUnknown: As raised by the client library.
         ValueError: The operation is not an etcd operation.
     """
-    key, end = asked.key.encode(), asked.range_end.encode()
-    if asked.f == "put" and asked.keep:  # the library's put method has no such option
-        message = _put(asked, bytes_of(str(asked.value or ""))).request()
-        return _answer(values.read_put(await client.call(_PUT, message, rpc.PutResponse.FromString)))
-    if asked.f == "put":
-        value = bytes_of(str(asked.value))
-        return _answer(await client.put(key, value, lease=asked.lease, prev_kv=asked.prev_kv))
-    if asked.f == "get":
-        return _answer(await _get(client, asked, asked.view or _ALL))
-    if asked.f == "delete":
-        return _answer(await client.delete(key, range_end=end, prev_kv=asked.prev_kv))
-    if asked.f == "txn" and isinstance(asked.value, Txn):
-        txn = _txn(asked.value, serializable=asked.serializable)
-        return _answer(await client.txn(txn.compares, txn.success, txn.failure))
-    raise ValueError(f"etcd has no operation {asked.f!r} with {asked.value!r}")
+    key, end = operation.key.encode(), operation.range_end.encode()
+    if operation.f == "put" and operation.keep:  # the library's put method has no such option
+        message = _put(operation, bytes_of(str(operation.value or ""))).request()
+        return _response(values.read_put(await client.call(_PUT, message, rpc.PutResponse.FromString)))
+    if operation.f == "put":
+        value = bytes_of(str(operation.value))
+        return _response(await client.put(key, value, lease=operation.lease, prev_kv=operation.prev_kv))
+    if operation.f == "get":
+        return _response(await _get(client, operation, operation.view or _ALL))
+    if operation.f == "delete":
+        return _response(await client.delete(key, range_end=end, prev_kv=operation.prev_kv))
+    if operation.f == "txn" and isinstance(operation.value, Txn):
+        txn = _txn(operation.value, serializable=operation.serializable)
+        return _response(await client.txn(txn.compares, txn.success, txn.failure))
+    raise ValueError(f"etcd has no operation {operation.f!r} with {operation.value!r}")
 
 
-async def _get(client: net.RpcClient, asked: Operation, view: View) -> net.GetResult:
+async def _get(client: net.RpcClient, operation: Operation, view: View) -> net.GetResult:
     if view.min_mod or view.max_mod or view.min_create or view.max_create:
-        message = _range(asked, view, serializable=asked.serializable).request()
-        answer = await client.call(_RANGE, message, rpc.RangeResponse.FromString, idempotent=True)
-        return read_get(answer)
+        message = _range(operation, view, serializable=operation.serializable).request()
+        response = await client.call(_RANGE, message, rpc.RangeResponse.FromString, idempotent=True)
+        return read_get(response)
     return await client.get(
-        asked.key.encode(),
-        range_end=asked.range_end.encode(),
-        serializable=asked.serializable,
-        revision=asked.at,
+        operation.key.encode(),
+        range_end=operation.range_end.encode(),
+        serializable=operation.serializable,
+        revision=operation.at,
         limit=view.limit,
         keys_only=view.keys_only,
         count_only=view.count_only,
@@ -66,21 +66,31 @@ async def _get(client: net.RpcClient, asked: Operation, view: View) -> net.GetRe
     )
 
 
-def _range(asked: Operation | Request, view: View, *, serializable: bool = False) -> net.Get:
+def _range(operation: Operation | Request, view: View, *, serializable: bool = False) -> net.Get:
     return net.Get(
-        asked.key.encode(), asked.range_end.encode(), serializable, asked.at, view.limit, view.keys_only,
-        view.count_only, view.order, view.target or "key", view.max_create, view.min_create, view.min_mod,
+        operation.key.encode(),
+        operation.range_end.encode(),
+        serializable,
+        operation.at,
+        view.limit,
+        view.keys_only,
+        view.count_only,
+        view.order,
+        view.target or "key",
+        view.max_create,
+        view.min_create,
+        view.min_mod,
         view.max_mod,
-    )  # fmt: skip
+    )
 
 
-def _put(asked: Operation | Request, value: bytes) -> net.Put:
-    keep = asked.keep
+def _put(operation: Operation | Request, value: bytes) -> net.Put:
+    keep = operation.keep
     return net.Put(
-        asked.key.encode(),
+        operation.key.encode(),
         value,
-        asked.lease,
-        asked.prev_kv,
+        operation.lease,
+        operation.prev_kv,
         ignore_value=keep in ("value", "both"),
         ignore_lease=keep in ("lease", "both"),
     )
@@ -110,7 +120,7 @@ def _request(request: Request, serializable: bool) -> values.Operation:
     return net.Delete(request.key.encode(), request.range_end.encode(), request.prev_kv)
 
 
-def filled(name: str, size: int) -> str:
+def padded(name: str, size: int) -> str:
     """Return the abbreviation of a value of ``size`` >= 100 bytes. ``name`` must not contain ``*``."""
     return f"{name}*{size}|"
 
@@ -118,11 +128,11 @@ def filled(name: str, size: int) -> str:
 def bytes_of(text: str) -> bytes:
     """Return the wire bytes of a value, expanding an abbreviation."""
     _, star, size = text.partition("*")
-    return _filling(text, int(size[:-1])) if star and size.endswith("|") else text.encode()
+    return _expand(text, int(size[:-1])) if star and size.endswith("|") else text.encode()
 
 
 @lru_cache(256)
-def _filling(text: str, size: int) -> bytes:
+def _expand(text: str, size: int) -> bytes:
     return text.encode().ljust(size, b"x")
 
 
@@ -148,7 +158,7 @@ def kv_of(found: net.KeyValue) -> Kv:
     )
 
 
-def _answer(result: values.Result) -> Response:
+def _response(result: values.Result) -> Response:
     revision = result.header.revision
     if isinstance(result, net.PutResult):
         return Response(revision, kvs=() if result.prev is None else (kv_of(result.prev),))
@@ -156,4 +166,4 @@ def _answer(result: values.Result) -> Response:
         return Response(revision, kvs=tuple(map(kv_of, result.kvs)), count=result.count, more=result.more)
     if isinstance(result, net.DeleteResult):
         return Response(revision, kvs=tuple(map(kv_of, result.prevs)), count=result.deleted)
-    return Response(revision, succeeded=result.succeeded, answers=tuple(map(_answer, result.responses)))
+    return Response(revision, succeeded=result.succeeded, answers=tuple(map(_response, result.responses)))

@@ -15,7 +15,7 @@ import trio
 from tercet.core.errors import OutcomeUnknown
 from tercet.net.world import Connection, World
 
-from .http_variants import READ_BYTES, send_bit_by_bit, written
+from .http_variants import READ_BYTES, encode_request, send_pieces
 
 __all__ = ["V2Client", "V2Reply"]
 
@@ -49,7 +49,7 @@ class V2Client:
         self._world = world
         self._host, self._port = host, port
         self.login = login
-        self._draw = world.rng.stream("manners")
+        self._rng = world.rng.stream("manners")
         self._connection: Connection | None = None
         self._http = h11.Connection(h11.CLIENT)
         self._head: Any = None  # headers of the current response
@@ -70,7 +70,7 @@ class V2Client:
             self._connection.close()
             self._connection = None
 
-    async def ask(self, method: str, key: str, **fields: str | int) -> V2Reply:
+    async def request(self, method: str, key: str, **fields: str | int) -> V2Reply:
         """Send a request for a key with these parameters, and return the response.
 
         Raises:
@@ -85,13 +85,13 @@ class V2Client:
         return reply
 
     async def begin(self, method: str, key: str, **fields: str | int) -> None:
-        """Like ``ask``, but for a streaming response, whose lines ``next`` returns."""
+        """Like ``request``, but for a streaming response, whose lines ``next`` returns."""
         form = urlencode(fields)
         path = f"/v2/keys{quote(key)}"
         await self._begin(method, path if method in _WITH_BODY or not form else f"{path}?{form}", form)
 
-    async def page(self, method: str, path: str, body: str = "") -> tuple[int, Any]:
-        """Request any other path. Return the status and the decoded JSON or None. Raises like ``ask``."""
+    async def request_path(self, method: str, path: str, body: str = "") -> tuple[int, Any]:
+        """Request any other path. Return the status and the decoded JSON or None. Raises like ``request``."""
         await self._begin(method, path, body)
         reply = await self.next()
         while reply is not None and await self.next() is not None:
@@ -108,7 +108,8 @@ class V2Client:
         self._rest = b""
 
     async def next(self) -> V2Reply | None:
-        """Return the next line of the response when it arrives, or None at the end. Raises like ``ask``."""
+        """Return the next line of the response when it arrives, or None at the end. Raises like
+        ``request``."""
         head = self._head
         if not isinstance(head, h11.Response):
             raise self._unknown("connection closed without a response")
@@ -141,10 +142,10 @@ class V2Client:
         if body:
             headers.append(("Content-Type", "application/x-www-form-urlencoded"))
         if self.login is not None:
-            proof = b64encode(":".join(self.login).encode()).decode()
-            headers.append(("Authorization", f"Basic {proof}"))
-        bits = written(self._draw, self._http, method, target, headers, body)
-        await send_bit_by_bit(self._world.clock, self._connection, bits)
+            credentials = b64encode(":".join(self.login).encode()).decode()
+            headers.append(("Authorization", f"Basic {credentials}"))
+        pieces = encode_request(self._rng, self._http, method, target, headers, body)
+        await send_pieces(self._world.clock, self._connection, pieces)
 
     async def _event(self) -> Any:
         assert self._connection is not None

@@ -3,8 +3,8 @@
 A workload runs in iterations. An iteration generates calls, updates a simple model, and compares each entire
 response with that model. No other client touches its keys, so no search is needed. An indeterminate outcome
 ends the iteration, and the next one uses new keys. The state that an iteration leaves is verified at the
-start of the next one (``later``), when members may have crashed or installed a snapshot. After healing, one
-more iteration must complete, so every workload checks something.
+start of the next one (``deferred_check``), when members may have crashed or installed a snapshot. After
+healing, one more iteration must complete, so every workload checks something.
 
 Calls are recorded in the history as ``kind.call``. An anomaly is the ``error`` of an ok operation.
 """
@@ -22,7 +22,7 @@ from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.rpc_errors import Status as Code
 from tercet.jepsen_like.history.format import Operation
-from tercet.sim.faults.operator import LOGIN, logged_in
+from tercet.sim.faults.operator import LOGIN, with_login
 
 from ..recorder import Recorder
 
@@ -30,14 +30,14 @@ if TYPE_CHECKING:
     from tercet.net.client.rpc import RpcClient
     from tercet.sim.run import ClientContext
 
-__all__ = ["Anomaly", "FeatureClient", "Indeterminate", "Scene"]
+__all__ = ["Anomaly", "FeatureClient", "Indeterminate", "Iteration"]
 
 T = TypeVar("T")
 
 _CALL_SECONDS: Final = 2.0
-_LAST_TRIES: Final = 3
+_FINAL_ATTEMPTS: Final = 3
 #: Transient errors: they reflect the cluster's state, or authentication being enabled or disabled.
-_PASSING: Final = frozenset(
+_TRANSIENT: Final = frozenset(
     error.message
     for error in vars(rpc_errors).values()
     if isinstance(error, RpcError)
@@ -50,7 +50,7 @@ _PASSING: Final = frozenset(
     )
 }  # fmt: skip
 #: Errors caused by an expired lease. A clock jump can cause them at any time.
-_ENDED: Final = (
+_LEASE_EXPIRED: Final = (
     rpc_errors.LEASE_NOT_FOUND, rpc_errors.MUTEX_SESSION_EXPIRED, rpc_errors.ELECTION_NOT_LEADER,
     rpc_errors.ELECTION_NO_LEADER,
 )  # fmt: skip
@@ -72,29 +72,29 @@ class FeatureClient:
         client: An open client that has all permissions when authentication is enabled.
     """
 
-    def __init__(self, kind: str, recorder: Recorder, setting: ClientContext, client: RpcClient) -> None:
-        self.kind, self.recorder, self.setting, self.client = kind, recorder, setting, client
-        self.draw = setting.world.rng.stream(f"features/{kind}")
-        self.clock = setting.world.clock
+    def __init__(self, kind: str, recorder: Recorder, context: ClientContext, client: RpcClient) -> None:
+        self.kind, self.recorder, self.context, self.client = kind, recorder, context, client
+        self.rng = context.world.rng.stream(f"features/{kind}")
+        self.clock = context.world.clock
         self.judged = 0
-        self.patience = setting.patience
+        self.timeout_scale = context.timeout_factor
         self.known_until = inf  # true time in seconds; later responses are inconclusive
         # verifies the state that the last iteration left
-        self.later: Callable[[], Awaitable[None]] | None = None
-        self.last = False  # this is the final iteration, and all faults have healed
-        self._doubt = ""  # why the last iteration did not complete
+        self.deferred_check: Callable[[], Awaitable[None]] | None = None
+        self.is_final = False  # this is the final iteration, and all faults have healed
+        self._last_error = ""  # why the last iteration did not complete
 
     def name(self) -> str:
         """Return a unique key prefix."""
-        return f"g/{self.kind}/{self.recorder.time(self.setting.now()):x}"
+        return f"g/{self.kind}/{self.recorder.time(self.context.now()):x}"
 
     @property
     def now(self) -> float:
         """The true virtual time in seconds."""
-        return self.setting.now() / 1e9
+        return self.context.now() / 1e9
 
     @property
-    def leaping(self) -> bool:
+    def clocks_jump(self) -> bool:
         """Whether clocks may jump, so that leases may expire at any time."""
         return self.fast_clocks >= 1
 
@@ -105,7 +105,7 @@ class FeatureClient:
 
     # -- calls ------------------------------------------------------------------------------------
 
-    async def ask(
+    async def expect_ok(
         self, f: str, call: Callable[[], Awaitable[T]], *, key: str = "", value: str | int | None = None
     ) -> T:
         """Make a call that must succeed, and return its response.
@@ -114,12 +114,12 @@ class FeatureClient:
             Indeterminate: There was no conclusive response.
             Anomaly: The call was rejected.
         """
-        answer = await self.answer(f, call, key=key, value=value)
-        if isinstance(answer, RpcError):
-            raise Anomaly(f"{f} {key} was rejected: {answer}")
-        return answer
+        request = await self.request(f, call, key=key, value=value)
+        if isinstance(request, RpcError):
+            raise Anomaly(f"{f} {key} was rejected: {request}")
+        return request
 
-    async def refused(
+    async def expect_error(
         self,
         f: str,
         call: Callable[[], Awaitable[object]],
@@ -128,13 +128,13 @@ class FeatureClient:
         key: str = "",
         value: str | int | None = None,
     ) -> None:
-        """Make a call that must be rejected with the ``expected`` error. Raises like ``ask``."""
-        answer = await self.answer(f, call, key=key, value=value)
-        if not isinstance(answer, RpcError):
-            raise Anomaly(f"{f} {key} should fail with {expected.message!r}, but returned {answer}")
-        self.same(f"the error of {f} {key}", answer.message, expected.message)
+        """Make a call that must be rejected with the ``expected`` error. Raises like ``expect_ok``."""
+        request = await self.request(f, call, key=key, value=value)
+        if not isinstance(request, RpcError):
+            raise Anomaly(f"{f} {key} should fail with {expected.message!r}, but returned {request}")
+        self.check_equal(f"the error of {f} {key}", request.message, expected.message)
 
-    async def answer(
+    async def request(
         self,
         f: str,
         call: Callable[[], Awaitable[T]],
@@ -155,15 +155,15 @@ class FeatureClient:
             nonlocal times
             times += 1
             try:
-                found.append(answer := await logged_in(client or self.client, call))
-                return _revision_in(answer)
+                found.append(request := await with_login(client or self.client, call))
+                return _revision_in(request)
             except RpcError as error:
-                if isinstance(error, Rejected) and error.message not in _PASSING:
+                if isinstance(error, Rejected) and error.message not in _TRANSIENT:
                     found.append(error)
                 raise
 
-        asked = Operation(self.setting.number, f"{self.kind}.{f}", 0, key=key, value=value)
-        await self.recorder.once(asked, act, self.setting.now)  # a retry would change the response
+        operation = Operation(self.context.number, f"{self.kind}.{f}", 0, key=key, value=value)
+        await self.recorder.call_once(operation, act, self.context.now)  # a retry would change the response
         if not found:
             raise Indeterminate(self.recorder.last_error)
         if times > 1:
@@ -172,7 +172,7 @@ class FeatureClient:
             raise Indeterminate("the response arrived too late to be checked")
         return found[0]
 
-    async def together(self, *actions: Callable[[], Awaitable[object]]) -> None:
+    async def concurrently(self, *actions: Callable[[], Awaitable[object]]) -> None:
         """Run the actions concurrently to completion, then raise one of their errors, preferring an
         anomaly.
         """
@@ -192,13 +192,13 @@ class FeatureClient:
 
     # -- checks -----------------------------------------------------------------------------------
 
-    def same(self, what: str, found: object, wanted: object) -> None:
+    def check_equal(self, what: str, found: object, expected: object) -> None:
         """Raise ``Anomaly`` with both values if they differ."""
         self.judged += 1
-        if found != wanted:
-            raise Anomaly(f"{what}: {_short(found)}, should be {_short(wanted)}")
+        if found != expected:
+            raise Anomaly(f"{what}: {_short(found)}, should be {_short(expected)}")
 
-    def must(self, holds: bool, what: str) -> None:
+    def check(self, holds: bool, what: str) -> None:
         """Raise ``Anomaly`` unless the condition holds."""
         self.judged += 1
         if not holds:
@@ -206,78 +206,84 @@ class FeatureClient:
 
     # -- iterations -------------------------------------------------------------------------------
 
-    async def visit(self, scene: Scene, pause_ms: int) -> None:
-        """Run iterations until ``setting.stop``, then one more without faults. Stop at the first anomaly.
+    async def run(self, iteration: Iteration, pause_ms: int) -> None:
+        """Run iterations until ``context.stop``, then one more without faults. Stop at the first anomaly.
 
         Args:
             pause_ms: The maximum pause between two iterations.
         """
         try:
-            while not self.setting.stop.is_set():
-                await self._play(scene)
-                await self.clock.sleep(self.draw.randrange(1, pause_ms + 1) / 1000)
-            self.last = True
-            for _ in range(_LAST_TRIES):
-                if await self._play(scene):
+            while not self.context.stop.is_set():
+                await self._run_iteration(iteration)
+                await self.clock.sleep(self.rng.randrange(1, pause_ms + 1) / 1000)
+            self.is_final = True
+            for _ in range(_FINAL_ATTEMPTS):
+                if await self._run_iteration(iteration):
                     break
             else:
-                self._judge_silence()
-        except Anomaly as wrong:
-            self.tell("wrong", error=str(wrong))
-        self.tell("judged", value=self.judged)
+                self._check_liveness()
+        except Anomaly as anomaly:
+            self.record("wrong", error=str(anomaly))
+        self.record("judged", value=self.judged)
 
-    def _judge_silence(self) -> None:
+    def _check_liveness(self) -> None:
         """Report a liveness violation, unless clock jumps, a full database or slow real hosts explain it."""
-        if not self.leaping and self._doubt != rpc_errors.NO_SPACE.message and self.patience <= 1:
-            raise Anomaly(f"no iteration completed after all faults had healed: {self._doubt}")
+        if (
+            not self.clocks_jump
+            and self._last_error != rpc_errors.NO_SPACE.message
+            and self.timeout_scale <= 1
+        ):
+            raise Anomaly(f"no iteration completed after all faults had healed: {self._last_error}")
 
-    async def _play(self, scene: Scene) -> bool:
+    async def _run_iteration(self, iteration: Iteration) -> bool:
         """Run one iteration and return whether it completed."""
         try:
-            await self._look_back()
-            await scene(self)
-            if self.last:
-                await self._look_back()
+            await self._run_deferred_check()
+            await iteration(self)
+            if self.is_final:
+                await self._run_deferred_check()
         except (Indeterminate, OutcomeUnknown) as doubt:
-            self._doubt = str(doubt)
+            self._last_error = str(doubt)
             return False
         except TercetError as error:
-            self._doubt = str(error)
-            if str(error) in _PASSING or not isinstance(error, RpcError):
+            self._last_error = str(error)
+            if str(error) in _TRANSIENT or not isinstance(error, RpcError):
                 return False
-            if self.leaping and error in _ENDED:
+            if self.clocks_jump and error in _LEASE_EXPIRED:
                 return False
             raise Anomaly(str(error)) from error
         return True
 
-    async def _look_back(self) -> None:
+    async def _run_deferred_check(self) -> None:
         self.known_until = inf
-        later, self.later = self.later, None
-        if later is not None:
-            await later()
+        deferred_check, self.deferred_check = self.deferred_check, None
+        if deferred_check is not None:
+            await deferred_check()
             self.known_until = inf
 
-    def tell(self, f: str, *, key: str = "", value: str | int | None = None, error: str = "") -> None:
+    def record(self, f: str, *, key: str = "", value: str | int | None = None, error: str = "") -> None:
         """Record an event in the history at the current time. ``error`` marks it as an anomaly."""
-        begin, end = (self.recorder.time(self.setting.now()) for _ in range(2))
-        number, name = self.setting.number, f"{self.kind}.{f}"
-        self.recorder.note(Operation(number, name, begin, end, "ok", key=key, value=value, error=error))
+        begin, end = (self.recorder.time(self.context.now()) for _ in range(2))
+        number, unique_name = self.context.number, f"{self.kind}.{f}"
+        self.recorder.note(
+            Operation(number, unique_name, begin, end, "ok", key=key, value=value, error=error)
+        )
 
 
-Scene: TypeAlias = Callable[[FeatureClient], Awaitable[None]]
+Iteration: TypeAlias = Callable[[FeatureClient], Awaitable[None]]
 
 
-async def be_feature(
-    kind: str, scene: Scene, pause_ms: int, recorder: Recorder, setting: ClientContext
+async def run_feature(
+    kind: str, iteration: Iteration, pause_ms: int, recorder: Recorder, context: ClientContext
 ) -> None:
-    """Run one feature workload until a few seconds after ``setting.stop``."""
-    async with setting.client(request_timeout=_CALL_SECONDS, login=LOGIN) as client:
-        await FeatureClient(kind, recorder, setting, client).visit(scene, pause_ms)
+    """Run one feature workload until a few seconds after ``context.stop``."""
+    async with context.client(request_timeout=_CALL_SECONDS, login=LOGIN) as client:
+        await FeatureClient(kind, recorder, context, client).run(iteration, pause_ms)
 
 
-def _revision_in(answer: object) -> int:
+def _revision_in(response: object) -> int:
     """Return the revision in a response's header, or 0 if it has none."""
-    return getattr(getattr(answer, "header", None), "revision", 0)
+    return getattr(getattr(response, "header", None), "revision", 0)
 
 
 def _short(value: object) -> str:

@@ -13,32 +13,36 @@ from tercet.net.client.rpc import Compare, Put
 
 from .base import FeatureClient
 
-__all__ = ["play_rush"]
+__all__ = ["run_heavy_writes"]
 
 _NUMBERS: Final = 40  # writes per iteration
 _KEYS: Final = 1000
-_AT_ONCE: Final = 100  # puts per transaction; etcd allows 128
-_LEDGER: Final = (b"g/rush/ledger/", b"g/rush/ledger0")
+_BATCH: Final = 100  # puts per transaction; etcd allows 128
+_GUARD_RANGE: Final = (b"g/rush/ledger/", b"g/rush/ledger0")
 
 
-async def play_rush(feature: FeatureClient) -> None:
+async def run_heavy_writes(feature: FeatureClient) -> None:
     """Write consecutive numbers to a key, then verify the last one."""
     client, key = feature.client, feature.name()
-    there = await feature.ask("count", partial(client.get, _LEDGER[0], range_end=_LEDGER[1], count_only=True))
-    if there.count < _KEYS:
-        await _open_ledger(feature)
-    guard = Compare.version(_LEDGER[0], ">", 0, _LEDGER[1])
+    existing = await feature.expect_ok(
+        "count", partial(client.get, _GUARD_RANGE[0], range_end=_GUARD_RANGE[1], count_only=True)
+    )
+    if existing.count < _KEYS:
+        await _write_guard_keys(feature)
+    guard = Compare.version(_GUARD_RANGE[0], ">", 0, _GUARD_RANGE[1])
     for number in range(1, _NUMBERS + 1):
         put = Put(key.encode(), b"%d" % number)
-        answer = await feature.ask("write", partial(client.txn, [guard], [put]), key=key, value=number)
-        feature.must(answer.succeeded, f"keys of {_LEDGER[0].decode()} are missing")
-    found = (await feature.ask("read", partial(client.get, key.encode()), key=key)).kvs
-    feature.same(f"value and version of {key}", [(row.value, row.version) for row in found],
+        response = await feature.expect_ok(
+            "write", partial(client.txn, [guard], [put]), key=key, value=number
+        )
+        feature.check(response.succeeded, f"keys of {_GUARD_RANGE[0].decode()} are missing")
+    found = (await feature.expect_ok("read", partial(client.get, key.encode()), key=key)).kvs
+    feature.check_equal(f"value and version of {key}", [(row.value, row.version) for row in found],
                [(b"%d" % _NUMBERS, _NUMBERS)])  # fmt: skip
 
 
-async def _open_ledger(feature: FeatureClient) -> None:
+async def _write_guard_keys(feature: FeatureClient) -> None:
     """Write the constant keys. Idempotent."""
-    for first in range(0, _KEYS, _AT_ONCE):
-        puts = [Put(_LEDGER[0] + b"%04d" % number, b"") for number in range(first, first + _AT_ONCE)]
-        await feature.ask("open", partial(feature.client.txn, [], puts), value=first)
+    for first in range(0, _KEYS, _BATCH):
+        puts = [Put(_GUARD_RANGE[0] + b"%04d" % number, b"") for number in range(first, first + _BATCH)]
+        await feature.expect_ok("open", partial(feature.client.txn, [], puts), value=first)

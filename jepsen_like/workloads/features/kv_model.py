@@ -15,12 +15,12 @@ from .base import Indeterminate
 if TYPE_CHECKING:
     from .base import FeatureClient
 
-__all__ = ["KvModel", "Told"]
+__all__ = ["KvModel", "ModelEvent"]
 
 _WATCH_SECONDS = 3.0
 
 #: An event in comparable form: revision, key, and the new state (None if deleted).
-Told = tuple[int, bytes, KeyValue | None]
+ModelEvent = tuple[int, bytes, KeyValue | None]
 
 
 class KvModel:
@@ -36,7 +36,7 @@ class KvModel:
         self.rows: dict[bytes, KeyValue] = {}
         self.revision = self.seen = 0
         self._first = 0
-        self._events: list[Told] = []
+        self._events: list[ModelEvent] = []
 
     @property
     def end(self) -> bytes:
@@ -73,7 +73,7 @@ class KvModel:
         return sorted(key for key, row in self.rows.items() if row.lease == lease)
 
     def _advance(self, revision: int, again: bool = False) -> None:
-        self.feature.must(
+        self.feature.check(
             revision >= self.revision and not again, f"revision {revision} came after {self.revision}"
         )
         self._first = self._first or revision
@@ -81,21 +81,21 @@ class KvModel:
 
     # -- verification -----------------------------------------------------------------------------
 
-    async def look(self) -> None:
+    async def verify(self) -> None:
         """Read all keys and compare them with the model."""
         self.compare(await self.read())
 
     async def read(self) -> GetResult:
         """Read all keys from the cluster."""
         client = self.feature.client
-        return await self.feature.ask(
+        return await self.feature.expect_ok(
             "range", lambda: client.get(self.prefix, range_end=self.end), key=self.prefix.decode()
         )
 
     def compare(self, found: GetResult) -> None:
         """Compare a response that covers all keys with the model."""
-        self.feature.same("the keys", found.kvs, self.in_order())
-        self.feature.same("the key count", found.count, len(self.rows))
+        self.feature.check_equal("the keys", found.kvs, self.in_order())
+        self.feature.check_equal("the key count", found.count, len(self.rows))
         self.seen = found.header.revision
 
     @property
@@ -103,7 +103,7 @@ class KvModel:
         """The revisions with changes, in order."""
         return sorted({event[0] for event in self._events})
 
-    def events(self, start: bytes, end: bytes, since: int) -> list[Told]:
+    def events(self, start: bytes, end: bytes, since: int) -> list[ModelEvent]:
         """Return the expected events of a watch on [start, end) from revision ``since``."""
         return [event for event in self._events if event[0] >= since and start <= event[1] < end]
 
@@ -115,39 +115,40 @@ class KvModel:
     def in_order(self) -> tuple[KeyValue, ...]:
         return tuple(self.rows[key] for key in sorted(self.rows))
 
-    async def watch_again(self) -> None:
+    async def verify_events(self) -> None:
         """Replay all events with a watch and verify them. Skip the revisions that were compacted."""
         if not self._events:
             return
-        told: list[Told] = []
+        received: list[ModelEvent] = []
         since = self._first
         with self.feature.clock.timeout(_WATCH_SECONDS) as scope:
             while since <= self.revision:
                 try:
-                    await self._watch(since, told)
+                    await self._watch(since, received)
                     break
-                except Compacted as gone:
-                    oldest = gone.compact_revision
-                    self.feature.tell("compacted", value=oldest)
-                    self.feature.must(
+                except Compacted as error:
+                    oldest = error.compact_revision
+                    self.feature.record("compacted", value=oldest)
+                    self.feature.check(
                         oldest > since,
                         f"a watch from {since} was canceled, but the compact revision is {oldest}",
                     )
                     since = oldest
-                    told.clear()
+                    received.clear()
                 except (WatchCancelled, OutcomeUnknown):
                     return
-        if scope.cancelled_caught and not self.feature.last:
+        if scope.cancelled_caught and not self.feature.is_final:
             raise Indeterminate("timed out waiting for watch events")
-        self.feature.same(
-            f"the events of a watch from {since}", told, self.events(self.prefix, self.end, since)
+        self.feature.check_equal(
+            f"the events of a watch from {since}", received, self.events(self.prefix, self.end, since)
         )
 
-    async def _watch(self, since: int, told: list[Told]) -> None:
-        """Append the events from revision ``since`` on to ``told``. Propagates the errors of the watch."""
+    async def _watch(self, since: int, received: list[ModelEvent]) -> None:
+        """Append the events from revision ``since`` on to ``received``. Propagates the errors of the
+        watch."""
         client = self.feature.client
         async with client.watch(self.prefix, range_end=self.end, start_revision=since) as watch:
-            while not told or told[-1][0] < self.revision:
+            while not received or received[-1][0] < self.revision:
                 for event in (await watch.receive()).events:
                     kv = event.kv
-                    told.append((kv.mod_revision, kv.key, kv if event.kind == "put" else None))
+                    received.append((kv.mod_revision, kv.key, kv if event.kind == "put" else None))

@@ -17,7 +17,7 @@ from tercet.core.rpc_errors import RpcError
 
 from .base import FeatureClient
 
-__all__ = ["play_endings"]
+__all__ = ["run_lease_expiry"]
 
 _TTL: Final = 2  # seconds; the minimum TTL
 _LEASES: Final = 4
@@ -37,77 +37,81 @@ class _Lease(msgspec.Struct):
     gone: bool = False
 
 
-async def play_endings(feature: FeatureClient) -> None:
+async def run_lease_expiry(feature: FeatureClient) -> None:
     """Run one iteration."""
     name = feature.name()
-    await feature.together(*(partial(_live, feature, name, number) for number in range(_LEASES)))
+    await feature.concurrently(*(partial(_race_expiry, feature, name, number) for number in range(_LEASES)))
 
 
-async def _live(feature: FeatureClient, name: str, number: int) -> None:
+async def _race_expiry(feature: FeatureClient, name: str, number: int) -> None:
     """Grant one lease and race its expiry."""
     await feature.clock.sleep(number * _APART_SECONDS)
-    granted = await feature.ask("grant", partial(feature.client.lease_grant, _TTL), value=_TTL)
+    granted = await feature.expect_ok("grant", partial(feature.client.lease_grant, _TTL), value=_TTL)
     lease = _Lease(granted.id, f"{name}/{number}".encode())
     put = partial(feature.client.put, lease.key, b"", lease=lease.id)
-    await feature.ask("put", put, key=lease.key.decode(), value=lease.id)
+    await feature.expect_ok("put", put, key=lease.key.decode(), value=lease.id)
     await _renew(feature, lease)  # the leader may have seen the grant late; a renewal fixes the deadline
-    ends = feature.now + granted.ttl
-    await feature.clock.sleep(max(0.0, ends + feature.draw.uniform(*_AROUND_SECONDS) - feature.now))
+    deadline = feature.now + granted.ttl
+    await feature.clock.sleep(max(0.0, deadline + feature.rng.uniform(*_AROUND_SECONDS) - feature.now))
     await _renew(feature, lease)
     await feature.clock.sleep(_SETTLED_SECONDS)
-    await _look(feature, lease)
+    await _verify(feature, lease)
     if not lease.gone:
-        await _end_and_use(feature, lease)
+        await _race_revoke(feature, lease)
 
 
 async def _renew(feature: FeatureClient, lease: _Lease) -> bool:
     """Renew the lease and return whether it is still alive."""
-    asked = feature.now
-    ttl = await feature.ask("renew", partial(feature.client.lease_keep_alive_once, lease.id), value=lease.id)
-    feature.must(not ttl or not lease.gone, f"lease {lease.id} was renewed after it had ended")
+    sent_at = feature.now
+    ttl = await feature.expect_ok(
+        "renew", partial(feature.client.lease_keep_alive_once, lease.id), value=lease.id
+    )
+    feature.check(not ttl or not lease.gone, f"lease {lease.id} was renewed after it had ended")
     if ttl:
-        lease.lives = asked + ttl * (1 - feature.fast_clocks)
+        lease.lives = sent_at + ttl * (1 - feature.fast_clocks)
     else:
         lease.gone = True
     return ttl > 0
 
 
-async def _look(feature: FeatureClient, lease: _Lease) -> None:
+async def _verify(feature: FeatureClient, lease: _Lease) -> None:
     """Check that a renewed lease has its key and that an expired lease stays expired."""
     if lease.gone:
         await _renew(feature, lease)
         return
-    found = await feature.ask("get", partial(feature.client.get, lease.key), key=lease.key.decode())
+    found = await feature.expect_ok("get", partial(feature.client.get, lease.key), key=lease.key.decode())
     if feature.now < lease.lives:
-        feature.same(f"the key count of renewed lease {lease.id}", found.count, 1)
+        feature.check_equal(f"the key count of renewed lease {lease.id}", found.count, 1)
 
 
-async def _end_and_use(feature: FeatureClient, lease: _Lease) -> None:
+async def _race_revoke(feature: FeatureClient, lease: _Lease) -> None:
     """Revoke a lease concurrently with a renewal and a put. Neither the lease nor its keys may survive."""
     late = lease.key + b"/late"
 
     async def put() -> None:
         call = partial(feature.client.put, late, b"", lease=lease.id)
-        _only_gone(await feature.answer("put", call, key=late.decode(), value=lease.id))
+        _allow_not_found(await feature.request("put", call, key=late.decode(), value=lease.id))
 
     async def revoke() -> None:
         call = partial(feature.client.lease_revoke, lease.id)
-        _only_gone(await feature.answer("revoke", call, value=lease.id))
+        _allow_not_found(await feature.request("revoke", call, value=lease.id))
         lease.gone = True
 
     async def renew() -> None:
-        await feature.ask("renew", partial(feature.client.lease_keep_alive_once, lease.id), value=lease.id)
+        await feature.expect_ok(
+            "renew", partial(feature.client.lease_keep_alive_once, lease.id), value=lease.id
+        )
 
     actions = [put, revoke, renew]
-    feature.draw.shuffle(actions)
-    await feature.together(*actions)
+    feature.rng.shuffle(actions)
+    await feature.concurrently(*actions)
     await _renew(feature, lease)
     call = partial(feature.client.get, lease.key, range_end=late + b"\0")
-    found = await feature.ask("range", call, key=lease.key.decode())
-    feature.same(f"the keys of revoked lease {lease.id}", found.kvs, ())
+    found = await feature.expect_ok("range", call, key=lease.key.decode())
+    feature.check_equal(f"the keys of revoked lease {lease.id}", found.kvs, ())
 
 
-def _only_gone(answer: object) -> None:
+def _allow_not_found(response: object) -> None:
     """Raise any error except "lease not found"."""
-    if isinstance(answer, RpcError) and answer != rpc_errors.LEASE_NOT_FOUND:
-        raise answer
+    if isinstance(response, RpcError) and response != rpc_errors.LEASE_NOT_FOUND:
+        raise response

@@ -20,103 +20,107 @@ from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.values import Member
 from tercet.sim.faults.operator import LOGIN
 
-from ..clients.gateway import by_gateway
+from ..clients.gateway import via_gateway
 from .base import FeatureClient
 
-__all__ = ["play_members"]
+__all__ = ["run_members"]
 
-_LOOKS: Final = (2, 6)
+_STATUS_CALLS: Final = (2, 6)
 
 
-async def play_members(feature: FeatureClient) -> None:
+async def run_members(feature: FeatureClient) -> None:
     """Run one iteration."""
-    for _ in range(feature.draw.randrange(*_LOOKS)):
-        await _look_who_leads(feature)
-    if feature.last:
-        await _Roll(feature).add_and_remove()
+    for _ in range(feature.rng.randrange(*_STATUS_CALLS)):
+        await _check_leader(feature)
+    if feature.is_final:
+        await _MemberList(feature).add_and_remove()
 
 
-async def _look_who_leads(feature: FeatureClient) -> None:
+async def _check_leader(feature: FeatureClient) -> None:
     """Check that each term has one leader and that no member's term decreases."""
     leaders: dict[int, int] = feature.recorder.shared.setdefault("g/members/leaders", {})
     terms: dict[int, int] = feature.recorder.shared.setdefault("g/members/terms", {})
     async with _one_member(feature) as client:
-        status = await feature.ask("status", client.status)
+        status = await feature.expect_ok("status", client.status)
     member, term = status.header.member_id, status.raft_term
-    feature.must(
+    feature.check(
         term >= terms.get(member, 0),
         f"member {member:x} went back to term {term} from term {terms.get(member)}",
     )
     terms[member] = term
     if status.leader:
         leader = leaders.setdefault(term, status.leader)
-        feature.same(
+        feature.check_equal(
             f"the leader of term {term} according to {member:x}", f"{status.leader:x}", f"{leader:x}"
         )
 
 
 def _one_member(feature: FeatureClient) -> RpcClient:
     """Return a client of a random member, over gRPC or the gateway."""
-    number = feature.draw.randrange(len(feature.setting.endpoints))
-    setting = feature.setting if feature.draw.random() < 0.5 else by_gateway(feature.setting)
-    return setting.client(number, request_timeout=2.0, login=LOGIN)
+    number = feature.rng.randrange(len(feature.context.endpoints))
+    context = feature.context if feature.rng.random() < 0.5 else via_gateway(feature.context)
+    return context.client(number, request_timeout=2.0, login=LOGIN)
 
 
-class _Roll:
+class _MemberList:
     """The expected member list and the calls that change it."""
 
     def __init__(self, feature: FeatureClient) -> None:
-        self.feature, self.draw = feature, feature.draw
+        self.feature, self.rng = feature, feature.rng
         self.members: list[Member] = []
 
     def _url(self) -> str:
-        return f"http://nobody-{self.draw.getrandbits(40):x}:2380"
+        return f"http://nobody-{self.rng.getrandbits(40):x}:2380"
 
     async def add_and_remove(self) -> None:
         """Add, update and remove a learner that never starts."""
         async with _one_member(self.feature) as client:
-            self.members = list(await self.feature.ask("list", partial(client.members, linearizable=True)))
+            self.members = list(
+                await self.feature.expect_ok("list", partial(client.members, linearizable=True))
+            )
         known = sorted(url for member in self.members for url in member.client_urls)
-        self.feature.same("the members' client URLs", known, sorted(self.feature.setting.endpoints))
+        self.feature.check_equal("the members' client URLs", known, sorted(self.feature.context.endpoints))
         url = self._url()
-        added = (await self._ask("MemberAdd", peerURLs=[url], isLearner=True)).member
-        newcomer = Member(added.ID, "", (url,), (), True)
-        self.members.append(newcomer)
-        await self.look()
-        await self._refused("MemberAdd", rpc_errors.PEER_URL_EXISTS, peerURLs=[self._url(), url])
-        await self._refused("MemberPromote", rpc_errors.LEARNER_NOT_READY, ID=newcomer.id)
+        added = (await self._expect_ok("MemberAdd", peerURLs=[url], isLearner=True)).member
+        learner = Member(added.ID, "", (url,), (), True)
+        self.members.append(learner)
+        await self.verify()
+        await self._expect_error("MemberAdd", rpc_errors.PEER_URL_EXISTS, peerURLs=[self._url(), url])
+        await self._expect_error("MemberPromote", rpc_errors.LEARNER_NOT_READY, ID=learner.id)
         url = self._url()
-        answer = await self._ask("MemberUpdate", ID=newcomer.id, peerURLs=[url])
-        self.members[-1] = msgspec.structs.replace(newcomer, peer_urls=(url,))
-        self._compare("an update", answer.members)
-        await self.look()
-        answer = await self._ask("MemberRemove", ID=newcomer.id)
+        response = await self._expect_ok("MemberUpdate", ID=learner.id, peerURLs=[url])
+        self.members[-1] = msgspec.structs.replace(learner, peer_urls=(url,))
+        self._compare("an update", response.members)
+        await self.verify()
+        response = await self._expect_ok("MemberRemove", ID=learner.id)
         self.members.pop()
-        self._compare("a removal", answer.members)
-        await self.look()
-        await self._refused("MemberUpdate", rpc_errors.MEMBER_NOT_FOUND, ID=newcomer.id, peerURLs=[url])
+        self._compare("a removal", response.members)
+        await self.verify()
+        await self._expect_error("MemberUpdate", rpc_errors.MEMBER_NOT_FOUND, ID=learner.id, peerURLs=[url])
 
-    async def look(self) -> None:
+    async def verify(self) -> None:
         """Verify the member list on a random member."""
-        answer = await self._ask("MemberList", linearizable=True)
-        self._compare("a list request", answer.members)
+        response = await self._expect_ok("MemberList", linearizable=True)
+        self._compare("a list request", response.members)
 
     def _compare(self, what: str, found: Sequence[rpc.Member]) -> None:
         shown = [Member(m.ID, m.name, tuple(m.peerURLs), tuple(m.clientURLs), m.isLearner) for m in found]
         by_id = partial(sorted, key=lambda member: member.id)
-        self.feature.same(f"the members after {what}", by_id(shown), by_id(self.members))
+        self.feature.check_equal(f"the members after {what}", by_id(shown), by_id(self.members))
 
     async def _call(self, method: str, **fields: Any) -> Any:
         path = f"/etcdserverpb.Cluster/{method}"
         request, read = METHODS[path].request(**fields), METHODS[path].response.FromString
         async with _one_member(self.feature) as client:
-            return await self.feature.answer(method, partial(client.call, path, request, read), client=client)
+            return await self.feature.request(
+                method, partial(client.call, path, request, read), client=client
+            )
 
-    async def _ask(self, method: str, **fields: Any) -> Any:
-        answer = await self._call(method, **fields)
-        self.feature.must(not isinstance(answer, RpcError), f"{method} {fields} was rejected: {answer}")
-        return answer
+    async def _expect_ok(self, method: str, **fields: Any) -> Any:
+        response = await self._call(method, **fields)
+        self.feature.check(not isinstance(response, RpcError), f"{method} {fields} was rejected: {response}")
+        return response
 
-    async def _refused(self, method: str, refusal: RpcError, **fields: Any) -> None:
-        answer = await self._call(method, **fields)
-        self.feature.same(f"the response to {method} {fields}", str(answer), refusal.message)
+    async def _expect_error(self, method: str, expected: RpcError, **fields: Any) -> None:
+        response = await self._call(method, **fields)
+        self.feature.check_equal(f"the response to {method} {fields}", str(response), expected.message)

@@ -17,7 +17,7 @@ from tercet.sim.faults.operator import LOGIN
 
 from .base import FeatureClient, Indeterminate
 
-__all__ = ["play_monotonic_reads"]
+__all__ = ["run_monotonic_reads"]
 
 _READS: Final = 100  # per member and iteration
 _READ_PAUSE_MS: Final = 60
@@ -26,15 +26,15 @@ _FAILURES_MAX: Final = 10  # failed reads in one iteration
 _CALL_SECONDS: Final = 1.0
 
 
-async def play_monotonic_reads(feature: FeatureClient) -> None:
+async def run_monotonic_reads(feature: FeatureClient) -> None:
     """Run one iteration on all members concurrently."""
 
     async def check(member: int) -> None:
-        async with feature.setting.client(member, request_timeout=_CALL_SECONDS, login=LOGIN) as client:
+        async with feature.context.client(member, request_timeout=_CALL_SECONDS, login=LOGIN) as client:
             session = _Session(feature, client)
-            await feature.together(session.write, session.read)
+            await feature.concurrently(session.write, session.read)
 
-    await feature.together(*(partial(check, member) for member in range(len(feature.setting.endpoints))))
+    await feature.concurrently(*(partial(check, member) for member in range(len(feature.context.endpoints))))
 
 
 class _Session:
@@ -51,10 +51,10 @@ class _Session:
         feature, client = self._feature, self._client
         while not self._done:
             with suppress(Indeterminate):
-                put = await feature.answer("put", partial(client.put, self._key, b"v"), client=client)
+                put = await feature.request("put", partial(client.put, self._key, b"v"), client=client)
                 if not isinstance(put, RpcError):
                     self._record(put.header.member_id, put.header.revision)
-            await feature.clock.sleep(feature.draw.randint(1, _WRITE_PAUSE_MS) / 1000)
+            await feature.clock.sleep(feature.rng.randint(1, _WRITE_PAUSE_MS) / 1000)
 
     async def read(self) -> None:
         """Read repeatedly. Raises ``Anomaly`` for a stale read and ``Indeterminate`` after too many
@@ -66,21 +66,21 @@ class _Session:
                     await self._read_once()
                 except Indeterminate:
                     failures += 1
-                    if failures == _FAILURES_MAX or feature.setting.stop.is_set():
+                    if failures == _FAILURES_MAX or feature.context.stop.is_set():
                         raise
-                if feature.setting.stop.is_set():
+                if feature.context.stop.is_set():
                     return
-                await feature.clock.sleep(feature.draw.randint(1, _READ_PAUSE_MS) / 1000)
+                await feature.clock.sleep(feature.rng.randint(1, _READ_PAUSE_MS) / 1000)
         finally:
             self._done = True
 
     async def _read_once(self) -> None:
         feature, client, highest = self._feature, self._client, dict(self._highest)
-        read = await feature.answer("get", partial(client.get, self._key, serializable=True), client=client)
+        read = await feature.request("get", partial(client.get, self._key, serializable=True), client=client)
         if isinstance(read, RpcError):
             raise read
         revision, before = read.header.revision, highest.get(read.header.member_id, 0)
-        feature.must(
+        feature.check(
             revision >= before,
             f"a serializable read returned revision {revision} from a member that had returned {before}",
         )

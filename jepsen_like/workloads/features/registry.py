@@ -11,32 +11,32 @@ import msgspec
 import trio
 
 from tercet.core.statemachine.definition import definition_of
-from tercet.core.suggest import no_such
+from tercet.core.suggest import unknown_name_message
 from tercet.sim.cluster import SIGNED_TOKENS
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import KINDS, Fault, Schedule
 
-from ..clients.gateway import by_gateway
+from ..clients.gateway import via_gateway
 from ..recorder import Recorder
-from .auth.permissions import play_permissions
-from .auth.tokens import LIFE_SECONDS, play_tokens
-from .auto_compaction import RETENTION_SECONDS, play_past
-from .base import Scene, be_feature
-from .client_api import play_library
-from .concurrency.lock import play_contests
-from .concurrency.queues import play_queues
-from .heavy_writes import play_rush
-from .large_range import play_readers
-from .leases import play_leases
+from .auth.permissions import run_permissions
+from .auth.tokens import TOKEN_TTL_SECONDS, run_tokens
+from .auto_compaction import RETENTION_SECONDS, run_auto_compaction
+from .base import Iteration, run_feature
+from .client_api import run_client_api
+from .concurrency.lock import run_lock
+from .concurrency.queues import run_queues
+from .heavy_writes import run_heavy_writes
+from .large_range import run_large_range
+from .leases import run_leases
 from .ledger import Ledger
-from .membership import play_members
-from .monotonic_reads import play_monotonic_reads
-from .stale_read import play_hearsay
-from .state_machine_upgrade import Tally, TallyNext, play_upgrades
-from .state_machines import play_machines
-from .v2.keys import play_tree
-from .v2.ttl import play_ttls
-from .watchers import play_watchers
+from .membership import run_members
+from .monotonic_reads import run_monotonic_reads
+from .stale_read import run_stale_read
+from .state_machine_upgrade import Tally, TallyNext, run_upgrades
+from .state_machines import run_machines
+from .v2.keys import run_v2_keys
+from .v2.ttl import run_ttls
+from .watchers import run_watchers
 
 if TYPE_CHECKING:
     from tercet.sim.run import ClientContext
@@ -47,9 +47,9 @@ __all__ = [
     "draw_features",
     "faults_for",
     "features_named",
+    "knobs_for",
     "options_for",
-    "receive_features",
-    "sizes_for",
+    "run_features",
     "upgrade_for",
 ]
 
@@ -69,7 +69,7 @@ class FeatureSpec(msgspec.Struct, frozen=True):
             its cost is low.
     """
 
-    scene: Scene
+    scene: Iteration
     pause_ms: int
     clients: int = 1
     fault: str = ""
@@ -84,28 +84,28 @@ class FeatureSpec(msgspec.Struct, frozen=True):
 
 FEATURES: Final[Mapping[str, FeatureSpec]] = MappingProxyType(
     {
-        "v2-keys": FeatureSpec(play_tree, 2000, options={"enable_v2": True}, by_gateway=False),
-        "lock": FeatureSpec(play_contests, 400, clients=3),
+        "v2-keys": FeatureSpec(run_v2_keys, 2000, options={"enable_v2": True}, by_gateway=False),
+        "lock": FeatureSpec(run_lock, 400, clients=3),
         "stale-read": FeatureSpec(
-            play_hearsay,
+            run_stale_read,
             500,
             fault="wan-latency",
             amount=40,
             by_gateway=False,
             sizes={"net.node.read_index.ROUNDS_IN_FLIGHT": (1, 1, 2)},
         ),
-        "leases": FeatureSpec(play_leases, 500),
-        "client-api": FeatureSpec(play_library, 1500),
-        "machines": FeatureSpec(play_machines, 1500, options={"machines": (definition_of(Ledger),)}),
-        "members": FeatureSpec(play_members, 800, options={"strict_reconfig_check": False}, by_gateway=False),
-        "monotonic-reads": FeatureSpec(play_monotonic_reads, 20),
+        "leases": FeatureSpec(run_leases, 500),
+        "client-api": FeatureSpec(run_client_api, 1500),
+        "machines": FeatureSpec(run_machines, 1500, options={"machines": (definition_of(Ledger),)}),
+        "members": FeatureSpec(run_members, 800, options={"strict_reconfig_check": False}, by_gateway=False),
+        "monotonic-reads": FeatureSpec(run_monotonic_reads, 20),
         "auto-compaction": FeatureSpec(
-            play_past, 500, options={"auto_compaction_retention": RETENTION_SECONDS}
+            run_auto_compaction, 500, options={"auto_compaction_retention": RETENTION_SECONDS}
         ),
-        "permissions": FeatureSpec(play_permissions, 2000, fault="auth", by_gateway=False),
-        "queues": FeatureSpec(play_queues, 800, clients=2),
+        "permissions": FeatureSpec(run_permissions, 2000, fault="auth", by_gateway=False),
+        "queues": FeatureSpec(run_queues, 800, clients=2),
         "large-range": FeatureSpec(
-            play_readers,
+            run_large_range,
             2500,
             by_gateway=False,
             options={
@@ -120,9 +120,9 @@ FEATURES: Final[Mapping[str, FeatureSpec]] = MappingProxyType(
                 "net.client.rpc.framing.STREAM_WINDOW": (300,),
             },
         ),
-        "heavy-writes": FeatureSpec(play_rush, 5, clients=4, drawn=False),
+        "heavy-writes": FeatureSpec(run_heavy_writes, 5, clients=4, drawn=False),
         "signed-tokens": FeatureSpec(
-            play_tokens,
+            run_tokens,
             500,
             fault="auth",
             by_gateway=False,
@@ -130,11 +130,11 @@ FEATURES: Final[Mapping[str, FeatureSpec]] = MappingProxyType(
             options={"auth_token": SIGNED_TOKENS},
         ),
         "tokens": FeatureSpec(
-            play_tokens, 500, fault="auth", by_gateway=False, options={"auth_token_ttl": LIFE_SECONDS}
+            run_tokens, 500, fault="auth", by_gateway=False, options={"auth_token_ttl": TOKEN_TTL_SECONDS}
         ),
-        "ttls": FeatureSpec(play_ttls, 100, options={"enable_v2": True}, by_gateway=False, dated=True),
+        "ttls": FeatureSpec(run_ttls, 100, options={"enable_v2": True}, by_gateway=False, dated=True),
         "upgrades": FeatureSpec(
-            play_upgrades,
+            run_upgrades,
             50,
             clients=3,
             fault="rolling-restart",
@@ -142,7 +142,7 @@ FEATURES: Final[Mapping[str, FeatureSpec]] = MappingProxyType(
             upgrade={"machines": (definition_of(TallyNext),)},
         ),
         "watchers": FeatureSpec(
-            play_watchers,
+            run_watchers,
             500,
             options={"watch_progress_notify_interval": 1.0},
             sizes={
@@ -154,14 +154,14 @@ FEATURES: Final[Mapping[str, FeatureSpec]] = MappingProxyType(
         ),
     }
 )
-_FEWEST, _MOST = 1, 2  # number of features per seed
-_BY_GATEWAY: Final = 0.25  # fraction of eligible workloads that use the gateway
+_MIN_FEATURES, _MAX_FEATURES = 1, 2  # number of features per seed
+_GATEWAY_FRACTION: Final = 0.25  # fraction of eligible workloads that use the gateway
 
 
-def draw_features(draw: random.Random) -> tuple[str, ...]:
+def draw_features(rng: random.Random) -> tuple[str, ...]:
     """Select the features of a run at random."""
     known = [name for name, feature in FEATURES.items() if feature.drawn]
-    return tuple(sorted(draw.sample(known, min(len(known), draw.randint(_FEWEST, _MOST)))))
+    return tuple(sorted(rng.sample(known, min(len(known), rng.randint(_MIN_FEATURES, _MAX_FEATURES)))))
 
 
 def features_named(text: str) -> tuple[str, ...] | None:
@@ -177,7 +177,7 @@ def features_named(text: str) -> tuple[str, ...] | None:
     names = () if text == "none" else tuple(name.strip() for name in text.split(","))
     for name in names:
         if name not in FEATURES:
-            raise ValueError(no_such("feature", name, FEATURES))
+            raise ValueError(unknown_name_message("feature", name, FEATURES))
     return names
 
 
@@ -193,11 +193,11 @@ def faults_for(features: Iterable[str], schedule: Schedule, seconds: float) -> S
     return tuple(sorted((*schedule, *more)))
 
 
-def sizes_for(features: Iterable[str], sizes: Mapping[str, int], seed: int) -> dict[str, int]:
+def knobs_for(features: Iterable[str], sizes: Mapping[str, int], seed: int) -> dict[str, int]:
     """Return the knobs with those that these features need. Existing overrides take precedence."""
-    draw = stream(seed, "campaign/features/sizes")
+    rng = stream(seed, "campaign/features/sizes")
     needed = {name: small for feature in features for name, small in FEATURES[feature].sizes.items()}
-    return {**{name: draw.choice(small) for name, small in needed.items()}, **sizes}
+    return {**{name: rng.choice(small) for name, small in needed.items()}, **sizes}
 
 
 def options_for(features: Iterable[str], others: Mapping[str, Any]) -> dict[str, Any]:
@@ -220,12 +220,18 @@ def upgrade_for(features: Iterable[str], options: Mapping[str, Any]) -> dict[str
     return found
 
 
-async def receive_features(features: Sequence[str], recorder: Recorder, setting: ClientContext) -> None:
+async def run_features(features: Sequence[str], recorder: Recorder, context: ClientContext) -> None:
     """Run the features assigned to this client host until a few seconds after ``setting.stop``."""
     async with trio.open_nursery() as nursery:
-        for place, name in enumerate(features):
+        for position, name in enumerate(features):
             feature = FEATURES[name]
-            if (setting.number - place) % setting.count < feature.clients:
-                draw = setting.world.rng.stream(f"features/{name}/way")
-                way = by_gateway(setting) if feature.by_gateway and draw.random() < _BY_GATEWAY else setting
-                nursery.start_soon(be_feature, name, feature.scene, feature.pause_ms, recorder, way)
+            if (context.number - position) % context.count < feature.clients:
+                rng = context.world.rng.stream(f"features/{name}/way")
+                feature_context = (
+                    via_gateway(context)
+                    if feature.by_gateway and rng.random() < _GATEWAY_FRACTION
+                    else context
+                )
+                nursery.start_soon(
+                    run_feature, name, feature.scene, feature.pause_ms, recorder, feature_context
+                )

@@ -18,78 +18,78 @@ from tercet.sim.faults.operator import LOGIN
 
 from .base import FeatureClient
 
-__all__ = ["play_hearsay"]
+__all__ = ["run_stale_read"]
 
 _NUMBERS: Final = (4, 12)  # writes per iteration
-_ASKING: Final = 2
+_READERS: Final = 2
 _PAUSE_MS: Final = 200
 _CALL_SECONDS: Final = 2.0
 
 
-async def play_hearsay(feature: FeatureClient) -> None:
+async def run_stale_read(feature: FeatureClient) -> None:
     """Run one iteration."""
-    count = len(feature.setting.endpoints)
-    here, there = feature.draw.sample(range(count), 2) if count > 1 else (0, 0)
-    async with _at(feature, here) as writer, _at(feature, there) as asker:
-        await _News(feature, writer, asker).spread()
+    count = len(feature.context.endpoints)
+    here, there = feature.rng.sample(range(count), 2) if count > 1 else (0, 0)
+    async with _at(feature, here) as writer, _at(feature, there) as reader:
+        await _Register(feature, writer, reader).run()
 
 
 def _at(feature: FeatureClient, member: int) -> RpcClient:
-    return feature.setting.client(member, request_timeout=_CALL_SECONDS, login=LOGIN)
+    return feature.context.client(member, request_timeout=_CALL_SECONDS, login=LOGIN)
 
 
-class _News:
+class _Register:
     """One key, and the highest revision of it that any response has contained."""
 
-    def __init__(self, feature: FeatureClient, writer: RpcClient, asker: RpcClient) -> None:
-        self.feature, self.writer, self.asker = feature, writer, asker
+    def __init__(self, feature: FeatureClient, writer: RpcClient, reader: RpcClient) -> None:
+        self.feature, self.writer, self.reader = feature, writer, reader
         self.key = feature.name().encode()
-        self.told = 0
-        self.over = False
+        self.acknowledged = 0
+        self.done = False
 
-    async def spread(self) -> None:
+    async def run(self) -> None:
         """Write and read concurrently."""
-        await self.feature.together(self._write, *[self._ask_again] * _ASKING)
+        await self.feature.concurrently(self._write, *[self._read_repeatedly] * _READERS)
 
     async def _write(self) -> None:
         try:
-            for number in range(self.feature.draw.randrange(*_NUMBERS)):
+            for number in range(self.feature.rng.randrange(*_NUMBERS)):
                 call = partial(self.writer.put, self.key, b"%d" % number)
-                answer = await self.feature.answer("put", call, value=number, client=self.writer)
-                if isinstance(answer, RpcError):
-                    raise answer
-                self.told = max(self.told, answer.header.revision)
-                await self._ask()
+                response = await self.feature.request("put", call, value=number, client=self.writer)
+                if isinstance(response, RpcError):
+                    raise response
+                self.acknowledged = max(self.acknowledged, response.header.revision)
+                await self._read()
         finally:
-            self.over = True
+            self.done = True
 
-    async def _ask_again(self) -> None:
-        while not self.over:
-            await self._ask()
-            await self.feature.clock.sleep(self.feature.draw.randrange(_PAUSE_MS) / 1000)
+    async def _read_repeatedly(self) -> None:
+        while not self.done:
+            await self._read()
+            await self.feature.clock.sleep(self.feature.rng.randrange(_PAUSE_MS) / 1000)
 
-    async def _ask(self) -> None:
-        known, found = self.told, await self._newest()
-        self.feature.must(
+    async def _read(self) -> None:
+        known, found = self.acknowledged, await self._newest()
+        self.feature.check(
             found >= known,
             f"stale read: a member returned revision {found} after {known} had been acknowledged",
         )
-        self.told = max(self.told, found)
+        self.acknowledged = max(self.acknowledged, found)
 
     async def _newest(self) -> int:
         """Return the key's mod revision according to the reader's member, or 0 if it has no such key."""
-        end = self.feature.draw.choice((b"", prefix_end(self.key)))
+        end = self.feature.rng.choice((b"", prefix_end(self.key)))
 
-        async def alone() -> GetResult:
-            return await self.asker.get(self.key, range_end=end)
+        async def plain_get() -> GetResult:
+            return await self.reader.get(self.key, range_end=end)
 
-        async def within() -> GetResult:
-            found = (await self.asker.txn((), (Get(self.key, end),))).responses[0]
+        async def txn_get() -> GetResult:
+            found = (await self.reader.txn((), (Get(self.key, end),))).responses[0]
             assert isinstance(found, GetResult)
             return found
 
-        call = self.feature.draw.choice((alone, within))
-        answer = await self.feature.answer("get", call, client=self.asker)
-        if isinstance(answer, RpcError):
-            raise answer
-        return answer.kvs[0].mod_revision if answer.kvs else 0
+        call = self.feature.rng.choice((plain_get, txn_get))
+        response = await self.feature.request("get", call, client=self.reader)
+        if isinstance(response, RpcError):
+            raise response
+        return response.kvs[0].mod_revision if response.kvs else 0

@@ -19,7 +19,7 @@ from tercet.net.client.state_machines import call_machine
 
 from .base import FeatureClient, Indeterminate
 
-__all__ = ["Tally", "TallyNext", "play_upgrades"]
+__all__ = ["Tally", "TallyNext", "run_upgrades"]
 
 _CALLS: Final = (10, 30)
 _APART_MS: Final = 60
@@ -77,19 +77,21 @@ class _Known(msgspec.Struct):
     lowest: int = 0
 
 
-async def play_upgrades(feature: FeatureClient) -> None:
+async def run_upgrades(feature: FeatureClient) -> None:
     """Call the counter repeatedly, then verify the totals."""
     known: _Known = feature.recorder.shared.setdefault("g/upgrades", _Known())
-    for _ in range(feature.draw.randrange(*_CALLS)):
+    for _ in range(feature.rng.randrange(*_CALLS)):
         await _add(feature, known)
-        await feature.clock.sleep(feature.draw.randrange(_APART_MS) / 1000)
+        await feature.clock.sleep(feature.rng.randrange(_APART_MS) / 1000)
     highest, lowest = known.highest, known.lowest
-    old, new, kept = await feature.ask(
+    old, new, kept = await feature.expect_ok(
         "counted", partial(call_machine, feature.client, Tally.counted, (), {})
     )
-    feature.must(kept in (-1, old), f"version 1 counted {old} calls, but its count was {kept} at the upgrade")
-    feature.must(kept >= 0 or not new, f"version 2 counted {new} calls before it was active")
-    feature.must(
+    feature.check(
+        kept in (-1, old), f"version 1 counted {old} calls, but its count was {kept} at the upgrade"
+    )
+    feature.check(kept >= 0 or not new, f"version 2 counted {new} calls before it was active")
+    feature.check(
         old >= highest and -new <= lowest,
         f"the counts are {old} and {new}, but clients received {highest} and {lowest}",
     )
@@ -97,10 +99,10 @@ async def play_upgrades(feature: FeatureClient) -> None:
 
 async def _add(feature: FeatureClient, known: _Known) -> None:
     highest, lowest = known.highest, known.lowest
-    answer = await feature.answer("add", partial(call_machine, feature.client, Tally.add, (), {}))
-    if isinstance(answer, RpcError):
-        feature.must(not feature.last, f"a call was rejected: {answer}")
-        raise Indeterminate(str(answer))  # some member has not announced its version yet
-    later = answer < lowest or (not lowest and answer > highest)
-    feature.must(later, f"a call returned {answer} after {highest} and {lowest} had been returned")
-    known.highest, known.lowest = max(known.highest, answer), min(known.lowest, answer)
+    result = await feature.request("add", partial(call_machine, feature.client, Tally.add, (), {}))
+    if isinstance(result, RpcError):
+        feature.check(not feature.is_final, f"a call was rejected: {result}")
+        raise Indeterminate(str(result))  # some member has not announced its version yet
+    later = result < lowest or (not lowest and result > highest)
+    feature.check(later, f"a call returned {result} after {highest} and {lowest} had been returned")
+    known.highest, known.lowest = max(known.highest, result), min(known.lowest, result)

@@ -19,18 +19,18 @@ from tercet.net.client.rpc.watch import Watch
 from .base import FeatureClient, Indeterminate
 from .kv_model import KvModel
 
-__all__ = ["play_watchers"]
+__all__ = ["run_watchers"]
 
 #: Some names are prefixes of others, so several watches overlap at each prefix length.
 _NAMES: Final = ("a", "aa", "ab", "abc", "b", "ba", "bb", "c")
 _STEPS: Final = (12, 36)
-_FILLING: Final = (0, 0, 250)  # padding bytes, so that an idle watch falls behind
+_PADDING: Final = (0, 0, 250)  # padding bytes, so that an idle watch falls behind
 _WATCHES_MAX: Final = 6
 _SILENCE_SECONDS: Final = 0.2  # idle time before a progress request
-_PATIENCE_SECONDS: Final = 3.0
+_TIMEOUT_SECONDS: Final = 3.0
 
 
-class _Ear(msgspec.Struct):
+class _Watcher(msgspec.Struct):
     """One watch. ``since`` is the first revision that it must deliver."""
 
     watch: Watch
@@ -40,61 +40,63 @@ class _Ear(msgspec.Struct):
     told: list[Event] = []
 
 
-async def play_watchers(feature: FeatureClient) -> None:
+async def run_watchers(feature: FeatureClient) -> None:
     """Run one iteration."""
-    scene = _Scene(feature)
+    iteration = _Iteration(feature)
     try:
         steps = (
-            scene.put,
-            scene.put,
-            scene.put,
-            scene.delete,
-            scene.swap,
-            scene.open,
-            scene.open,
-            scene.leave,
+            iteration.put,
+            iteration.put,
+            iteration.put,
+            iteration.delete,
+            iteration.swap,
+            iteration.open,
+            iteration.open,
+            iteration.leave,
         )
-        for _ in range(feature.draw.randrange(*_STEPS)):
-            await feature.draw.choice(steps)()
-        for ear in list(scene.ears):
-            await scene.hear(ear)
+        for _ in range(feature.rng.randrange(*_STEPS)):
+            await feature.rng.choice(steps)()
+        for watcher in list(iteration.watchers):
+            await iteration.verify(watcher)
     finally:
-        for ear in scene.ears:
-            await ear.watch.__aexit__()
-    feature.later = scene.finish
+        for watcher in iteration.watchers:
+            await watcher.watch.__aexit__()
+    feature.deferred_check = iteration.finish
 
 
-class _Scene:
+class _Iteration:
     def __init__(self, feature: FeatureClient) -> None:
-        self.feature, self.draw, self.client = feature, feature.draw, feature.client
+        self.feature, self.rng, self.client = feature, feature.rng, feature.client
         self.keys = KvModel(feature, feature.name())
-        self.ears: list[_Ear] = []
+        self.watchers: list[_Watcher] = []
         self.serial = 0
 
     async def finish(self) -> None:
         """Verify the keys and their watch events."""
-        await self.keys.look()
-        await self.keys.watch_again()
+        await self.keys.verify()
+        await self.keys.verify_events()
 
     # -- changes ----------------------------------------------------------------------------------
 
     def _value(self) -> bytes:
         self.serial += 1
-        return b"%d" % self.serial + b"." * self.draw.choice(_FILLING)
+        return b"%d" % self.serial + b"." * self.rng.choice(_PADDING)
 
     def _key(self) -> bytes:
-        return self.keys.key(self.draw.choice(_NAMES))
+        return self.keys.key(self.rng.choice(_NAMES))
 
     async def put(self) -> None:
         """Put one key."""
         key, value = self._key(), self._value()
-        done = await self.feature.ask("put", partial(self.client.put, key, value), key=key.decode())
+        done = await self.feature.expect_ok("put", partial(self.client.put, key, value), key=key.decode())
         self.keys.put(key, value, 0, done.header.revision)
 
     async def swap(self) -> None:
         """Put several keys in one revision."""
-        puts = [Put(self.keys.key(name), self._value()) for name in self.draw.sample(_NAMES, 3)]
-        done = await self.feature.ask("swap", partial(self.client.txn, (), puts), key=puts[0].key.decode())
+        puts = [Put(self.keys.key(name), self._value()) for name in self.rng.sample(_NAMES, 3)]
+        done = await self.feature.expect_ok(
+            "swap", partial(self.client.txn, (), puts), key=puts[0].key.decode()
+        )
         for one in puts:
             self.keys.put(one.key, one.value, 0, done.header.revision)
 
@@ -102,27 +104,27 @@ class _Scene:
         """Delete a prefix."""
         key = self._key()
         end = prefix_end(key)
-        done = await self.feature.ask(
+        done = await self.feature.expect_ok(
             "delete", partial(self.client.delete, key, range_end=end), key=key.decode()
         )
-        gone = [other for other in self.keys.rows if key <= other < end]
-        self.feature.same("deleted count", done.deleted, len(gone))
-        self.keys.delete(gone, done.header.revision)
+        deleted = [other for other in self.keys.rows if key <= other < end]
+        self.feature.check_equal("deleted count", done.deleted, len(deleted))
+        self.keys.delete(deleted, done.header.revision)
 
     # -- watches ----------------------------------------------------------------------------------
 
     async def open(self) -> None:
         """Start a watch at the current revision or at a revision with a change."""
-        if len(self.ears) == _WATCHES_MAX:
+        if len(self.watchers) == _WATCHES_MAX:
             await self.leave()
-        first, last = sorted(self.draw.sample(_NAMES, 2))
+        first, last = sorted(self.rng.sample(_NAMES, 2))
         start = self.keys.key(first)
-        end = self.draw.choice((b"", prefix_end(start), prefix_end(start), self.keys.key(last)))
-        since = self.draw.choice((0, 0, *self.keys.revisions[-3:]))
+        end = self.rng.choice((b"", prefix_end(start), prefix_end(start), self.keys.key(last)))
+        since = self.rng.choice((0, 0, *self.keys.revisions[-3:]))
         watch = self.client.watch(
             start, range_end=end, start_revision=since, prev_kv=True, progress_notify=True
         )
-        with self.feature.clock.timeout(_PATIENCE_SECONDS) as scope:
+        with self.feature.clock.timeout(_TIMEOUT_SECONDS) as scope:
             try:
                 await watch.__aenter__()
             except (Compacted, WatchCancelled) as error:
@@ -130,36 +132,40 @@ class _Scene:
         if scope.cancelled_caught:
             await watch.__aexit__()
             raise Indeterminate("timed out creating a watch")
-        self.feature.tell("watch", key=f"{start.decode()}..{end.decode()}", value=watch.next_revision)
-        self.ears.append(_Ear(watch, start, end or start + b"\0", watch.next_revision))
+        self.feature.record("watch", key=f"{start.decode()}..{end.decode()}", value=watch.next_revision)
+        self.watchers.append(_Watcher(watch, start, end or start + b"\0", watch.next_revision))
 
     async def leave(self) -> None:
         """Close a random watch, possibly verifying it first."""
-        if self.ears:
-            ear = self.draw.choice(self.ears)
-            if self.draw.random() < 0.5:
-                await self.hear(ear)
-            self.ears.remove(ear)
-            await ear.watch.__aexit__()
-            self.feature.tell("leave", key=f"{ear.start.decode()}..{ear.end.decode()}")
+        if self.watchers:
+            watcher = self.rng.choice(self.watchers)
+            if self.rng.random() < 0.5:
+                await self.verify(watcher)
+            self.watchers.remove(watcher)
+            await watcher.watch.__aexit__()
+            self.feature.record("leave", key=f"{watcher.start.decode()}..{watcher.end.decode()}")
 
-    async def hear(self, ear: _Ear) -> None:
+    async def verify(self, watcher: _Watcher) -> None:
         """Wait until a watch reports that it has caught up, then verify its events."""
-        with self.feature.clock.timeout(_PATIENCE_SECONDS) as scope:
-            while ear.watch.next_revision <= self.keys.revision:
+        with self.feature.clock.timeout(_TIMEOUT_SECONDS) as scope:
+            while watcher.watch.next_revision <= self.keys.revision:
                 with self.feature.clock.timeout(_SILENCE_SECONDS) as silence:
                     try:
-                        ear.told += (await ear.watch.receive()).events
+                        watcher.told += (await watcher.watch.receive()).events
                     except (Compacted, WatchCancelled) as error:
                         raise Indeterminate(str(error)) from None
                 if silence.cancelled_caught:
-                    await ear.watch.request_progress()
+                    await watcher.watch.request_progress()
         if scope.cancelled_caught:
-            self.feature.must(not self.feature.last, f"the watch from {ear.start!r} to {ear.end!r} stalled")
+            self.feature.check(
+                not self.feature.is_final, f"the watch from {watcher.start!r} to {watcher.end!r} stalled"
+            )
             raise Indeterminate("timed out waiting for watch events")
-        told = [
+        received = [
             (event.kv.mod_revision, event.kv.key, event.kv if event.kind == "put" else None)
-            for event in ear.told
+            for event in watcher.told
         ]
-        wanted = self.keys.events(ear.start, ear.end, ear.since)
-        self.feature.same(f"the events of the watch from {ear.start!r} to {ear.end!r}", told, wanted)
+        expected = self.keys.events(watcher.start, watcher.end, watcher.since)
+        self.feature.check_equal(
+            f"the events of the watch from {watcher.start!r} to {watcher.end!r}", received, expected
+        )

@@ -20,7 +20,7 @@ import trio
 from click.core import ParameterSource
 
 from tercet.net.command_hints import command
-from tercet.net.real.bind_errors import holder
+from tercet.net.real.bind_errors import port_owner
 from tercet.net.startup.state_machine_loader import find_machines
 
 from .control_socket import LauncherNotRunning, serve
@@ -33,12 +33,12 @@ __all__ = ["cluster"]
 DATA_DIR: Final = "tercet-data"
 
 
-def _again(data_dir: Path, words: str) -> str:
+def _cluster_command(data_dir: Path, arguments: str) -> str:
     """Return a ``tercet cluster`` command line that works from any directory."""
-    return command("tercet", "cluster", *words.split(), "--data-dir", str(data_dir))
+    return command("tercet", "cluster", *arguments.split(), "--data-dir", str(data_dir))
 
 
-async def _run(launcher: Launcher, data_dir: Path, say: Callable[[str], None]) -> int:
+async def _run(launcher: Launcher, data_dir: Path, echo: Callable[[str], None]) -> int:
     """Run until a signal arrives or all members have failed, and return the exit status."""
     status = 0
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
@@ -46,29 +46,29 @@ async def _run(launcher: Launcher, data_dir: Path, say: Callable[[str], None]) -
 
             async def stop_on_signal() -> None:
                 await anext(signals)
-                say("\nstopping ...")
+                echo("\nstopping ...")
                 nursery.cancel_scope.cancel()
 
             nursery.start_soon(stop_on_signal)
             nursery.start_soon(serve, launcher, data_dir)
-            nursery.start_soon(launcher.greet, partial(_greeting, launcher, data_dir))
-            await launcher.report_ends()
+            nursery.start_soon(launcher.print_banner, partial(_banner, launcher, data_dir))
+            await launcher.report_exits()
             status = 1
             nursery.cancel_scope.cancel()
     return status
 
 
-def _greeting(launcher: Launcher, data_dir: Path, picture: str) -> str:
+def _banner(launcher: Launcher, data_dir: Path, table: str) -> str:
     plans = [member.plan for member in launcher.members.values()]
     every = ",".join(f"{HOST}:{plan.ports[0]}" for plan in plans)
     return (
-        f"Console: {plans[0].client_url}/ui\n\n{picture}\n\nTry:\n"
+        f"Console: {plans[0].client_url}/ui\n\n{table}\n\nTry:\n"
         f"  etcdctl --endpoints {every} put hello world\n"
         f"  etcdctl --endpoints {every} get hello\n"
         f"  etcdctl --endpoints {every} endpoint status -w table\n"
         f"  curl {plans[0].client_url}/v2/keys/hello -XPUT -d value=world   (v2 API)\n"
         "Inject a failure from another shell (also: pause, start, replace, status):\n"
-        f"  {_again(data_dir, f'kill {plans[-1].name}')}\n\n"
+        f"  {_cluster_command(data_dir, f'kill {plans[-1].name}')}\n\n"
         f"Data and logs are in {data_dir}. Ctrl-C stops the cluster."
     )
 
@@ -94,7 +94,8 @@ def _plans(
         known = read_members(data_dir)
     except BlockingIOError:
         raise click.ClickException(
-            f"the cluster in {data_dir} is already running. Show its status: {_again(data_dir, 'status')}"
+            f"the cluster in {data_dir} is already running. Show its status: "
+            f"{_cluster_command(data_dir, 'status')}"
         ) from None
     if known is None:
         return wanted, []
@@ -121,15 +122,15 @@ def _check_ports(plans: Sequence[ClusterLayout]) -> None:
     if taken:
         ports = ", ".join(str(number) for number in taken)
         raise click.ClickException(
-            f"port {ports} on {HOST} is in use. {holder(taken[0]) or 'Another program'} is listening on "
+            f"port {ports} on {HOST} is in use. {port_owner(taken[0]) or 'Another program'} is listening on "
             "it: stop it, or choose a different --port and --data-dir for a second cluster"
         )
 
 
-def _check_machines(places: Sequence[str]) -> None:
+def _check_machines(specs: Sequence[str]) -> None:
     """Validate the state machines up front, so that an error is reported once, not per member."""
     try:
-        find_machines(places)
+        find_machines(specs)
     except ValueError as problem:
         raise click.ClickException(str(problem)) from None
 
@@ -177,7 +178,7 @@ def cluster(
     if machine:
         os.environ["ETCD_MACHINE"] = ",".join(machine)  # inherited by the members
     flags = browser_flags([*plans, *vacant], allow_origin, allow_host)
-    launcher = Launcher(plans, vacant, partial(_again, data_dir), click.echo, flags)
+    launcher = Launcher(plans, vacant, partial(_cluster_command, data_dir), click.echo, flags)
     try:
         launcher.start_all()
         status = trio.run(_run, launcher, data_dir, click.echo)
@@ -187,13 +188,13 @@ def cluster(
     sys.exit(status)
 
 
-def _tell(context: click.Context, action: str, name: str, data_dir: Path | None, user: str) -> None:
-    folder: Path = data_dir or context.obj
+def _send_command(context: click.Context, action: str, name: str, data_dir: Path | None, user: str) -> None:
+    directory: Path = data_dir or context.obj
     try:
-        sys.exit(ask_launcher(folder, action, name, click.echo, user))
+        sys.exit(ask_launcher(directory, action, name, click.echo, user))
     except (LauncherNotRunning, FileNotFoundError):
         raise click.ClickException(
-            f"no cluster is running in {folder.absolute()}. Start one with 'tercet cluster', or pass the "
+            f"no cluster is running in {directory.absolute()}. Start one with 'tercet cluster', or pass the "
             "--data-dir that the running cluster printed at startup"
         ) from None
 
@@ -207,7 +208,7 @@ def _add_command(action: str, text: str) -> None:
     def call(context: click.Context, data_dir: Path | None, name: str = "", user: str = "") -> None:
         if user and ":" not in user:
             user += ":" + click.prompt("Password", hide_input=True, err=True)
-        _tell(context, action, name, data_dir, user)
+        _send_command(context, action, name, data_dir, user)
 
     if action != "status":
         call = click.argument("name")(call)

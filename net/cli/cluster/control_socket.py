@@ -54,15 +54,15 @@ async def serve(
     listener.listen()
     task_status.started()
     try:
-        await trio.serve_listeners(partial(_answer, launcher), [trio.SocketListener(listener)])
+        await trio.serve_listeners(partial(_handle_request, launcher), [trio.SocketListener(listener)])
     finally:
         path.unlink(missing_ok=True)
 
 
-async def _answer(launcher: Launcher, stream: trio.SocketStream) -> None:
+async def _handle_request(launcher: Launcher, stream: trio.SocketStream) -> None:
     send, receive = trio.open_memory_channel[dict[str, object]](64)
 
-    def tell(text: str) -> None:
+    def report(text: str) -> None:
         with suppress(trio.WouldBlock):
             send.send_nowait({"say": text})
 
@@ -74,10 +74,10 @@ async def _answer(launcher: Launcher, stream: trio.SocketStream) -> None:
                 if not isinstance(request, dict):
                     raise ValueError("need a JSON object with do and name")
                 user = str(request.get("user", ""))
-                await launcher.do(str(request["do"]), str(request["name"]), tell, user)
+                await launcher.execute(str(request["do"]), str(request["name"]), report, user)
                 status = 0
-            except (LauncherError, ValueError, KeyError, RecursionError, trio.BrokenResourceError) as refused:
-                tell(str(refused))
+            except (LauncherError, ValueError, KeyError, RecursionError, trio.BrokenResourceError) as error:
+                report(str(error))
             await send.send({"status": status})
 
     async with stream, trio.open_nursery() as nursery:
@@ -87,7 +87,7 @@ async def _answer(launcher: Launcher, stream: trio.SocketStream) -> None:
                 await stream.send_all(json.dumps(line).encode() + b"\n")
 
 
-def command(data_dir: Path, action: str, name: str, say: Callable[[str], None], user: str = "") -> int:
+def command(data_dir: Path, action: str, name: str, echo: Callable[[str], None], user: str = "") -> int:
     """Send a command to the launcher and return the exit status. Raises ``LauncherNotRunning``.
 
     ``user`` is the NAME:PASSWORD of a user allowed to change the membership, or "" if auth is disabled.
@@ -100,9 +100,9 @@ def command(data_dir: Path, action: str, name: str, say: Callable[[str], None], 
             raise LauncherNotRunning from None
         connection.sendall(json.dumps({"do": action, "name": name, "user": user}).encode())
         for line in connection.makefile():
-            answer = json.loads(line)
-            if "status" in answer:
-                return int(answer["status"])
-            say(answer["say"])
-    say("the cluster stopped before the command finished")
+            response = json.loads(line)
+            if "status" in response:
+                return int(response["status"])
+            echo(response["say"])
+    echo("the cluster stopped before the command finished")
     return 1

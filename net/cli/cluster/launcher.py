@@ -18,8 +18,8 @@ import trio
 from tercet.core.rpc_errors import AUTH_NOT_ENABLED, PERMISSION_DENIED, USER_EMPTY
 
 from .layout import ClusterLayout, command_line
-from .member_process import Json, MemberProcess, ask
-from .messages import ending, outlook
+from .member_process import Json, MemberProcess, request_json
+from .messages import describe_exit, describe_quorum
 
 __all__ = ["Launcher", "LauncherError"]
 
@@ -32,7 +32,7 @@ CHANGE_SECONDS: Final = 60.0
 #: Errors that retrying cannot fix: auth is enabled and the caller is not root.
 _ROOT_ONLY: Final = (USER_EMPTY.message, PERMISSION_DENIED.message)
 
-Tell = Callable[[str], None]
+Report = Callable[[str], None]
 
 
 class LauncherError(Exception):
@@ -54,15 +54,15 @@ class Launcher:
         self,
         plans: Iterable[ClusterLayout],
         vacant: Iterable[ClusterLayout],
-        again: Callable[[str], str],
-        say: Tell,
+        format_command: Callable[[str], str],
+        echo: Report,
         flags: Iterable[str] = (),
     ) -> None:
         self._flags = tuple(flags)
         self.members = {plan.name: MemberProcess(plan) for plan in plans}
         self._vacant = {plan.name: plan for plan in vacant}
-        self._again = again
-        self._say = say
+        self._format_command = format_command
+        self._echo = echo
         self._voters = len(self.members)  # last known count
         self._changing = trio.Lock()
 
@@ -76,13 +76,13 @@ class Launcher:
             if first or member.plan.has_data:
                 member.start([*command_line(member.plan, urls), *self._flags])
             else:
-                self._say(self._lost(member))
+                self._echo(self._missing_data_message(member))
 
-    def _lost(self, member: MemberProcess) -> str:
+    def _missing_data_message(self, member: MemberProcess) -> str:
         name = member.plan.name
         return (
             f"{name} is a member, but its data is not in {member.plan.data_dir}. Unless it is running "
-            f"elsewhere, replace it: {self._again(f'replace {name}')}"
+            f"elsewhere, replace it: {self._format_command(f'replace {name}')}"
         )
 
     def stop_all(self) -> None:
@@ -92,24 +92,24 @@ class Launcher:
         for member in self.members.values():
             member.wait()
 
-    async def greet(self, greeting: Callable[[str], str]) -> None:
+    async def print_banner(self, banner: Callable[[str], str]) -> None:
         """Print the banner once all running members agree on a leader; warn once if that is slow."""
-        late = trio.current_time() + READY_SECONDS
-        while not (picture := await self.picture())[1]:
-            if trio.current_time() > late:
-                late = math.inf
-                folders = next(iter(self.members.values())).plan.data_dir.parent
-                self._say(f"no leader within {READY_SECONDS:.0f} s; the logs are in {folders}")
+        deadline = trio.current_time() + READY_SECONDS
+        while not (member_table := await self.member_table())[1]:
+            if trio.current_time() > deadline:
+                deadline = math.inf
+                directory = next(iter(self.members.values())).plan.data_dir.parent
+                self._echo(f"no leader within {READY_SECONDS:.0f} s; the logs are in {directory}")
             await trio.sleep(POLL_SECONDS)
-        self._say(greeting(picture[0]))
+        self._echo(banner(member_table[0]))
 
-    async def picture(self) -> tuple[str, bool]:
+    async def member_table(self) -> tuple[str, bool]:
         """Return the member table and whether all running members agree on a leader."""
         states = {}
         for name, member in self.members.items():
-            answer = {} if member.paused else await self._ask(member, "/v3/maintenance/status")
-            if member.runs() or "header" in answer:  # a member may have been started elsewhere
-                states[name] = answer
+            response = {} if member.paused else await self._request(member, "/v3/maintenance/status")
+            if member.is_running() or "header" in response:  # a member may have been started elsewhere
+                states[name] = response
         leaders = {state.get("leader") for state in states.values()}
         agreed = len(leaders) == 1 and all(leaders)
         lines = [f"  {'member':<6}  {'id':<16}  {'client':<22}  peer"]
@@ -124,113 +124,116 @@ class Launcher:
             lines.append(line.rstrip())
         return "\n".join(lines), agreed
 
-    async def report_ends(self) -> None:
+    async def report_exits(self) -> None:
         """Report member exits. Return when all members have exited with an error status."""
         while True:
             for member in self.members.values():
                 status = member.status
-                if status is not None and not member.noticed:
-                    member.noticed = True
-                    self._say(await self._end_of(member, status))
+                if status is not None and not member.exit_reported:
+                    member.exit_reported = True
+                    self._echo(await self._exit_message(member, status))
             if all((member.status or 0) > 0 for member in self.members.values()):
                 return
             await trio.sleep(POLL_SECONDS)
 
-    async def _end_of(self, member: MemberProcess, status: int) -> str:
+    async def _exit_message(self, member: MemberProcess, status: int) -> str:
         name = member.plan.name
-        said = ending(name, status, member.last_words())
+        message = describe_exit(name, status, member.exit_reason())
         if status == 0 and (listed := await self._list()) is not None and name not in _names(listed):
             return (
-                f"{name} was removed from the cluster and has stopped. {await self._outlook()}\n  Replace "
-                f"it: {self._again(f'replace {name}')}"
+                f"{name} was removed from the cluster and has stopped. "
+                f"{await self._quorum_status()}\n  Replace "
+                f"it: {self._format_command(f'replace {name}')}"
             )
-        return f"{said} {await self._outlook()}\n  Restart it: {self._again(f'start {name}')}"
+        return (
+            f"{message} {await self._quorum_status()}\n  Restart it: {self._format_command(f'start {name}')}"
+        )
 
-    async def _outlook(self) -> str:
+    async def _quorum_status(self) -> str:
         listed = await self._list()
         if listed is None:
-            return outlook(self._voters, sum(member.runs() for member in self.members.values()))
+            return describe_quorum(self._voters, sum(member.is_running() for member in self.members.values()))
         voters = [row for row in listed if not row.get("isLearner")]
         self._voters, left = len(voters), 0
         for row in voters:
             member = self.members.get(row.get("name", ""))
             if member is not None and member.has_process():
-                left += member.runs()
+                left += member.is_running()
             else:  # it may have been started elsewhere
                 urls = row.get("clientURLs") or ["http://127.0.0.1:0"]
-                left += "error" not in await ask(urls[0], "/v3/maintenance/status")
-        return outlook(self._voters, left)
+                left += "error" not in await request_json(urls[0], "/v3/maintenance/status")
+        return describe_quorum(self._voters, left)
 
     # ---- one member
 
-    async def do(self, action: str, name: str, tell: Tell, user: str = "") -> None:
-        """Kill, pause, start or replace a member, reporting to ``tell``. Raises ``LauncherError``.
+    async def execute(self, action: str, name: str, report: Report, user: str = "") -> None:
+        """Kill, pause, start or replace a member, reporting to ``report``. Raises ``LauncherError``.
 
         ``user`` is the NAME:PASSWORD of a user allowed to change the membership, or "" if auth is disabled.
         """
         if action == "status":
-            tell(f"{(await self.picture())[0]}\n\n{await self._outlook()}")
+            report(f"{(await self.member_table())[0]}\n\n{await self._quorum_status()}")
             return
         if action == "replace" and name in self._vacant:
             self.members[name] = MemberProcess(self._vacant.pop(name))
         member = self.members.get(name)
         if member is None:
             raise LauncherError(f"unknown member {name!r}; the members are {', '.join(self.members)}")
-        actions: dict[str, Callable[[MemberProcess, Tell], Awaitable[None]]] = {
+        actions: dict[str, Callable[[MemberProcess, Report], Awaitable[None]]] = {
             "kill": self._kill, "pause": self._pause, "start": self._start,
             "replace": partial(self._replace, user=user),
         }  # fmt: skip
         if self._changing.locked():
-            tell("waiting for the previous command to finish")
+            report("waiting for the previous command to finish")
         async with self._changing:
-            await actions[action](member, tell)
+            await actions[action](member, report)
 
-    async def _kill(self, member: MemberProcess, tell: Tell) -> None:
+    async def _kill(self, member: MemberProcess, report: Report) -> None:
         self._require_process(member)
-        member.noticed = True
+        member.exit_reported = True
         member.signal(signal.SIGKILL)
         member.wait()
-        await self._both(await self._end_of(member, -signal.SIGKILL), tell)
+        await self._broadcast(await self._exit_message(member, -signal.SIGKILL), report)
 
-    async def _pause(self, member: MemberProcess, tell: Tell) -> None:
+    async def _pause(self, member: MemberProcess, report: Report) -> None:
         self._require_process(member)
         member.signal(signal.SIGSTOP)
         name = member.plan.name
-        await self._both(
+        await self._broadcast(
             f"{name} is paused: its connections stay open, but it does not respond. "
-            f"{await self._outlook()}\n  Resume it: {self._again(f'start {name}')}",
-            tell,
+            f"{await self._quorum_status()}\n  Resume it: {self._format_command(f'start {name}')}",
+            report,
         )
 
-    async def _start(self, member: MemberProcess, tell: Tell) -> None:
+    async def _start(self, member: MemberProcess, report: Report) -> None:
         name = member.plan.name
-        if member.runs():
+        if member.is_running():
             raise LauncherError(f"{name} is already running")
         if member.paused:
             member.signal(signal.SIGCONT)
         elif member.plan.has_data:
             member.start([*command_line(member.plan, self._urls()), *self._flags])
         else:
-            raise LauncherError(self._lost(member))
-        while member.runs():
+            raise LauncherError(self._missing_data_message(member))
+        while member.is_running():
             # Not the status: a restarted member may hold that request until there is a quorum again.
-            if "error" in await ask(member.plan.client_url, "/version", method="GET"):
+            if "error" in await request_json(member.plan.client_url, "/version", method="GET"):
                 await trio.sleep(POLL_SECONDS)
                 continue
-            await self._both(f"{name} is running again. {await self._outlook()}", tell)
+            await self._broadcast(f"{name} is running again. {await self._quorum_status()}", report)
             return
 
-    async def _replace(self, member: MemberProcess, tell: Tell, user: str) -> None:
+    async def _replace(self, member: MemberProcess, report: Report, user: str) -> None:
         """Remove a member and its data, add a learner in its place, and promote the learner."""
         name, plan = member.plan.name, member.plan
         listed = await self._list()
         if listed is None:
             raise LauncherError("no member is responding; start one before replacing a member")
-        change = partial(self._change, member, tell, await self._login(user))
+        change = partial(self._change, member, report, await self._login(user))
         known = next((row for row in listed if row.get("name") == name), None)
         if known is not None:
             await change("/v3/cluster/member/remove", {"ID": known["ID"]})
-        member.noticed = True
+        member.exit_reported = True
         member.stop()
         await trio.to_thread.run_sync(member.wait)
         shutil.rmtree(plan.data_dir / "member", ignore_errors=True)
@@ -238,73 +241,81 @@ class Launcher:
         added = await change("/v3/cluster/member/add", wanted)
         rows = {row.get("name") or name: row["peerURLs"][0] for row in added["members"]}
         member.start([*command_line(plan, rows, "existing"), *self._flags])
-        tell(f"{name} joined as learner {int(added['member']['ID']):x} and is catching up")
+        report(f"{name} joined as learner {int(added['member']['ID']):x} and is catching up")
         await change("/v3/cluster/member/promote", {"ID": added["member"]["ID"]})
-        said = f"{name} was replaced by a new member."
-        await self._both(f"{said} {await self._outlook()}", tell)
+        message = f"{name} was replaced by a new member."
+        await self._broadcast(f"{message} {await self._quorum_status()}", report)
 
     def _require_process(self, member: MemberProcess) -> None:
         if not member.has_process():
             name = member.plan.name
-            raise LauncherError(f"{name} is not running; start it: {self._again(f'start {name}')}")
+            raise LauncherError(f"{name} is not running; start it: {self._format_command(f'start {name}')}")
 
-    async def _both(self, text: str, tell: Tell) -> None:
+    async def _broadcast(self, text: str, report: Report) -> None:
         """Print to both the launcher's terminal and the requesting one."""
-        self._say(text)
-        tell(text)
+        self._echo(text)
+        report(text)
 
     # ---- requests to members
 
     def _urls(self) -> Mapping[str, str]:
         return {name: member.plan.peer_url for name, member in self.members.items()}
 
-    async def _ask(self, member: MemberProcess, path: str, body: Json | None = None) -> Json:
-        return await ask(member.plan.client_url, path, body)
+    async def _request(self, member: MemberProcess, path: str, body: Json | None = None) -> Json:
+        return await request_json(member.plan.client_url, path, body)
 
     async def _list(self) -> list[Json] | None:
         """Return the member list from the first member that responds, or None."""
         for member in self.members.values():
-            if member.runs():
+            if member.is_running():
                 path = "/v3/cluster/member/list"
-                answer = await ask(member.plan.client_url, path, {"linearizable": False}, LIST_SECONDS)
-                if "members" in answer:
-                    return list(answer["members"])
+                response = await request_json(
+                    member.plan.client_url, path, {"linearizable": False}, LIST_SECONDS
+                )
+                if "members" in response:
+                    return list(response["members"])
         return None
 
     async def _login(self, user: str) -> str:
         """Return the auth token for NAME:PASSWORD, or "" if no user is given or auth is disabled."""
         name, _, password = user.partition(":")
         for member in self.members.values():
-            if not name or not member.runs():
+            if not name or not member.is_running():
                 continue
-            answer = await ask(
+            response = await request_json(
                 member.plan.client_url, "/v3/auth/authenticate", {"name": name, "password": password}, 10.0
             )
-            if "token" in answer or answer.get("message") == AUTH_NOT_ENABLED.message:
-                return str(answer.get("token", ""))
-            if "message" in answer:
-                raise LauncherError(f"{name} cannot log in: {answer['message']}")
+            if "token" in response or response.get("message") == AUTH_NOT_ENABLED.message:
+                return str(response.get("token", ""))
+            if "message" in response:
+                raise LauncherError(f"{name} cannot log in: {response['message']}")
         return ""
 
-    async def _change(self, changed: MemberProcess, tell: Tell, token: str, path: str, body: Json) -> Json:
+    async def _change(
+        self, changed: MemberProcess, report: Report, token: str, path: str, body: Json
+    ) -> Json:
         """Send a membership change through another member, retrying until the cluster accepts it."""
-        late, told = trio.current_time() + CHANGE_SECONDS, ""
+        deadline, last_reason = trio.current_time() + CHANGE_SECONDS, ""
         while True:
             for member in self.members.values():
-                if member is changed or not member.runs():
+                if member is changed or not member.is_running():
                     continue
-                answer = await ask(member.plan.client_url, path, body, 10.0, token)
-                if "error" not in answer:
-                    return answer
-                reason = answer.get("message") or answer["error"]
+                response = await request_json(member.plan.client_url, path, body, 10.0, token)
+                if "error" not in response:
+                    return response
+                reason = response.get("message") or response["error"]
                 if reason in _ROOT_ONLY:
-                    again = self._again(f"replace {changed.plan.name} --user root")
-                    raise LauncherError(f"{reason}. Membership changes require the root role: {again}")
-                if reason != told:
-                    told = reason
-                    tell(f"waiting: {reason}")
-            if trio.current_time() > late:
-                raise LauncherError(f"membership change timed out after {CHANGE_SECONDS:.0f} s: {told}")
+                    format_command = self._format_command(f"replace {changed.plan.name} --user root")
+                    raise LauncherError(
+                        f"{reason}. Membership changes require the root role: {format_command}"
+                    )
+                if reason != last_reason:
+                    last_reason = reason
+                    report(f"waiting: {reason}")
+            if trio.current_time() > deadline:
+                raise LauncherError(
+                    f"membership change timed out after {CHANGE_SECONDS:.0f} s: {last_reason}"
+                )
             await trio.sleep(POLL_SECONDS)
 
 

@@ -17,7 +17,7 @@ import trio
 
 from .layout import ClusterLayout
 
-__all__ = ["Json", "MemberProcess", "ask"]
+__all__ = ["Json", "MemberProcess", "request_json"]
 
 STOP_SECONDS: Final = 5.0
 Json: TypeAlias = dict[str, Any]
@@ -32,7 +32,7 @@ class MemberProcess:
         self.plan = plan
         self.log_path = plan.data_dir / "log"
         self.paused = False
-        self.noticed = True  # its exit has been reported
+        self.exit_reported = True  # its exit has been reported
         self._process: subprocess.Popen[bytes] | None = None
 
     @property
@@ -44,7 +44,7 @@ class MemberProcess:
         """Return whether the process exists, even if paused."""
         return self._process is not None and self._process.poll() is None
 
-    def runs(self) -> bool:
+    def is_running(self) -> bool:
         """Return whether the process exists and is not paused."""
         return self.has_process() and not self.paused
 
@@ -54,13 +54,13 @@ class MemberProcess:
         log: IO[bytes]
         with open(self.log_path, "ab") as log:
             self._process = subprocess.Popen(
-                [*_ends_with_us(), sys.executable, "-m", "tercet", *arguments],
+                [*_parent_death_prefix(), sys.executable, "-m", "tercet", *arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
                 start_new_session=True,  # the launcher handles Ctrl-C
             )
-        self.paused = self.noticed = False
+        self.paused = self.exit_reported = False
 
     def signal(self, number: signal.Signals) -> None:
         """Send a signal if the process exists. A paused process defers it, except for SIGKILL."""
@@ -85,20 +85,20 @@ class MemberProcess:
             self._process.wait()
         self.paused = False
 
-    def last_words(self) -> str:
+    def exit_reason(self) -> str:
         """Return the exit reason: the last ``tercet:`` line of the log, or else its last line."""
         lines = self.log_path.read_text(errors="replace").splitlines() or ["(no log)"]
-        told = next((line for line in reversed(lines) if line.startswith("tercet: ")), lines[-1])
-        return told.removeprefix("tercet: ")
+        reason = next((line for line in reversed(lines) if line.startswith("tercet: ")), lines[-1])
+        return reason.removeprefix("tercet: ")
 
 
-def _ends_with_us() -> tuple[str, ...]:
+def _parent_death_prefix() -> tuple[str, ...]:
     """Return a command prefix that terminates the member if the launcher dies, or () if unavailable."""
     program = shutil.which("setpriv") if sys.platform == "linux" else None
     return (program, "--pdeathsig", "TERM", "--") if program else ()
 
 
-async def ask(
+async def request_json(
     url: str, path: str, body: Json | None = None, seconds: float = 1.0, token: str = "", method: str = "POST"
 ) -> Json:
     """Send one JSON request to a client URL as the token's user; a failure is returned under ``error``."""
@@ -110,9 +110,9 @@ async def ask(
         try:
             with _DIRECT.open(request, timeout=seconds) as response:
                 found = json.load(response)
-        except urllib.error.HTTPError as refused:
-            with refused:
-                found = json.load(refused)
+        except urllib.error.HTTPError as error:
+            with error:
+                found = json.load(error)
         return found if isinstance(found, dict) else {"error": "response is not a JSON object"}
 
     try:

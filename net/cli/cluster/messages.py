@@ -4,31 +4,31 @@ from __future__ import annotations
 
 import signal
 
-__all__ = ["ending", "outlook"]
+__all__ = ["describe_exit", "describe_quorum"]
 
 
-def outlook(voters: int, left: int) -> str:
-    """Describe the availability of a cluster in which ``left`` of ``voters`` voters are running."""
+def describe_quorum(voters: int, running: int) -> str:
+    """Describe the availability of a cluster in which ``running`` of ``voters`` voters are running."""
     majority = voters // 2 + 1
-    spare = left - majority
-    if left == voters:
+    spare = running - majority
+    if running == voters:
         return f"All {voters} members are up." if voters > 1 else "The member is up."
     if spare < 0:
         missing = "1 more member is up" if spare == -1 else f"{-spare} more members are up"
         return (
-            f"Quorum lost ({left}/{voters} up): writes and linearizable reads are unavailable until "
+            f"Quorum lost ({running}/{voters} up): writes and linearizable reads are unavailable until "
             f"{missing}."
         )
-    bears = {0: "tolerates no more failures", 1: "tolerates 1 more failure"}.get(
+    tolerance = {0: "tolerates no more failures", 1: "tolerates 1 more failure"}.get(
         spare, f"tolerates {spare} more failures"
     )
-    return f"Available ({left}/{voters} up): {bears}."
+    return f"Available ({running}/{voters} up): {tolerance}."
 
 
-def ending(name: str, status: int, last_words: str) -> str:
+def describe_exit(name: str, status: int, reason: str) -> str:
     """Describe a member's exit. A negative ``status`` is the signal that killed the process."""
     if status < 0:
         return f"{name} was killed ({signal.Signals(-status).name})."
     if status == 0:
         return f"{name} has stopped."
-    return f"{name} exited with status {status}: {last_words.rstrip('.')}."
+    return f"{name} exited with status {status}: {reason.rstrip('.')}."

@@ -7,7 +7,7 @@ from typing import Final
 
 __all__ = ["split_line", "unquoted"]
 
-_WORDS: Final = re.compile(rb'"(?:[^"\\]|\\.)*"|\'[^\']*\'|[^\'"\s]\S*[^\'"\s]?')
+_TOKENS: Final = re.compile(rb'"(?:[^"\\]|\\.)*"|\'[^\']*\'|[^\'"\s]\S*[^\'"\s]?')
 _ESCAPE: Final = re.compile(
     rb"\\(?:([abfnrtv\\'\"])|x([0-9a-fA-F]{2})|([0-7]{3})|u([0-9a-fA-F]{4})|U([0-9a-fA-F]{8}))"
 )
@@ -19,23 +19,23 @@ _PLAIN: Final = {
 
 def split_line(line: bytes) -> list[bytes]:
     """Split a line into unquoted arguments."""
-    words = []
-    for word in _WORDS.findall(line):
+    arguments = []
+    for word in _TOKENS.findall(line):
         if word[:1] == b'"':
-            words.append(unquoted(word))
+            arguments.append(unquoted(word))
         elif word[:1] == b"'":
-            words.append(word[1:-1])
+            arguments.append(word[1:-1])
         else:
-            words.append(word)
-    return words
+            arguments.append(word)
+    return arguments
 
 
 def unquoted(word: bytes) -> bytes:
     """Strip the double quotes from a string and decode its escapes."""
-    return _ESCAPE.sub(_said, word[1:-1])
+    return _ESCAPE.sub(_unescape, word[1:-1])
 
 
-def _said(found: re.Match[bytes]) -> bytes:
+def _unescape(found: re.Match[bytes]) -> bytes:
     plain, two, octal, four, eight = found.groups()
     if plain is not None:
         return _PLAIN[plain]

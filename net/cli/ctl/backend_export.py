@@ -23,7 +23,7 @@ from tercet.net.real.thread_pool import DiskThreads
 
 from .data_dir import check_data_format, in_use, is_open
 from .errors import ERROR, Failure
-from .output import complain
+from .output import write_error
 
 __all__ = ["as_snapshot"]
 
@@ -34,12 +34,12 @@ _KEYS_NAMED: Final = 20
 
 
 @contextmanager
-def as_snapshot(path: str, *, damaged_too: bool = False, folder: str | None = None) -> Iterator[str]:
+def as_snapshot(path: str, *, allow_damaged: bool = False, directory: str | None = None) -> Iterator[str]:
     """Yield the path of a snapshot file: ``path`` itself, or a temporary export if it is a backend.
 
     Args:
-        damaged_too: Accept rows with bad checksums, and report the affected keys.
-        folder: Directory for the temporary file; None uses the system default.
+        allow_damaged: Accept rows with bad checksums, and report the affected keys.
+        directory: Directory for the temporary file; None uses the system default.
 
     Raises:
         Failure: The database is in use or corrupt.
@@ -49,19 +49,19 @@ def as_snapshot(path: str, *, damaged_too: bool = False, folder: str | None = No
         check_data_format(path)
     inside = os.path.join(path, "member", "backend")
     database = inside if os.path.isfile(inside) else path
-    if not _is_ours(database):
+    if not _is_tercet_backend(database):
         yield path
         return
     if is_open(database):
         raise in_use(database)
-    with tempfile.NamedTemporaryFile(dir=folder, prefix=".snapshot-") as file:
-        for piece in _pieces(database, damaged_too):
+    with tempfile.NamedTemporaryFile(dir=directory, prefix=".snapshot-") as file:
+        for piece in _export_chunks(database, allow_damaged):
             file.write(piece)
         file.flush()
         yield file.name
 
 
-def _is_ours(path: str) -> bool:
+def _is_tercet_backend(path: str) -> bool:
     try:
         with open(path, "rb") as file:
             return file.read(20)[16:] == _LMDB
@@ -69,14 +69,14 @@ def _is_ours(path: str) -> bool:
         return False
 
 
-def _pieces(path: str, damaged_too: bool) -> Iterator[bytes]:
+def _export_chunks(path: str, allow_damaged: bool) -> Iterator[bytes]:
     damaged: dict[tuple[str, bytes], None] = {}
 
     def note(bucket: str, key: bytes) -> None:
         damaged[bucket, key] = None
 
     try:
-        backend = RealBackend(path, DiskThreads(1), note if damaged_too else None)
+        backend = RealBackend(path, DiskThreads(1), note if allow_damaged else None)
         try:
             loaded = load_machine(backend)
             if loaded.meta is None:
@@ -88,7 +88,7 @@ def _pieces(path: str, damaged_too: bool) -> Iterator[bytes]:
                 pass
             yield from export.chunks(_CHUNK_BYTES)
             if damaged:
-                _tell(damaged, backend)
+                _report_damage(damaged, backend)
         finally:
             backend.close()
     except Corruption as problem:
@@ -99,7 +99,7 @@ def _pieces(path: str, damaged_too: bool) -> Iterator[bytes]:
         ) from None
 
 
-def _tell(damaged: dict[tuple[str, bytes], None], backend: RealBackend) -> None:
+def _report_damage(damaged: dict[tuple[str, bytes], None], backend: RealBackend) -> None:
     """Print the keys whose values are in rows with bad checksums."""
     names: dict[str, None] = {}
     others: dict[str, None] = {}
@@ -112,6 +112,6 @@ def _tell(damaged: dict[tuple[str, bytes], None], backend: RealBackend) -> None:
     if names:
         shown = ", ".join(list(names)[:_KEYS_NAMED])
         more = f" and {len(names) - _KEYS_NAMED} more" if len(names) > _KEYS_NAMED else ""
-        complain(f"One or more values of these keys are damaged: {shown}{more}\n")
+        write_error(f"One or more values of these keys are damaged: {shown}{more}\n")
     if others:
-        complain(f"Damaged rows were copied unchanged from these buckets: {', '.join(others)}\n")
+        write_error(f"Damaged rows were copied unchanged from these buckets: {', '.join(others)}\n")

@@ -23,36 +23,36 @@ from tercet.net.client.rpc.range_stream import RANGE_STREAM
 from tercet.net.client.rpc.response import Reply, framed
 from tercet.net.client.rpc.retry import RETRY_SECONDS, RetryState
 
-from .calls import DEADLINE, NOWHERE, READS, check_size, login_failed, readable
+from .calls import DEADLINE, NOWHERE, READS, check_size, dialable, login_failed
 from .errors import Failure
 from .settings import Settings
 
-__all__ = ["BlockingClient", "ask_once", "check_login"]
+__all__ = ["BlockingClient", "call_once", "check_login"]
 
 RECEIVE_BYTES = 64 << 10
 #: Minimum socket timeout; 0 would make the socket non-blocking.
 SHORTEST_SECONDS = 1e-3
 #: Stands in for "no timeout", within the range that sockets accept.
-PATIENT_SECONDS = 86_400.0
+NO_TIMEOUT_SECONDS = 86_400.0
 
-Answer = TypeVar("Answer")
+ResponseT = TypeVar("ResponseT")
 
 
-class _Late(Exception):
+class _DeadlineExceeded(Exception):
     """The call's deadline has passed."""
 
 
-def ask_once(
-    settings: Settings, path: str, request: Any, answer: type[Answer], *, patient: bool = False
-) -> Answer:
-    """Make one call on a new connection. See ``BlockingClient.ask`` for ``patient``.
+def call_once(
+    settings: Settings, path: str, request: Any, response_type: type[ResponseT], *, long_running: bool = False
+) -> ResponseT:
+    """Make one call on a new connection. See ``BlockingClient.call`` for ``long_running``.
 
     Raises:
         TercetError: The call failed.
         Failure: Authentication failed.
     """
-    with BlockingClient(settings) as caller:
-        return caller.ask(path, request, answer, patient=patient)
+    with BlockingClient(settings) as client:
+        return client.call(path, request, response_type, long_running=long_running)
 
 
 def check_login(settings: Settings) -> None:
@@ -77,10 +77,10 @@ class BlockingClient:
     def __init__(self, settings: Settings, endpoints: Sequence[str] = ()) -> None:
         self._settings = settings
         self._given = endpoints or settings.endpoints
-        self._endpoints = readable(self._given)
+        self._endpoints = dialable(self._given)
         self._next = 0
         self._unreachable: dict[str, str] = {}  # last dial error by endpoint
-        self._line: _Line | None = None
+        self._connection: _Connection | None = None
         self._metadata: tuple[tuple[str, str], ...] = ()
 
     def __enter__(self) -> BlockingClient:
@@ -90,119 +90,129 @@ class BlockingClient:
             try:
                 login_failed(error, time.time)
             except Failure:
-                self._leave()
+                self._disconnect()
                 raise
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._leave()
+        self._disconnect()
 
-    def ask(self, path: str, request: Any, answer: type[Answer], *, patient: bool = False) -> Answer:
+    def call(
+        self, path: str, request: Any, response_type: type[ResponseT], *, long_running: bool = False
+    ) -> ResponseT:
         """Make one call within the command timeout and return the response. Raises ``TercetError``.
 
         Args:
             path: The gRPC method path.
             request: A protobuf message.
-            answer: The response class.
-            patient: Apply the timeout (at least the dial timeout) only to connecting. A server that responds
+            response_type: The response class.
+            long_running: Apply the timeout (at least the dial timeout) only to connecting. A server that
+            responds
                 to keepalive pings may then take as long as it needs.
         """
         check_size(request)
-        until = time.monotonic() + self._settings.command_timeout
-        if patient:
-            until = max(until, time.monotonic() + self._settings.dial_timeout)
+        deadline = time.monotonic() + self._settings.command_timeout
+        if long_running:
+            deadline = max(deadline, time.monotonic() + self._settings.dial_timeout)
         try:
-            found = self._call(path, request, until, until + PATIENT_SECONDS if patient else until)
+            found = self._call(
+                path, request, deadline, deadline + NO_TIMEOUT_SECONDS if long_running else deadline
+            )
         except TercetError as error:
-            if not patient and time.monotonic() >= until:  # report any error as a timeout
+            if not long_running and time.monotonic() >= deadline:  # report any error as a timeout
                 raise RequestTimedOut(DEADLINE) from error
             raise
-        return cast("Answer", answer.FromString(found))  # type: ignore[attr-defined]
+        return cast("ResponseT", response_type.FromString(found))  # type: ignore[attr-defined]
 
     def _log_in(self) -> None:
         if self._settings.login is None:
             return
         self._metadata = ()
         name, password = self._settings.login
-        until = time.monotonic() + self._settings.command_timeout
+        deadline = time.monotonic() + self._settings.command_timeout
         request = rpc.AuthenticateRequest(name=name, password=password)
-        found = self._call("/etcdserverpb.Auth/Authenticate", request, until, until)
+        found = self._call("/etcdserverpb.Auth/Authenticate", request, deadline, deadline)
         self._metadata = (("token", rpc.AuthenticateResponse.FromString(found).token),)
 
-    def _call(self, path: str, request: Any, until: float, answered: float) -> bytes:
+    def _call(self, path: str, request: Any, deadline: float, response_deadline: float) -> bytes:
         """Return the serialized response, given monotonic deadlines for connecting and for the response."""
         idempotent = path in READS or path.endswith("/Authenticate")
         attempts = RetryState(path, request.SerializeToString(), idempotent)
         try:
-            return self._answer(attempts, until, answered)
-        except _Late:
-            self._leave()
+            return self._call_with_retries(attempts, deadline, response_deadline)
+        except _DeadlineExceeded:
+            self._disconnect()
             raise attempts.last or Unreachable(self._why_unreachable()) from None
 
-    def _answer(self, attempts: RetryState, until: float, answered: float) -> bytes:
+    def _call_with_retries(self, retry: RetryState, deadline: float, response_deadline: float) -> bytes:
         """Retry until there is a response or a non-retryable error."""
         while True:
-            line = self._connected(until)
-            attempts.begin()
+            connection = self._connected(deadline)
+            retry.begin()
             try:
-                return line.unary(attempts.path, attempts.message, self._metadata, answered)
+                return connection.unary(retry.path, retry.message, self._metadata, response_deadline)
             except (RpcError, NotProcessed, OutcomeUnknown) as error:
-                verdict = attempts.judge(error, bool(self._metadata))
-                if verdict.leave:
-                    self._leave()
-                if verdict.give_up:
+                decision = retry.judge(error, bool(self._metadata))
+                if decision.switch_endpoint:
+                    self._disconnect()
+                if decision.give_up:
                     raise
-            if verdict.log_in:
+            if decision.log_in:
                 self._log_in()
             else:
-                time.sleep(min(_remaining(until), RETRY_SECONDS))
+                time.sleep(min(_remaining(deadline), RETRY_SECONDS))
 
-    def _connected(self, until: float) -> _Line:
+    def _connected(self, deadline: float) -> _Connection:
         """Return the current connection, or dial the endpoints in turn until the deadline."""
-        while self._line is None or not self._line.usable:
+        while self._connection is None or not self._connection.usable:
             url = self._endpoints[self._next % len(self._endpoints)]
             try:
-                self._line = _Line(_dial(self._settings, url, until), read_url(url).authority, self._settings)
+                self._connection = _Connection(
+                    _dial(self._settings, url, deadline), read_url(url).authority, self._settings
+                )
             except OSError as problem:
                 why = "invalid address" if url == NOWHERE else (problem.strerror or str(problem)).lower()
                 self._unreachable[self._given[self._next % len(self._given)]] = why
                 self._next += 1
-                time.sleep(min(_remaining(until), RETRY_SECONDS))
-        return self._line
+                time.sleep(min(_remaining(deadline), RETRY_SECONDS))
+        return self._connection
 
     def _why_unreachable(self) -> str:
-        told = "; ".join(f"{url}: {why}" for url, why in self._unreachable.items())
-        return f"timed out connecting to all endpoints: {told}"
+        reasons = "; ".join(f"{url}: {why}" for url, why in self._unreachable.items())
+        return f"timed out connecting to all endpoints: {reasons}"
 
-    def _leave(self) -> None:
-        if self._line is not None:
-            self._line.close()
-            self._line = None
+    def _disconnect(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None
             self._next += 1
 
 
-class _Line:
+class _Connection:
     """One HTTP/2 connection with one call at a time."""
 
     def __init__(self, connection: socket.socket, authority: str, settings: Settings) -> None:
         self._connection = connection
         self._framing = ClientFraming(authority)
-        self._silence = max(settings.keepalive_time, SHORTEST_SECONDS)
-        self._patience = max(settings.keepalive_timeout, SHORTEST_SECONDS)
+        self._keepalive_time = max(settings.keepalive_time, SHORTEST_SECONDS)
+        self._keepalive_timeout = max(settings.keepalive_timeout, SHORTEST_SECONDS)
         self.usable = True
 
-    def unary(self, path: str, message: bytes, metadata: tuple[tuple[str, str], ...], until: float) -> bytes:
-        """Make a unary call. Raises ``RpcError``, ``ConnectionLost``, ``NotProcessed`` or ``_Late``."""
+    def unary(
+        self, path: str, message: bytes, metadata: tuple[tuple[str, str], ...], deadline: float
+    ) -> bytes:
+        """Make a unary call. Raises ``RpcError``, ``ConnectionLost``, ``NotProcessed`` or
+        ``_DeadlineExceeded``."""
         try:
             stream = self._framing.open(path, metadata)
-            reply = self._exchange(stream, framed(message), until)
+            reply = self._exchange(stream, framed(message), deadline)
         except (OSError, FramingError) as error:
             raise ConnectionLost(str(error) or type(error).__name__) from error
-        trouble = reply.outcome()
-        if trouble is not None:
-            raise trouble
+        failure = reply.outcome()
+        if failure is not None:
+            raise failure
         if path == RANGE_STREAM:
             return b"".join(reply.messages)  # protobuf merges concatenated messages
         if len(reply.messages) != 1:
@@ -213,7 +223,7 @@ class _Line:
         """Close the socket."""
         self._connection.close()
 
-    def _exchange(self, stream: int, data: bytes, until: float) -> Reply:
+    def _exchange(self, stream: int, data: bytes, deadline: float) -> Reply:
         """Send within the flow-control windows and receive until the server ends the stream."""
         reply, ended, unsent = Reply(), False, True
         while not ended:
@@ -221,13 +231,13 @@ class _Line:
                 taken = self._framing.send(stream, data, True)
                 unsent = taken < len(data)
                 data = data[taken:]
-            self._send(until)
-            for event in self._framing.receive(self._receive(until)):
-                ended = self._take(event, stream, reply) or ended
-        self._send(until)
+            self._send(deadline)
+            for event in self._framing.receive(self._receive(deadline)):
+                ended = self._handle_event(event, stream, reply) or ended
+        self._send(deadline)
         return reply
 
-    def _take(self, event: Event, stream: int, reply: Reply) -> bool:
+    def _handle_event(self, event: Event, stream: int, reply: Reply) -> bool:
         """Handle an event and return whether it ends the call."""
         kind, about, value = event
         if kind == "goaway":
@@ -238,39 +248,41 @@ class _Line:
             pass
         elif kind == "data":
             reply.feed(cast("bytes", value))
-            self._framing.repay(stream, 0)
+            self._framing.replenish_window(stream, 0)
         elif kind == "headers":
             reply.read_fields(cast("list[Field]", value))
         elif kind == "reset":
             raise _reset(cast("int", value))
         return kind == "end" and about == stream
 
-    def _send(self, until: float) -> None:
+    def _send(self, deadline: float) -> None:
         output = self._framing.take_output()
         if output:
-            self._connection.settimeout(_remaining(until))
+            self._connection.settimeout(_remaining(deadline))
             try:
                 self._connection.sendall(output)
             except TimeoutError:
-                raise _Late from None
+                raise _DeadlineExceeded from None
 
-    def _receive(self, until: float) -> bytes:
+    def _receive(self, deadline: float) -> bytes:
         """Receive data. Ping an idle server, and fail if the ping times out."""
-        heard, asked = time.monotonic(), False
+        last_received, ping_sent = time.monotonic(), False
         while True:
-            patience = heard + self._silence + (self._patience if asked else 0.0)
-            silence = max(patience - time.monotonic(), SHORTEST_SECONDS)
-            self._connection.settimeout(min(_remaining(until), silence))
+            expires_at = (
+                last_received + self._keepalive_time + (self._keepalive_timeout if ping_sent else 0.0)
+            )
+            silence = max(expires_at - time.monotonic(), SHORTEST_SECONDS)
+            self._connection.settimeout(min(_remaining(deadline), silence))
             try:
                 data = self._connection.recv(RECEIVE_BYTES)
             except TimeoutError:
-                if time.monotonic() < patience:
+                if time.monotonic() < expires_at:
                     continue
-                if asked:
+                if ping_sent:
                     raise ConnectionLost("keepalive ping timed out") from None
-                asked = True
+                ping_sent = True
                 self._framing.ping()
-                self._send(until)
+                self._send(deadline)
                 continue
             if not data:
                 raise ConnectionLost("connection closed by the server")
@@ -284,30 +296,30 @@ def _reset(code: int) -> TercetError:
     return ConnectionLost(f"the server reset the stream with code {code}")
 
 
-def _remaining(until: float) -> float:
-    """Return the seconds until the deadline. Raises ``_Late`` if it has passed."""
-    left = until - time.monotonic()
+def _remaining(deadline: float) -> float:
+    """Return the seconds until the deadline. Raises ``_DeadlineExceeded`` if it has passed."""
+    left = deadline - time.monotonic()
     if left <= 0:
-        raise _Late
+        raise _DeadlineExceeded
     return left
 
 
-def _dial(settings: Settings, url: str, until: float) -> socket.socket:
+def _dial(settings: Settings, url: str, deadline: float) -> socket.socket:
     """Connect, with a TLS handshake if required. Raises ``OSError`` on failure or timeout."""
     address = read_url(url)
-    patience = min(max(settings.dial_timeout, SHORTEST_SECONDS), _remaining(until))
+    timeout = min(max(settings.dial_timeout, SHORTEST_SECONDS), _remaining(deadline))
     if address.path:
-        connection = _connected_to(socket.AF_UNIX, address.path, patience)
+        connection = _connect_socket(socket.AF_UNIX, address.path, timeout)
     else:
-        connection = _connected_by_name(address, patience)
+        connection = _connect_host(address, timeout)
     secure = settings.tls is not None if address.secure is None else address.secure
-    return _shaken_hands(settings, connection, address) if secure else connection
+    return _wrap_tls(settings, connection, address) if secure else connection
 
 
-def _connected_to(family: int, place: Any, patience: float) -> socket.socket:
+def _connect_socket(family: int, place: Any, timeout: float) -> socket.socket:
     connection = socket.socket(family, socket.SOCK_STREAM)
     try:
-        connection.settimeout(patience)
+        connection.settimeout(timeout)
         connection.connect(place)
     except OSError:
         connection.close()
@@ -315,19 +327,19 @@ def _connected_to(family: int, place: Any, patience: float) -> socket.socket:
     return connection
 
 
-def _connected_by_name(address: Address, patience: float) -> socket.socket:
+def _connect_host(address: Address, timeout: float) -> socket.socket:
     """Connect to the first of the host's addresses that accepts."""
-    trouble: OSError | None = None
+    failure: OSError | None = None
     host = _host(address.host)
     for family, _, _, _, place in socket.getaddrinfo(host, address.port, type=socket.SOCK_STREAM):
         try:
-            connection = _connected_to(family, place, patience)
+            connection = _connect_socket(family, place, timeout)
         except OSError as error:
-            trouble = error
+            failure = error
             continue
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         return connection
-    raise trouble or ConnectionAbortedError(f"{address.host} has no address")
+    raise failure or ConnectionAbortedError(f"{address.host} has no address")
 
 
 def _host(name: str) -> str | bytes:
@@ -335,7 +347,7 @@ def _host(name: str) -> str | bytes:
     return name.encode() if name.isascii() else name
 
 
-def _shaken_hands(settings: Settings, connection: socket.socket, address: Address) -> socket.socket:
+def _wrap_tls(settings: Settings, connection: socket.socket, address: Address) -> socket.socket:
     from tercet.net.tls.settings import ClientTls, TlsError
 
     from .tls import tls_context

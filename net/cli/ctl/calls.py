@@ -12,7 +12,7 @@ from tercet.net.client.rpc.errors import RequestTimedOut, Unreachable
 from tercet.net.client.rpc.range_stream import RANGE_STREAM
 
 from .errors import BAD_CONNECTION, Failure
-from .output import complain
+from .output import write_error
 
 if TYPE_CHECKING:
     from tercet.net.client.rpc.client import RpcClient
@@ -22,12 +22,12 @@ __all__ = [
     "NOWHERE",
     "READS",
     "TooLarge",
-    "ask",
     "check_size",
+    "dialable",
     "error_text",
+    "log_unreachable",
     "login_failed",
-    "readable",
-    "tell_why",
+    "unary_call",
     "why_unreachable",
 ]
 
@@ -48,7 +48,7 @@ READS: Final = frozenset({
     "/etcdserverpb.Auth/RoleList", "/etcdserverpb.Auth/AuthStatus",
 })  # fmt: skip
 
-Answer = TypeVar("Answer")
+ResponseT = TypeVar("ResponseT")
 #: Replaces an unparsable endpoint; connections to it are refused.
 NOWHERE: Final = "http://127.0.0.1:0"
 
@@ -71,14 +71,14 @@ def error_text(error: TercetError) -> str:
     return "rpc error: code = Unavailable desc = transport is closing"
 
 
-def readable(endpoints: Sequence[str]) -> list[str]:
+def dialable(endpoints: Sequence[str]) -> list[str]:
     """Return the endpoints with unparsable ones replaced by ``NOWHERE``. Raises ``Failure`` if empty."""
     if not endpoints:
         raise Failure(BAD_CONNECTION, "etcdclient: no available endpoints")
-    return [_readable(url) for url in endpoints]
+    return [_dialable(url) for url in endpoints]
 
 
-def _readable(url: str) -> str:
+def _dialable(url: str) -> str:
     url = url.strip()
     try:
         read_url(url)
@@ -112,7 +112,7 @@ def login_failed(error: TercetError, wall: Callable[[], float]) -> None:
     _warn(error_text(error), wall)
 
 
-def tell_why(error: TercetError, wall: Callable[[], float]) -> None:
+def log_unreachable(error: TercetError, wall: Callable[[], float]) -> None:
     """Log why no endpoint was reachable, since etcdctl's own message only reports a deadline."""
     if why := why_unreachable(error):
         _warn(why, wall)
@@ -130,29 +130,34 @@ def _warn(text: str, wall: Callable[[], float]) -> None:
 
     time = datetime.fromtimestamp(wall(), UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
     line = {"level": "warn", "ts": time, "msg": "retrying of unary invoker failed", "error": text}
-    complain(json.dumps(line, separators=(",", ":"), ensure_ascii=False) + "\n")
+    write_error(json.dumps(line, separators=(",", ":"), ensure_ascii=False) + "\n")
 
 
-async def ask(
-    client: RpcClient, path: str, request: Any, answer: type[Answer], *, timeout: float | None = None
-) -> Answer:
+async def unary_call(
+    client: RpcClient,
+    path: str,
+    request: Any,
+    response_type: type[ResponseT],
+    *,
+    timeout: float | None = None,
+) -> ResponseT:
     """Make one call and return the response. Raises ``TercetError``.
 
     Args:
         client: An open, authenticated client.
         path: The gRPC method path.
         request: A protobuf message.
-        answer: The response class.
+        response_type: The response class.
         timeout: In seconds; None uses the command timeout.
     """
     check_size(request)
-    read = answer.FromString  # type: ignore[attr-defined]
-    clock, patience = client.world.clock, client.request_timeout if timeout is None else timeout
-    until = clock.monotonic() + patience
+    read = response_type.FromString  # type: ignore[attr-defined]
+    clock, seconds = client.world.clock, client.request_timeout if timeout is None else timeout
+    deadline = clock.monotonic() + seconds
     try:
-        found: Answer = await client.call(path, request, read, patience, idempotent=path in READS)
+        found: ResponseT = await client.call(path, request, read, seconds, idempotent=path in READS)
     except TercetError as error:
-        if clock.monotonic() >= until:  # report any error as a timeout
+        if clock.monotonic() >= deadline:  # report any error as a timeout
             raise RequestTimedOut(DEADLINE) from error
         raise
     return found

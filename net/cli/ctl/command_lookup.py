@@ -26,7 +26,7 @@ def all_flags(program: Program, path: tuple[Command, ...]) -> dict[str, Flag]:
     return flags
 
 
-def find(program: Program, words: Sequence[str]) -> tuple[tuple[Command, ...], list[str]]:
+def find(program: Program, argv: Sequence[str]) -> tuple[tuple[Command, ...], list[str]]:
     """Return the path from the root to the selected command, and the remaining arguments.
 
     An unknown flag is assumed to consume the next argument as its value.
@@ -35,7 +35,7 @@ def find(program: Program, words: Sequence[str]) -> tuple[tuple[Command, ...], l
         UnknownCommand: The first argument is not a command.
     """
     path: tuple[Command, ...] = (program.root,)
-    rest = list(words)
+    rest = list(argv)
     while path[-1].children:
         position = _argument(all_flags(program, path), rest)
         child = path[-1].child(rest[position]) if position is not None else None
@@ -57,12 +57,12 @@ def find(program: Program, words: Sequence[str]) -> tuple[tuple[Command, ...], l
     return path, rest
 
 
-def _argument(flags: dict[str, Flag], words: list[str]) -> int | None:
+def _argument(flags: dict[str, Flag], argv: list[str]) -> int | None:
     """Return the index of the first positional argument, or None."""
     shorts = {flag.short: flag for flag in flags.values() if flag.short}
     position = 0
-    while position < len(words):
-        word = words[position]
+    while position < len(argv):
+        word = argv[position]
         if word == "--":
             return None
         if word.startswith("--"):
@@ -95,11 +95,11 @@ def suggestions(command: Command, typed: str) -> list[str]:
 def _distance(one: str, other: str) -> int:
     """Return the Levenshtein distance."""
     row = list(range(len(other) + 1))
-    for index, letter in enumerate(one, 1):
+    for index, char in enumerate(one, 1):
         before, row[0] = row[0], index
         for column, wanted in enumerate(other, 1):
             before, row[column] = (
                 row[column],
-                min(row[column] + 1, row[column - 1] + 1, before + (letter != wanted)),
+                min(row[column] + 1, row[column - 1] + 1, before + (char != wanted)),
             )
     return row[-1]

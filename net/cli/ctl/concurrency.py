@@ -18,9 +18,9 @@ from tercet.net.client.recipes.ownership import OwnedKey, confirm_key, guard_key
 from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.lease import KeepAlive, trusted_until
 from tercet.net.client.rpc.prefix import prefix_end
-from tercet.net.tasks import beside
+from tercet.net.tasks import in_background
 
-from .calls import ask
+from .calls import unary_call
 from .errors import ERROR, Failure
 from .raw_watch import RawWatch
 
@@ -43,9 +43,9 @@ class Session:
 @asynccontextmanager
 async def session(client: RpcClient, ttl: int) -> AsyncIterator[Session]:
     """Grant a lease of ``ttl`` seconds, and keep it alive in the body."""
-    asked_at = client.world.clock.monotonic()
+    sent_at = client.world.clock.monotonic()
     lease = await client.lease_grant(ttl)
-    async with KeepAlive(client, lease.id, alive_until=trusted_until(asked_at, lease.ttl)) as alive:
+    async with KeepAlive(client, lease.id, alive_until=trusted_until(sent_at, lease.ttl)) as alive:
         yield Session(client, lease.id, lease.ttl, alive)
 
 
@@ -58,7 +58,7 @@ async def first_key(client: RpcClient, prefix: bytes) -> rpc.RangeResponse:
         sort_order=rpc.RangeRequest.ASCEND,
         sort_target=rpc.RangeRequest.CREATE,
     )
-    return await ask(client, RANGE, request, rpc.RangeResponse)
+    return await unary_call(client, RANGE, request, rpc.RangeResponse)
 
 
 class Mutex:
@@ -89,12 +89,12 @@ class Mutex:
             result=rpc.Compare.EQUAL, target=rpc.Compare.CREATE, key=self.key, create_revision=0
         )
         request = rpc.TxnRequest(compare=[absent], success=[put, oldest], failure=[own, oldest])
-        answer = await ask(client, TXN, request, rpc.TxnResponse)
-        self.revision = answer.header.revision
-        if not answer.succeeded:
-            self.revision = answer.responses[0].response_range.kvs[0].create_revision
-        owners = answer.responses[1].response_range.kvs
-        self.header = answer.header
+        response = await unary_call(client, TXN, request, rpc.TxnResponse)
+        self.revision = response.header.revision
+        if not response.succeeded:
+            self.revision = response.responses[0].response_range.kvs[0].create_revision
+        owners = response.responses[1].response_range.kvs
+        self.header = response.header
         return not owners or owners[0].create_revision == self.revision
 
     async def wait(self) -> None:
@@ -109,11 +109,11 @@ class Mutex:
                 sort_target=rpc.RangeRequest.CREATE,
                 max_create_revision=self.revision - 1,
             )
-            answer = await ask(client, RANGE, request, rpc.RangeResponse)
-            if not answer.kvs:
-                self.header = answer.header
+            response = await unary_call(client, RANGE, request, rpc.RangeResponse)
+            if not response.kvs:
+                self.header = response.header
                 return
-            await _deleted(client, answer.kvs[0].key, answer.header.revision)
+            await _wait_deleted(client, response.kvs[0].key, response.header.revision)
 
     @asynccontextmanager
     async def holding(self, message: str) -> AsyncIterator[None]:
@@ -131,7 +131,7 @@ class Mutex:
 
         try:
             await confirm_key(owner.client, owned)  # it may have been lost during the wait
-            async with beside(raise_on_expiry), guard_key(owner.client, owned):
+            async with in_background(raise_on_expiry), guard_key(owner.client, owned):
                 yield
         except LeaseLost as error:
             raise Failure(ERROR, message) from error
@@ -146,16 +146,16 @@ class Mutex:
         )
         delete = rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=self.key))
         request = rpc.TxnRequest(compare=[same], success=[delete])
-        await ask(self._session.client, TXN, request, rpc.TxnResponse)
+        await unary_call(self._session.client, TXN, request, rpc.TxnResponse)
 
 
-async def _deleted(client: RpcClient, key: bytes, revision: int) -> None:
+async def _wait_deleted(client: RpcClient, key: bytes, revision: int) -> None:
     """Wait until ``key``, seen at ``revision``, is deleted."""
     watched = RawWatch(client, rpc.WatchCreateRequest(key=key, start_revision=revision))
     try:
         while True:
-            answer = await watched.receive()
-            if answer.canceled or any(event.type == kv_pb2.Event.DELETE for event in answer.events):
+            response = await watched.receive()
+            if response.canceled or any(event.type == kv_pb2.Event.DELETE for event in response.events):
                 return
     finally:
         watched.close()

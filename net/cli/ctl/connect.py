@@ -10,11 +10,11 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.net.client.rpc.connection import KeepaliveParams
-from tercet.net.real.client_world import quiet_world
+from tercet.net.real.client_world import client_world
 from tercet.net.real.world import RealNetwork
 from tercet.net.world import World
 
-from .calls import login_failed, readable
+from .calls import dialable, login_failed
 from .errors import ERROR, Failure
 from .settings import Settings
 
@@ -23,7 +23,7 @@ __all__ = ["connect", "lookup_services", "world"]
 
 def world() -> World:
     """Return a real ``World`` without logging or metrics."""
-    return quiet_world("ctl")
+    return client_world("ctl")
 
 
 @asynccontextmanager
@@ -37,11 +37,11 @@ async def connect(settings: Settings, endpoints: Sequence[str] = ()) -> AsyncIte
     """
     client = open_client(
         world(),
-        readable(endpoints or settings.endpoints),
+        dialable(endpoints or settings.endpoints),
         request_timeout=max(settings.command_timeout, settings.dial_timeout, 0.0),
         tls=settings.tls,
         login=settings.login,
-        patience=KeepaliveParams(
+        keepalive=KeepaliveParams(
             max(settings.dial_timeout, 1e-3),
             max(settings.keepalive_time, 1e-3),
             max(settings.keepalive_timeout, 1e-3),

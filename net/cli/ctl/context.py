@@ -16,7 +16,7 @@ from ..goflags.pflag import Flag, Parsed, Value, flag_value
 from .command_lookup import all_flags
 from .definitions.command import Command, Program
 from .errors import BAD_ARGS, BAD_FEATURE, ERROR, Failure
-from .output import complain, warn
+from .output import warn, write_error
 from .settings import Settings
 
 if TYPE_CHECKING:
@@ -46,20 +46,20 @@ class Context:
         path: tuple[Command, ...],
         parsed: Parsed,
         environment: Mapping[str, str],
-        words: list[str],
+        argv: list[str],
     ) -> None:
         self.program = program
         self.path = path
         self.arguments = parsed.arguments
         self.dash = parsed.dash
         self.environment = environment
-        self.words = words  # the whole command line
+        self.argv = argv  # the whole command line
         self._flags = all_flags(program, path)
         self._values: dict[str, Value] = {name: flag.default for name, flag in self._flags.items()}
         self._values.update(parsed.given)
         self.given = frozenset(parsed.given)
         self.chosen = set(self.given)  # also flags set by variables, once those are read
-        self._found: Settings | None = None
+        self._cached_settings: Settings | None = None
         self._printer: Printer | None = None
 
     # Flags.
@@ -71,7 +71,7 @@ class Context:
     def text(self, name: str) -> str:
         return cast("str", self._values[name])
 
-    def yes(self, name: str) -> bool:
+    def flag(self, name: str) -> bool:
         return cast("bool", self._values[name])
 
     def number(self, name: str) -> int:
@@ -81,9 +81,9 @@ class Context:
         """Return a positional argument as raw bytes."""
         return os.fsencode(self.arguments[position])
 
-    def need(self, fine: bool, text: str) -> None:
-        """Raise a ``BAD_ARGS`` failure unless ``fine`` is true."""
-        if not fine:
+    def require(self, condition: bool, text: str) -> None:
+        """Raise a ``BAD_ARGS`` failure unless ``condition`` is true."""
+        if not condition:
             raise Failure(BAD_ARGS, text)
 
     # Settings.
@@ -100,9 +100,9 @@ class Context:
             self._printer = printer
         return self._printer
 
-    def show(self, kind: str, answer: Any, *more: Any) -> None:
+    def show(self, kind: str, response: Any, *more: Any) -> None:
         """Print a response; see ``Printer.show``."""
-        self.printer.show(kind, answer, *more)
+        self.printer.show(kind, response, *more)
 
     def settings(self, format_first: bool = False) -> Settings:
         """Read the environment and return the validated connection settings. The result is cached.
@@ -110,25 +110,25 @@ class Context:
         Validation follows etcdctl's order and may resolve endpoints and prompt for a password. The output
         format is checked before the certificates, or first of all with ``format_first``.
         """
-        if self._found is None:
-            self._found = self._source(format_first)
-        return self._found
+        if self._cached_settings is None:
+            self._cached_settings = self._build_settings(format_first)
+        return self._cached_settings
 
-    def _source(self, format_first: bool) -> Settings:
-        self._take_environment()
+    def _build_settings(self, format_first: bool) -> Settings:
+        self._read_environment()
         if format_first:
             _ = self.printer
-        if self.yes("debug"):
-            self._tell_flags()
+        if self.flag("debug"):
+            self._print_flags()
         endpoints = self._endpoints()
         for name in ("cert", "key", "cacert"):
-            self.need(
+            self.require(
                 bool(self.text(name)) or name not in self.given,
                 f"empty string is passed to --{name} option",
             )
         login = self._login(self.text("user"), self.text("password"))
         _ = self.printer
-        server_name = "" if self.yes("insecure-discovery") else self.text("discovery-srv")
+        server_name = "" if self.flag("insecure-discovery") else self.text("discovery-srv")
         return self._settings(endpoints, self._tls("", server_name), login)
 
     def destination(self, endpoint: str) -> Settings:
@@ -144,10 +144,10 @@ class Context:
             cast("float", self._values[name])
             for name in ("command-timeout", "dial-timeout", "keepalive-time", "keepalive-timeout")
         )
-        command, dial, silence, answer = times
-        silence = max(silence, PING_SECONDS_MIN) if silence > 0 else math.inf
-        answer = answer if answer > 0 else PONG_SECONDS
-        return Settings(endpoints, command, tls, login, dial, silence, answer)
+        command, dial, keepalive_time, keepalive_timeout = times
+        keepalive_time = max(keepalive_time, PING_SECONDS_MIN) if keepalive_time > 0 else math.inf
+        keepalive_timeout = keepalive_timeout if keepalive_timeout > 0 else PONG_SECONDS
+        return Settings(endpoints, command, tls, login, dial, keepalive_time, keepalive_timeout)
 
     def _variables(self) -> dict[str, Flag]:
         """Map environment variable names to the command's global and inherited flags."""
@@ -157,13 +157,13 @@ class Context:
             for flag in sorted(above, key=lambda one: one.name)
         }
 
-    def _tell_flags(self) -> None:
+    def _print_flags(self) -> None:
         """Print the effective global flags as environment variables, with passwords masked."""
         for variable, flag in self._variables().items():
             value = self._values[flag.name]
             if value and flag.name in ("password", "user"):
                 value = str(value).partition(":")[0] if flag.name == "user" else "********"
-            complain(f"{variable}={_shown(value)}\n")
+            write_error(f"{variable}={_shown(value)}\n")
 
     def run(self, function: Callable[..., Coroutine[Any, Any, Result]], *arguments: object) -> Result:
         """Run a command's async part. RPC errors become failures with status 1."""
@@ -184,7 +184,7 @@ class Context:
             first = _first(known)
             raise (first if isinstance(first, Failure) else Failure(ERROR, error_text(first))) from None
 
-    def _take_environment(self) -> None:
+    def _read_environment(self) -> None:
         prefix, flags = self.program.prefix, self._variables()
         others = WATCH_VARIABLES if self.path[-1].name == "watch" else ()
         for variable, word in self.environment.items():
@@ -210,7 +210,7 @@ class Context:
     def _endpoints(self) -> tuple[str, ...]:
         domain = self.text("discovery-srv")
         found = (
-            discovered(domain, self.text("discovery-srv-name"), self.yes("insecure-discovery"))
+            discover_endpoints(domain, self.text("discovery-srv-name"), self.flag("insecure-discovery"))
             if domain
             else ()
         )
@@ -218,7 +218,7 @@ class Context:
 
     def _tls(self, prefix: str, server_name: str = "") -> ClientTls | None:
         authorities, cert, key = (self.text(prefix + name) for name in ("cacert", "cert", "key"))
-        if not (authorities or cert or key or server_name) and self.yes(prefix + "insecure-transport"):
+        if not (authorities or cert or key or server_name) and self.flag(prefix + "insecure-transport"):
             return None
         from tercet.net.tls.settings import ClientTls
 
@@ -228,7 +228,7 @@ class Context:
             ca_file=authorities,
             cert_file=cert,
             key_file=key,
-            insecure_skip_verify=not prefix and self.yes("insecure-skip-tls-verify"),
+            insecure_skip_verify=not prefix and self.flag("insecure-skip-tls-verify"),
             server_name=server_name,
         )
         check_tls(tls)
@@ -242,9 +242,9 @@ class Context:
         if password:
             name, secret = user, password
         elif not colon:
-            from .passwords import ask_password
+            from .passwords import prompt_password
 
-            secret = ask_password("Password: ")
+            secret = prompt_password("Password: ")
         return (name, secret) if name and secret else None
 
 
@@ -262,7 +262,7 @@ def _first(group: BaseExceptionGroup[Any]) -> Any:
     return _first(found) if isinstance(found, BaseExceptionGroup) else found
 
 
-def discovered(domain: str, service: str, insecure: bool) -> tuple[str, ...]:
+def discover_endpoints(domain: str, service: str, insecure: bool) -> tuple[str, ...]:
     """Return client URLs from a domain's SRV records.
 
     Plaintext URLs are skipped with a warning unless ``insecure`` is true.
@@ -286,7 +286,7 @@ def discovered(domain: str, service: str, insecure: bool) -> tuple[str, ...]:
             if insecure or scheme == "https":
                 found.append(url)
             else:
-                complain(f"ignoring discovered insecure endpoint {quoted(url)}\n")
+                write_error(f"ignoring discovered insecure endpoint {quoted(url)}\n")
     if len(problems) > 1:
         raise Failure(ERROR, f"dns lookup errors: {' and '.join(problems)}")
     return tuple(found)

@@ -46,7 +46,7 @@ def defragment(data_dir: str, wal_dir: str = "") -> None:
     """
     check_data_format(data_dir, wal_dir)
     path = os.path.join(data_dir, "member", "backend")
-    etcds = os.path.join(data_dir, "member", "snap", "db")
+    etcd_db = os.path.join(data_dir, "member", "snap", "db")
     if os.path.exists(path):
         log = wal_dir or os.path.join(data_dir, "member", "wal")
         if not glob.glob(os.path.join(glob.escape(log), "*.wal")):
@@ -54,10 +54,10 @@ def defragment(data_dir: str, wal_dir: str = "") -> None:
         if is_open(path):
             raise in_use(path)
         trio.run(_defragment, os.path.join(log, "lock"), path)
-    elif os.path.exists(etcds):
-        _defragment_etcds(etcds)
+    elif os.path.exists(etcd_db):
+        _defragment_etcd_db(etcd_db)
     else:
-        raise Failure(ERROR, f"cannot open database at {etcds} (open {etcds}: no such file or directory)")
+        raise Failure(ERROR, f"cannot open database at {etcd_db} (open {etcd_db}: no such file or directory)")
 
 
 def in_use(path: str) -> Failure:
@@ -83,17 +83,17 @@ def is_open(path: str) -> bool:
     return False
 
 
-def _defragment_etcds(path: str) -> None:
+def _defragment_etcd_db(path: str) -> None:
     with _locked(path, path), opened(path) as (read, size):
         export = Export([(name, bucket.items) for name, bucket in Import(read, size).buckets()])
         for _ in export.measure():
             pass
-        file, place = PartFile(path), 0
+        file, offset = PartFile(path), 0
         try:
             for chunk in export.chunks(CHUNK_BYTES):
-                if place < export.size:  # omit the snapshot's trailing hash
+                if offset < export.size:  # omit the snapshot's trailing hash
                     file.write(chunk)
-                place += len(chunk)
+                offset += len(chunk)
             file.finish()
         finally:
             file.close()

@@ -20,12 +20,12 @@ def reason(problem: OSError) -> str:
 
 
 @contextmanager
-def opened(path: str, asked: str = "open") -> Iterator[tuple[Read, int]]:
+def opened(path: str, operation: str = "open") -> Iterator[tuple[Read, int]]:
     """Yield a positional read function for a file, and the file's size.
 
     Args:
         path: The file to open.
-        asked: The operation to name in the error message.
+        operation: The operation to name in the error message.
 
     Raises:
         Failure: The file cannot be read, or the body found it to be an invalid database.
@@ -33,7 +33,7 @@ def opened(path: str, asked: str = "open") -> Iterator[tuple[Read, int]]:
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except OSError as problem:
-        raise Failure(ERROR, f"{asked} {path}: {reason(problem)}") from None
+        raise Failure(ERROR, f"{operation} {path}: {reason(problem)}") from None
     try:
         yield (lambda offset, length: os.pread(descriptor, length, offset)), os.fstat(descriptor).st_size
     except DamagedDatabase:

@@ -15,13 +15,13 @@ def etcdctl() -> None:
     """Run ``tercetctl`` with the v3 or the v2 commands, depending on ``ETCDCTL_API``."""
     _prepare()
     if os.environ.get("ETCDCTL_API") == "2":
-        from ..ctl_v2.run import run_api_2
+        from ..ctl_v2.run import run_v2
 
-        _end(lambda: run_api_2(sys.argv[1:], os.environ))
+        _run_and_exit(lambda: run_v2(sys.argv[1:], os.environ))
     from .definitions.etcdctl import ETCDCTL
     from .run import run_program
 
-    _end(lambda: run_program(ETCDCTL, sys.argv[1:], os.environ))
+    _run_and_exit(lambda: run_program(ETCDCTL, sys.argv[1:], os.environ))
 
 
 def etcdutl() -> None:
@@ -30,7 +30,7 @@ def etcdutl() -> None:
     from .definitions.etcdutl import ETCDUTL
     from .run import run_program
 
-    _end(lambda: run_program(ETCDUTL, sys.argv[1:], os.environ))
+    _run_and_exit(lambda: run_program(ETCDUTL, sys.argv[1:], os.environ))
 
 
 def _prepare() -> None:
@@ -38,7 +38,7 @@ def _prepare() -> None:
     gc.disable()  # imports create no garbage, and collections add 10% to their time
 
 
-def _end(run: Callable[[], int]) -> None:
+def _run_and_exit(run: Callable[[], int]) -> None:
     try:
         status = run()
         for stream in (sys.stdout, sys.stderr):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import time
 
-__all__ = ["complain", "warn", "write", "write_bytes"]
+__all__ = ["warn", "write", "write_bytes", "write_error"]
 
 
 def write_bytes(data: bytes) -> None:
@@ -19,7 +19,7 @@ def write(text: str) -> None:
     write_bytes(text.encode("utf-8", "surrogateescape"))
 
 
-def complain(text: str) -> None:
+def write_error(text: str) -> None:
     """Write text to standard error."""
     sys.stderr.buffer.write(text.encode("utf-8", "surrogateescape"))
     sys.stderr.buffer.flush()
@@ -29,4 +29,4 @@ def warn(level: str, text: str) -> None:
     """Write one line to stderr in the log format of etcdctl 3.4."""
     now = time.time()
     moment = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(now)) + f".{int(now % 1 * 1e6):06d}"
-    complain(f"{moment} {level} | {text}\n")
+    write_error(f"{moment} {level} | {text}\n")

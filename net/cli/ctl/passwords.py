@@ -10,11 +10,11 @@ from collections.abc import Iterator
 from .errors import BAD_ARGS, Failure
 from .output import write
 
-__all__ = ["ask_password", "new_password", "piped_password"]
+__all__ = ["new_password", "piped_password", "prompt_password"]
 
 
 @contextlib.contextmanager
-def _silent() -> Iterator[None]:
+def _no_echo() -> Iterator[None]:
     """Disable echo if stdin is a terminal."""
     try:
         descriptor = sys.stdin.fileno()
@@ -34,9 +34,9 @@ def _line() -> str:
     return sys.stdin.buffer.readline().decode("utf-8", "surrogateescape").rstrip("\r\n")
 
 
-def ask_password(prompt: str) -> str:
+def prompt_password(prompt: str) -> str:
     """Prompt for a password, which may be empty."""
-    with _silent():  # before the prompt, because it discards typed-ahead input
+    with _no_echo():  # before the prompt, because it discards typed-ahead input
         write(prompt)
         secret = _line()
     write("\n")
@@ -45,10 +45,10 @@ def ask_password(prompt: str) -> str:
 
 def new_password(user: str) -> str:
     """Prompt twice for a new password. Fails if it is empty or the two entries differ."""
-    first = ask_password(f"Password of {user}: ")
+    first = prompt_password(f"Password of {user}: ")
     if not first:
         raise Failure(BAD_ARGS, "empty password")
-    if ask_password(f"Type password of {user} again for confirmation: ") != first:
+    if prompt_password(f"Type password of {user} again for confirmation: ") != first:
         raise Failure(BAD_ARGS, "given passwords are different")
     return first
 

@@ -31,7 +31,7 @@ def check_peer_urls(urls: list[str]) -> None:
 
 def _problem(url: str) -> str:
     """Return the error for an invalid peer URL, or ""."""
-    wrong = _misspelt(url)
+    wrong = _parse_error(url)
     if wrong:
         return f"parse {quoted(url)}: {wrong}"
     scheme = _SCHEME.match(url)
@@ -43,7 +43,7 @@ def _problem(url: str) -> str:
     return f"URL must not contain a path: {url}" if path else ""
 
 
-def _misspelt(url: str) -> str:
+def _parse_error(url: str) -> str:
     """Return Go's parse error for a URL, or ""."""
     if _CONTROL.search(url):
         return "net/url: invalid control character in URL"

@@ -57,12 +57,12 @@ class RawWatch:
             except TercetError:
                 message = None
             if message is None:
-                await self._again()
+                await self._reconnect()
                 continue
-            answer = rpc.WatchResponse.FromString(message)
-            self._move_on(answer)
-            if not answer.created or answer.canceled:
-                return answer
+            response = rpc.WatchResponse.FromString(message)
+            self._advance(response)
+            if not response.created or response.canceled:
+                return response
 
     def request_progress(self) -> None:
         """Request a progress notification."""
@@ -77,14 +77,14 @@ class RawWatch:
             self._call.cancel()
             self._call = None
 
-    async def _again(self) -> None:
+    async def _reconnect(self) -> None:
         self.close()
         self._client.rotate()
         await self._client.world.clock.sleep(RETRY_SECONDS)
 
-    def _move_on(self, answer: rpc.WatchResponse) -> None:
+    def _advance(self, response: rpc.WatchResponse) -> None:
         start = self._create.start_revision
-        if answer.events:
-            self._create.start_revision = answer.events[-1].kv.mod_revision + 1
-        elif not start or not (answer.created or answer.canceled):  # created "from now", or progress
-            self._create.start_revision = max(start, answer.header.revision + 1)
+        if response.events:
+            self._create.start_revision = response.events[-1].kv.mod_revision + 1
+        elif not start or not (response.created or response.canceled):  # created "from now", or progress
+            self._create.start_revision = max(start, response.header.revision + 1)

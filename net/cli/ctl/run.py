@@ -17,7 +17,7 @@ from .command_lookup import UnknownCommand, all_flags, find
 from .context import Context
 from .definitions.command import Command, Program
 from .errors import ERROR, Failure
-from .output import complain, write
+from .output import write, write_error
 
 __all__ = ["HELD_SIGNALS", "run_program"]
 
@@ -27,19 +27,19 @@ API_VERSION: Final = "3"
 HELD_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
-def run_program(program: Program, words: Sequence[str], environment: Mapping[str, str]) -> int:
+def run_program(program: Program, argv: Sequence[str], environment: Mapping[str, str]) -> int:
     """Run a command line and return its exit status."""
     name = program.root.name
     api = f"{program.prefix}_API"
     version = environment.get(api, "")
     environment = {name: word for name, word in environment.items() if name != api}
     if version not in ("", API_VERSION):
-        complain(f"unsupported API version {version}\n")
+        write_error(f"unsupported API version {version}\n")
         return ERROR
     try:
-        path, rest = find(program, words)
+        path, rest = find(program, argv)
     except UnknownCommand as error:
-        complain(f"Error: {error}\nRun '{name} --help' for usage.\nError: {error}\n")
+        write_error(f"Error: {error}\nRun '{name} --help' for usage.\nError: {error}\n")
         return ERROR
     command = path[-1]
     try:
@@ -49,7 +49,7 @@ def run_program(program: Program, words: Sequence[str], environment: Mapping[str
             parsed = parse_flags(all_flags(program, path), rest)
     except FlagError as error:
         _help(program, path)
-        complain(f"Error: {error}\n\nError: {error}\n")
+        write_error(f"Error: {error}\n\nError: {error}\n")
         return ERROR
     if parsed.help or not command.run:
         _help(program, path)
@@ -61,19 +61,19 @@ def run_program(program: Program, words: Sequence[str], environment: Mapping[str
         gc.freeze()
         gc.enable()
     try:
-        act(Context(program, path, parsed, environment, list(words)))
+        act(Context(program, path, parsed, environment, list(argv)))
     except Failure as failure:
         if failure.text:
-            complain(f"Error: {failure.text}\n")
+            write_error(f"Error: {failure.text}\n")
         return failure.status
     except (UnsupportedFormat, CannotApply) as error:  # from a command that works on files
-        complain(f"Error: {error}\n")
+        write_error(f"Error: {error}\n")
         return ERROR
     except TercetError as error:
-        from .calls import error_text, tell_why
+        from .calls import error_text, log_unreachable
 
-        tell_why(error, time.time)
-        complain(f"Error: {error_text(error)}\n")
+        log_unreachable(error, time.time)
+        write_error(f"Error: {error_text(error)}\n")
         return ERROR
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)

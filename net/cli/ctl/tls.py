@@ -18,7 +18,7 @@ class _Disk:
             return file.read()
 
 
-class _Machine:
+class _LocalWorld:
     """The minimal world that credentials need: a disk to read files from."""
 
     disk = _Disk()
@@ -26,7 +26,7 @@ class _Machine:
 
 def tls_context(tls: ClientTls, protocols: tuple[str, ...] = ()) -> ssl.SSLContext:
     """Return a client context. Raises ``OSError`` or ``TlsError`` for unusable certificates."""
-    return ClientCredentials(_Machine(), tls, protocols=protocols).context()
+    return ClientCredentials(_LocalWorld(), tls, protocols=protocols).context()
 
 
 def _is_no_pem(path: str) -> bool:

@@ -19,17 +19,17 @@ from rich.text import Text
 
 from tercet.core.errors import TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.server.console.fault_tolerance import outlook
+from tercet.net.server.console.fault_tolerance import fault_tolerance
 from tercet.net.tls.settings import ClientTls
 
 from .blocking_client import BlockingClient
 from .calls import error_text, why_unreachable
 from .settings import Settings
 
-__all__ = ["ClusterStatus", "Watcher", "picture", "top"]
+__all__ = ["ClusterStatus", "StatusPoller", "render", "top"]
 
-PATIENCE_SECONDS = 1.0
-ONCE_PATIENCE_SECONDS = 5.0  # so that scripts do not mistake a busy member or an election for a failure
+TIMEOUT_SECONDS = 1.0
+ONCE_TIMEOUT_SECONDS = 5.0  # so that scripts do not mistake a busy member or an election for a failure
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,14 +46,16 @@ class ClusterStatus:
         """The leader reported by any member, or 0."""
         return next((state.leader for state in self.states.values() if state.leader), 0)
 
-    def outlook(self) -> tuple[int, str]:
+    def fault_tolerance(self) -> tuple[int, str]:
         """Return the number of further failures that the cluster tolerates, and a summary sentence."""
         voters = [one.ID for one in self.members if not one.isLearner]
         alarms = [name for state in self.states.values() for _, name in _alarms(state)]
-        return outlook(len(voters), sum(one in self.states for one in voters), bool(self.leader), alarms)
+        return fault_tolerance(
+            len(voters), sum(one in self.states for one in voters), bool(self.leader), alarms
+        )
 
 
-class Watcher:
+class StatusPoller:
     """Polls a cluster. It remembers the members, so the original endpoint may fail."""
 
     def __init__(self, settings: Settings) -> None:
@@ -61,28 +63,30 @@ class Watcher:
         self._members: tuple[rpc.Member, ...] = ()
         self._last = (0.0, 0)
 
-    def look(self) -> ClusterStatus:
+    def poll(self) -> ClusterStatus:
         """Query all members concurrently. Members that time out count as unreachable."""
         trouble = ""
         known = tuple(url for member in self._members for url in member.clientURLs)
         try:
-            with BlockingClient(self._settings, known or self._settings.endpoints) as caller:
+            with BlockingClient(self._settings, known or self._settings.endpoints) as client:
                 path = "/etcdserverpb.Cluster/MemberList"
-                answer = caller.ask(path, rpc.MemberListRequest(), rpc.MemberListResponse)
-            self._members = tuple(sorted(answer.members, key=lambda one: (not one.name, one.name)))
+                response = client.call(path, rpc.MemberListRequest(), rpc.MemberListResponse)
+            self._members = tuple(sorted(response.members, key=lambda one: (not one.name, one.name)))
         except TercetError as error:
             trouble = why_unreachable(error) or error_text(error)
         with ThreadPoolExecutor(max_workers=max(1, len(self._members))) as pool:
-            found = zip(self._members, pool.map(self._ask, self._members), strict=True)
+            found = zip(self._members, pool.map(self._fetch_status, self._members), strict=True)
             states = {member.ID: state for member, state in found if state is not None}
         return ClusterStatus(self._members, states, self._rate(states), trouble if not states else "")
 
-    def _ask(self, member: rpc.Member) -> rpc.StatusResponse | None:
+    def _fetch_status(self, member: rpc.Member) -> rpc.StatusResponse | None:
         if not member.clientURLs:
             return None
         try:
-            with BlockingClient(self._settings, tuple(member.clientURLs)) as caller:
-                return caller.ask("/etcdserverpb.Maintenance/Status", rpc.StatusRequest(), rpc.StatusResponse)
+            with BlockingClient(self._settings, tuple(member.clientURLs)) as client:
+                return client.call(
+                    "/etcdserverpb.Maintenance/Status", rpc.StatusRequest(), rpc.StatusResponse
+                )
         except TercetError:
             return None
 
@@ -94,21 +98,21 @@ class Watcher:
         return (revision - old) / (now - before) if old and revision >= old else None
 
 
-def picture(look: ClusterStatus) -> Group:
+def render(status: ClusterStatus) -> Group:
     """Render the fault tolerance summary and one row per member."""
-    if not look.members:
-        return Group(Text(f"Cluster unreachable: {look.trouble}", "bold red"))
-    leader = look.leader
-    bears, sentence = look.outlook()
-    colour = "red" if bears < 0 else "yellow" if not bears and len(look.members) > 1 else "green"
-    writes = "" if look.writes is None else f"   {look.writes:,.0f} writes/s"
+    if not status.members:
+        return Group(Text(f"Cluster unreachable: {status.trouble}", "bold red"))
+    leader = status.leader
+    tolerance, sentence = status.fault_tolerance()
+    color = "red" if tolerance < 0 else "yellow" if not tolerance and len(status.members) > 1 else "green"
+    writes = "" if status.writes is None else f"   {status.writes:,.0f} writes/s"
     table = Table(box=None, pad_edge=False, header_style="dim", padding=(0, 3, 0, 0))
     for name in ("member", "role", "log", "term", "database", "version", "client"):
         table.add_column(name, no_wrap=name != "client")
-    newest = max((state.raftIndex for state in look.states.values()), default=0)
-    for member in look.members:
-        table.add_row(*_row(member, look.states.get(member.ID), leader, newest))
-    return Group(Text.assemble((sentence, f"bold {colour}"), (writes, "dim")), Text(), table)
+    newest = max((state.raftIndex for state in status.states.values()), default=0)
+    for member in status.members:
+        table.add_row(*_row(member, status.states.get(member.ID), leader, newest))
+    return Group(Text.assemble((sentence, f"bold {color}"), (writes, "dim")), Text(), table)
 
 
 def _alarms(state: rpc.StatusResponse) -> list[tuple[int, str]]:
@@ -146,16 +150,16 @@ def _row(
 def top(endpoints: str, cacert: str, cert: str, key: str, interval: float, once: bool) -> None:
     """Monitor the leader, replication lag and fault tolerance. Press Ctrl-C to exit."""
     tls = ClientTls(ca_file=cacert, cert_file=cert, key_file=key) if cacert or cert else None
-    patience = ONCE_PATIENCE_SECONDS if once else PATIENCE_SECONDS
-    watcher, console = Watcher(Settings(tuple(endpoints.split(",")), patience, tls, None)), Console()
-    look = watcher.look()
+    timeout = ONCE_TIMEOUT_SECONDS if once else TIMEOUT_SECONDS
+    poller, console = StatusPoller(Settings(tuple(endpoints.split(",")), timeout, tls, None)), Console()
+    status = poller.poll()
     if once:
-        console.print(picture(look))
-        raise SystemExit(0 if look.members and look.outlook()[0] >= 0 else 1)
+        console.print(render(status))
+        raise SystemExit(0 if status.members and status.fault_tolerance()[0] >= 0 else 1)
     try:
-        with Live(picture(look), console=console, auto_refresh=False, screen=console.is_terminal) as live:
+        with Live(render(status), console=console, auto_refresh=False, screen=console.is_terminal) as live:
             while True:
                 time.sleep(interval)
-                live.update(picture(watcher.look()), refresh=True)
+                live.update(render(poller.poll()), refresh=True)
     except KeyboardInterrupt:
         pass

@@ -8,7 +8,7 @@ import msgspec
 
 from ..ctl.errors import Failure
 from ..ctl.output import write
-from ..ctl.passwords import ask_password
+from ..ctl.passwords import prompt_password
 from .client import Client, ClusterError, Request, Response, key_path
 from .context import Context, credentials
 from .errors import plain
@@ -18,16 +18,16 @@ __all__ = [
     "grant_user", "list_roles", "list_users", "remove_role", "remove_user", "revoke_role", "revoke_user",
 ]  # fmt: skip
 
-_NO_RIGHTS = {"kv": {"read": None, "write": None}}
+_NO_PERMISSIONS = {"kv": {"read": None, "write": None}}
 
 
-class _Complaint(msgspec.Struct):
+class _ErrorBody(msgspec.Struct):
     message: str
 
 
 def _client(context: Context) -> Client:
     client = context.client()
-    context.tell_endpoints(client)  # twice, as etcdctl does
+    context.debug_endpoints(client)  # twice, as etcdctl does
     return client
 
 
@@ -38,16 +38,16 @@ def _named(context: Context, what: str) -> tuple[Client, str]:
     return _client(context), context.arguments[0]
 
 
-def _ask(client: Client, method: str, path: str, body: Any = None) -> Response:
+def _request(client: Client, method: str, path: str, body: Any = None) -> Response:
     """Send an auth request. Raises ``Failure`` with the server's error."""
     try:
-        answer = client.ask(Request(method, f"/v2/auth/{path}", json=body))
+        response = client.send(Request(method, f"/v2/auth/{path}", json=body))
     except ClusterError as problem:
         raise plain(str(problem)) from None
-    if answer.status in (200, 201):
-        return answer
+    if response.status in (200, 201):
+        return response
     try:
-        raise plain(msgspec.json.decode(answer.body, type=_Complaint).message)
+        raise plain(msgspec.json.decode(response.body, type=_ErrorBody).message)
     except msgspec.MsgspecError:
         raise plain("invalid character 'p' after top-level value") from None
 
@@ -59,7 +59,7 @@ def _path(kind: str, name: str) -> str:
 def _list(context: Context, kind: str) -> None:
     if context.arguments:
         raise plain("No arguments accepted")
-    found = msgspec.json.decode(_ask(_client(context), "GET", f"{kind}s").body)
+    found = msgspec.json.decode(_request(_client(context), "GET", f"{kind}s").body)
     write("".join(f"{one[kind]}\n" for one in found[f"{kind}s"] or ()))
 
 
@@ -77,14 +77,14 @@ def add_user(context: Context) -> None:
     """Run ``user add``. The password follows a colon or is prompted for."""
     client, word = _named(context, "username")
     name, password = credentials(word, "New password: ")
-    _ask(client, "PUT", _path("user", name), {"user": name, "password": password, "roles": None})
+    _request(client, "PUT", _path("user", name), {"user": name, "password": password, "roles": None})
     write(f"User {name} created\n")
 
 
 def get_user(context: Context) -> None:
     """Run ``user get``: print the user's roles."""
     client, name = _named(context, "username")
-    found = msgspec.json.decode(_ask(client, "GET", _path("user", name)).body)
+    found = msgspec.json.decode(_request(client, "GET", _path("user", name)).body)
     roles = (role if isinstance(role, str) else role["role"] for role in found.get("roles") or ())
     write(f"User: {found['user']}\nRoles: {' '.join(roles)}\n")
 
@@ -92,16 +92,18 @@ def get_user(context: Context) -> None:
 def change_password(context: Context) -> None:
     """``user passwd``."""
     client, name = _named(context, "username")
-    _ask(client, "PUT", _path("user", name), {"user": name, "password": ask_password("New password: ")})
+    _request(
+        client, "PUT", _path("user", name), {"user": name, "password": prompt_password("New password: ")}
+    )
     write("Password updated\n")
 
 
 def _change_user(context: Context, verb: str) -> None:
-    roles = context.words("roles")
+    roles = context.strings("roles")
     if not roles:
         raise plain("No roles specified; please use `--roles`")
     client, name = _named(context, "username")
-    _ask(client, "PUT", _path("user", name), {"user": name, "roles": None, verb: roles})
+    _request(client, "PUT", _path("user", name), {"user": name, "roles": None, verb: roles})
     write(f"User {name} updated\n")
 
 
@@ -117,7 +119,7 @@ def revoke_user(context: Context) -> None:
 
 def _remove(context: Context, kind: str, what: str) -> None:
     client, name = _named(context, what)
-    _ask(client, "DELETE", _path(kind, name))
+    _request(client, "DELETE", _path(kind, name))
     write(f"{kind.capitalize()} {name} removed\n")
 
 
@@ -131,19 +133,19 @@ def remove_role(context: Context) -> None:
     _remove(context, "role", "role name")
 
 
-def _rights(client: Client, name: str) -> dict[str, Any]:
-    found = msgspec.json.decode(_ask(client, "GET", _path("role", name)).body)
-    rights: dict[str, Any] = found["permissions"]
-    return rights
+def _permissions(client: Client, name: str) -> dict[str, Any]:
+    found = msgspec.json.decode(_request(client, "GET", _path("role", name)).body)
+    permissions: dict[str, Any] = found["permissions"]
+    return permissions
 
 
 def add_role(context: Context) -> None:
     """Run ``role add``. It fails if the role exists."""
     client, name = _named(context, "role name")
     try:
-        _rights(client, name)
+        _permissions(client, name)
     except Failure:
-        _ask(client, "PUT", _path("role", name), {"role": name, "permissions": _NO_RIGHTS})
+        _request(client, "PUT", _path("role", name), {"role": name, "permissions": _NO_PERMISSIONS})
         write(f"Role {name} created\n")
     else:
         raise plain(f"Role {name} already exists")
@@ -152,10 +154,10 @@ def add_role(context: Context) -> None:
 def get_role(context: Context) -> None:
     """Run ``role get``: print the paths that the role may read and write."""
     client, name = _named(context, "role name")
-    rights = _rights(client, name)["kv"]
+    permissions = _permissions(client, name)["kv"]
     write(f"Role: {name}\n")
     for title, kind in (("KV Read", "read"), ("KV Write", "write")):
-        write(f"{title}:\n" + "".join(f"\t{path}\n" for path in rights[kind] or ()))
+        write(f"{title}:\n" + "".join(f"\t{path}\n" for path in permissions[kind] or ()))
 
 
 def _change_role(context: Context, verb: str) -> None:
@@ -165,14 +167,14 @@ def _change_role(context: Context, verb: str) -> None:
     canonical = "/" + path.lstrip("/")
     if path != canonical:
         raise plain(f"Not canonical path; please use `--path={canonical}`")
-    chosen = [name for name in ("read", "write", "readwrite") if context.yes(name)]
+    chosen = [name for name in ("read", "write", "readwrite") if context.flag(name)]
     if len(chosen) != 1:
         raise plain("Please specify exactly one of --read, --write or --readwrite")
     client, name = _named(context, "role name")
-    _rights(client, name)
-    rights = {kind: [path] if kind in chosen[0] else None for kind in ("read", "write")}
-    body = {"role": name, "permissions": _NO_RIGHTS, verb: {"kv": rights}}
-    _ask(client, "PUT", _path("role", name), body)
+    _permissions(client, name)
+    permissions = {kind: [path] if kind in chosen[0] else None for kind in ("read", "write")}
+    body = {"role": name, "permissions": _NO_PERMISSIONS, verb: {"kv": permissions}}
+    _request(client, "PUT", _path("role", name), body)
     write(f"Role {name} updated\n")
 
 
@@ -188,16 +190,16 @@ def revoke_role(context: Context) -> None:
 
 def enable(context: Context) -> None:
     """``auth enable``."""
-    _switch(context, "PUT", "Enabled")
+    _set_auth(context, "PUT", "Enabled")
 
 
 def disable(context: Context) -> None:
     """``auth disable``."""
-    _switch(context, "DELETE", "Disabled")
+    _set_auth(context, "DELETE", "Disabled")
 
 
-def _switch(context: Context, method: str, done: str) -> None:
+def _set_auth(context: Context, method: str, done: str) -> None:
     if context.arguments:
         raise plain("No arguments accepted")
-    _ask(_client(context), method, "enable")
+    _request(_client(context), method, "enable")
     write(f"Authentication {done}\n")

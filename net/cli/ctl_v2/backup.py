@@ -17,7 +17,7 @@ from typing import Final
 
 from tercet.core.data_format import UnsupportedFormat
 from tercet.core.errors import Corruption
-from tercet.core.etcd.data_dir import log_of_another_cluster
+from tercet.core.etcd.data_dir import log_with_cluster_id
 from tercet.core.etcd.snapshot import HASH_BYTES, Export
 from tercet.core.etcd.wal import read_log
 
@@ -44,21 +44,21 @@ def backup(context: Context) -> None:
         check_data_format(context.text("data-dir"), str(log))
         snapshots = [] if is_ours else _files(source / "snap", "*.snap")[-1:]
         segments = _files(log, "*.wal")
-        for folder in (target if is_ours else target / "snap", log_copy):
-            _make(folder)
-            if any(folder.iterdir()):
-                raise plain(f"{folder} is not empty")
+        for directory in (target if is_ours else target / "snap", log_copy):
+            _make_directory(directory)
+            if any(directory.iterdir()):
+                raise plain(f"{directory} is not empty")
         if is_ours:
             from .backup_native import back_up_member
 
-            back_up_member(log, source, target, log_copy, with_v3=context.yes("with-v3"))
+            back_up_member(log, source, target, log_copy, with_v3=context.flag("with-v3"))
             return
         for path in snapshots:
             shutil.copyfile(path, target / "snap" / path.name)
         files = ((path.name, path.read_bytes()) for path in segments)
-        for name, data in log_of_another_cluster(files, secrets.randbits(63)):
+        for name, data in log_with_cluster_id(files, secrets.randbits(63)):
             (log_copy / name).write_bytes(data)
-        if context.yes("with-v3"):
+        if context.flag("with-v3"):
             _copy_database(source / "snap" / "db", target / "snap" / "db")
         else:
             found = read_log((path.name, (log_copy / path.name).read_bytes()) for path in segments)
@@ -72,17 +72,17 @@ def backup(context: Context) -> None:
         raise plain(f"{problem}; if etcd was writing to it, retry") from None
 
 
-def _make(folder: Path) -> None:
+def _make_directory(directory: Path) -> None:
     """Create a directory and its missing parents with mode 0700."""
-    if not folder.exists():
-        _make(folder.parent)
-        folder.mkdir(0o700)
+    if not directory.exists():
+        _make_directory(directory.parent)
+        directory.mkdir(0o700)
 
 
-def _files(folder: Path, pattern: str) -> list[Path]:
+def _files(directory: Path, pattern: str) -> list[Path]:
     """Return the matching files sorted by name. Raises ``OSError`` if the directory is missing."""
-    os.stat(folder)
-    return sorted(folder.glob(pattern))
+    os.stat(directory)
+    return sorted(directory.glob(pattern))
 
 
 def _copy_database(source: Path, target: Path) -> None:

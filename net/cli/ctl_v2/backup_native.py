@@ -34,7 +34,7 @@ from .errors import plain
 __all__ = ["back_up_member"]
 
 _MAP_BYTES: Final = 1 << 40  # same as the member's map size
-_OF_API_3: Final = (
+_V3_COMMANDS: Final = (
     Command.PUT, Command.DELETE_RANGE, Command.TXN, Command.COMPACTION, Command.LEASE_GRANT,
     Command.LEASE_REVOKE, Command.LEASE_CHECKPOINT,
 )  # fmt: skip
@@ -69,7 +69,7 @@ def back_up_member(log: Path, source: Path, target: Path, log_copy: Path, *, wit
         finally:
             backend.close()
         if not with_v3:
-            entries = tuple(replace(one, data=b"") if _is_of_api_3(one) else one for one in entries)
+            entries = tuple(replace(one, data=b"") if _is_v3_entry(one) else one for one in entries)
         identity = replace(found.tail.header.identity, cluster_id=secrets.randbits(63))
         trio.run(_write_log, target, log_copy, identity, meta, found.hard_state, entries)
     except (TercetError, lmdb.Error) as problem:
@@ -85,15 +85,15 @@ def _changes(backend: RealBackend, meta: Meta, *, with_v3: bool) -> Iterator[Cha
     yield META_BUCKET, META_KEY, encode_meta(meta)
 
 
-def _is_of_api_3(entry: Entry) -> bool:
-    return entry.kind == EntryKind.NORMAL and entry.data[:1] in {bytes([one]) for one in _OF_API_3}
+def _is_v3_entry(entry: Entry) -> bool:
+    return entry.kind == EntryKind.NORMAL and entry.data[:1] in {bytes([one]) for one in _V3_COMMANDS}
 
 
 async def _write_log(
-    target: Path, folder: Path, identity: Identity, meta: Meta, hard_state: HardState,
+    target: Path, wal_dir: Path, identity: Identity, meta: Meta, hard_state: HardState,
     entries: tuple[Entry, ...],
 ) -> None:  # fmt: skip
-    storage, _ = await Storage.open(world(), str(target.parent), identity, folder=str(folder))
+    storage, _ = await Storage.open(world(), str(target.parent), identity, directory=str(wal_dir))
     try:
         mark_directory(world().disk, str(target.parent))
         commit = max(hard_state.commit_index, meta.index)

@@ -17,7 +17,7 @@ from urllib.parse import SplitResult, quote, urlencode, urljoin, urlsplit
 
 import msgspec
 
-from ..ctl.output import complain
+from ..ctl.output import write_error
 from ..goflags.go_format import quoted
 from .errors import plain
 
@@ -81,8 +81,8 @@ class Request(NamedTuple):
 
     @property
     def target(self) -> str:
-        words = urlencode(sorted(self.query.items()), errors="surrogateescape")
-        return f"{self.path}?{words}" if words else self.path
+        encoded = urlencode(sorted(self.query.items()), errors="surrogateescape")
+        return f"{self.path}?{encoded}" if encoded else self.path
 
     @property
     def body(self) -> bytes | None:
@@ -132,11 +132,11 @@ class Client:
         Raises:
             ClusterError: No endpoint responded, or no URLs are published. The endpoints are unchanged.
         """
-        answer = self.ask(Request("GET", "/v2/members"))
-        if answer.status != 200:
-            raise ClusterError(f"unexpected status code {answer.status}")
+        response = self.send(Request("GET", "/v2/members"))
+        if response.status != 200:
+            raise ClusterError(f"unexpected status code {response.status}")
         found = [
-            url for member in msgspec.json.decode(answer.body)["members"] for url in member["clientURLs"]
+            url for member in msgspec.json.decode(response.body)["members"] for url in member["clientURLs"]
         ]
         if not found:
             raise NoEndpoints("client: no endpoints available")
@@ -144,7 +144,7 @@ class Client:
             random.shuffle(found)
             self.endpoints = found
 
-    def ask(self, request: Request) -> Response:
+    def send(self, request: Request) -> Response:
         """Return the first response that is not a server error.
 
         Raises:
@@ -158,16 +158,16 @@ class Client:
             if seconds is not None and seconds <= 0:
                 raise ClusterError("context deadline exceeded")
             try:
-                answer = self._ask_one(endpoint, request, seconds)
+                response = self._send_to(endpoint, request, seconds)
             except (OSError, http.client.HTTPException) as problem:
-                problems.append(self._told(problem, endpoint))
+                problems.append(self._describe(problem, endpoint))
                 unreachable &= isinstance(problem, OSError) and "protocol scheme" not in problems[-1]
             else:
-                if answer.status < 500:
+                if response.status < 500:
                     self.endpoints.remove(endpoint)  # prefer it from now on
                     self.endpoints.insert(0, endpoint)
-                    return answer
-                problems.append(_server_problem(answer.status, endpoint))
+                    return response
+                problems.append(_server_problem(response.status, endpoint))
                 unreachable = False
             if request.once:
                 raise ClusterError(problems[0])
@@ -181,16 +181,16 @@ class Client:
         parts = urlsplit(url)
         return self._fetch(parts, "GET", parts.path, None, {}, seconds)
 
-    def _told(self, problem: Exception, endpoint: str) -> str:
+    def _describe(self, problem: Exception, endpoint: str) -> str:
         if isinstance(problem, TimeoutError):
             return f"client: endpoint {endpoint} exceeded header timeout"
         return reason(problem, endpoint)
 
-    def _ask_one(self, endpoint: str, request: Request, seconds: float | None) -> Response:
+    def _send_to(self, endpoint: str, request: Request, seconds: float | None) -> Response:
         parts, target, body = urlsplit(endpoint), request.target, request.body
         if self._debug:
             data = f" -d {quoted(body)}" if body is not None else ""
-            complain(f"cURL Command: curl -X {request.method} {endpoint.rstrip('/')}{target}{data}\n")
+            write_error(f"cURL Command: curl -X {request.method} {endpoint.rstrip('/')}{target}{data}\n")
         headers = {}
         if request.json is not None:
             headers["Content-Type"] = JSON
@@ -214,13 +214,13 @@ class Client:
             connection = self._connection(parts, seconds)
             try:
                 connection.request(method, target, body, headers)
-                answer = connection.getresponse()
-                data = answer.read()
+                response = connection.getresponse()
+                data = response.read()
             finally:
                 connection.close()
-            location = answer.headers.get("Location")
-            if answer.status // 100 != 3 or not location:
-                return Response(answer.status, int(answer.headers.get("X-Etcd-Index") or 0), data)
+            location = response.headers.get("Location")
+            if response.status // 100 != 3 or not location:
+                return Response(response.status, int(response.headers.get("X-Etcd-Index") or 0), data)
             parts = urlsplit(urljoin(f"{parts.scheme}://{parts.netloc}{target}", location))
             target = parts.path + (f"?{parts.query}" if parts.query else "")
         raise http.client.HTTPException("client: too many redirects")

@@ -6,14 +6,14 @@ import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final, cast
 
-from ..ctl.context import discovered
+from ..ctl.context import discover_endpoints
 from ..ctl.definitions.command import Command
 from ..ctl.files import reason
-from ..ctl.output import complain
-from ..ctl.passwords import ask_password
+from ..ctl.output import write_error
+from ..ctl.passwords import prompt_password
 from ..goflags.pflag import Flag, Parsed, Value
-from .definitions import API_2
-from .errors import BAD_CONNECTION, REFUSED, error, plain
+from .definitions import ETCDCTL_V2
+from .errors import BAD_CONNECTION, SERVER_ERROR, error, plain
 
 if TYPE_CHECKING:
     from tercet.net.tls.settings import ClientTls
@@ -28,7 +28,7 @@ ENDPOINTS: Final = "http://127.0.0.1:2379,http://127.0.0.1:4001"
 def credentials(word: str, prompt: str) -> tuple[str, str]:
     """Split ``NAME:PASSWORD``, prompting for the password if it is missing."""
     name, colon, password = word.partition(":")
-    return name, password if colon else ask_password(prompt)
+    return name, password if colon else prompt_password(prompt)
 
 
 class Context:
@@ -40,19 +40,19 @@ class Context:
         self.arguments = own.arguments
         self.dash = own.dash
         self.environment = environment
-        self._general = _values(API_2.flags, general)
+        self._general = _values(ETCDCTL_V2.flags, general)
         self._own = _values(command.flags, own)
 
     def text(self, name: str) -> str:
         return cast("str", self._own[name])
 
-    def yes(self, name: str) -> bool:
+    def flag(self, name: str) -> bool:
         return cast("bool", self._own[name])
 
     def number(self, name: str) -> int:
         return cast("int", self._own[name])
 
-    def words(self, name: str) -> tuple[str, ...]:
+    def strings(self, name: str) -> tuple[str, ...]:
         return cast("tuple[str, ...]", self._own[name])
 
     @property
@@ -104,32 +104,32 @@ class Context:
             except NoEndpoints as problem:
                 urls = ",".join(client.endpoints)
                 hint = f"Try '--no-sync' if you want to access non-published client endpoints({urls})."
-                raise error(f"{problem}\n{hint}", REFUSED) from None
+                raise error(f"{problem}\n{hint}", SERVER_ERROR) from None
             except Unreachable as problem:
                 raise error(problem.report, BAD_CONNECTION) from None
             except ClusterError:
                 pass  # keep the given endpoints; the request will report any error
             self._debug(f"got endpoints({','.join(client.endpoints)}) after sync")
-        self.tell_endpoints(client)
+        self.debug_endpoints(client)
         return client
 
-    def tell_endpoints(self, client: Client) -> None:
+    def debug_endpoints(self, client: Client) -> None:
         """Print the endpoints if ``--debug`` is set."""
         self._debug(f"Cluster-Endpoints: {', '.join(client.endpoints)}")
 
     def _debug(self, text: str) -> None:
         if self.debug:
-            complain(f"{text}\n")
+            write_error(f"{text}\n")
 
     def _setting(self, flag: str) -> str:
         """Return a global flag's value, falling back to its environment variable."""
-        variable = f"{API_2.prefix}_{flag.upper().replace('-', '_')}"
+        variable = f"{ETCDCTL_V2.prefix}_{flag.upper().replace('-', '_')}"
         return cast("str", self._general[flag]) or self.environment.get(variable, "")
 
     def _endpoints(self) -> list[str]:
         insecure = self._general["insecure-discovery"] or self.environment.get("ETCDCTL_INSECURE_DISCOVERY")
         domain = self._setting("discovery-srv")
-        found = list(discovered(domain, "", bool(insecure))) if domain else []
+        found = list(discover_endpoints(domain, "", bool(insecure))) if domain else []
         if not found:
             given = (self._setting(name) for name in ("endpoints", "endpoint", "peers"))
             found = next(filter(None, given), ENDPOINTS).split(",")

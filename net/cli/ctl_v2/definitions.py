@@ -7,7 +7,7 @@ from typing import Final
 from ..ctl.definitions.command import Command, Program
 from ..goflags.pflag import Flag, bool_flag, text_flag
 
-__all__ = ["API_2"]
+__all__ = ["ETCDCTL_V2"]
 
 _TTL: Final = Flag("ttl", "int", 0, "key time-to-live in seconds")
 _SORT: Final = bool_flag("sort", "returns result in sorted order")
@@ -144,7 +144,7 @@ _USER: Final = Command(
 )
 
 
-def _rights(verb: str, done: str, kinds: tuple[str, str, str]) -> tuple[Flag, ...]:
+def _permission_flags(verb: str, done: str, kinds: tuple[str, str, str]) -> tuple[Flag, ...]:
     read, write, both = kinds
     return (
         text_flag("path", f"Path {done} for the role to access"),
@@ -166,13 +166,13 @@ _ROLE: Final = Command(
             "grant <role>",
             "grant path matches to an etcd role",
             "auth:grant_role",
-            flags=_rights("Grant", "granted", ("read-only", "write-only", "read-write")),
+            flags=_permission_flags("Grant", "granted", ("read-only", "write-only", "read-write")),
         ),
         Command(
             "revoke <role>",
             "revoke path matches for an etcd role",
             "auth:revoke_role",
-            flags=_rights("Revoke", "revoked", ("read", "write", "read-write")),
+            flags=_permission_flags("Revoke", "revoked", ("read", "write", "read-write")),
         ),
     ),
 )
@@ -186,7 +186,7 @@ _AUTH: Final = Command(
     ),
 )
 
-API_2: Final = Program(
+ETCDCTL_V2: Final = Program(
     Command(
         "etcdctl",
         "A simple command line client for etcd.",

@@ -10,12 +10,12 @@ from typing import Final
 
 from ..ctl.errors import Failure
 
-__all__ = ["BAD_ARGS", "BAD_CONNECTION", "REFUSED", "UNHEALTHY", "UNKNOWN_COMMAND", "error", "plain"]
+__all__ = ["BAD_ARGS", "BAD_CONNECTION", "SERVER_ERROR", "UNHEALTHY", "UNKNOWN_COMMAND", "error", "plain"]
 
 BAD_ARGS: Final = 1
 BAD_CONNECTION: Final = 2
 UNKNOWN_COMMAND: Final = 3
-REFUSED: Final = 4
+SERVER_ERROR: Final = 4
 UNHEALTHY: Final = 5
 
 

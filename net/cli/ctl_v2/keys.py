@@ -8,7 +8,7 @@ from typing import Final
 from ..ctl.output import write
 from .client import Client, ClusterError, Request, Response, key_path
 from .context import Context
-from .errors import REFUSED, error, plain
+from .errors import SERVER_ERROR, error, plain
 from .printer import Event, Node, event_of, show_event
 
 __all__ = [
@@ -20,12 +20,12 @@ _OLD: Final = {"prevExist": "true"}
 _DIRECTORY: Final = {"dir": "true"}
 
 
-def _ask(client: Client, request: Request) -> Event:
+def _request(client: Client, request: Request) -> Event:
     try:
-        answer: Response = client.ask(request)
+        response: Response = client.send(request)
     except ClusterError as problem:
-        raise error(problem.report, REFUSED) from None
-    return event_of(answer)
+        raise error(problem.report, SERVER_ERROR) from None
+    return event_of(response)
 
 
 def _form(context: Context, value: str | None = None) -> dict[str, str]:
@@ -38,7 +38,7 @@ def _form(context: Context, value: str | None = None) -> dict[str, str]:
 def _put(context: Context, query: Mapping[str, str], method: str = "PUT") -> None:
     client = context.client()
     path, form = key_path(context.key()), _form(context, context.value())
-    event = _ask(client, Request(method, path, query, form, once=query is _NEW))
+    event = _request(client, Request(method, path, query, form, once=query is _NEW))
     show_event(event, context.output)
 
 
@@ -54,7 +54,7 @@ def _conditions(value: str, index: int) -> dict[str, str]:
 
 def mk(context: Context) -> None:
     """Run ``mk``: create a key, or an in-order key in a directory."""
-    if context.yes("in-order"):
+    if context.flag("in-order"):
         _put(context, {}, "POST")
     else:
         _put(context, _NEW)
@@ -68,7 +68,9 @@ def update(context: Context) -> None:
 def _put_directory(context: Context, query: Mapping[str, str]) -> None:
     client = context.client()
     path = key_path(context.key())
-    event = _ask(client, Request("PUT", path, {**_DIRECTORY, **query}, _form(context), once=query is _NEW))
+    event = _request(
+        client, Request("PUT", path, {**_DIRECTORY, **query}, _form(context), once=query is _NEW)
+    )
     if context.output != "simple":
         show_event(event, context.output)
 
@@ -90,14 +92,14 @@ def updatedir(context: Context) -> None:
 
 def _delete(context: Context, query: Mapping[str, str]) -> None:
     client = context.client()
-    event = _ask(client, Request("DELETE", key_path(context.key()), query, once=True))
+    event = _request(client, Request("DELETE", key_path(context.key()), query, once=True))
     if not event.node.dir or context.output != "simple":
         show_event(event, context.output)
 
 
 def rm(context: Context) -> None:
     """Run ``rm``: delete a key or a directory, optionally recursively."""
-    flags = {name: "true" for name in ("dir", "recursive") if context.yes(name)}
+    flags = {name: "true" for name in ("dir", "recursive") if context.flag(name)}
     _delete(context, flags | _conditions(context.text("with-value"), context.number("with-index")))
 
 
@@ -107,9 +109,9 @@ def rmdir(context: Context) -> None:
 
 
 def _read(client: Client, context: Context, key: str, recursive: bool = False) -> Event:
-    flags = {"quorum": context.yes("quorum"), "recursive": recursive, "sorted": context.yes("sort")}
+    flags = {"quorum": context.flag("quorum"), "recursive": recursive, "sorted": context.flag("sort")}
     query = {name: str(value).lower() for name, value in flags.items()}
-    return _ask(client, Request("GET", key_path(key), query))
+    return _request(client, Request("GET", key_path(key), query))
 
 
 def get(context: Context) -> None:
@@ -125,12 +127,12 @@ def ls(context: Context) -> None:
     """Run ``ls``: list a directory, or print the name of a key."""
     client = context.client()
     key = context.arguments[0] if context.arguments else "/"
-    event = _read(client, context, key, context.yes("recursive"))
+    event = _read(client, context, key, context.flag("recursive"))
     if context.output != "simple":
         show_event(event, context.output)
         return
     names: list[str] = [] if event.node.dir else [event.node.key]
-    _names(event.node, context.yes("p"), names)
+    _names(event.node, context.flag("p"), names)
     write("".join(f"{name}\n" for name in names))
 
 

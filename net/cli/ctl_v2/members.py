@@ -8,11 +8,11 @@ from typing import Final
 
 import msgspec
 
-from ..ctl.output import complain, write
+from ..ctl.output import write, write_error
 from ..goflags.go_format import quoted
 from .client import Client, ClusterError, Request, Response, reason
 from .context import Context
-from .errors import REFUSED, UNHEALTHY, error, plain
+from .errors import SERVER_ERROR, UNHEALTHY, error, plain
 
 __all__ = ["add", "cluster_health", "list_members", "remove", "update"]
 
@@ -38,7 +38,7 @@ class _Members(msgspec.Struct):
     members: list[Member]
 
 
-class _Complaint(msgspec.Struct):
+class _ErrorBody(msgspec.Struct):
     message: str
 
 
@@ -46,19 +46,21 @@ class _Health(msgspec.Struct):
     health: str | bool = False
 
 
-def _ask(client: Client, request: Request, *expected: int) -> Response:
+def _request(client: Client, request: Request, *expected: int) -> Response:
     """Send a request. Raises ``ClusterError``, or ``Failure`` with the server's error."""
-    answer = client.ask(request)
-    if answer.status in expected:
-        return answer
+    response = client.send(request)
+    if response.status in expected:
+        return response
     try:
-        raise plain(msgspec.json.decode(answer.body, type=_Complaint).message)
+        raise plain(msgspec.json.decode(response.body, type=_ErrorBody).message)
     except msgspec.MsgspecError:
-        raise ClusterError(f"unexpected status code {answer.status}") from None
+        raise ClusterError(f"unexpected status code {response.status}") from None
 
 
 def _members(client: Client) -> list[Member]:
-    return msgspec.json.decode(_ask(client, Request("GET", "/v2/members"), 200).body, type=_Members).members
+    return msgspec.json.decode(
+        _request(client, Request("GET", "/v2/members"), 200).body, type=_Members
+    ).members
 
 
 def list_members(context: Context) -> None:
@@ -68,10 +70,10 @@ def list_members(context: Context) -> None:
     client = context.client()
     try:
         members = _members(client)
-        answer = _ask(client, Request("GET", "/v2/members/leader"), 200)
+        response = _request(client, Request("GET", "/v2/members/leader"), 200)
     except ClusterError as problem:
         raise plain(str(problem)) from None
-    leader = msgspec.json.decode(answer.body, type=Member).id
+    leader = msgspec.json.decode(response.body, type=Member).id
     for member in members:
         peers = ",".join(member.peer_urls)
         if not member.name:
@@ -91,7 +93,7 @@ def add(context: Context) -> None:
     try:
         body = {"peerURLs": [url]}
         made = msgspec.json.decode(
-            _ask(client, Request("POST", "/v2/members", json=body), 201).body, type=Member
+            _request(client, Request("POST", "/v2/members", json=body), 201).body, type=Member
         )
         write(f"Added member named {name} with ID {made.id} to cluster\n")
         members = _members(client)
@@ -120,7 +122,7 @@ def remove(context: Context) -> None:
         raise plain(f"Error while verifying ID against known members: {problem}") from None
     for member in members:
         if member.name == wanted:
-            complain(
+            write_error(
                 f"Found a member named {wanted}; if this is correct, please use its ID, eg:\n"
                 f"\tetcdctl member remove {member.id}\n"
                 f"For more details, read the documentation at {GUIDE}\n\n"
@@ -128,7 +130,7 @@ def remove(context: Context) -> None:
     if wanted not in {member.id for member in members}:
         raise plain(f"Couldn't find a member in the cluster with an ID of {wanted}.")
     try:
-        _ask(client, Request("DELETE", f"/v2/members/{wanted}"), 204)
+        _request(client, Request("DELETE", f"/v2/members/{wanted}"), 204)
     except ClusterError as problem:
         raise plain(f"Received an error trying to remove member {wanted}: {problem}") from None
     write(f"Removed member {wanted} from cluster\n")
@@ -145,7 +147,7 @@ def update(context: Context) -> None:
     client = context.client()
     try:
         body = {"peerURLs": urls.split(",")}
-        _ask(client, Request("PUT", f"/v2/members/{wanted}", json=body), 204)
+        _request(client, Request("PUT", f"/v2/members/{wanted}", json=body), 204)
     except ClusterError as problem:
         raise plain(str(problem)) from None
     write(f"Updated member with ID {wanted} in cluster\n")
@@ -158,14 +160,14 @@ def cluster_health(context: Context) -> int:
         members = _members(client)
     except ClusterError as problem:
         write("cluster may be unhealthy: failed to list members\n")
-        raise error(problem.report, REFUSED) from None
+        raise error(problem.report, SERVER_ERROR) from None
     while True:
         healthy = [_is_healthy(client, member) for member in members]
         if all(healthy):
             write("cluster is healthy\n")
         else:
             write(f"cluster is {'degraded' if any(healthy) else 'unavailable'}\n")
-        if not context.yes("forever"):
+        if not context.flag("forever"):
             return 0 if all(healthy) else UNHEALTHY
         write(f"\nnext check after {PAUSE_SECONDS:.0f} second...\n\n")
         time.sleep(PAUSE_SECONDS)
@@ -178,8 +180,8 @@ def _is_healthy(client: Client, member: Member) -> bool:
         return False
     for url in member.client_urls:
         try:
-            answer = client.get(f"{url}/health", HEALTH_SECONDS)
-            healthy = msgspec.json.decode(answer.body, type=_Health).health in ("true", True)
+            response = client.get(f"{url}/health", HEALTH_SECONDS)
+            healthy = msgspec.json.decode(response.body, type=_Health).health in ("true", True)
         except (OSError, http.client.HTTPException) as problem:
             why = f'Get "{url}/health": {reason(problem, url)}'
             write(f"failed to check the health of member {member.id} on {url}: {why}\n")

@@ -8,9 +8,9 @@ import msgspec
 
 from tercet.core.v2.responses import go_json
 
-from ..ctl.output import complain, write
+from ..ctl.output import write, write_error
 from .client import Response
-from .errors import REFUSED, error
+from .errors import SERVER_ERROR, error
 
 __all__ = ["Event", "Node", "event_of", "show_event"]
 
@@ -27,13 +27,13 @@ class Node(msgspec.Struct, omit_defaults=True):
     expiration: str | None = None
     ttl: int = 0
 
-    def shown(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """Return the JSON form, omitting the same empty fields as etcdctl."""
         return {
             "key": self.key,
             **({"dir": True} if self.dir else {}),
             "value": self.value,
-            "nodes": None if self.nodes is None else [node.shown() for node in self.nodes],
+            "nodes": None if self.nodes is None else [node.to_json() for node in self.nodes],
             "createdIndex": self.created_index,
             "modifiedIndex": self.modified_index,
             **({"expiration": self.expiration} if self.expiration else {}),
@@ -50,25 +50,25 @@ class Event(msgspec.Struct):
     index: int = 0
 
 
-class _Refusal(msgspec.Struct):
+class _ErrorBody(msgspec.Struct):
     code: int = msgspec.field(name="errorCode")
     message: str
     cause: str = ""
     index: int = 0
 
 
-def event_of(answer: Response) -> Event:
+def event_of(response: Response) -> Event:
     """Decode a response. Raises ``Failure`` if it is an error or not valid etcd JSON."""
     try:
-        if answer.status in (200, 201):
-            event = msgspec.json.decode(answer.body, type=Event)
-            event.index = answer.at
+        if response.status in (200, 201):
+            event = msgspec.json.decode(response.body, type=Event)
+            event.index = response.at
             return event
-        refusal = msgspec.json.decode(answer.body, type=_Refusal)
+        body = msgspec.json.decode(response.body, type=_ErrorBody)
     except msgspec.MsgspecError:
         text = "client: response is invalid json. The endpoint is probably not valid etcd cluster endpoint"
-        raise error(text, REFUSED) from None
-    raise error(f"{refusal.code}: {refusal.message} ({refusal.cause}) [{refusal.index}]", REFUSED)
+        raise error(text, SERVER_ERROR) from None
+    raise error(f"{body.code}: {body.message} ({body.cause}) [{body.index}]", SERVER_ERROR)
 
 
 def show_event(event: Event, output: str) -> None:
@@ -86,8 +86,8 @@ def show_event(event: Event, output: str) -> None:
         lines += [f"TTL: {node.ttl}", f"Index: {event.index}"]
         write("\n".join(lines if deleted else [*lines, "", node.value]) + "\n")
     elif output == "json":
-        previous_shown = event.previous.shown() if event.previous else None
-        shown = {"action": event.action, "node": event.node.shown(), "prevNode": previous_shown}
-        write(go_json(shown).decode() + "\n")
+        previous_shown = event.previous.to_json() if event.previous else None
+        to_json = {"action": event.action, "node": event.node.to_json(), "prevNode": previous_shown}
+        write(go_json(to_json).decode() + "\n")
     else:
-        complain(f"Unsupported output format: {output}\n")
+        write_error(f"Unsupported output format: {output}\n")

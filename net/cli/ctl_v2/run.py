@@ -8,40 +8,40 @@ from importlib import import_module
 
 from ..ctl.definitions.command import Command
 from ..ctl.errors import Failure
-from ..ctl.output import complain, write
+from ..ctl.output import write, write_error
 from ..goflags.pflag import FlagError, Parsed
-from ..goflags.stdflag import by_name, parse_words
+from ..goflags.stdflag import by_name, parse_arguments
 from .context import Context
-from .definitions import API_2
+from .definitions import ETCDCTL_V2
 from .errors import BAD_ARGS, UNKNOWN_COMMAND
 from .usage import VERSION, help_text, version_text
 
-__all__ = ["run_api_2"]
+__all__ = ["run_v2"]
 
 
-def run_api_2(words: Sequence[str], environment: Mapping[str, str]) -> int:
+def run_v2(argv: Sequence[str], environment: Mapping[str, str]) -> int:
     """Run a command line and return its exit status."""
-    path: tuple[Command, ...] = (API_2.root,)
+    path: tuple[Command, ...] = (ETCDCTL_V2.root,)
     try:
-        parsed = parse_words({**by_name(API_2.flags), **by_name((VERSION,))}, words, mixed=False)
+        parsed = parse_arguments({**by_name(ETCDCTL_V2.flags), **by_name((VERSION,))}, argv, mixed=False)
     except FlagError as problem:
         return _wrong_usage(path, f"Incorrect Usage. {problem}", str(problem))
     if parsed.given.pop("version", False):
-        write(version_text(API_2))
+        write(version_text(ETCDCTL_V2))
         return 0
     if parsed.help:
-        write(help_text(API_2, path))
+        write(help_text(ETCDCTL_V2, path))
         return 0
     return _run_command(path, parsed, parsed.arguments, environment)
 
 
 def _run_command(
-    path: tuple[Command, ...], parsed: Parsed, words: Sequence[str], environment: Mapping[str, str]
+    path: tuple[Command, ...], parsed: Parsed, argv: Sequence[str], environment: Mapping[str, str]
 ) -> int:
-    while path[-1].children and words:
-        word, *words = words
+    while path[-1].children and argv:
+        word, *argv = argv
         if word in ("help", "h"):
-            return _help(path, words)
+            return _help(path, argv)
         if word in ("-h", "--help", "-help"):
             break
         found = _child(path[-1], word)
@@ -50,14 +50,14 @@ def _run_command(
         path = (*path, found)
     command = path[-1]
     if not command.run:
-        write(help_text(API_2, path))
+        write(help_text(ETCDCTL_V2, path))
         return 0
     try:
-        own = parse_words(by_name(command.flags), words)
+        own = parse_arguments(by_name(command.flags), argv)
     except FlagError as problem:
         return _wrong_usage(path, f"Incorrect Usage: {problem}", str(problem))
     if own.help:
-        write(help_text(API_2, path))
+        write(help_text(ETCDCTL_V2, path))
         return 0
     module, _, function = command.run.partition(":")
     act = getattr(import_module(f"tercet.net.cli.ctl_v2.{module}"), function)
@@ -67,7 +67,7 @@ def _run_command(
         status = act(Context(command, parsed, own, environment))
     except Failure as failure:
         if failure.text:
-            complain(f"{failure.text}\n")
+            write_error(f"{failure.text}\n")
         return failure.status
     return int(status or 0)
 
@@ -76,22 +76,22 @@ def _child(command: Command, word: str) -> Command | None:
     return next((one for one in command.children if word in (one.name, *one.aliases)), None)
 
 
-def _help(path: tuple[Command, ...], words: Sequence[str]) -> int:
-    if words:
-        found = _child(path[-1], words[0])
+def _help(path: tuple[Command, ...], argv: Sequence[str]) -> int:
+    if argv:
+        found = _child(path[-1], argv[0])
         if found is None:
-            return _unknown(words[0])
+            return _unknown(argv[0])
         path = (*path, found)
-    write(help_text(API_2, path))
+    write(help_text(ETCDCTL_V2, path))
     return 0
 
 
 def _unknown(word: str) -> int:
-    complain(f"No help topic for '{word}'\n")
+    write_error(f"No help topic for '{word}'\n")
     return UNKNOWN_COMMAND
 
 
 def _wrong_usage(path: tuple[Command, ...], text: str, problem: str) -> int:
-    write(f"{text}\n\n{help_text(API_2, path)}")
-    complain(f"{problem}\n")
+    write(f"{text}\n\n{help_text(ETCDCTL_V2, path)}")
+    write_error(f"{problem}\n")
     return BAD_ARGS

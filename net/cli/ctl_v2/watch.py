@@ -8,11 +8,11 @@ import subprocess
 from collections.abc import Iterator
 
 from ..ctl.errors import Failure
-from ..ctl.output import complain, write
+from ..ctl.output import write, write_error
 from ..goflags.go_format import quoted
 from .client import ClusterError, Request, key_path
 from .context import Context
-from .errors import BAD_ARGS, REFUSED, error
+from .errors import BAD_ARGS, SERVER_ERROR, error
 from .printer import Event, event_of, show_event
 
 __all__ = ["exec_watch", "watch"]
@@ -24,45 +24,45 @@ def _events(context: Context, key: str) -> Iterator[Event]:
     after = context.number("after-index")
     index = after + 1 if after else 0
     while True:
-        query = {"recursive": str(context.yes("recursive")).lower(), "wait": "true", "waitIndex": str(index)}
+        query = {"recursive": str(context.flag("recursive")).lower(), "wait": "true", "waitIndex": str(index)}
         try:
-            answer = client.ask(Request("GET", key_path(key), query, waits=True))
+            response = client.send(Request("GET", key_path(key), query, waits=True))
         except ClusterError as problem:
-            raise error(problem.report, REFUSED) from None
-        if answer.status == 200 and not answer.body:
+            raise error(problem.report, SERVER_ERROR) from None
+        if response.status == 200 and not response.body:
             continue  # the server closed the long poll
-        event = event_of(answer)
+        event = event_of(response)
         index = event.node.modified_index + 1
         yield event
 
 
 def watch(context: Context) -> None:
     """Run ``watch``: print the next change, or all with ``--forever``. SIGINT exits with status 0."""
-    signal.signal(signal.SIGINT, _leave)
+    signal.signal(signal.SIGINT, _exit_cleanly)
     for event in _events(context, context.key()):
         if event.node.dir:
             continue
-        if context.yes("recursive"):
+        if context.flag("recursive"):
             write(f"[{event.action}] {event.node.key}\n")
         show_event(event, context.output)
-        if not context.yes("forever"):
+        if not context.flag("forever"):
             return
 
 
-def _leave(*_: object) -> None:
+def _exit_cleanly(*_: object) -> None:
     os._exit(0)
 
 
 def exec_watch(context: Context) -> None:
     """Run ``exec-watch``: start a command for each change, without waiting for earlier ones."""
-    signal.signal(signal.SIGINT, _leave)
+    signal.signal(signal.SIGINT, _exit_cleanly)
     if len(context.arguments) < 2:
         raise error("key and command to exec required")
     key, *command = context.arguments
     running: list[subprocess.Popen[bytes]] = []
     for event in _events(context, key):
         if event.node.dir:
-            complain(f"Ignored dir {event.node.key} change\n")
+            write_error(f"Ignored dir {event.node.key} change\n")
             continue
         running = [one for one in running if one.poll() is None]
         try:

@@ -38,7 +38,7 @@ def _range(function: str, word: str) -> ValueError:
 
 def _digits(word: str, base: int, function: str) -> int:
     alphabet = "0123456789abcdefghijklmnopqrstuvwxyz"[:base]
-    if not word or any(letter not in alphabet for letter in word.lower()):
+    if not word or any(char not in alphabet for char in word.lower()):
         raise _syntax(function, word)
     return int(word, base)
 
@@ -155,14 +155,14 @@ def quoted(value: str | bytes) -> str:
     """Quote like Go's ``%q``. Invalid UTF-8 is escaped byte by byte."""
     data = value.encode("utf-8", "surrogateescape") if isinstance(value, str) else value
     parts = ['"']
-    for letter in data.decode("utf-8", "surrogateescape"):
-        code = ord(letter)
-        if letter in _ESCAPES:
-            parts.append(_ESCAPES[letter])
+    for char in data.decode("utf-8", "surrogateescape"):
+        code = ord(char)
+        if char in _ESCAPES:
+            parts.append(_ESCAPES[char])
         elif 0xDC80 <= code <= 0xDCFF:
             parts.append(f"\\x{code - 0xDC00:02x}")
-        elif letter == " " or (letter.isprintable() and not letter.isspace()):
-            parts.append(letter)
+        elif char == " " or (char.isprintable() and not char.isspace()):
+            parts.append(char)
         elif code < 0x80:
             parts.append(f"\\x{code:02x}")
         elif code < 0x10000:

@@ -73,19 +73,19 @@ class Parsed:
         self.help = False
 
 
-def flag_value(flag: Flag, word: str) -> Value:
+def flag_value(flag: Flag, argument: str) -> Value:
     """Parse a flag's value. Raises ``ValueError`` with Go's message."""
     if flag.kind == "bool":
-        return parse_bool(word)
+        return parse_bool(argument)
     if flag.kind == "int":
-        return parse_int(word, 0)
+        return parse_int(argument, 0)
     if flag.kind == "uint":
-        return parse_uint(word, 0)
+        return parse_uint(argument, 0)
     if flag.kind == "duration":
-        return parse_duration(word)
+        return parse_duration(argument)
     if flag.kind == "strings":
-        return tuple(word.split(",")) if word else ()
-    return word
+        return tuple(argument.split(",")) if argument else ()
+    return argument
 
 
 def default_text(flag: Flag) -> str:
@@ -100,12 +100,12 @@ def default_text(flag: Flag) -> str:
     return f"={quoted(value)}" if isinstance(value, str) else f"={value}"
 
 
-def parse_flags(flags: Mapping[str, Flag], words: Sequence[str]) -> Parsed:
+def parse_flags(flags: Mapping[str, Flag], argv: Sequence[str]) -> Parsed:
     """Parse a command's flags and arguments.
 
     Args:
         flags: The command's own and inherited flags, by name.
-        words: The arguments after the command name.
+        argv: The arguments after the command name.
 
     Raises:
         FlagError: A flag is unknown or has an invalid value.
@@ -113,27 +113,27 @@ def parse_flags(flags: Mapping[str, Flag], words: Sequence[str]) -> Parsed:
     flags = {HELP.name: HELP, **flags}
     shorts = {flag.short: flag for flag in flags.values() if flag.short}
     parsed = Parsed({}, [])
-    rest = list(words)
+    rest = list(argv)
     while rest:
-        word = rest.pop(0)
-        if len(word) < 2 or word[0] != "-":
-            parsed.arguments.append(word)
-        elif word == "--":
+        argument = rest.pop(0)
+        if len(argument) < 2 or argument[0] != "-":
+            parsed.arguments.append(argument)
+        elif argument == "--":
             parsed.dash = len(parsed.arguments)
             parsed.arguments += rest
             break
-        elif word.startswith("--"):
-            _long(flags, word, rest, parsed)
+        elif argument.startswith("--"):
+            _long(flags, argument, rest, parsed)
         else:
-            _shorts(shorts, word, rest, parsed)
+            _shorts(shorts, argument, rest, parsed)
     parsed.help = bool(parsed.given.pop(HELP.name, False))
     return parsed
 
 
-def _long(flags: Mapping[str, Flag], word: str, rest: list[str], parsed: Parsed) -> None:
-    name, equals, value = word[2:].partition("=")
+def _long(flags: Mapping[str, Flag], argument: str, rest: list[str], parsed: Parsed) -> None:
+    name, equals, value = argument[2:].partition("=")
     if not name or name[0] in "-=":
-        raise FlagError(f"bad flag syntax: {word}")
+        raise FlagError(f"bad flag syntax: {argument}")
     flag = flags.get(name)
     if flag is None:
         raise FlagError(f"unknown flag: --{name}")
@@ -143,40 +143,40 @@ def _long(flags: Mapping[str, Flag], word: str, rest: list[str], parsed: Parsed)
         elif rest:
             value = rest.pop(0)
         else:
-            raise FlagError(f"flag needs an argument: {word}")
+            raise FlagError(f"flag needs an argument: {argument}")
     _set(flag, value, parsed)
 
 
-def _shorts(shorts: Mapping[str, Flag], word: str, rest: list[str], parsed: Parsed) -> None:
-    letters = word[1:]
-    while letters:
-        letter, letters = letters[0], letters[1:]
-        flag = shorts.get(letter)
+def _shorts(shorts: Mapping[str, Flag], argument: str, rest: list[str], parsed: Parsed) -> None:
+    chars = argument[1:]
+    while chars:
+        char, chars = chars[0], chars[1:]
+        flag = shorts.get(char)
         if flag is None:
-            raise FlagError(f"unknown shorthand flag: {_rune(letter)} in -{letter}{letters}")
-        if letters[:1] == "=" and len(letters) > 1:
-            value, letters = letters[1:], ""
+            raise FlagError(f"unknown shorthand flag: {_rune(char)} in -{char}{chars}")
+        if chars[:1] == "=" and len(chars) > 1:
+            value, chars = chars[1:], ""
         elif flag.kind == "bool":
             value = "true"
-        elif letters:
-            value, letters = letters, ""
+        elif chars:
+            value, chars = chars, ""
         elif rest:
             value = rest.pop(0)
         else:
-            raise FlagError(f"flag needs an argument: {_rune(letter)} in {word}")
+            raise FlagError(f"flag needs an argument: {_rune(char)} in {argument}")
         _set(flag, value, parsed)
 
 
-def _rune(letter: str) -> str:
-    return "'" + quoted(letter)[1:-1].replace('\\"', '"') + "'"
+def _rune(char: str) -> str:
+    return "'" + quoted(char)[1:-1].replace('\\"', '"') + "'"
 
 
-def _set(flag: Flag, word: str, parsed: Parsed) -> None:
+def _set(flag: Flag, argument: str, parsed: Parsed) -> None:
     try:
-        value = flag_value(flag, word)
+        value = flag_value(flag, argument)
     except ValueError as error:
         shown = f"-{flag.short}, --{flag.name}" if flag.short else f"--{flag.name}"
-        raise FlagError(f'invalid argument {quoted(word)} for "{shown}" flag: {error}') from None
+        raise FlagError(f'invalid argument {quoted(argument)} for "{shown}" flag: {error}') from None
     if isinstance(value, tuple):
         before = parsed.given.get(flag.name, ())
         value = (before if isinstance(before, tuple) else ()) + value

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from .go_format import parse_bool, parse_duration, parse_int, quoted
 from .pflag import Flag, FlagError, Parsed, Value
 
-__all__ = ["by_name", "parse_words"]
+__all__ = ["by_name", "parse_arguments"]
 
 
 def by_name(flags: Sequence[Flag]) -> dict[str, Flag]:
@@ -19,28 +19,28 @@ def by_name(flags: Sequence[Flag]) -> dict[str, Flag]:
     return {name: flag for flag in flags for name in (flag.name, flag.short) if name}
 
 
-def parse_words(flags: Mapping[str, Flag], words: Sequence[str], mixed: bool = True) -> Parsed:
+def parse_arguments(flags: Mapping[str, Flag], argv: Sequence[str], mixed: bool = True) -> Parsed:
     """Parse a command's flags and arguments.
 
     Args:
         flags: The result of ``by_name``.
-        words: The arguments after the command name.
+        argv: The arguments after the command name.
         mixed: Whether flags may follow positional arguments; otherwise the first one ends the flags.
 
     Raises:
         FlagError: A flag is unknown or has an invalid value.
     """
     parsed = Parsed({}, [])
-    rest = list(words)
+    rest = list(argv)
     while rest:
-        word = rest.pop(0)
-        name, equals, value = word.lstrip("-").partition("=")
-        if word == "--":
+        argument = rest.pop(0)
+        name, equals, value = argument.lstrip("-").partition("=")
+        if argument == "--":
             parsed.dash = len(parsed.arguments)
             parsed.arguments += rest
             break
-        if word[:1] != "-" or word == "-" or (parsed.arguments and name not in flags):
-            parsed.arguments.append(word)
+        if argument[:1] != "-" or argument == "-" or (parsed.arguments and name not in flags):
+            parsed.arguments.append(argument)
             if not mixed:
                 parsed.arguments += rest
                 break
@@ -48,7 +48,7 @@ def parse_words(flags: Mapping[str, Flag], words: Sequence[str], mixed: bool = T
         if name in ("help", "h"):
             parsed.help = True
             continue
-        flag = _flag(flags, word, name)
+        flag = _flag(flags, argument, name)
         if flag.kind == "bool" and not equals:
             value = "true"
         elif not equals:
@@ -59,31 +59,31 @@ def parse_words(flags: Mapping[str, Flag], words: Sequence[str], mixed: bool = T
     return parsed
 
 
-def _flag(flags: Mapping[str, Flag], word: str, name: str) -> Flag:
-    if not name or word.startswith("---"):
-        raise FlagError(f"bad flag syntax: {word}")
+def _flag(flags: Mapping[str, Flag], argument: str, name: str) -> Flag:
+    if not name or argument.startswith("---"):
+        raise FlagError(f"bad flag syntax: {argument}")
     if name not in flags:
         raise FlagError(f"flag provided but not defined: -{name}")
     return flags[name]
 
 
-def _set(parsed: Parsed, flag: Flag, name: str, word: str) -> None:
+def _set(parsed: Parsed, flag: Flag, name: str, argument: str) -> None:
     if flag.kind == "strings":
         before = parsed.given.get(flag.name, ())
-        parsed.given[flag.name] = (*(before if isinstance(before, tuple) else ()), word)
+        parsed.given[flag.name] = (*(before if isinstance(before, tuple) else ()), argument)
         return
     try:
-        parsed.given[flag.name] = _value(flag, word)
+        parsed.given[flag.name] = _value(flag, argument)
     except ValueError:
         kind = "boolean value" if flag.kind == "bool" else "value"
-        raise FlagError(f"invalid {kind} {quoted(word)} for flag -{name}: parse error") from None
+        raise FlagError(f"invalid {kind} {quoted(argument)} for flag -{name}: parse error") from None
 
 
-def _value(flag: Flag, word: str) -> Value:
+def _value(flag: Flag, argument: str) -> Value:
     if flag.kind == "bool":
-        return parse_bool(word)
+        return parse_bool(argument)
     if flag.kind == "int":
-        return parse_int(word, 0)
+        return parse_int(argument, 0)
     if flag.kind == "duration":
-        return parse_duration(word)
-    return word
+        return parse_duration(argument)
+    return argument

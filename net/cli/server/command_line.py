@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import yaml
 
-from tercet.core.suggest import likely
+from tercet.core.suggest import closest_match
 from tercet.net.config import MemberConfig
 
 from ..goflags.values import FlagError, Value, read_value
@@ -95,12 +95,12 @@ def _startup(given: Mapping[str, Value], warnings: list[str], default_host: str)
 
 
 #: Prefixes of etcd errors that mention a value but not its flag.
-_ABOUT_ONE_VALUE: Final = ("unknown", "unexpected", "expected", "error parsing")
+_VALUE_ERROR_PREFIXES: Final = ("unknown", "unexpected", "expected", "error parsing")
 
 
 def _with_flag(problem: str, given: Mapping[str, Value]) -> str:
     """Append the offending flag to an etcd error that mentions only the value."""
-    if "--" in problem or not problem.startswith(_ABOUT_ONE_VALUE):
+    if "--" in problem or not problem.startswith(_VALUE_ERROR_PREFIXES):
         return problem
     for name, value in given.items():
         for one in value if isinstance(value, tuple) else (value,):
@@ -114,18 +114,18 @@ def _read_arguments(arguments: Sequence[str]) -> dict[str, Value]:
     given: dict[str, Value] = {}
     rest = list(arguments)
     while rest:
-        word = rest.pop(0)
-        if word == "--":
+        argument = rest.pop(0)
+        if argument == "--":
             break
-        if len(word) < 2 or not word.startswith("-"):
-            raise FlagError(f"'{word}' is not a valid flag")
-        body = word[2:] if word.startswith("--") else word[1:]
+        if len(argument) < 2 or not argument.startswith("-"):
+            raise FlagError(f"'{argument}' is not a valid flag")
+        body = argument[2:] if argument.startswith("--") else argument[1:]
         if not body or body[0] in "-=":
-            raise UsageError(f"bad flag syntax: {word}")
+            raise UsageError(f"bad flag syntax: {argument}")
         name, equals, text = body.partition("=")
         flag = FLAGS.get(name)
         if flag is None:
-            raise UsageError(f"flag provided but not defined: -{name}{_likely(name)}")
+            raise UsageError(f"flag provided but not defined: -{name}{_suggestion(name)}")
         if flag.kind is Kind.BOOL and not equals:
             text = "true"
         elif not equals:
@@ -146,9 +146,9 @@ def _read_arguments(arguments: Sequence[str]) -> dict[str, Value]:
     return given
 
 
-def _likely(name: str) -> str:
+def _suggestion(name: str) -> str:
     """Return a "did you mean" hint for an unknown flag, or ""."""
-    found = likely(name, [flag.name for flag in TABLE if flag.group])
+    found = closest_match(name, [flag.name for flag in TABLE if flag.group])
     return f" (did you mean {found}?)" if found else ""
 
 
@@ -208,7 +208,7 @@ def _read_file(path: str, warnings: list[str]) -> dict[str, Value]:
     for key, value in document.items():
         flag = FLAGS.get(str(key))
         if flag is None:
-            ignored(key, _likely(str(key)))
+            ignored(key, _suggestion(str(key)))
         elif value is not None:
             found[flag.name] = _read_yaml(flag, value)
     return found

@@ -47,19 +47,19 @@ def feature_gates(text: str) -> dict[str, bool]:
     for part in filter(None, (one.strip() for one in text.split(","))):
         name, equals, value = (piece.strip() for piece in part.partition("="))
         if not equals:
-            raise _refusal(text, f"missing bool value for {name}")
+            raise _flag_error(text, f"missing bool value for {name}")
         if name not in _GATES and name not in _GROUPS:
-            raise _refusal(text, f"unrecognized feature gate: {name}")
+            raise _flag_error(text, f"unrecognized feature gate: {name}")
         try:
             given[name] = parse_bool(value)
         except ValueError:
             reason = f'strconv.ParseBool: parsing "{value}": invalid syntax'
-            raise _refusal(text, f"invalid value of {name}={value}, err: {reason}") from None
+            raise _flag_error(text, f"invalid value of {name}={value}, err: {reason}") from None
     for group, gates in _GROUPS.items():
         if group in given:
             given = {**dict.fromkeys(gates, given.pop(group)), **given}
     return {_GATES[name]: on for name, on in given.items() if _GATES[name]}
 
 
-def _refusal(text: str, reason: str) -> FlagError:
+def _flag_error(text: str, reason: str) -> FlagError:
     return FlagError(f'invalid value "{text}" for flag -feature-gates: {reason}')

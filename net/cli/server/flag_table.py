@@ -259,7 +259,7 @@ _SECURITY = (
     Flag("bcrypt-cost", _U, "10", "Auth", _USED, "bcrypt cost for password hashes, 4 to 31."),
     Flag("auth-token-ttl", _U, "300", "Auth", _USED, "Auth token TTL in seconds."),
 )
-_WATCHING = (
+_MONITORING = (
     Flag("enable-grpc-gateway", _B, "true", "Member", _USED, "Serve the JSON gateway under /v3."),
     Flag("enable-pprof", _B, "false", "Monitoring", _IDLE, "Serve Go pprof profiles (Tercet has none)."),
     Flag("metrics", _T, "basic", "Monitoring", _IDLE, "Metrics detail: basic or extensive."),
@@ -460,7 +460,7 @@ def _with_prefix(rows: tuple[Flag, ...]) -> tuple[Flag, ...]:
     )
 
 
-_PLAIN: Final = _MEMBER + _CLUSTERING + _SECURITY + _WATCHING + _OTHER
+_PLAIN: Final = _MEMBER + _CLUSTERING + _SECURITY + _MONITORING + _OTHER
 #: All flags, in ``--help`` order.
 TABLE: Final[tuple[Flag, ...]] = _PLAIN + _with_prefix(_PLAIN)
 #: All flags, by name.

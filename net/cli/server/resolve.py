@@ -191,8 +191,8 @@ def _is_address(host: str) -> bool:
 def _check_discovery(values: _Values) -> None:
     if bool(values.text("discovery-token")) != bool(values.texts("discovery-endpoints")):
         raise FlagError("--discovery-token and --discovery-endpoints need each other")
-    ways = ("initial-cluster", "discovery", "discovery-srv", "discovery-token")
-    if sum(bool(values.text(name)) for name in ways) > 1:
+    methods = ("initial-cluster", "discovery", "discovery-srv", "discovery-token")
+    if sum(bool(values.text(name)) for name in methods) > 1:
         raise FlagError(
             'multiple discovery or bootstrap flags are set. Choose one of "initial-cluster", "discovery" or'
             ' "discovery-srv"'
@@ -365,8 +365,8 @@ def _discovery_tls(values: _Values) -> ClientTls | None:
     authorities, cert, key = (values.text(f"discovery-{name}") for name in ("cacert", "cert", "key"))
     if not (authorities or cert or key) and values.flag("discovery-insecure-transport"):
         return None
-    trusting = values.flag("discovery-insecure-skip-tls-verify")
-    return ClientTls(ca_file=authorities, cert_file=cert, key_file=key, insecure_skip_verify=trusting)
+    skip_verify = values.flag("discovery-insecure-skip-tls-verify")
+    return ClientTls(ca_file=authorities, cert_file=cert, key_file=key, insecure_skip_verify=skip_verify)
 
 
 def _discovery_login(values: _Values) -> tuple[str, str] | None:
@@ -398,7 +398,7 @@ def _configure(values: _Values, client_tls: TlsSettings, peer_tls: TlsSettings) 
     """Build the configuration. Fields not listed here come from the flag of the same name."""
     name, domain = values.text("name"), values.text("discovery-srv")
     own_urls = values.texts("initial-advertise-peer-urls")
-    meeting = values.text("discovery") or values.text("discovery-token")
+    discovery_token = values.text("discovery") or values.text("discovery-token")
     text = values.text("initial-cluster") or ",".join(f"{name}={url}" for url in own_urls)
     members, problem = ({}, "") if domain else _initial_cluster(text, name)
     mode = values.text("auto-compaction-mode")
@@ -408,7 +408,7 @@ def _configure(values: _Values, client_tls: TlsSettings, peer_tls: TlsSettings) 
         data_dir=values.text("data-dir") or f"{name}.etcd",
         initial_cluster=members,
         initial_cluster_problem=problem,
-        initial_cluster_token=meeting or values.text("initial-cluster-token"),
+        initial_cluster_token=discovery_token or values.text("initial-cluster-token"),
         proxy=_proxy_mode(values),
         discovery_tls=_discovery_tls(values),
         discovery_login=_discovery_login(values),

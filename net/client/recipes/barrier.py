@@ -11,12 +11,12 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Final
 
-from ..encoding import below, decode, encode
+from ..encoding import decode, encode, prefix_span
 from ..lease import LeaseLost, open_lease
 from ..observe import Observer
 from ..rpc.client import RpcClient
 from ..rpc.values import Compare, Delete, KeyValue, Put
-from .mutex import is_place, owned_key, take_place
+from .mutex import enqueue_contender, is_contender, owned_key
 from .ownership import guard_key
 
 __all__ = ["open_barrier"]
@@ -31,24 +31,24 @@ async def open_barrier(client: RpcClient, name: str | bytes, parties: int, ttl: 
     if not 1 <= parties <= PARTIES_MAX:
         raise ValueError(f"parties must be between 1 and {PARTIES_MAX}, got {parties}")
     async with open_lease(client, ttl) as lease:
-        place = await take_place(client, encode(name) + b"/", lease)
+        handle = await enqueue_contender(client, encode(name) + b"/", lease)
         barrier = _Barrier(client, encode(name) + b"/", parties)
-        revision = await barrier.begin(place.key)
-        async with guard_key(client, owned_key(place)):
+        revision = await barrier.begin(handle.key)
+        async with guard_key(client, owned_key(handle)):
             yield revision
-        await client.txn((), [Delete(place.key)], idempotent=True)
-        await barrier.end(revision)
+        await client.txn((), [Delete(handle.key)], idempotent=True)
+        await barrier.leave(revision)
 
 
 class _Barrier:
     def __init__(self, client: RpcClient, prefix: bytes, parties: int) -> None:
         self._client = client
         self._parties = parties
-        self._span = below(prefix)
+        self._span = prefix_span(prefix)
 
     async def begin(self, key: bytes) -> int:
         """Wait until ``key`` is part of a round, and return the round's revision."""
-        async for rows in Observer(self._client, self._span, self._look):
+        async for rows in Observer(self._client, self._span, self._load_parties):
             mine = next((row for row in rows if row.key == key), None)
             if mine is None:
                 break
@@ -56,21 +56,21 @@ class _Barrier:
                 return mine.mod_revision
             waiting = [row for row in rows if row.version == 1]
             if len(waiting) >= self._parties:
-                await self._open(waiting[: self._parties])
+                await self._start_round(waiting[: self._parties])
         raise LeaseLost(f"barrier key {decode(key)!r} was deleted while its owner waited")
 
-    async def end(self, revision: int) -> None:
+    async def leave(self, revision: int) -> None:
         """Wait until every other party of the round has finished or died."""
-        async for rows in Observer(self._client, self._span, self._look):
+        async for rows in Observer(self._client, self._span, self._load_parties):
             if not any(row.mod_revision == revision for row in rows):
                 return
 
-    async def _look(self) -> tuple[tuple[KeyValue, ...], int]:
-        start, end = self._span
-        found = await self._client.get(start, range_end=end, sort_order="ascend", sort_target="create")
-        return tuple(row for row in found.kvs if is_place(start, row)), found.header.revision
+    async def _load_parties(self) -> tuple[tuple[KeyValue, ...], int]:
+        start, leave = self._span
+        found = await self._client.get(start, range_end=leave, sort_order="ascend", sort_target="create")
+        return tuple(row for row in found.kvs if is_contender(start, row)), found.header.revision
 
-    async def _open(self, parties: Sequence[KeyValue]) -> None:
+    async def _start_round(self, parties: Sequence[KeyValue]) -> None:
         """Start a round with ``parties``, unless one of them has left or joined another round."""
         compares = [Compare.mod_revision(row.key, "=", row.mod_revision) for row in parties]
         marks = [Put(row.key, ignore_value=True, ignore_lease=True) for row in parties]

@@ -7,12 +7,12 @@ from contextlib import asynccontextmanager
 from typing import AnyStr, Generic
 
 from ..conflict import Conflict
-from ..encoding import Reader, below, decode, encode, reader_of
+from ..encoding import Reader, decode, encode, prefix_span, reader_of
 from ..observe import Observer
 from ..rpc.client import RpcClient
 from ..rpc.values import Put
 from ..values import KeyValue, key_value_of
-from .mutex import LockHandle, WaitQueue, is_place
+from .mutex import LockHandle, WaitQueue, is_contender
 
 __all__ = ["Election", "LeaderHandle"]
 
@@ -56,7 +56,7 @@ class Election(Generic[AnyStr]):
 
     def __init__(self, client: RpcClient, name: AnyStr) -> None:
         self._client = client
-        self._line = WaitQueue(client, name)
+        self._queue = WaitQueue(client, name)
         self._read: Reader[AnyStr] = reader_of(name)
 
     @asynccontextmanager
@@ -78,22 +78,22 @@ class Election(Generic[AnyStr]):
             LeaseLost: Leadership was lost; see ``Client.lock``.
             NotAcquired: This candidate was not elected within ``wait`` seconds. The body did not run.
         """
-        async with self._line.hold(encode(value), ttl, wait) as held:
+        async with self._queue.hold(encode(value), ttl, wait) as held:
             yield LeaderHandle(held, self._client)
 
     async def leader(self) -> KeyValue[AnyStr] | None:
         """Return the current leader's key and published value, or None if there is no leader."""
-        return (await self._look())[0]
+        return (await self._load_leader())[0]
 
     def leaders(self) -> Observer[KeyValue[AnyStr] | None]:
         """Return an async iterator over the current leader and every later one.
 
         It yields None while there is no leader, and yields again when the leader proclaims a new value.
         """
-        return Observer(self._client, below(self._line.prefix), self._look)
+        return Observer(self._client, prefix_span(self._queue.prefix), self._load_leader)
 
-    async def _look(self) -> tuple[KeyValue[AnyStr] | None, int]:
-        start, end = below(self._line.prefix)
+    async def _load_leader(self) -> tuple[KeyValue[AnyStr] | None, int]:
+        start, end = prefix_span(self._queue.prefix)
         found = await self._client.get(start, range_end=end, sort_order="ascend", sort_target="create")
-        first = next((row for row in found.kvs if is_place(start, row)), None)
+        first = next((row for row in found.kvs if is_contender(start, row)), None)
         return None if first is None else key_value_of(first, self._read), found.header.revision

@@ -24,7 +24,7 @@ from ..rpc.retry import RETRY_SECONDS
 from ..rpc.values import Compare, Get, GetResult, KeyValue, Put
 from .ownership import OwnedKey, guard_key
 
-__all__ = ["LockHandle", "NotAcquired", "WaitQueue", "is_place", "owned_key", "take_place"]
+__all__ = ["LockHandle", "NotAcquired", "WaitQueue", "enqueue_contender", "is_contender", "owned_key"]
 
 #: A waiter reads the queue again after this many seconds without an event, in case its watch missed one.
 RECHECK_SECONDS: Final = 30.0
@@ -88,25 +88,25 @@ def owned_key(held: LockHandle) -> OwnedKey:
     return OwnedKey(held.key, held.revision, held.lease.id, held.lease.ttl)
 
 
-def _name(lease_id: int) -> bytes:
+def _key_suffix(lease_id: int) -> bytes:
     """Return the key suffix that etcd's recipes use for a lease."""
     return b"%x" % (lease_id & (1 << 64) - 1)
 
 
-def is_place(prefix: bytes, row: KeyValue) -> bool:
+def is_contender(prefix: bytes, row: KeyValue) -> bool:
     """Return whether ``row`` is a contender's key; applications may keep other keys below ``prefix``.
 
     ``row`` must not come from a ``keys_only`` range: etcd 3.7 omits the lease there.
     """
-    return row.lease != 0 and row.key == prefix + _name(row.lease)
+    return row.lease != 0 and row.key == prefix + _key_suffix(row.lease)
 
 
-async def take_place(client: RpcClient, prefix: bytes, lease: Lease, value: bytes = b"") -> LockHandle:
+async def enqueue_contender(client: RpcClient, prefix: bytes, lease: Lease, value: bytes = b"") -> LockHandle:
     """Create the contender's key for ``lease`` under ``prefix``.
 
     The transaction is idempotent: a retry finds the key that the first attempt created.
     """
-    key = prefix + _name(lease.id)
+    key = prefix + _key_suffix(lease.id)
     done = await client.txn(
         [Compare.create_revision(key, "=", 0)], [Put(key, value, lease.id)], [Get(key)], idempotent=True
     )
@@ -140,43 +140,43 @@ class WaitQueue:
         clock = self._client.world.clock
         until = inf if wait is None else clock.monotonic() + wait
 
-        async def gain(lease: Lease) -> LockHandle:
-            held = await take_place(self._client, self.prefix, lease, value)
+        async def acquire(lease: Lease) -> LockHandle:
+            held = await enqueue_contender(self._client, self.prefix, lease, value)
             left = None if wait is None else max(0.0, until - clock.monotonic())
             if not await self._wait(held, left):
                 raise NotAcquired(f"{decode(self.prefix[:-1])!r} is held by another client")
             return held
 
         client = self._client
-        async with hold_by_lease(client, ttl, gain, until) as held, guard_key(client, owned_key(held)):
+        async with hold_by_lease(client, ttl, acquire, until) as held, guard_key(client, owned_key(held)):
             yield held
 
     async def _wait(self, held: LockHandle, wait: float | None) -> bool:
         """Return True once ``held`` has acquired, or False after ``wait`` seconds."""
         if wait is None:
-            await self._turn(held)
+            await self._wait_until_acquired(held)
             return True
-        if await self._before(held) is None:
+        if await self._predecessor(held) is None:
             return True
         with self._client.world.clock.timeout(wait) as scope:
-            await self._turn(held)
+            await self._wait_until_acquired(held)
         return not scope.cancelled_caught
 
-    async def _turn(self, held: LockHandle) -> None:
+    async def _wait_until_acquired(self, held: LockHandle) -> None:
         """Wait until ``held`` has acquired. Transient errors are retried while the lease is alive."""
         while True:
             try:
-                before = await self._before(held)
+                before = await self._predecessor(held)
                 if before is None:
                     return
                 with self._client.world.clock.timeout(RECHECK_SECONDS):
-                    await self._let_go(*before)
+                    await self._wait_for_release(*before)
             except LeaseLost:
                 raise
             except (Compacted, OutcomeUnknown, Unreachable):
                 await self._client.world.clock.sleep(RETRY_SECONDS)
 
-    async def _let_go(self, last: bytes, revision: int) -> None:
+    async def _wait_for_release(self, last: bytes, revision: int) -> None:
         """Wait until a contender that was queued at ``revision`` may have left.
 
         A lock's waiter watches only its predecessor ``last``; a semaphore's waiter watches all contenders.
@@ -184,19 +184,19 @@ class WaitQueue:
         key, end = (last, b"") if self._size == 1 else (self.prefix, prefix_end(self.prefix))
         async with self._client.watch(key, range_end=end, start_revision=revision + 1) as watch:
             async for batch in watch:
-                if any(one.kind == "delete" or not is_place(self.prefix, one.kv) for one in batch.events):
+                if any(one.kind == "delete" or not is_contender(self.prefix, one.kv) for one in batch.events):
                     return
 
-    async def _before(self, held: LockHandle) -> tuple[bytes, int] | None:
+    async def _predecessor(self, held: LockHandle) -> tuple[bytes, int] | None:
         """Return the predecessor's key and the revision of the read, or None if ``held`` has acquired."""
-        others, revision = await self._older(held, self._size)
-        places = [row for row in others if is_place(self.prefix, row)]
-        if len(places) < len(others):  # unrelated keys share the prefix: read without a limit
-            others, revision = await self._older(held, 0)
-            places = [row for row in others if is_place(self.prefix, row)]
-        return (places[0].key, revision) if len(places) >= self._size else None
+        others, revision = await self._older_keys(held, self._size)
+        contenders = [row for row in others if is_contender(self.prefix, row)]
+        if len(contenders) < len(others):  # unrelated keys share the prefix: read without a limit
+            others, revision = await self._older_keys(held, 0)
+            contenders = [row for row in others if is_contender(self.prefix, row)]
+        return (contenders[0].key, revision) if len(contenders) >= self._size else None
 
-    async def _older(self, held: LockHandle, limit: int) -> tuple[tuple[KeyValue, ...], int]:
+    async def _older_keys(self, held: LockHandle, limit: int) -> tuple[tuple[KeyValue, ...], int]:
         """Return the keys created before ``held``, newest first, and the revision of the read."""
         older = Get(
             self.prefix,

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final
 
 from tercet.core.errors import TercetError
-from tercet.net.tasks import beside
+from tercet.net.tasks import in_background
 
 from ..encoding import decode
 from ..lease import LeaseLost
@@ -52,7 +52,7 @@ async def guard_key(client: RpcClient, owned: OwnedKey) -> AsyncIterator[None]:
         LeaseLost: The key was lost and the body was cancelled, or ``confirm_key`` failed after the body. An
             exception of the body takes precedence.
     """
-    async with beside(partial(_raise_on_loss, client, owned)):
+    async with in_background(partial(_raise_on_loss, client, owned)):
         yield
     await confirm_key(client, owned)  # the body may have blocked the event loop, or outrun the watch
 

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import AnyStr, Generic
 
-from ..encoding import Reader, below, encode, reader_of
+from ..encoding import Reader, encode, prefix_span, reader_of
 from ..lease import Lease, hold_by_lease
 from ..observe import Observer
 from ..rpc.client import RpcClient
@@ -73,7 +73,7 @@ class Queue(Generic[AnyStr]):
 
     async def size(self) -> int:
         """Return the number of unfinished jobs, including those that are claimed."""
-        start, end = below(self._jobs)
+        start, end = prefix_span(self._jobs)
         return (await self._client.get(start, range_end=end, count_only=True)).count
 
     @asynccontextmanager
@@ -105,31 +105,31 @@ class Queue(Generic[AnyStr]):
 
     async def _claim(self, lease: Lease) -> Job[AnyStr]:
         """Wait for an unclaimed job and claim it. Retry if another worker claims it first."""
-        async for number, _ in Observer(self._client, below(self._name + b"/"), self._first_free):
-            if number is not None and (job := await self._try(number, lease)) is not None:
+        async for number, _ in Observer(self._client, prefix_span(self._name + b"/"), self._first_unclaimed):
+            if number is not None and (job := await self._try_claim(number, lease)) is not None:
                 return job
         raise AssertionError("an Observer never stops iterating")
 
-    async def _first_free(self) -> tuple[tuple[bytes | None, int], int]:
+    async def _first_unclaimed(self) -> tuple[tuple[bytes | None, int], int]:
         """Return the first unclaimed job, or None. The state includes the revision, so any change wakes the
         observer.
         """
-        start, end = below(self._claims)
+        start, end = prefix_span(self._claims)
         claims = await self._client.get(start, range_end=end)  # etcd 3.7 omits leases with ``keys_only``
         taken = {row.key[len(self._claims) :] for row in claims.kvs if row.lease}
-        start, end = below(self._jobs)
+        start, end = prefix_span(self._jobs)
         jobs = await self._client.get(start, range_end=end, keys_only=True, limit=len(taken) + 1)
         numbers = (row.key[len(self._jobs) :] for row in jobs.kvs)
         revision = claims.header.revision
         return (next((number for number in numbers if number not in taken), None), revision), revision
 
-    async def _try(self, number: bytes, lease: Lease) -> Job[AnyStr] | None:
+    async def _try_claim(self, number: bytes, lease: Lease) -> Job[AnyStr] | None:
         """Claim a job. Return None if it is done or has a claim; a claim without a lease is deleted."""
         job, claim = self._jobs + number, self._claims + number
         free = [Compare.create_revision(job, ">", 0), Compare.create_revision(claim, "=", 0)]
-        looks: list[Operation] = [Get(job), Get(claim)]
-        done = await self._client.txn(free, [Put(claim, b"", lease.id), *looks], looks, idempotent=True)
-        jobs, claims = (look for look in done.responses if isinstance(look, GetResult))
+        reads: list[Operation] = [Get(job), Get(claim)]
+        done = await self._client.txn(free, [Put(claim, b"", lease.id), *reads], reads, idempotent=True)
+        jobs, claims = (response for response in done.responses if isinstance(response, GetResult))
         if claims.kvs and not claims.kvs[0].lease:  # it was overwritten, and would never expire
             unchanged = Compare.mod_revision(claim, "=", claims.kvs[0].mod_revision)
             await self._client.txn([unchanged], [Delete(claim)], idempotent=True)

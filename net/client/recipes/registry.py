@@ -10,9 +10,9 @@ from typing import AnyStr, Final, Generic
 import trio
 
 from tercet.core.errors import TercetError
-from tercet.net.tasks import beside
+from tercet.net.tasks import in_background
 
-from ..encoding import Reader, below, encode, reader_of
+from ..encoding import Reader, encode, prefix_span, reader_of
 from ..lease import open_lease
 from ..observe import Observer
 from ..rpc.client import RpcClient
@@ -55,35 +55,37 @@ class Registry(Generic[AnyStr]):
             value: The metadata to publish for the instance.
             ttl: Seconds until the entry expires if this program dies.
         """
-        there = trio.Event()
-        stay = partial(self._stay, self._prefix + encode(instance), encode(value), ttl, there)
-        async with beside(stay):
-            await there.wait()
+        registered = trio.Event()
+        keep_registered = partial(
+            self._keep_registered, self._prefix + encode(instance), encode(value), ttl, registered
+        )
+        async with in_background(keep_registered):
+            await registered.wait()
             yield
 
     async def instances(self) -> dict[AnyStr, AnyStr]:
         """Return a dictionary that maps the name of each live instance to its value."""
-        return (await self._look())[0]
+        return (await self._load_instances())[0]
 
     def changes(self) -> Observer[dict[AnyStr, AnyStr]]:
         """Return an async iterator that yields ``instances()`` now and after every change."""
-        return Observer(self._client, below(self._prefix), self._look)
+        return Observer(self._client, prefix_span(self._prefix), self._load_instances)
 
-    async def _stay(self, key: bytes, value: bytes, ttl: int, there: trio.Event) -> None:
+    async def _keep_registered(self, key: bytes, value: bytes, ttl: int, registered: trio.Event) -> None:
         """Write the entry, and write it again whenever it disappears, until cancelled."""
         while True:
             try:
                 async with open_lease(self._client, ttl) as lease:
                     done = await self._client.txn((), [Put(key, value, lease.id)], idempotent=True)
-                    there.set()
+                    registered.set()
                     await watch_while(self._client, key, done.header.revision, lease.ttl)
             except TercetError:  # once registered, retry even after a rejection such as a full quota
-                if not there.is_set():
+                if not registered.is_set():
                     raise
             await self._client.world.clock.sleep(PAUSE_SECONDS)
 
-    async def _look(self) -> tuple[dict[AnyStr, AnyStr], int]:
-        start, end = below(self._prefix)
+    async def _load_instances(self) -> tuple[dict[AnyStr, AnyStr], int]:
+        start, end = prefix_span(self._prefix)
         found = await self._client.get(start, range_end=end)
         cut = len(self._prefix)
         rows = {self._read(row.key[cut:]): self._read(row.value) for row in found.kvs}

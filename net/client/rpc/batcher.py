@@ -28,7 +28,7 @@ from tercet.net.node.wakeup import WaitList
 from tercet.net.world import Clock
 
 from .errors import rpc_error
-from .retry import too_late
+from .retry import timeout_error
 
 __all__ = ["CALL", "CALL_MANY", "CallBatcher"]
 
@@ -39,14 +39,14 @@ CALL_MANY: Final = "/tercetpb.Machines/CallMany"
 CALLS_MAX: Final = 256
 BYTES_MAX: Final = 64 << 10
 #: The initial estimate of a result's size. Every member builds all results of a batch in memory at once.
-ANSWER_BYTES: Final = 4 << 10
+RESULT_BYTES: Final = 4 << 10
 #: The maximum time that a batch waits for the previous request.
 WAIT_SECONDS: Final = 0.005
 #: How long batching stays disabled after a member reports that it does not support ``CallMany``.
-REST_SECONDS: Final = 5.0
+DISABLED_SECONDS: Final = 5.0
 
 #: Status codes that a single call in a batch may have caused.
-_ABOUT_ONE: Final = (
+_PER_CALL_CODES: Final = (
     Code.INVALID_ARGUMENT, Code.NOT_FOUND, Code.PERMISSION_DENIED, Code.FAILED_PRECONDITION,
     Code.UNIMPLEMENTED,
 )  # fmt: skip
@@ -72,14 +72,14 @@ class _Connection(Protocol):
     async def unary(self, path: str, message: bytes, metadata: Metadata = ()) -> bytes: ...
 
 
-class _Party:
+class _Batch:
     """The calls of one request. They are concurrent, so they may be reordered to group them by command."""
 
-    def __init__(self, until: float) -> None:
+    def __init__(self, deadline: float) -> None:
         #: The arguments of each call, by (machine, method) and then by slot.
         self.calls: dict[tuple[str, str], dict[int, str]] = {}
-        self.places = self.size = self.answer_bytes = 0
-        self.until = until  # the deadline of all calls, in monotonic seconds
+        self.slots = self.size = self.result_bytes = 0
+        self.deadline = deadline  # the deadline of all calls, in monotonic seconds
         self.metadata: Metadata = ()
         #: Woken when the batch ends, or when the caller that enforces its deadline leaves.
         self.callers = WaitList()
@@ -91,16 +91,16 @@ class _Party:
 
     def join(self, command: tuple[str, str], arguments: str, metadata: Metadata) -> int:
         """Add a call and return its slot."""
-        self.places = place = self.places + 1
-        self.calls.setdefault(command, {})[place] = arguments
+        self.slots = slot = self.slots + 1
+        self.calls.setdefault(command, {})[slot] = arguments
         self.size += len(arguments)
         self.metadata = metadata  # all calls belong to one user, and the last token is the newest
-        return place
+        return slot
 
-    def leave(self, command: tuple[str, str], place: int) -> None:
+    def leave(self, command: tuple[str, str], slot: int) -> None:
         """Remove a cancelled call. If the request has not been sent yet, it omits the call."""
         calls = self.calls[command]
-        del calls[place]
+        del calls[slot]
         if not calls:
             del self.calls[command]
         if not self.calls and self._request is not None:
@@ -119,7 +119,7 @@ class _Party:
         except TercetError as error:
             self.end(error)
             return
-        request.on_end = partial(self._take, request, [list(arguments) for _, arguments in calls])
+        request.on_end = partial(self._on_response, request, [list(arguments) for _, arguments in calls])
         message: rpc.CallRequest | rpc.CallManyRequest
         if is_one:
             (arguments,) = first.values()
@@ -130,28 +130,28 @@ class _Party:
                 message.calls.add(machine=machine, method=method, arguments=several.values())
         request.send(message.SerializeToString(), end=True)
 
-    def _take(self, request: _Call, places: list[list[int]]) -> None:
+    def _on_response(self, request: _Call, slots: list[list[int]]) -> None:
         """Handle the end of the request. Must not raise: it runs in the connection's shared reader."""
         self._request = request.on_end = None  # break the reference cycle
         error = request.error
         if error is None:
-            count = sum(map(len, places))
+            count = sum(map(len, slots))
             try:
                 (message,) = request.messages
-                self.answer_bytes = len(message) // count
+                self.result_bytes = len(message) // count
                 if count == 1:
-                    self.results[places[0][0]] = rpc.CallResponse.FromString(message).result
+                    self.results[slots[0][0]] = rpc.CallResponse.FromString(message).result
                 else:
-                    self._read(rpc.CallManyResponse.FromString(message), places)
+                    self._read(rpc.CallManyResponse.FromString(message), slots)
             except (DecodeError, ValueError, IndexError):
                 error = rpc_error(Code.INTERNAL, f"expected one message with results for {count} calls")
         self.end(error)
 
-    def _read(self, response: rpc.CallManyResponse, places: list[list[int]]) -> None:
-        for answers, those in zip(response.answers, places, strict=True):
-            self.results.update(zip(those, answers.results, strict=True))
+    def _read(self, response: rpc.CallManyResponse, slots: list[list[int]]) -> None:
+        for answers, group_slots in zip(response.answers, slots, strict=True):
+            self.results.update(zip(group_slots, answers.results, strict=True))
             for refusal in answers.refusals:
-                self.results[those[refusal.place]] = refusal
+                self.results[group_slots[refusal.place]] = refusal
 
     def end(self, error: TercetError | None) -> None:
         """Wake all callers, which then read ``results`` or raise ``error``."""
@@ -164,15 +164,15 @@ class _Party:
         """Wait until the batch ends, and fail it if its deadline passes."""
         if self.has_ended:  # it ended synchronously
             await trio.lowlevel.checkpoint()
-        with clock.timeout(self.until - clock.monotonic()) as scope:
+        with clock.timeout(self.deadline - clock.monotonic()) as scope:
             while not self.has_ended:
                 await self.callers.sleep()
         if scope.cancelled_caught:
-            self.end(too_late(CALL))
+            self.end(timeout_error(CALL))
             if self._request is not None:
                 self._request.cancel()
 
-    def hand_over(self) -> None:
+    def share_deadline(self) -> None:
         """Make every remaining caller enforce the deadline, because the first caller has left."""
         if not self.has_ended:
             self.is_timed = False
@@ -185,10 +185,10 @@ class CallBatcher:
     def __init__(self, connection: _Connection, clock: Clock) -> None:
         self._connection = connection
         self._clock = clock
-        self._gathering: _Party | None = None
-        self._last: _Party | None = None  # the most recently sent batch
-        self._answer_bytes = ANSWER_BYTES  # per call, in the last successful response
-        self._apart_until = 0.0
+        self._pending: _Batch | None = None
+        self._last: _Batch | None = None  # the most recently sent batch
+        self._result_bytes = RESULT_BYTES  # per call, in the last successful response
+        self._disabled_until = 0.0
 
     async def call(
         self, command: tuple[str, str], arguments: str, metadata: Metadata, timeout: float
@@ -207,63 +207,65 @@ class CallBatcher:
         Raises:
             RpcError, ConnectionLost, NotProcessed, RequestTimedOut: As for an individual call.
         """
-        if len(arguments) > BYTES_MAX or (self._apart_until and self._clock.monotonic() < self._apart_until):
+        if len(arguments) > BYTES_MAX or (
+            self._disabled_until and self._clock.monotonic() < self._disabled_until
+        ):
             return None
-        party = self._gathering
-        is_first = party is None
-        if party is None:
-            party = self._gathering = _Party(self._clock.monotonic() + timeout)
-        place = party.join(command, arguments, metadata)
-        party.size += self._answer_bytes
+        batch = self._pending
+        is_first = batch is None
+        if batch is None:
+            batch = self._pending = _Batch(self._clock.monotonic() + timeout)
+        slot = batch.join(command, arguments, metadata)
+        batch.size += self._result_bytes
         try:
             if is_first:
                 await self._wait_for_others()
-                self._send(party)
-                await party.wait(self._clock)
+                self._send(batch)
+                await batch.wait(self._clock)
             else:
-                if party.places == CALLS_MAX or party.size > BYTES_MAX:
-                    self._send(party)
-                sleeps = party.is_timed and not party.has_ended
+                if batch.slots == CALLS_MAX or batch.size > BYTES_MAX:
+                    self._send(batch)
+                sleeps = batch.is_timed and not batch.has_ended
                 if sleeps:
-                    await party.callers.sleep()
-                if not (sleeps and party.has_ended):
-                    await party.wait(self._clock)
+                    await batch.callers.sleep()
+                if not (sleeps and batch.has_ended):
+                    await batch.wait(self._clock)
         finally:
-            if not party.has_ended:
-                party.leave(command, place)
+            if not batch.has_ended:
+                batch.leave(command, slot)
             if is_first:
-                self._send(party)  # send it for the other callers even if this one was cancelled
-                party.hand_over()
-        if party.error is not None:
-            self._judge(party, party.error)
+                self._send(batch)  # send it for the other callers even if this one was cancelled
+                batch.share_deadline()
+        if batch.error is not None:
+            self._raise_batch_error(batch, batch.error)
             return None
-        self._answer_bytes = party.answer_bytes
-        result = party.results[place]
+        self._result_bytes = batch.result_bytes
+        result = batch.results[slot]
         if not isinstance(result, str):
             raise rpc_error(result.code, result.message)
         return result
 
-    def _judge(self, party: _Party, error: TercetError) -> None:
+    def _raise_batch_error(self, batch: _Batch, error: TercetError) -> None:
         """Raise the error of a whole batch, unless another call in the batch may have caused it."""
         if not isinstance(error, RpcError):
             raise type(error)(*error.args)  # each caller gets its own exception object
-        if party.places == 1 or error.code not in _ABOUT_ONE:
+        if batch.slots == 1 or error.code not in _PER_CALL_CODES:
             raise rpc_error(error.code, error.message)
         if error.code == Code.UNIMPLEMENTED:
-            self._apart_until = self._clock.monotonic() + REST_SECONDS
+            self._disabled_until = self._clock.monotonic() + DISABLED_SECONDS
 
     async def _wait_for_others(self) -> None:
         """Wait for the previous request, so that concurrent calls can join the batch."""
         last = self._last
-        if last is None or (last.has_ended and last.places == 1):
+        if last is None or (last.has_ended and last.slots == 1):
             return  # there are no concurrent callers
         if not last.has_ended:
             with self._clock.timeout(WAIT_SECONDS):
                 await last.callers.sleep()
         await trio.lowlevel.checkpoint()  # let the callers of the previous batch call again
 
-    def _send(self, party: _Party) -> None:
-        if party is self._gathering:
-            self._gathering = None
-            self._last = party
-            party.send(self._connection)
+    def _send(self, batch: _Batch) -> None:
+        if batch is self._pending:
+            self._pending = None
+            self._last = batch
+            batch.send(self._connection)

@@ -22,14 +22,14 @@ class Call(Reply):
     """One in-flight RPC. Messages arrive in order; ``error`` is set if the call ended with a failure."""
 
     __slots__ = (
-        "_calls", "_taken", "_wake", "abandoned", "ended", "error", "on_end", "outgoing", "stream_id",
+        "_channel", "_drained", "_wake", "abandoned", "ended", "error", "on_end", "outgoing", "stream_id",
     )  # fmt: skip
 
     def __init__(self, calls: GrpcChannel, stream_id: int) -> None:
         super().__init__()
-        self._calls = calls
+        self._channel = calls
         self._wake: trio.Event | None = None
-        self._taken: trio.Event | None = None
+        self._drained: trio.Event | None = None
         self.stream_id = stream_id
         self.outgoing: deque[tuple[bytes, bool]] = deque()  # data blocked by flow control
         self.ended = False
@@ -41,18 +41,18 @@ class Call(Reply):
     def send(self, message: bytes, *, end: bool = False) -> None:
         """Queue a message for sending. ``end`` half-closes the stream after it."""
         self.outgoing.append((framed(message), end))
-        self._calls.pump(self)
+        self._channel.pump(self)
 
     def close_sending(self) -> None:
         """Half-close the stream. Does nothing if the call has ended."""
         self.outgoing.append((b"", True))
-        self._calls.pump(self)
+        self._channel.pump(self)
 
     async def sent(self) -> None:
         """Wait until flow control has let all queued messages through, or the call has ended."""
         while self.outgoing and not self.ended:
-            self._taken = trio.Event()
-            await self._taken.wait()
+            self._drained = trio.Event()
+            await self._drained.wait()
 
     @trio.lowlevel.enable_ki_protection
     async def receive(self) -> bytes | None:
@@ -65,12 +65,12 @@ class Call(Reply):
             self._wake = trio.Event()
             await self._wake.wait()
         message = self.take()
-        self._calls.repay(self)
+        self._channel.replenish_window(self)
         return message
 
     def cancel(self) -> None:
         """Cancel the call. Does nothing if it has ended."""
-        self._calls.cancel(self)
+        self._channel.cancel(self)
 
     def feed(self, data: bytes) -> None:
         """Parse response bytes, and wake the reader if they complete a message."""
@@ -87,20 +87,20 @@ class Call(Reply):
             self.ended = True
             self.error = error
             self.wake()
-            self.tell_taken()
+            self.notify_drained()
             if self.on_end is not None:
                 self.on_end()
 
-    def tell_taken(self) -> None:
-        if self._taken is not None:
-            self._taken.set()
+    def notify_drained(self) -> None:
+        if self._drained is not None:
+            self._drained.set()
 
 
 class GrpcChannel(ABC):
     """The transport of a client's calls: an HTTP/2 connection, or direct calls to an embedded member."""
 
     def __init__(self, clock: Clock) -> None:
-        self.company = CallBatcher(self, clock)  # batches state machine calls
+        self.batcher = CallBatcher(self, clock)  # batches state machine calls
         self.usable = True  # new calls may be started
 
     @abstractmethod
@@ -120,7 +120,7 @@ class GrpcChannel(ABC):
         """Send as much of a call's queued data as possible."""
 
     @abstractmethod
-    def repay(self, call: Call) -> None:
+    def replenish_window(self, call: Call) -> None:
         """Return flow-control credit to the server after the reader has consumed a message."""
 
     @abstractmethod
@@ -134,15 +134,17 @@ class GrpcChannel(ABC):
             call.send(message, end=True)
             if call.ended:  # only an embedded member responds synchronously
                 await trio.lowlevel.checkpoint()
-            answer = await call.receive()
-            if answer is None or await call.receive() is not None:
+            response = await call.receive()
+            if response is None or await call.receive() is not None:
                 raise rpc_error(13, "a unary call must return exactly one message")
-            return answer
+            return response
         finally:
             if not call.ended:
                 call.cancel()
 
-    async def gathered(self, path: str, message: bytes, metadata: tuple[tuple[str, str], ...] = ()) -> bytes:
+    async def concatenated_stream(
+        self, path: str, message: bytes, metadata: tuple[tuple[str, str], ...] = ()
+    ) -> bytes:
         """Make a server-streaming call and concatenate its messages, which protobuf parses as one merged
         message.
         """

@@ -27,7 +27,7 @@ from tercet.net.world import Connection, World
 
 from .batcher import CALL
 from .channel import GrpcChannel
-from .connection import DEFAULT_PATIENCE, GrpcConnection, KeepaliveParams
+from .connection import DEFAULT_KEEPALIVE, GrpcConnection, KeepaliveParams
 from .errors import NotProcessed, Unreachable
 from .lease import LeaseCalls
 from .range_stream import RANGE_STREAM, may_be_long
@@ -60,7 +60,7 @@ __all__ = ["RpcClient", "open_client"]
 
 AUTHENTICATE = "/etcdserverpb.Auth/Authenticate"
 
-Answer = TypeVar("Answer")
+Response = TypeVar("Response")
 
 
 class _Message(Protocol):
@@ -74,7 +74,7 @@ def open_client(
     request_timeout: float = 5.0,
     tls: ClientTls | None = None,
     login: tuple[str, str] | None = None,
-    patience: KeepaliveParams = DEFAULT_PATIENCE,
+    keepalive: KeepaliveParams = DEFAULT_KEEPALIVE,
 ) -> RpcClient:
     """Create a client, to be used in ``async with``.
 
@@ -85,10 +85,10 @@ def open_client(
         tls: TLS settings for ``https`` endpoints and for endpoints without a scheme. None: endpoints without
             a scheme use plaintext, and ``https`` endpoints are verified against the system's CAs.
         login: The user name and password, if authentication is enabled; see ``RpcClient.log_in``.
-        patience: The dial and keepalive timeouts, which are independent of the timeouts of calls.
+        keepalive: The dial and keepalive timeouts, which are independent of the timeouts of calls.
     """
     return RpcClient(
-        world, endpoints, request_timeout=request_timeout, tls=tls, login=login, patience=patience
+        world, endpoints, request_timeout=request_timeout, tls=tls, login=login, keepalive=keepalive
     )
 
 
@@ -103,7 +103,7 @@ class RpcClient(LeaseCalls):
         request_timeout: float = 5.0,
         tls: ClientTls | None = None,
         login: tuple[str, str] | None = None,
-        patience: KeepaliveParams = DEFAULT_PATIENCE,
+        keepalive: KeepaliveParams = DEFAULT_KEEPALIVE,
     ) -> None:
         if not endpoints or request_timeout < 0:
             raise ValueError(
@@ -114,7 +114,7 @@ class RpcClient(LeaseCalls):
         self._endpoints = [(url, read_url(url).authority) for url in endpoints]
         self._dialer = Dialer(world, tls, protocols=("h2",))
         self._login = login
-        self._patience = patience
+        self._keepalive = keepalive
         #: Sent with every call: the token obtained by ``log_in``.
         self.metadata: tuple[tuple[str, str], ...] = ()
         self._next = 0
@@ -160,10 +160,10 @@ class RpcClient(LeaseCalls):
         With ``idempotent``, this and the other writes are retried when their outcome is unknown.
         """
         request = Put(key, value, lease, prev_kv).request()
-        answer = await self.call(
+        response = await self.call(
             "/etcdserverpb.KV/Put", request, rpc.PutResponse.FromString, timeout, idempotent=idempotent
         )
-        return read_put(answer)
+        return read_put(response)
 
     async def get(
         self,
@@ -192,10 +192,10 @@ class RpcClient(LeaseCalls):
                 if error.code != Code.UNIMPLEMENTED:
                     raise
             self._range_streams = False
-        answer = await self.call(
+        response = await self.call(
             "/etcdserverpb.KV/Range", request, rpc.RangeResponse.FromString, timeout, idempotent=True
         )
-        return read_get(answer)
+        return read_get(response)
 
     async def delete(
         self,
@@ -209,10 +209,10 @@ class RpcClient(LeaseCalls):
         """Delete a key or a range."""
         request = Delete(key, range_end, prev_kv).request()
         read = rpc.DeleteRangeResponse.FromString
-        answer = await self.call(
+        response = await self.call(
             "/etcdserverpb.KV/DeleteRange", request, read, timeout, idempotent=idempotent
         )
-        return read_delete(answer)
+        return read_delete(response)
 
     async def txn(
         self,
@@ -225,10 +225,10 @@ class RpcClient(LeaseCalls):
     ) -> TxnResult:
         """Atomically run ``success`` if all comparisons are true, and ``failure`` otherwise."""
         request = Txn(tuple(compares), tuple(success), tuple(failure)).request()
-        answer = await self.call(
+        response = await self.call(
             "/etcdserverpb.KV/Txn", request, rpc.TxnResponse.FromString, timeout, idempotent=idempotent
         )
-        return read_txn(answer)
+        return read_txn(response)
 
     async def compact(self, revision: int, *, physical: bool = False, timeout: float | None = None) -> None:
         """Discard the history before ``revision``."""
@@ -271,7 +271,7 @@ class RpcClient(LeaseCalls):
 
     async def status(self, *, timeout: float | None = None) -> Status:
         """Return the status of the connected member."""
-        answer = await self.call(
+        response = await self.call(
             "/etcdserverpb.Maintenance/Status",
             rpc.StatusRequest(),
             rpc.StatusResponse.FromString,
@@ -279,13 +279,13 @@ class RpcClient(LeaseCalls):
             idempotent=True,
         )
         return Status(
-            header_of(answer.header),
-            answer.version,
-            answer.leader,
-            answer.raftIndex,
-            answer.raftTerm,
-            answer.raftAppliedIndex,
-            tuple(answer.errors),
+            header_of(response.header),
+            response.version,
+            response.leader,
+            response.raftIndex,
+            response.raftTerm,
+            response.raftAppliedIndex,
+            tuple(response.errors),
         )
 
     async def members(
@@ -298,7 +298,7 @@ class RpcClient(LeaseCalls):
                 view, which may be stale but needs no quorum.
             timeout: The timeout in seconds; None: the client's default.
         """
-        answer = await self.call(
+        response = await self.call(
             "/etcdserverpb.Cluster/MemberList",
             rpc.MemberListRequest(linearizable=linearizable),
             rpc.MemberListResponse.FromString,
@@ -306,7 +306,8 @@ class RpcClient(LeaseCalls):
             idempotent=True,
         )
         return tuple(
-            Member(m.ID, m.name, tuple(m.peerURLs), tuple(m.clientURLs), m.isLearner) for m in answer.members
+            Member(m.ID, m.name, tuple(m.peerURLs), tuple(m.clientURLs), m.isLearner)
+            for m in response.members
         )
 
     # Calls and connections.
@@ -320,12 +321,14 @@ class RpcClient(LeaseCalls):
         if self._login is None:
             return
         request = rpc.AuthenticateRequest(name=self._login[0], password=self._login[1])
-        answer = await self.call(AUTHENTICATE, request, rpc.AuthenticateResponse.FromString, idempotent=True)
-        self.metadata = (("token", answer.token),)
+        response = await self.call(
+            AUTHENTICATE, request, rpc.AuthenticateResponse.FromString, idempotent=True
+        )
+        self.metadata = (("token", response.token),)
 
-    def lacks_token(self, refusal: str) -> bool:
+    def lacks_token(self, message: str) -> bool:
         """Return whether an error message calls for a new token and the client has credentials to get one."""
-        return self._login is not None and wants_token(refusal)
+        return self._login is not None and wants_token(message)
 
     async def renew_token(self) -> None:
         """Obtain a new token, or drop the token if authentication has been disabled."""
@@ -347,14 +350,14 @@ class RpcClient(LeaseCalls):
         """
         connection, had_token = self._current, bool(self.metadata)
         if connection is not None and connection.usable:
-            company = connection.company
+            batcher = connection.batcher
             try:
-                result = await company.call((machine, method), arguments, self.metadata, self.request_timeout)
+                result = await batcher.call((machine, method), arguments, self.metadata, self.request_timeout)
             except (RpcError, NotProcessed, OutcomeUnknown) as error:
-                verdict = RetryState(CALL, b"", False).judge(error, had_token, self._login is not None)
-                if verdict.leave:
-                    self.leave(connection)
-                if verdict.give_up:
+                decision = RetryState(CALL, b"", False).judge(error, had_token, self._login is not None)
+                if decision.switch_endpoint:
+                    self.rotate_from(connection)
+                if decision.give_up:
                     raise
             else:
                 if result is not None:
@@ -367,11 +370,11 @@ class RpcClient(LeaseCalls):
         self,
         path: str,
         request: _Message,
-        read: Callable[[bytes], Answer],
+        read: Callable[[bytes], Response],
         timeout: float | None = None,
         *,
         idempotent: bool = False,
-    ) -> Answer:
+    ) -> Response:
         """Make one unary call.
 
         Args:
@@ -383,34 +386,34 @@ class RpcClient(LeaseCalls):
         """
         return read(await self._call(RetryState(path, request.SerializeToString(), idempotent), timeout))
 
-    async def _call(self, attempts: RetryState, timeout: float | None) -> bytes:
+    async def _call(self, retry: RetryState, timeout: float | None) -> bytes:
         with self.world.clock.timeout(self.request_timeout if timeout is None else timeout) as scope:
-            answer = await self._answer(attempts)
+            response = await self._call_with_retries(retry)
         if scope.cancelled_caught:
             self.rotate()
-            places = ", ".join(url for url, _ in self._endpoints)
-            raise attempts.last or Unreachable(
-                f"timed out connecting to {places}; check that the cluster is running"
+            urls = ", ".join(url for url, _ in self._endpoints)
+            raise retry.last or Unreachable(
+                f"timed out connecting to {urls}; check that the cluster is running"
             )
-        return answer
+        return response
 
-    async def _answer(self, attempts: RetryState) -> bytes:
+    async def _call_with_retries(self, retry: RetryState) -> bytes:
         """Retry until there is a response or a final error. The caller enforces the timeout."""
         while True:
             connection = await self.connection()
-            attempts.begin()
+            retry.begin()
             # Other calls keep the old token during a renewal; without a token they would be rejected.
-            metadata = () if attempts.path == AUTHENTICATE else self.metadata
+            metadata = () if retry.path == AUTHENTICATE else self.metadata
             try:
-                ask = connection.gathered if attempts.path == RANGE_STREAM else connection.unary
-                return await ask(attempts.path, attempts.message, metadata)
+                invoke = connection.concatenated_stream if retry.path == RANGE_STREAM else connection.unary
+                return await invoke(retry.path, retry.message, metadata)
             except (RpcError, NotProcessed, OutcomeUnknown) as error:
-                verdict = attempts.judge(error, bool(metadata), self._login is not None)
-                if verdict.leave:
-                    self.leave(connection)
-                if verdict.give_up:
+                decision = retry.judge(error, bool(metadata), self._login is not None)
+                if decision.switch_endpoint:
+                    self.rotate_from(connection)
+                if decision.give_up:
                     raise
-            if verdict.log_in:
+            if decision.log_in:
                 await self.renew_token()
                 continue
             await self.world.clock.sleep(RETRY_SECONDS)
@@ -426,7 +429,7 @@ class RpcClient(LeaseCalls):
                 self._next += 1  # if the caller times out here, the next call starts elsewhere
                 connection: Connection | None = None
                 try:
-                    with self.world.clock.timeout(self._patience.dial):
+                    with self.world.clock.timeout(self._keepalive.dial):
                         connection = await self._dialer.dial(url)
                 except OSError:
                     pass
@@ -435,20 +438,20 @@ class RpcClient(LeaseCalls):
                     continue
                 self._next -= 1
                 assert self._nursery is not None, "the client must be entered first"
-                self._current = self._speak(connection, authority)
+                self._current = self._open_channel(connection, authority)
                 self._nursery.start_soon(self._current.run)
             return self._current
 
-    def _speak(self, connection: Connection, authority: str) -> GrpcConnection:
+    def _open_channel(self, connection: Connection, authority: str) -> GrpcConnection:
         """Wrap a new transport connection in a gRPC channel."""
-        return GrpcConnection(self.world, connection, authority, self._patience)
+        return GrpcConnection(self.world, connection, authority, self._keepalive)
 
     def rotate(self) -> None:
         """Switch to the next endpoint for new calls. Open calls continue on their connection."""
         if self._current is not None:
-            self.leave(self._current)
+            self.rotate_from(self._current)
 
-    def leave(self, connection: GrpcChannel) -> None:
+    def rotate_from(self, connection: GrpcChannel) -> None:
         """Like ``rotate``, but only if ``connection`` is still the current one."""
         if connection is self._current:
             self._current = None

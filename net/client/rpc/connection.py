@@ -22,7 +22,7 @@ from .channel import Call, GrpcChannel
 from .errors import ConnectionLost, NotProcessed
 from .framing import ClientFraming, Event, FramingError
 
-__all__ = ["DEFAULT_PATIENCE", "GrpcConnection", "KeepaliveParams"]
+__all__ = ["DEFAULT_KEEPALIVE", "GrpcConnection", "KeepaliveParams"]
 
 PENDING_BYTES_MAX: Final = 64 << 20
 
@@ -32,15 +32,15 @@ class KeepaliveParams:
     """Timeouts for detecting an unresponsive server, in seconds, all > 0."""
 
     dial: float = 2.0  # to establish a connection
-    silence: float = 10.0  # silence with open calls before a PING (Go servers allow one per 5 s)
+    ping_after: float = 10.0  # silence with open calls before a PING (Go servers allow one per 5 s)
     answer: float = 10.0  # further silence before the connection is closed
 
     def __post_init__(self) -> None:
-        if min(self.dial, self.silence, self.answer) <= 0:
+        if min(self.dial, self.ping_after, self.answer) <= 0:
             raise ValueError(f"all timeouts must be > 0, got {self}")
 
 
-DEFAULT_PATIENCE: Final = KeepaliveParams()
+DEFAULT_KEEPALIVE: Final = KeepaliveParams()
 
 
 class GrpcConnection(GrpcChannel):
@@ -51,7 +51,7 @@ class GrpcConnection(GrpcChannel):
         world: World,
         connection: Connection,
         authority: str,
-        patience: KeepaliveParams = DEFAULT_PATIENCE,
+        keepalive: KeepaliveParams = DEFAULT_KEEPALIVE,
     ) -> None:
         super().__init__(world.clock)
         self._world = world
@@ -59,8 +59,8 @@ class GrpcConnection(GrpcChannel):
         self._channel = Channel(connection, PENDING_BYTES_MAX)
         self._framing = ClientFraming(authority)
         self._calls: dict[int, Call] = {}
-        self._patience = patience
-        self._heard_at = world.clock.monotonic()
+        self._keepalive = keepalive
+        self._received_at = world.clock.monotonic()
         self._flush()
 
     @property
@@ -89,15 +89,15 @@ class GrpcConnection(GrpcChannel):
                 break
             outgoing.popleft()
         if not outgoing:
-            call.tell_taken()
+            call.notify_drained()
         self._flush()
 
-    def repay(self, call: Call) -> None:
+    def replenish_window(self, call: Call) -> None:
         """Return flow-control credit after the reader has consumed a message.
 
         A slow reader buffers at most one window plus one message.
         """
-        if self._framing.repay(call.stream_id, call.unread):
+        if self._framing.replenish_window(call.stream_id, call.unread):
             self._flush()
 
     def cancel(self, call: Call) -> None:
@@ -116,18 +116,18 @@ class GrpcConnection(GrpcChannel):
                 nursery.start_soon(self._write_rest, nursery.cancel_scope)
                 nursery.start_soon(self._keep_alive, nursery.cancel_scope)
                 try:
-                    await self._connection.hear(self._arrived)
+                    await self._connection.receive_each(self._on_data)
                 except (trio.BrokenResourceError, trio.ClosedResourceError, FramingError) as error:
                     reason = str(error) or type(error).__name__
                 nursery.cancel_scope.cancel()
         finally:
             self.close(reason)
 
-    def _arrived(self, data: bytes) -> bool:
+    def _on_data(self, data: bytes) -> bool:
         """Dispatch received bytes to the calls. Return False if no more data is expected."""
-        self._heard_at = self._world.clock.monotonic()
+        self._received_at = self._world.clock.monotonic()
         for event in self._framing.receive(data):
-            self._take(event)
+            self._handle_event(event)
         self._flush()
         return self.usable or not self.idle
 
@@ -147,10 +147,10 @@ class GrpcConnection(GrpcChannel):
 
     # Events.
 
-    def _take(self, event: Event) -> None:
+    def _handle_event(self, event: Event) -> None:
         kind, stream_id, value = event
         if kind == "goaway":
-            self._take_goaway(stream_id)
+            self._handle_goaway(stream_id)
             return
         if kind == "room" and not stream_id:
             for waiting in list(self._calls.values()):
@@ -162,7 +162,7 @@ class GrpcConnection(GrpcChannel):
             return
         if kind == "data":
             call.feed(cast("bytes", value))
-            self._framing.repay(stream_id, call.unread)
+            self._framing.replenish_window(stream_id, call.unread)
             if call.abandoned:
                 self.cancel(call)
         elif kind == "headers":
@@ -170,17 +170,17 @@ class GrpcConnection(GrpcChannel):
         elif kind == "end":
             self._drop(call, call.outcome())
         elif kind == "reset":
-            self._take_reset(call, cast("int", value))
+            self._handle_reset(call, cast("int", value))
         else:
             self.pump(call)
 
-    def _take_reset(self, call: Call, code: int) -> None:
+    def _handle_reset(self, call: Call, code: int) -> None:
         if code == ErrorCode.REFUSED_STREAM:
             self._drop(call, NotProcessed("the server refused the stream"))
         else:
             self._drop(call, ConnectionLost(f"the server reset the stream with code {code}"))
 
-    def _take_goaway(self, last: int) -> None:
+    def _handle_goaway(self, last: int) -> None:
         self.usable = False
         for call in list(self._calls.values()):
             if call.stream_id > last:
@@ -199,21 +199,21 @@ class GrpcConnection(GrpcChannel):
 
     async def _write_rest(self, scope: trio.CancelScope) -> None:
         try:
-            await self._channel.write_rest()
+            await self._channel.write_pending()
         except (OSError, trio.ClosedResourceError):
             scope.cancel()
 
     async def _keep_alive(self, scope: trio.CancelScope) -> None:
-        clock, patience = self._world.clock, self._patience
+        clock, keepalive = self._world.clock, self._keepalive
         while True:
-            await clock.sleep(min(patience.silence, patience.answer))
+            await clock.sleep(min(keepalive.ping_after, keepalive.answer))
             now = clock.monotonic()
             if self.idle:
-                self._heard_at = now  # silence is expected without open calls
-            silent = now - self._heard_at
-            if silent < patience.silence:
+                self._received_at = now  # silence is expected without open calls
+            silent = now - self._received_at
+            if silent < keepalive.ping_after:
                 continue
-            if silent >= patience.silence + patience.answer:
+            if silent >= keepalive.ping_after + keepalive.answer:
                 scope.cancel()
                 return
             self._framing.ping()

@@ -65,13 +65,13 @@ class ClientFraming:
         self._block_stream = 0
         self._block_ends = False
         self._next_stream = 1
-        self._room = DEFAULT_WINDOW  # the connection's send window
-        self._rooms: dict[int, int] = {}  # the send window of each open stream
-        self._first_room = DEFAULT_WINDOW
+        self._send_window = DEFAULT_WINDOW  # the connection's send window
+        self._stream_windows: dict[int, int] = {}  # the send window of each open stream
+        self._initial_window = DEFAULT_WINDOW
         self._frame_bytes = 16384  # the server's maximum frame size
         self._streams_max = 100
-        self._taken = 0  # bytes received on the connection since the last WINDOW_UPDATE
-        self._taken_on: dict[int, int] = {}
+        self._received = 0  # bytes received on the connection since the last WINDOW_UPDATE
+        self._received_by_stream: dict[int, int] = {}
         self._output: list[bytes] = [
             PREFACE,
             settings_frame(
@@ -91,11 +91,11 @@ class ClientFraming:
 
     def open(self, path: str, metadata: tuple[tuple[str, str], ...]) -> int:
         """Open a stream and return its ID, or 0 if the connection is at its stream limit."""
-        if len(self._rooms) >= self._streams_max or self._next_stream > MAX_STREAM_ID:
+        if len(self._stream_windows) >= self._streams_max or self._next_stream > MAX_STREAM_ID:
             return 0
         stream_id = self._next_stream
         self._next_stream += 2
-        self._rooms[stream_id] = self._first_room
+        self._stream_windows[stream_id] = self._initial_window
         block = self._blocks.get((path, metadata))
         if block is None:
             if len(self._blocks) >= CACHED_BLOCKS:
@@ -109,13 +109,13 @@ class ClientFraming:
 
         With ``end``, the frame that carries the last byte has END_STREAM set.
         """
-        if stream_id not in self._rooms:
+        if stream_id not in self._stream_windows:
             return len(data)
-        allowed = min(len(data), self._room, self._rooms[stream_id])
+        allowed = min(len(data), self._send_window, self._stream_windows[stream_id])
         if allowed <= 0 < len(data):
             return 0
-        self._room -= allowed
-        self._rooms[stream_id] -= allowed
+        self._send_window -= allowed
+        self._stream_windows[stream_id] -= allowed
         for start in range(0, allowed or 1, self._frame_bytes):
             part = data[start : min(start + self._frame_bytes, allowed)]
             last = end and start + len(part) == len(data)
@@ -126,7 +126,7 @@ class ClientFraming:
 
     def reset(self, stream_id: int, code: int) -> None:
         """Reset a stream."""
-        if self._forget(stream_id):
+        if self._drop_stream(stream_id):
             self._output.append(reset_frame(stream_id, code))
 
     def ping(self) -> None:
@@ -149,20 +149,22 @@ class ClientFraming:
             if position > end:
                 position = start - FRAME_BYTES
                 break
-            self._take(kind, flags, stream_id & MAX_STREAM_ID, data[start:position], events)
+            self._handle_frame(kind, flags, stream_id & MAX_STREAM_ID, data[start:position], events)
         self._buffer = data[position:]
-        if self._taken >= CONNECTION_WINDOW // 4:
-            self._output.append(window_frame(0, self._taken))
-            self._taken = 0
+        if self._received >= CONNECTION_WINDOW // 4:
+            self._output.append(window_frame(0, self._received))
+            self._received = 0
         return events
 
     # Frames.
 
-    def _take(self, kind: int, flags: int, stream_id: int, payload: bytes, events: list[Event]) -> None:
+    def _handle_frame(
+        self, kind: int, flags: int, stream_id: int, payload: bytes, events: list[Event]
+    ) -> None:
         if self._block_stream and kind != FrameType.CONTINUATION:
             raise FramingError("a header block was interrupted")
         if kind == FrameType.DATA:
-            self._take_data(flags, stream_id, payload, events)
+            self._handle_data(flags, stream_id, payload, events)
         elif kind == FrameType.HEADERS:
             block = _unpadded(flags, payload)
             if flags & Flag.PRIORITY:
@@ -178,9 +180,9 @@ class ClientFraming:
                 raise FramingError("a header block is too long")
             self._end_block(flags, events)
         elif kind == FrameType.WINDOW_UPDATE:
-            self._take_window(stream_id, payload, events)
+            self._handle_window_update(stream_id, payload, events)
         elif kind == FrameType.SETTINGS:
-            self._take_settings(flags, payload, events)
+            self._handle_settings(flags, payload, events)
         elif kind == FrameType.PING:
             if len(payload) != 8:
                 raise FramingError("PING payload must be 8 bytes")
@@ -189,7 +191,7 @@ class ClientFraming:
         elif kind == FrameType.RST_STREAM:
             if len(payload) != 4:
                 raise FramingError("RST_STREAM payload must be 4 bytes")
-            if self._forget(stream_id):
+            if self._drop_stream(stream_id):
                 events.append(("reset", stream_id, int.from_bytes(payload, "big")))
         elif kind == FrameType.GOAWAY:
             if len(payload) < 8:
@@ -198,29 +200,29 @@ class ClientFraming:
         elif kind == FrameType.PUSH_PROMISE:
             raise FramingError("the server sent PUSH_PROMISE although push is disabled")
 
-    def _take_data(self, flags: int, stream_id: int, payload: bytes, events: list[Event]) -> None:
+    def _handle_data(self, flags: int, stream_id: int, payload: bytes, events: list[Event]) -> None:
         size = len(payload)
-        self._taken += size
-        if self._taken > CONNECTION_WINDOW:
+        self._received += size
+        if self._received > CONNECTION_WINDOW:
             raise FramingError("the server exceeded the connection's flow-control window")
-        if stream_id not in self._rooms:
+        if stream_id not in self._stream_windows:
             return
         data = _unpadded(flags, payload) if flags & Flag.PADDED else payload
         if data:
             events.append(("data", stream_id, data))
         if flags & Flag.END_STREAM:
-            self._forget(stream_id)
+            self._drop_stream(stream_id)
             events.append(("end", stream_id, None))
             return
-        self._taken_on[stream_id] = self._taken_on.get(stream_id, 0) + size
+        self._received_by_stream[stream_id] = self._received_by_stream.get(stream_id, 0) + size
 
-    def repay(self, stream_id: int, unread: int) -> bool:
+    def replenish_window(self, stream_id: int, unread: int) -> bool:
         """Queue a WINDOW_UPDATE if the reader has consumed enough of the stream. Return whether it did."""
-        owed = self._taken_on.get(stream_id, 0) - unread
-        if owed < STREAM_WINDOW // 4:
+        consumed = self._received_by_stream.get(stream_id, 0) - unread
+        if consumed < STREAM_WINDOW // 4:
             return False
-        self._output.append(window_frame(stream_id, owed))
-        self._taken_on[stream_id] = unread
+        self._output.append(window_frame(stream_id, consumed))
+        self._received_by_stream[stream_id] = unread
         return True
 
     def _end_block(self, flags: int, events: list[Event]) -> None:
@@ -238,23 +240,23 @@ class ClientFraming:
                 self._decoded.clear()
             if not self._decoder.changed:
                 self._decoded[block] = fields
-        if stream_id in self._rooms:
+        if stream_id in self._stream_windows:
             events.append(("headers", stream_id, fields))
             if self._block_ends:
-                self._forget(stream_id)
+                self._drop_stream(stream_id)
                 events.append(("end", stream_id, None))
 
-    def _take_window(self, stream_id: int, payload: bytes, events: list[Event]) -> None:
+    def _handle_window_update(self, stream_id: int, payload: bytes, events: list[Event]) -> None:
         increment = int.from_bytes(payload, "big") & MAX_WINDOW
         if len(payload) != 4 or not increment:
             raise FramingError("WINDOW_UPDATE must be 4 bytes with a nonzero increment")
         if stream_id == 0:
-            self._room += increment
-        elif stream_id in self._rooms:
-            self._rooms[stream_id] += increment
+            self._send_window += increment
+        elif stream_id in self._stream_windows:
+            self._stream_windows[stream_id] += increment
         events.append(("room", stream_id, None))
 
-    def _take_settings(self, flags: int, payload: bytes, events: list[Event]) -> None:
+    def _handle_settings(self, flags: int, payload: bytes, events: list[Event]) -> None:
         if flags & Flag.ACK:
             return
         if len(payload) % 6:
@@ -263,9 +265,9 @@ class ClientFraming:
             if key == Setting.INITIAL_WINDOW_SIZE:
                 if value > MAX_WINDOW:
                     raise FramingError(f"initial window size must be <= {MAX_WINDOW}, got {value}")
-                for stream_id in self._rooms:
-                    self._rooms[stream_id] += value - self._first_room
-                self._first_room = value
+                for stream_id in self._stream_windows:
+                    self._stream_windows[stream_id] += value - self._initial_window
+                self._initial_window = value
             elif key == Setting.MAX_FRAME_SIZE:
                 if not 16384 <= value < 1 << 24:
                     raise FramingError(f"maximum frame size must be >= 16384 and < 2**24, got {value}")
@@ -275,10 +277,10 @@ class ClientFraming:
         self._output.append(_ACK)
         events.append(("room", 0, None))
 
-    def _forget(self, stream_id: int) -> bool:
+    def _drop_stream(self, stream_id: int) -> bool:
         """Drop a stream's state. Return False if the stream was already closed."""
-        self._taken_on.pop(stream_id, None)
-        return self._rooms.pop(stream_id, None) is not None
+        self._received_by_stream.pop(stream_id, None)
+        return self._stream_windows.pop(stream_id, None) is not None
 
     def _request_block(self, path: str, metadata: tuple[tuple[str, str], ...]) -> bytes:
         fields = [

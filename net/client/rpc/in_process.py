@@ -50,11 +50,11 @@ class LocalClient(RpcClient):
         """Return the in-process channel. Never blocks."""
         if self._current is None or not self._current.usable:
             assert self._nursery is not None, "the client must be entered first"
-            self._current = LocalCalls(self.world, self._methods, self._nursery)
+            self._current = LocalChannel(self.world, self._methods, self._nursery)
         return self._current
 
 
-class LocalCalls(GrpcChannel):
+class LocalChannel(GrpcChannel):
     """A channel that dispatches calls to ``methods``. Stream handlers run in ``nursery``."""
 
     is_behind = False  # responses are handed to the caller without buffering
@@ -75,25 +75,25 @@ class LocalCalls(GrpcChannel):
         if stream is not None:
             return StreamingCall(self, stream, dict(metadata), self._nursery)
         service, _, method = path[1:].partition("/")
-        refused = UnaryCall(self, _nothing, {})
-        refused.finish(unimplemented(service, method))
-        return refused
+        rejected = UnaryCall(self, _noop_handler, {})
+        rejected.finish(unimplemented(service, method))
+        return rejected
 
     def retire(self) -> None:
         """Stop accepting calls. Open calls continue."""
         self.usable = False
 
-    def when_read(self, callback: Callable[[], None]) -> None:
+    def when_drained(self, callback: Callable[[], None]) -> None:
         """See ``net.server.call.Client``."""
         callback()
 
     def pump(self, call: Call) -> None:
         """Do nothing: requests are not flow-controlled."""
 
-    def repay(self, call: Call) -> None:
+    def replenish_window(self, call: Call) -> None:
         """Wake a handler that waits for the reader to consume responses."""
         if isinstance(call, StreamingCall):
-            call.room.unpark_all()
+            call.writable.unpark_all()
 
     def cancel(self, call: Call) -> None:
         """Cancel a call and its handler."""
@@ -102,7 +102,7 @@ class LocalCalls(GrpcChannel):
             call.scope.cancel()
 
 
-def _nothing(_: object) -> None:
+def _noop_handler(_: object) -> None:
     pass
 
 
@@ -114,7 +114,7 @@ class UnaryCall(Call):
     client_common_name = ""  # there is no certificate; users authenticate with a token
     deadline = None  # the client cancels the call when it times out
 
-    def __init__(self, calls: LocalCalls, handler: UnaryHandler, metadata: Mapping[str, str]) -> None:
+    def __init__(self, calls: LocalChannel, handler: UnaryHandler, metadata: Mapping[str, str]) -> None:
         super().__init__(calls, 0)
         self._handler = handler
         self.metadata = metadata
@@ -134,10 +134,10 @@ class UnaryCall(Call):
             self.fail(Status.INTERNAL, UNREADABLE_TEXT)
 
     @property
-    def client(self) -> LocalCalls:
+    def client(self) -> LocalChannel:
         """The channel that made the call."""
-        assert isinstance(self._calls, LocalCalls)
-        return self._calls
+        assert isinstance(self._channel, LocalChannel)
+        return self._channel
 
     @property
     def answered(self) -> bool:
@@ -162,17 +162,17 @@ class UnaryCall(Call):
 class StreamingCall(Call):
     """The client side of a streaming call."""
 
-    __slots__ = ("_handler", "_nursery", "arrived", "has_all", "inbox", "metadata", "room", "scope")
+    __slots__ = ("_handler", "_nursery", "arrived", "half_closed", "inbox", "metadata", "scope", "writable")
 
     def __init__(
-        self, calls: LocalCalls, handler: StreamHandler, metadata: Mapping[str, str], nursery: trio.Nursery
+        self, calls: LocalChannel, handler: StreamHandler, metadata: Mapping[str, str], nursery: trio.Nursery
     ) -> None:
         super().__init__(calls, 0)
         self.metadata = metadata
         self.inbox: deque[bytes] = deque()  # requests that the handler has not read
-        self.has_all = False  # the client has half-closed
+        self.half_closed = False  # the client has half-closed
         self.arrived = trio.lowlevel.ParkingLot()
-        self.room = trio.lowlevel.ParkingLot()
+        self.writable = trio.lowlevel.ParkingLot()
         self.scope = trio.CancelScope()
         self._handler: StreamHandler | None = handler  # None once it has started
         self._nursery = nursery
@@ -180,7 +180,7 @@ class StreamingCall(Call):
     def send(self, message: bytes, *, end: bool = False) -> None:
         """Send a request. ``end`` half-closes the stream after it."""
         self.inbox.append(message)
-        self.has_all = self.has_all or end
+        self.half_closed = self.half_closed or end
         self.arrived.unpark()
         if self._handler is not None and not self.ended:
             handler, self._handler = self._handler, None
@@ -188,27 +188,27 @@ class StreamingCall(Call):
 
     def close_sending(self) -> None:
         """Half-close the stream."""
-        self.has_all = True
+        self.half_closed = True
         self.arrived.unpark()
 
     async def sent(self) -> None:
         """Wait until the handler has read all requests, or the call has ended."""
         while self.inbox and not self.ended:
-            self._taken = trio.Event()
-            await self._taken.wait()
+            self._drained = trio.Event()
+            await self._drained.wait()
 
     @trio.lowlevel.enable_ki_protection
     async def _serve(self, handler: StreamHandler) -> None:
-        served = LocalServerStream(self)
+        stream = LocalServerStream(self)
         with self.scope:
             try:
-                await handler(served)
+                await handler(stream)
             except RpcError as error:
-                served.finish(error.code, error.message)
+                stream.finish(error.code, error.message)
             except DecodeError:
-                served.finish(Status.INTERNAL, UNREADABLE_TEXT)
+                stream.finish(Status.INTERNAL, UNREADABLE_TEXT)
             else:
-                served.finish()
+                stream.finish()
 
 
 class LocalServerStream:
@@ -225,12 +225,12 @@ class LocalServerStream:
         call = self._call
         await trio.lowlevel.checkpoint_if_cancelled()
         while not call.inbox:
-            if call.has_all:
+            if call.half_closed:
                 return None
             await call.arrived.park()
         message = call.inbox.popleft()
         if not call.inbox:
-            call.tell_taken()
+            call.notify_drained()
         return message
 
     async def send(self, message: bytes) -> None:
@@ -244,7 +244,7 @@ class LocalServerStream:
         if call.abandoned:
             call.cancel()
         while call.unread > UNREAD_BYTES_MAX and not call.ended:
-            await call.room.park()
+            await call.writable.park()
 
     def finish(self, code: int = 0, message: str = "") -> None:
         """End the call."""

@@ -20,14 +20,14 @@ __all__ = ["KeepAlive", "LeaseCalls", "trusted_until"]
 
 KEEP_ALIVE_PATH: Final = "/etcdserverpb.Lease/LeaseKeepAlive"
 #: The fraction of a TTL that the holder relies on. The rest covers clock drift and the holder's last steps.
-TRUSTED_PART: Final = 0.9
+TRUSTED_FRACTION: Final = 0.9
 #: Longest pause between renewals, in seconds. Only a renewal reveals that a lease without keys was revoked.
 RENEWAL_SECONDS_MAX: Final = 2.0
 
 
-def trusted_until(asked_at: float, ttl: float) -> float:
+def trusted_until(requested_at: float, ttl: float) -> float:
     """Return the time until which a lease is safe to use, given when its grant or renewal was requested."""
-    return asked_at + ttl * TRUSTED_PART
+    return requested_at + ttl * TRUSTED_FRACTION
 
 
 class LeaseCalls(Caller):
@@ -49,14 +49,14 @@ class LeaseCalls(Caller):
         With ``idempotent``, retry if the outcome is unknown; a duplicate lease simply expires.
         """
         request = rpc.LeaseGrantRequest(TTL=ttl, ID=lease_id)
-        answer = await self.call(
+        response = await self.call(
             "/etcdserverpb.Lease/LeaseGrant",
             request,
             rpc.LeaseGrantResponse.FromString,
             timeout,
             idempotent=idempotent,
         )
-        return Lease(answer.ID, answer.TTL)
+        return Lease(response.ID, response.TTL)
 
     async def lease_revoke(self, lease_id: int, *, timeout: float | None = None) -> None:
         """Revoke a lease and delete its keys."""
@@ -70,43 +70,43 @@ class LeaseCalls(Caller):
     ) -> LeaseState:
         """Return a lease's remaining TTL and, with ``keys``, the keys attached to it."""
         request = rpc.LeaseTimeToLiveRequest(ID=lease_id, keys=keys)
-        answer = await self.call(
+        response = await self.call(
             "/etcdserverpb.Lease/LeaseTimeToLive",
             request,
             rpc.LeaseTimeToLiveResponse.FromString,
             timeout,
             idempotent=True,
         )
-        return LeaseState(answer.ID, answer.TTL, answer.grantedTTL, tuple(answer.keys))
+        return LeaseState(response.ID, response.TTL, response.grantedTTL, tuple(response.keys))
 
     async def leases(self, *, timeout: float | None = None) -> tuple[int, ...]:
         """Return the IDs of all leases."""
-        answer = await self.call(
+        response = await self.call(
             "/etcdserverpb.Lease/LeaseLeases",
             rpc.LeaseLeasesRequest(),
             rpc.LeaseLeasesResponse.FromString,
             timeout,
             idempotent=True,
         )
-        return tuple(lease.ID for lease in answer.leases)
+        return tuple(lease.ID for lease in response.leases)
 
     async def lease_keep_alive_once(self, lease_id: int, *, timeout: float | None = None) -> int:
         """Renew a lease. Return its new TTL in seconds, or 0 if the lease does not exist."""
-        answer: bytes | None = None
+        response: bytes | None = None
         with self.world.clock.timeout(self.request_timeout if timeout is None else timeout):
             try:
-                answer = await self._ask_to_renew(lease_id)
+                response = await self._send_keepalive(lease_id)
             except RpcError as error:
                 if not self.lacks_token(error.message):
                     raise
                 await self.renew_token()
-                answer = await self._ask_to_renew(lease_id)
-        if answer is None:
+                response = await self._send_keepalive(lease_id)
+        if response is None:
             self.rotate()
             raise RequestTimedOut(f"lease {lease_id:x} was not renewed in time")
-        return rpc.LeaseKeepAliveResponse.FromString(answer).TTL
+        return rpc.LeaseKeepAliveResponse.FromString(response).TTL
 
-    async def _ask_to_renew(self, lease_id: int) -> bytes | None:
+    async def _send_keepalive(self, lease_id: int) -> bytes | None:
         connection = await self.connection()
         call = connection.start(KEEP_ALIVE_PATH, self.metadata)
         try:
@@ -158,7 +158,7 @@ class KeepAlive:
     async def __aexit__(self, *error: Any) -> bool:
         assert self._nursery is not None
         if self._client.world.clock.monotonic() >= self.alive_until:
-            self._lose()
+            self._mark_lost()
         self._nursery.cancel_scope.cancel()
         # Let the body's exception propagate unchanged, without an exception group.
         await self._nurseries.__aexit__(None, None, None)
@@ -168,14 +168,14 @@ class KeepAlive:
         await self._pause()
         while await self._renew():
             await self._pause()
-        self._lose()
+        self._mark_lost()
 
     async def _pause(self) -> None:
         clock = self._client.world.clock
         left = max(0.0, self.alive_until - clock.monotonic())
         await clock.sleep(min(self._ttl / 3, RENEWAL_SECONDS_MAX, left))
 
-    def _lose(self) -> None:
+    def _mark_lost(self) -> None:
         if self.lost.is_set():
             return
         self.lost.set()
@@ -186,15 +186,15 @@ class KeepAlive:
         """Retry the renewal until the server responds. Return False if the lease has expired or is gone."""
         clock = self._client.world.clock
         left = self.alive_until - clock.monotonic()
-        patience = max(0.25, left / 4)
+        attempt_timeout = max(0.25, left / 4)
         ttl: int | None = None
         with clock.timeout(left):
             while ttl is None:
                 await self._client.wait_for_application()
-                asked_at = clock.monotonic()
+                requested_at = clock.monotonic()
                 try:
-                    ttl = await self._client.lease_keep_alive_once(self.lease_id, timeout=patience)
-                    self.alive_until = trusted_until(asked_at, ttl)
+                    ttl = await self._client.lease_keep_alive_once(self.lease_id, timeout=attempt_timeout)
+                    self.alive_until = trusted_until(requested_at, ttl)
                 except TercetError:
                     self._client.rotate()
                     await clock.sleep(RETRY_SECONDS)

@@ -33,7 +33,7 @@ class Caller:
     async def connection(self) -> GrpcChannel:
         raise NotImplementedError
 
-    def lacks_token(self, refusal: str) -> bool:
+    def lacks_token(self, message: str) -> bool:
         raise NotImplementedError
 
     async def renew_token(self) -> None:

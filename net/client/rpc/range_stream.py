@@ -13,10 +13,10 @@ if TYPE_CHECKING:
 __all__ = ["RANGE_STREAM", "may_be_long"]
 
 RANGE_STREAM: Final = "/etcdserverpb.KV/RangeStream"
-_FEW: Final = 1_000  # keys
+_SMALL_LIMIT: Final = 1_000  # keys
 
 
 def may_be_long(request: rpc.RangeRequest) -> bool:
     """Return whether the response may be large and ``RangeStream`` supports the request."""
-    bounded = not request.range_end or request.count_only or 0 < request.limit <= _FEW
+    bounded = not request.range_end or request.count_only or 0 < request.limit <= _SMALL_LIMIT
     return not bounded and not (request.sort_order or request.sort_target)

@@ -22,12 +22,12 @@ def framed(message: bytes) -> bytes:
 class Reply:
     """The receiving half of a call. ``code`` is negative until the server sends a status."""
 
-    __slots__ = ("_whole", "buffer", "code", "messages", "text")
+    __slots__ = ("_message_bytes", "buffer", "code", "messages", "text")
 
     def __init__(self) -> None:
         self.buffer = bytearray()
         self.messages: deque[bytes] = deque()
-        self._whole = 0  # wire size of the buffered messages
+        self._message_bytes = 0  # wire size of the buffered messages
         self.code = -1
         self.text = ""
 
@@ -45,19 +45,19 @@ class Reply:
     def put(self, message: bytes) -> None:
         """Append a complete message."""
         self.messages.append(message)
-        self._whole += 5 + len(message)
+        self._message_bytes += 5 + len(message)
 
     @property
     def unread(self) -> int:
         """The number of buffered bytes; 0 without a complete message, so that flow control admits its
         rest.
         """
-        return self._whole + len(self.buffer) if self.messages else 0
+        return self._message_bytes + len(self.buffer) if self.messages else 0
 
     def take(self) -> bytes:
         """Remove and return the oldest unread message, which must exist."""
         message = self.messages.popleft()
-        self._whole -= 5 + len(message)
+        self._message_bytes -= 5 + len(message)
         return message
 
     def read_fields(self, fields: Iterable[Field]) -> None:

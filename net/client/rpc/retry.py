@@ -15,33 +15,34 @@ from tercet.core.rpc_errors import Status as Code
 
 from .errors import NotProcessed, RequestTimedOut
 
-__all__ = ["RETRY_SECONDS", "RetryDecision", "RetryState", "too_late", "wants_token"]
+__all__ = ["RETRY_SECONDS", "RetryDecision", "RetryState", "timeout_error", "wants_token"]
 
 #: The delay before a retry that needs no new token.
 RETRY_SECONDS: Final = 0.05
 INVALID_TOKEN: Final = "etcdserver: invalid auth token"
-NO_NAME: Final = "etcdserver: user name is empty"
+EMPTY_USER: Final = "etcdserver: user name is empty"
 OLD_REVISION: Final = "etcdserver: revision of auth store is old"
-OVERTAKEN_MAX: Final = 100
+STALE_AUTH_RETRIES_MAX: Final = 100
 LEARNERS_MAX: Final = 3  # rejections by learners before the client gives up
 
 
-def too_late(path: str) -> RequestTimedOut:
+def timeout_error(path: str) -> RequestTimedOut:
     """Return the error for a call that timed out."""
     return RequestTimedOut(f"{path.rpartition('/')[2]} timed out; the cluster may have no quorum")
 
 
-def wants_token(refusal: str) -> bool:
+def wants_token(message: str) -> bool:
     """Return whether an error message says that the token is expired, missing, or older than an auth
     change.
     """
-    return any(text in refusal for text in (INVALID_TOKEN, NO_NAME, OLD_REVISION))
+    return any(text in message for text in (INVALID_TOKEN, EMPTY_USER, OLD_REVISION))
 
 
 class RetryDecision(NamedTuple):
-    """The reaction to a failure. ``leave``: switch endpoints. ``give_up``: raise instead of retrying."""
+    """The reaction to a failure. ``switch_endpoint``: switch endpoints. ``give_up``: raise instead of
+    retrying."""
 
-    leave: bool = False
+    switch_endpoint: bool = False
     give_up: bool = False
     log_in: bool = False  # renew the token and retry immediately
 
@@ -55,7 +56,16 @@ class RetryState:
         idempotent: Whether the request is safe to apply twice.
     """
 
-    __slots__ = ("_before", "_idempotent", "_learners", "_overtaken", "_renewed", "last", "message", "path")
+    __slots__ = (
+        "_before",
+        "_idempotent",
+        "_learners",
+        "_renewed",
+        "_stale_auth_retries",
+        "last",
+        "message",
+        "path",
+    )
 
     def __init__(self, path: str, message: bytes, idempotent: bool) -> None:
         self.path = path
@@ -65,11 +75,11 @@ class RetryState:
         self._before: TercetError | None = None
         self._renewed = False  # the token is renewed at most once
         self._learners = 0  # rejections by learners
-        self._overtaken = 0  # auth changes between sending the request and applying it
+        self._stale_auth_retries = 0  # auth changes between sending the request and applying it
 
     def begin(self) -> None:
         """Record that the request is about to be sent, which makes its outcome unknown."""
-        self._before, self.last = self.last, too_late(self.path)
+        self._before, self.last = self.last, timeout_error(self.path)
 
     def judge(self, error: TercetError, has_token: bool, has_login: bool = False) -> RetryDecision:
         """Decide how to react to ``error``.
@@ -78,20 +88,20 @@ class RetryState:
         """
         if isinstance(error, NotProcessed):
             self.last = self._before or error
-            return RetryDecision(leave=True)
+            return RetryDecision(switch_endpoint=True)
         if isinstance(error, RpcError):
-            renewable = {INVALID_TOKEN: has_token, NO_NAME: has_login}.get(error.message, False)
+            renewable = {INVALID_TOKEN: has_token, EMPTY_USER: has_login}.get(error.message, False)
             if renewable and not self._renewed:
                 self._renewed = True
                 return RetryDecision(log_in=True)
-            if error.message == OLD_REVISION and self._overtaken < OVERTAKEN_MAX:
-                self._overtaken += 1
+            if error.message == OLD_REVISION and self._stale_auth_retries < STALE_AUTH_RETRIES_MAX:
+                self._stale_auth_retries += 1
                 return RetryDecision(log_in=True)
         self.last = error
         lost = not isinstance(error, RpcError) or error.code == Code.UNAVAILABLE
         if error == NOT_SUPPORTED_FOR_LEARNER:  # it was not processed, and a voter can serve it
             self._learners += 1
-            return RetryDecision(leave=True, give_up=self._learners > LEARNERS_MAX)
+            return RetryDecision(switch_endpoint=True, give_up=self._learners > LEARNERS_MAX)
         # etcd fails a read with LEADER_CHANGED if an election happens while it waits.
-        passing = isinstance(error, OutcomeUnknown) or error == LEADER_CHANGED
-        return RetryDecision(leave=lost, give_up=not (lost and self._idempotent and passing))
+        transient = isinstance(error, OutcomeUnknown) or error == LEADER_CHANGED
+        return RetryDecision(switch_endpoint=lost, give_up=not (lost and self._idempotent and transient))

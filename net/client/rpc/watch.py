@@ -101,12 +101,12 @@ class Watch:
         try:
             await self._open()
         except BaseException:
-            self._end()
+            self._close_stream()
             raise
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._end()
+        self._close_stream()
 
     def __del__(self) -> None:
         """End a watch that was iterated without ``async with``, at its next message."""
@@ -138,11 +138,11 @@ class Watch:
                 raise
             except TercetError:
                 message = None
-            answer = None if message is None else rpc.WatchResponse.FromString(message)
-            if answer is None or (answer.canceled and self._client.lacks_token(answer.cancel_reason)):
-                await self._again()
+            response = None if message is None else rpc.WatchResponse.FromString(message)
+            if response is None or (response.canceled and self._client.lacks_token(response.cancel_reason)):
+                await self._reconnect()
                 continue
-            batch = self._read(answer)
+            batch = self._read(response)
             if batch is not None:
                 return batch
 
@@ -172,10 +172,10 @@ class Watch:
                     self._request_progress()
         return await call.receive()
 
-    async def _again(self) -> None:
+    async def _reconnect(self) -> None:
         """Close the stream and pause before reconnecting."""
         if self._call is not None:
-            self._end()
+            self._close_stream()
             self._client.rotate()
         if not self._resume:
             raise ConnectionLost("the stream of a watch ended")
@@ -200,16 +200,16 @@ class Watch:
             except TercetError:
                 message = None
             if message is None:
-                await self._again()
+                await self._reconnect()
                 continue
-            answer = rpc.WatchResponse.FromString(message)
-            if self._client.lacks_token(answer.cancel_reason) and renewals < _RENEWALS_MAX:
+            response = rpc.WatchResponse.FromString(message)
+            if self._client.lacks_token(response.cancel_reason) and renewals < _RENEWALS_MAX:
                 renew, renewals = True, renewals + 1
-                self._end()
+                self._close_stream()
                 continue
-            if not answer.created and not answer.canceled:
-                self._refused(answer)
-            self._read(answer)
+            if not response.created and not response.canceled:
+                self._raise_cancelled(response)
+            self._read(response)
             return
 
     async def _create(self) -> bytes | None:
@@ -246,23 +246,23 @@ class Watch:
         call.send(request, end=True)
         return call
 
-    def _read(self, answer: rpc.WatchResponse) -> WatchBatch | None:
+    def _read(self, response: rpc.WatchResponse) -> WatchBatch | None:
         """Process a response. Return its batch, or None if it contains nothing for the caller."""
-        self._check_cluster(answer.header.cluster_id)
-        if answer.canceled:
-            if self._replay_from < answer.compact_revision <= self.next_revision:
+        self._check_cluster(response.header.cluster_id)
+        if response.canceled:
+            if self._replay_from < response.compact_revision <= self.next_revision:
                 # Only delivered revisions were compacted: replay what remains of them.
-                self._replay_from, self._last_events = answer.compact_revision, ()
-                self._end()
+                self._replay_from, self._last_events = response.compact_revision, ()
+                self._close_stream()
             else:
-                self._refused(answer)
+                self._raise_cancelled(response)
             return None
-        revision = answer.header.revision
-        if answer.created:  # also reached from ``receive``, after a cancelled ``_open``
+        revision = response.header.revision
+        if response.created:  # also reached from ``receive``, after a cancelled ``_open``
             self._created(revision)
             return None
-        self._fragments += [event_of(event) for event in answer.events]
-        if answer.fragment:
+        self._fragments += [event_of(event) for event in response.events]
+        if response.fragment:
             return None
         received, self._fragments = self._fragments, []
         through = received[-1].kv.mod_revision if received else revision
@@ -290,7 +290,7 @@ class Watch:
         try:
             self._revision_call = self._start_unary("/etcdserverpb.KV/Range", request.SerializeToString())
         except NotProcessed:
-            self._end()
+            self._close_stream()
             self._client.rotate()
 
     def _check_cluster(self, cluster_id: int) -> None:
@@ -322,19 +322,19 @@ class Watch:
             self._unrepeated = None
 
     def _fail_restored(self, evidence: str) -> NoReturn:
-        self._end()
+        self._close_stream()
         self._restored = evidence
         raise ClusterRestored(evidence)
 
-    def _end(self) -> None:
+    def _close_stream(self) -> None:
         for call in (self._call, self._status_call, self._revision_call):
             if call is not None:
                 call.cancel()
         self._call = self._status_call = self._revision_call = None
         self._progress_at = inf
 
-    def _refused(self, answer: rpc.WatchResponse) -> None:
-        self._end()
-        if answer.compact_revision:
-            raise Compacted(answer.compact_revision)
-        raise WatchCancelled(answer.cancel_reason or "the server cancelled the watch")
+    def _raise_cancelled(self, response: rpc.WatchResponse) -> None:
+        self._close_stream()
+        if response.compact_revision:
+            raise Compacted(response.compact_revision)
+        raise WatchCancelled(response.cancel_reason or "the server cancelled the watch")

@@ -32,54 +32,58 @@ from .server import ProxyConfig, run_proxy
 
 __all__ = ["grpc_proxy"]
 
-_HOME = "127.0.0.1:23790"
+_DEFAULT_ADDRESS = "127.0.0.1:23790"
 #: etcd flags that are rejected because their guarantees are not implemented.
-_REFUSED = ("experimental_leasing_prefix", "experimental_serializable_ordering")
+_UNSUPPORTED_FLAGS = ("experimental_leasing_prefix", "experimental_serializable_ordering")
 
 
-def _text(name: str, default: str, shown: str) -> Any:
-    return click.option(f"--{name}", default=default, show_default=bool(default), help=shown)
+def _text(name: str, default: str, help_text: str) -> Any:
+    return click.option(f"--{name}", default=default, show_default=bool(default), help=help_text)
 
 
-def _switch(name: str, shown: str) -> Any:
-    return click.option(f"--{name}", is_flag=True, help=shown)
+def _flag(name: str, help_text: str) -> Any:
+    return click.option(f"--{name}", is_flag=True, help=help_text)
 
 
-def _number(name: str, default: int, shown: str) -> Any:
-    return click.option(f"--{name}", type=int, default=default, show_default=True, help=shown)
+def _number(name: str, default: int, help_text: str) -> Any:
+    return click.option(f"--{name}", type=int, default=default, show_default=True, help=help_text)
 
 
 _OPTIONS = (
-    _text("listen-addr", _HOME, "listen address"),
+    _text("listen-addr", _DEFAULT_ADDRESS, "listen address"),
     _text("endpoints", "127.0.0.1:2379", "comma-separated member endpoints"),
     _text("namespace", "", "prefix added to all keys; clients see only the keys under it"),
-    _text("advertise-client-url", _HOME, "URL to return in the member list; empty: the cluster's members"),
+    _text(
+        "advertise-client-url",
+        _DEFAULT_ADDRESS,
+        "URL to return in the member list; empty: the cluster's members",
+    ),
     _text("metrics-addr", "", "additional URL that serves /metrics and /health"),
     _text("cert", "", "client certificate for the members; its common name must be empty"),
     _text("key", "", "private key for --cert"),
     _text("cacert", "", "CA file for verifying the members"),
-    _switch("insecure-skip-tls-verify", "skip verification of the members' certificates (insecure)"),
+    _flag("insecure-skip-tls-verify", "skip verification of the members' certificates (insecure)"),
     _text("cert-file", "", "server certificate presented to clients"),
     _text("key-file", "", "private key for --cert-file"),
     _text("trusted-ca-file", "", "CA file for verifying client certificates"),
     _text("client-crl-file", "", "revocation list for client certificates"),
     _text("listen-cipher-suites", "", "TLS cipher suites for client connections (Go names)"),
-    _switch("auto-tls", "serve TLS with a self-signed certificate, which clients cannot verify"),
+    _flag("auto-tls", "serve TLS with a self-signed certificate, which clients cannot verify"),
     _text("data-dir", "default.proxy", "directory for the --auto-tls certificate"),
     _number("max-send-bytes", 1_572_864, "maximum size of a message sent to a member"),
     _number("max-recv-bytes", 2**31 - 1, "maximum size of a message received from a member"),
     _number("max-concurrent-streams", 2**32 - 1, "maximum concurrent streams per client"),
     _text("discovery-srv", "", "DNS domain for SRV discovery"),
     _text("discovery-srv-name", "", "service name to query when using DNS discovery"),
-    _switch("insecure-discovery", "accept discovered endpoints without TLS verification (insecure)"),
-    _switch("debug", "enable debug logging"),
-    _switch("enable-pprof", "accepted for compatibility; has no effect"),
+    _flag("insecure-discovery", "accept discovered endpoints without TLS verification (insecure)"),
+    _flag("debug", "enable debug logging"),
+    _flag("enable-pprof", "accepted for compatibility; has no effect"),
     _text(
         "resolver-prefix", "", "key prefix under which proxies register, so that clients discover all of them"
     ),
     _number("resolver-ttl", 0, "TTL of this proxy's registration, in seconds"),
     _text("experimental-leasing-prefix", "", "not supported"),
-    _switch("experimental-serializable-ordering", "not supported"),
+    _flag("experimental-serializable-ordering", "not supported"),
 )
 
 
@@ -90,7 +94,7 @@ def grpc_proxy(action: str, **given: Any) -> None:
 
     Flags may come before or after "start".
     """
-    for name in _REFUSED:
+    for name in _UNSUPPORTED_FLAGS:
         if given[name]:
             flag = name.replace("_", "-")
             raise click.ClickException(f"--{flag} is not supported by this version of Tercet")
@@ -121,7 +125,7 @@ def _configure(given: dict[str, Any]) -> ProxyConfig:
         skip_san_check=True,
     )
     check_settings(server)
-    place = read_url(given["listen_addr"])
+    listen_address = read_url(given["listen_addr"])
     metrics = given["metrics_addr"]
     files = ClientTls(
         ca_file=given["cacert"], cert_file=given["cert"], key_file=given["key"],
@@ -145,7 +149,7 @@ def _configure(given: dict[str, Any]) -> ProxyConfig:
         front=MemberConfig(
             name="grpc-proxy",
             data_dir=given["data_dir"],
-            listen_client_urls=(f"{'https' if server.usable else 'http'}://{place.authority}",),
+            listen_client_urls=(f"{'https' if server.usable else 'http'}://{listen_address.authority}",),
             listen_metrics_urls=(metrics,) if metrics else (),
             max_concurrent_streams=given["max_concurrent_streams"],
             client_tls=server,
@@ -162,8 +166,8 @@ async def _serve(world: World, config: ProxyConfig, given: dict[str, Any]) -> No
         metrics.add_source(runtime_samples)
     domain = given["discovery_srv"]
     if domain:
-        proof = ClientTls(ca_file=given["cacert"], server_name=domain)
-        tls = None if given["insecure_discovery"] else proof
+        verified_tls = ClientTls(ca_file=given["cacert"], server_name=domain)
+        tls = None if given["insecure_discovery"] else verified_tls
         found = await discover_members(world, domain, given["discovery_srv_name"], tls)
         urls = tuple(f"{'https' if one.secure else 'http'}://{one.authority}" for one in found)
         config = replace(config, endpoints=urls)

@@ -11,7 +11,7 @@ from tercet.net.config import MemberConfig
 from tercet.net.server.http.handlers import TEXT, Request, Response, plain_error
 from tercet.net.world import World
 
-from ..metrics import metrics_page
+from ..metrics import metrics_response
 
 __all__ = ["ProxyHandler"]
 
@@ -31,7 +31,7 @@ class ProxyHandler:
     async def answer(self, world: World, request: Request) -> Response:
         """Handle a request. As in etcd 3.5, the endpoints also exist under ``/proxy``."""
         path = request.path.removeprefix("/proxy")
-        if path == "/metrics" and (page := await metrics_page(world)):
+        if path == "/metrics" and (page := await metrics_response(world)):
             return page
         if path == "/health":
             if request.method != "GET":

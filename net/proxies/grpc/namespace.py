@@ -34,12 +34,12 @@ class Namespace:
         self._prefix = prefix
         self._end = prefix_end(prefix)
         add, strip = self._add, self._strip
-        self._outward: Mapping[str, _Change] = {
-            "/etcdserverpb.KV/Range": self._enter_range,
-            "/etcdserverpb.KV/Put": self._enter_put,
-            "/etcdserverpb.KV/DeleteRange": self._enter_range,
-            "/etcdserverpb.KV/Txn": self._enter_txn,
-            "/etcdserverpb.Watch/Watch": self._enter_watch,
+        self._request_rewriters: Mapping[str, _Change] = {
+            "/etcdserverpb.KV/Range": self._prefix_range,
+            "/etcdserverpb.KV/Put": self._prefix_put,
+            "/etcdserverpb.KV/DeleteRange": self._prefix_range,
+            "/etcdserverpb.KV/Txn": self._prefix_txn,
+            "/etcdserverpb.Watch/Watch": self._prefix_watch,
             "/v3lockpb.Lock/Lock": lambda request: add(request, "name"),
             "/v3lockpb.Lock/Unlock": lambda request: add(request, "key"),
             "/v3electionpb.Election/Campaign": lambda request: add(request, "name"),
@@ -48,13 +48,13 @@ class Namespace:
             "/v3electionpb.Election/Proclaim": lambda request: add(request.leader, "name", "key"),
             "/v3electionpb.Election/Resign": lambda request: add(request.leader, "name", "key"),
         }
-        self._homeward: Mapping[str, _Change] = {
-            "/etcdserverpb.KV/Range": self._leave_pairs,
-            "/etcdserverpb.KV/Put": self._leave_put,
-            "/etcdserverpb.KV/DeleteRange": self._leave_delete,
-            "/etcdserverpb.KV/Txn": self._leave_txn,
-            "/etcdserverpb.Watch/Watch": self._leave_watch,
-            "/etcdserverpb.Lease/LeaseTimeToLive": self._leave_lease,
+        self._response_rewriters: Mapping[str, _Change] = {
+            "/etcdserverpb.KV/Range": self._strip_range,
+            "/etcdserverpb.KV/Put": self._strip_put,
+            "/etcdserverpb.KV/DeleteRange": self._strip_delete,
+            "/etcdserverpb.KV/Txn": self._strip_txn,
+            "/etcdserverpb.Watch/Watch": self._strip_watch,
+            "/etcdserverpb.Lease/LeaseTimeToLive": self._strip_lease,
             "/v3lockpb.Lock/Lock": lambda answer: strip(answer, "key"),
             "/v3electionpb.Election/Campaign": lambda answer: strip(answer.leader, "name", "key"),
             "/v3electionpb.Election/Leader": lambda answer: strip(answer.kv, "key"),
@@ -63,14 +63,14 @@ class Namespace:
 
     def request(self, path: str, message: bytes) -> bytes:
         """Add the prefix to the keys of a request. Raises ``RpcError`` if a required key is empty."""
-        return self._changed(self._outward.get(path), METHODS[path].request, message)
+        return self._rewrite(self._request_rewriters.get(path), METHODS[path].request, message)
 
     def response(self, path: str, message: bytes) -> bytes:
         """Strip the prefix from the keys of a response."""
-        return self._changed(self._homeward.get(path), METHODS[path].response, message)
+        return self._rewrite(self._response_rewriters.get(path), METHODS[path].response, message)
 
     @staticmethod
-    def _changed(change: _Change | None, kind: type[Message], message: bytes) -> bytes:
+    def _rewrite(change: _Change | None, kind: type[Message], message: bytes) -> bytes:
         if change is None:
             return message
         parsed = kind.FromString(message)
@@ -83,38 +83,38 @@ class Namespace:
         for field in fields:
             setattr(message, field, self._prefix + getattr(message, field))
 
-    def _enter_range(self, request: Any) -> None:
+    def _prefix_range(self, request: Any) -> None:
         if not request.key and not request.range_end:
             raise rpc_errors.EMPTY_KEY.with_traceback(None)
-        self._enter_interval(request)
+        self._prefix_interval(request)
 
-    def _enter_interval(self, request: Any) -> None:
+    def _prefix_interval(self, request: Any) -> None:
         if request.range_end == _FROM_KEY:
             request.range_end = self._end
         elif request.range_end:
             self._add(request, "range_end")
         self._add(request, "key")
 
-    def _enter_put(self, request: Any) -> None:
+    def _prefix_put(self, request: Any) -> None:
         if not request.key:
             raise rpc_errors.EMPTY_KEY.with_traceback(None)
         self._add(request, "key")
 
-    def _enter_txn(self, request: Any) -> None:
+    def _prefix_txn(self, request: Any) -> None:
         for compare in request.compare:
-            self._enter_interval(compare)
+            self._prefix_interval(compare)
         for operation in (*request.success, *request.failure):
             kind = operation.WhichOneof("request")
             if kind == "request_put":
-                self._enter_put(operation.request_put)
+                self._prefix_put(operation.request_put)
             elif kind == "request_txn":
-                self._enter_txn(operation.request_txn)
+                self._prefix_txn(operation.request_txn)
             elif kind is not None:
-                self._enter_range(getattr(operation, kind))
+                self._prefix_range(getattr(operation, kind))
 
-    def _enter_watch(self, request: Any) -> None:
+    def _prefix_watch(self, request: Any) -> None:
         if request.HasField("create_request"):
-            self._enter_interval(request.create_request)
+            self._prefix_interval(request.create_request)
 
     # ---- responses
 
@@ -122,37 +122,37 @@ class Namespace:
         for field in fields:
             setattr(message, field, getattr(message, field).removeprefix(self._prefix))
 
-    def _leave_pairs(self, answer: Any) -> None:
-        for pair in answer.kvs:
+    def _strip_range(self, response: Any) -> None:
+        for pair in response.kvs:
             self._strip(pair, "key")
 
-    def _leave_put(self, answer: Any) -> None:
-        if answer.HasField("prev_kv"):
-            self._strip(answer.prev_kv, "key")
+    def _strip_put(self, response: Any) -> None:
+        if response.HasField("prev_kv"):
+            self._strip(response.prev_kv, "key")
 
-    def _leave_delete(self, answer: Any) -> None:
-        for pair in answer.prev_kvs:
+    def _strip_delete(self, response: Any) -> None:
+        for pair in response.prev_kvs:
             self._strip(pair, "key")
 
-    def _leave_txn(self, answer: Any) -> None:
-        ways = {
-            "response_range": self._leave_pairs,
-            "response_put": self._leave_put,
-            "response_delete_range": self._leave_delete,
-            "response_txn": self._leave_txn,
+    def _strip_txn(self, response: Any) -> None:
+        rewriters = {
+            "response_range": self._strip_range,
+            "response_put": self._strip_put,
+            "response_delete_range": self._strip_delete,
+            "response_txn": self._strip_txn,
         }
-        for operation in answer.responses:
+        for operation in response.responses:
             kind = operation.WhichOneof("response")
             if kind is not None:
-                ways[kind](getattr(operation, kind))
+                rewriters[kind](getattr(operation, kind))
 
-    def _leave_watch(self, answer: Any) -> None:
-        for event in answer.events:
+    def _strip_watch(self, response: Any) -> None:
+        for event in response.events:
             self._strip(event.kv, "key")
             if event.HasField("prev_kv"):
                 self._strip(event.prev_kv, "key")
 
-    def _leave_lease(self, answer: Any) -> None:
-        ours = [key.removeprefix(self._prefix) for key in answer.keys if key.startswith(self._prefix)]
-        del answer.keys[:]
-        answer.keys.extend(ours)
+    def _strip_lease(self, response: Any) -> None:
+        ours = [key.removeprefix(self._prefix) for key in response.keys if key.startswith(self._prefix)]
+        del response.keys[:]
+        response.keys.extend(ours)

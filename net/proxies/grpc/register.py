@@ -55,10 +55,10 @@ class ProxyRegistry:
     async def run(self) -> None:
         """Register this proxy and watch the others until canceled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._again_and_again, self._stay)
-            nursery.start_soon(self._again_and_again, self._follow)
+            nursery.start_soon(self._retry_forever, self._register)
+            nursery.start_soon(self._retry_forever, self._watch_proxies)
 
-    async def _again_and_again(self, work: Callable[[], Awaitable[None]]) -> None:
+    async def _retry_forever(self, work: Callable[[], Awaitable[None]]) -> None:
         """Run ``work`` forever, retrying after errors so that the proxy keeps serving."""
         world: World = self._client.world
         while True:
@@ -68,7 +68,7 @@ class ProxyRegistry:
                 world.probe.log("warn", "failed to register or watch proxies", error=str(problem))
                 await world.clock.sleep(RETRY_SECONDS)
 
-    async def _stay(self) -> None:
+    async def _register(self) -> None:
         address = self._own.clientURLs[0]
         name = msgspec.json.encode(_Metadata(self._own.name)).decode()
         entry = msgspec.json.encode(_Entry(0, address, name))
@@ -76,7 +76,7 @@ class ProxyRegistry:
             self._client.world.probe.log("info", "registered", address=address, ttl=self._ttl)
             await trio.sleep_forever()
 
-    async def _follow(self) -> None:
+    async def _watch_proxies(self) -> None:
         async for entries in self._registry.changes():
             members = [member for _, value in sorted(entries.items()) if (member := _read(value))]
             self.members = members or [self._own]

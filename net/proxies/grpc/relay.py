@@ -34,7 +34,7 @@ RANGE_STREAM: Final = "/etcdserverpb.KV/RangeStream"
 _UNREACHABLE: Final = RpcRejected(Status.UNAVAILABLE, "all endpoints failed: no connection to the cluster")
 _LOST: Final = RpcUnknown(Status.UNAVAILABLE, "transport is closing")
 #: Hop-by-hop metadata, which is not forwarded.
-_NOT_PASSED_ON: Final = frozenset({"user-agent", "te", "grpc-accept-encoding", "grpc-encoding"})
+_HOP_BY_HOP: Final = frozenset({"user-agent", "te", "grpc-accept-encoding", "grpc-encoding"})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,34 +67,34 @@ class Relay:
         self._limits = limits or RelayLimits()
         self.unary: Mapping[str, UnaryHandler] = {}
         streams: dict[str, StreamHandler] = {
-            path: partial(self._stream if method.client_streaming or method.server_streaming else self._ask,
+            path: partial(self._stream if method.client_streaming or method.server_streaming else self._unary,
                           method)
             for path, method in METHODS.items() if path != RANGE_STREAM
         }  # fmt: skip
         if members is not None:
-            streams[MEMBER_LIST] = partial(_tell, members)
+            streams[MEMBER_LIST] = partial(_list_proxies, members)
         self.stream: Mapping[str, StreamHandler] = streams
 
     # ---- unary calls
 
-    async def _ask(self, method: Method, call: StreamCall) -> None:
-        request = self._outward(method, await call.receive() or b"")
-        metadata = _passed_on(call.metadata)
+    async def _unary(self, method: Method, call: StreamCall) -> None:
+        request = self._prepare_request(method, await call.receive() or b"")
+        metadata = _forwarded_metadata(call.metadata)
         while True:
             connection = await self._connect()
             try:
-                answer = await connection.unary(method.path, request, metadata)
+                response = await connection.unary(method.path, request, metadata)
             except NotProcessed:
-                self._client.leave(connection)
+                self._client.rotate_from(connection)
                 continue
             except RpcError as error:
                 if error.code == Status.UNAVAILABLE:
-                    self._client.leave(connection)
+                    self._client.rotate_from(connection)
                 raise
             except OutcomeUnknown:
-                self._client.leave(connection)
+                self._client.rotate_from(connection)
                 raise _LOST.with_traceback(None) from None
-            await call.send(self._homeward(method, answer))
+            await call.send(self._prepare_response(method, response))
             return
 
     # ---- streams
@@ -119,16 +119,16 @@ class Relay:
         while True:
             connection = await self._connect()
             try:
-                return connection.start(method.path, _passed_on(call.metadata))
+                return connection.start(method.path, _forwarded_metadata(call.metadata))
             except NotProcessed:
-                self._client.leave(connection)
+                self._client.rotate_from(connection)
 
     async def _send_requests(
         self, method: Method, call: StreamCall, upstream: Call, scope: trio.CancelScope
     ) -> None:
         try:
             while (message := await call.receive()) is not None:
-                upstream.send(self._outward(method, message))
+                upstream.send(self._prepare_request(method, message))
                 await upstream.sent()
             upstream.close_sending()
         except RpcError as error:
@@ -146,7 +146,7 @@ class Relay:
                 raise _LOST.with_traceback(None) from None
             if message is None:
                 return
-            await call.send(self._homeward(method, message))
+            await call.send(self._prepare_response(method, message))
 
     # ---- shared helpers
 
@@ -158,33 +158,33 @@ class Relay:
             raise _UNREACHABLE.with_traceback(None)
         return connection
 
-    def _outward(self, method: Method, message: bytes) -> bytes:
+    def _prepare_request(self, method: Method, message: bytes) -> bytes:
         if self._namespace is not None:
             message = self._namespace.request(method.path, message)
         _check_size("trying to send message", len(message), self._limits.send_bytes)
         return message
 
-    def _homeward(self, method: Method, message: bytes) -> bytes:
+    def _prepare_response(self, method: Method, message: bytes) -> bytes:
         _check_size("received message", len(message), self._limits.receive_bytes)
         if self._namespace is not None:
             message = self._namespace.response(method.path, message)
         return message
 
 
-async def _tell(members: Callable[[], Sequence[rpc.Member]], call: StreamCall) -> None:
+async def _list_proxies(members: Callable[[], Sequence[rpc.Member]], call: StreamCall) -> None:
     """Respond to MemberList with the proxies instead of the cluster's members."""
     await call.receive()
     await call.send(rpc.MemberListResponse(members=members()).SerializeToString())
 
 
-def _check_size(what: str, size: int, most: int) -> None:
-    if size > most:
-        raise RpcRejected(Status.RESOURCE_EXHAUSTED, f"{what} larger than max ({size} vs. {most})")
+def _check_size(what: str, size: int, limit: int) -> None:
+    if size > limit:
+        raise RpcRejected(Status.RESOURCE_EXHAUSTED, f"{what} larger than max ({size} vs. {limit})")
 
 
-def _passed_on(metadata: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
+def _forwarded_metadata(metadata: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
     return tuple(
         (name, value)
         for name, value in metadata.items()
-        if not name.startswith(":") and name not in _NOT_PASSED_ON
+        if not name.startswith(":") and name not in _HOP_BY_HOP
     )

@@ -9,13 +9,13 @@ import trio
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.client import RpcClient, open_client
-from tercet.net.server.http.connection import make_site_handler, only_http
-from tercet.net.server.limits import front_limits
+from tercet.net.server.http.connection import make_router_handler, only_http
+from tercet.net.server.limits import server_limits
 from tercet.net.server.mux import ClientServer
 from tercet.net.tls.verify import common_name_in
 
 from ...config import MemberConfig
-from ...listeners import Listeners, with_own_certificates
+from ...listeners import Listeners, with_auto_certificates
 from ...tls.settings import ClientTls, TlsError
 from ...world import World
 from .http import ProxyHandler
@@ -63,7 +63,7 @@ async def run_proxy(
             because the cluster would treat that name as the user of every forwarded request.
     """
     _check_common_name(world, config.tls)
-    front_config = with_own_certificates(world, replace(config.front, listen_peer_urls=()))
+    front_config = with_auto_certificates(world, replace(config.front, listen_peer_urls=()))
     listeners = Listeners(world)
     try:
         await listeners.open(front_config)
@@ -80,13 +80,15 @@ async def run_proxy(
                 limits=config.limits,
                 members=_members(config, client, nursery),
             )
-            pages = make_site_handler(ProxyHandler(client, front_config))
-            front = ClientServer(world, relay, pages, limits=front_limits(front_config))
+            http_handler = make_router_handler(ProxyHandler(client, front_config))
+            front = ClientServer(world, relay, http_handler, limits=server_limits(front_config))
             nursery.start_soon(front.run)
             for listener in listeners.client:
-                nursery.start_soon(listeners.client_places.fill, listener, front.serve)
+                nursery.start_soon(listeners.client_limiter.accept_loop, listener, front.serve)
             for listener in listeners.metrics:
-                nursery.start_soon(listeners.metrics_places.fill, listener, only_http(world, pages))
+                nursery.start_soon(
+                    listeners.metrics_limiter.accept_loop, listener, only_http(world, http_handler)
+                )
             world.probe.log("info", "started gRPC proxy", address=listeners.client[0].address)
             metrics = tuple(listener.address for listener in listeners.metrics)
             task_status.started(RunningProxy(listeners.client[0].address, metrics))
@@ -104,9 +106,9 @@ def _members(
         return None
     if not config.resolver_prefix:
         return lambda: [own]
-    neighbours = ProxyRegistry(client, config.namespace + config.resolver_prefix, own, config.resolver_ttl)
-    nursery.start_soon(neighbours.run)
-    return lambda: neighbours.members
+    registry = ProxyRegistry(client, config.namespace + config.resolver_prefix, own, config.resolver_ttl)
+    nursery.start_soon(registry.run)
+    return lambda: registry.members
 
 
 def _check_common_name(world: World, tls: ClientTls | None) -> None:

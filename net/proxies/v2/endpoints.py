@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from tercet.net.startup.peer_members import ask_members
+from tercet.net.startup.peer_members import fetch_members
 
 from ...config import MemberConfig
 from ...dial import Dialer
@@ -22,10 +22,10 @@ from ...world import World
 __all__ = ["Endpoints", "known_peers"]
 
 #: The refresh interval while no member is known.
-IMPATIENT_SECONDS: Final = 1.0
+EMPTY_REFRESH_SECONDS: Final = 1.0
 
 
-class _Kept(msgspec.Struct):
+class _ClusterFile(msgspec.Struct):
     PeerURLs: list[str] = []
 
 
@@ -39,7 +39,7 @@ def known_peers(world: World, data_dir: str) -> tuple[str, ...]:
     if not world.disk.exists(path):
         return ()
     try:
-        return tuple(msgspec.json.decode(world.disk.read(path), type=_Kept).PeerURLs)
+        return tuple(msgspec.json.decode(world.disk.read(path), type=_ClusterFile).PeerURLs)
     except msgspec.MsgspecError as problem:
         raise ValueError(f"{path} cannot be read ({problem}): remove it and pass --initial-cluster") from None
 
@@ -64,7 +64,7 @@ class Endpoints:
         self._urls: list[str] = []
         self._failed: dict[str, float] = {}  # url -> time until which it is tried last
 
-    def in_turn(self) -> list[str]:
+    def ordered(self) -> list[str]:
         """Return all URLs in the order to try, with recently failed ones last.
 
         The order is stable while the members respond, so that a client does not read an older state than
@@ -73,7 +73,7 @@ class Endpoints:
         now = self._world.clock.monotonic()
         return sorted(self._urls, key=lambda url: self._failed.get(url, 0.0) > now)
 
-    def failed(self, url: str) -> None:
+    def mark_failed(self, url: str) -> None:
         """Record that ``url`` did not respond."""
         self._failed[url] = self._world.clock.monotonic() + self._mode.failure_wait
 
@@ -81,36 +81,36 @@ class Endpoints:
         """Refresh the endpoints periodically until canceled."""
         while True:
             interval = self._mode.refresh_interval
-            await self._world.clock.sleep(interval if self._urls else min(interval, IMPATIENT_SECONDS))
+            await self._world.clock.sleep(interval if self._urls else min(interval, EMPTY_REFRESH_SECONDS))
             await self.refresh()
 
     async def refresh(self) -> None:
         """Fetch the current members. If no peer responds, keep the known endpoints."""
-        answer = await ask_members(self._world, self._dialer, self._peers)
+        response = await fetch_members(self._world, self._dialer, self._peers)
         log = self._world.probe.log
-        if answer is None:
+        if response is None:
             log("warn", "failed to get cluster from remote peers", **{"peer-urls": self._peers})
             return
-        rows = answer[1]
+        rows = response[1]
         found = {url for row in rows for url in row.clientURLs}
-        newcomers = sorted(found - set(self._urls))
-        self._world.rng.stream("proxy/endpoints").shuffle(newcomers)
-        if newcomers or len(found) != len(self._urls):
-            self._urls = [url for url in self._urls if url in found] + newcomers
+        added = sorted(found - set(self._urls))
+        self._world.rng.stream("proxy/endpoints").shuffle(added)
+        if added or len(found) != len(self._urls):
+            self._urls = [url for url in self._urls if url in found] + added
             self._failed = {url: until for url, until in self._failed.items() if url in found}
             log("info", "endpoints found", endpoints=self._urls)
         peers = tuple(sorted(url for row in rows for url in row.peerURLs))
         if peers != self._peers or not self._world.disk.exists(self._path):
             self._peers = peers
-            await self._keep(peers)
+            await self._save_peers(peers)
 
-    async def _keep(self, peers: tuple[str, ...]) -> None:
+    async def _save_peers(self, peers: tuple[str, ...]) -> None:
         """Store the peer URLs for the next start; a failed write is only logged."""
         disk = self._world.disk
 
         def write() -> None:
             disk.make_dirs(posixpath.dirname(self._path))
-            disk.write_atomic(self._path, msgspec.json.encode(_Kept(list(peers))))
+            disk.write_atomic(self._path, msgspec.json.encode(_ClusterFile(list(peers))))
 
         try:
             await disk.offload(write)

@@ -22,21 +22,21 @@ from tercet.net.server.http.handlers import (
 )
 from tercet.net.world import World
 
-from ..metrics import metrics_page
+from ..metrics import metrics_response
 from .endpoints import Endpoints
 from .upstream import Upstream, Upstreams
 
 __all__ = ["V2ProxyHandler"]
 
 #: A body with a known length up to this size is buffered instead of streamed.
-WHOLE_BYTES: Final = 256 * 1024
+BUFFERED_BYTES_MAX: Final = 256 * 1024
 #: Hop-by-hop headers, and headers that the proxy regenerates.
-_OF_A_CONNECTION: Final = frozenset(
+_HOP_BY_HOP: Final = frozenset(
     {"connection", "keep-alive", "proxy-authenticate", "proxy-authorization", "te", "trailers",
      "transfer-encoding", "upgrade", "content-length", "date", "expect"}
 )  # fmt: skip
 #: Methods that are safe to retry. Members do not deduplicate writes.
-_HARMLESS: Final = ("GET", "HEAD", "OPTIONS")
+_SAFE_METHODS: Final = ("GET", "HEAD", "OPTIONS")
 
 
 class V2ProxyHandler:
@@ -51,50 +51,50 @@ class V2ProxyHandler:
 
     async def answer(self, world: World, request: Request) -> Response:
         """Handle a request."""
-        if request.path == "/metrics" and (page := await metrics_page(world)):
+        if request.path == "/metrics" and (page := await metrics_response(world)):
             return page
         if request.method == "OPTIONS" and self.config.proxy.mode == "on":
             return Response(200, self._cors(request))
         if self.config.proxy.mode == "readonly" and request.method != "GET":
             return Response(501, [])
         if request.path == "/v2/config/local/proxy":
-            return self._own_page(request)
+            return self._local_config(request)
         return await self._forward(world, request)
 
-    def _own_page(self, request: Request) -> Response:
+    def _local_config(self, request: Request) -> Response:
         cors = self._cors(request)
         if request.method != "GET":
             return plain_error(405, "Method Not Allowed", [*cors, ("Allow", "GET")])
-        body = msgspec.json.encode({"endpoints": self._endpoints.in_turn()})
+        body = msgspec.json.encode({"endpoints": self._endpoints.ordered()})
         return Response(200, [*cors, TEXT], body + b"\n")
 
     async def _forward(self, world: World, request: Request) -> Response:
         began = world.clock.monotonic()
         method = request.method
         world.probe.count("etcd_proxy_requests_total", method=method)
-        urls = self._endpoints.in_turn()
+        urls = self._endpoints.ordered()
         if not urls:
             return self._drop(world, request, 503, "zero_endpoints", "zero endpoints currently available")
         for url in urls:
-            asked = False
+            sent = False
             try:
                 upstream = await self._upstreams.take(url)
-                asked = True
-                answer = await self._ask(upstream, request)
+                sent = True
+                response = await self._round_trip(upstream, request)
             except OSError as problem:
-                self._endpoints.failed(url)
+                self._endpoints.mark_failed(url)
                 world.probe.count(
                     "etcd_proxy_dropped_total", method=method, proxying_error="failed_sending_request"
                 )
                 world.probe.log("warn", "failed to direct request", endpoint=url, error=str(problem))
-                if asked and method not in _HARMLESS:
+                if sent and method not in _SAFE_METHODS:
                     text = f"{url} did not respond: the request may have been applied"
                     return self._drop(world, request, 502, "failed_getting_response", text)
                 continue
-            world.probe.count("etcd_proxy_handled_total", method=method, code=str(answer.status))
+            world.probe.count("etcd_proxy_handled_total", method=method, code=str(response.status))
             elapsed = world.clock.monotonic() - began
             world.probe.observe("etcd_proxy_handling_duration_seconds", elapsed, method=method)
-            return answer
+            return response
         text = f"unable to get response from {len(urls)} endpoint(s)"
         return self._drop(world, request, 502, "failed_getting_response", text)
 
@@ -106,25 +106,25 @@ class V2ProxyHandler:
     def _cors(self, request: Request) -> Headers:
         return cors_headers(self.config.cors, request.headers.get("origin", ""))
 
-    async def _ask(self, upstream: Upstream, request: Request) -> Response:
+    async def _round_trip(self, upstream: Upstream, request: Request) -> Response:
         """Return the member's response. On failure, close the connection and raise ``OSError``."""
         try:
-            headers = _outward(request, upstream)
-            head = await upstream.ask(request.method, request.target, headers, request.body)
-            headers = _homeward(head)
+            headers = _request_headers(request, upstream)
+            head = await upstream.request(request.method, request.target, headers, request.body)
+            headers = _response_headers(head)
             length = _length(head)
-            if request.method == "HEAD" or not 0 <= length <= WHOLE_BYTES:
-                return self._long_answer(upstream, head.status_code, headers)
+            if request.method == "HEAD" or not 0 <= length <= BUFFERED_BYTES_MAX:
+                return self._streamed_response(upstream, head.status_code, headers)
             parts = []
             while piece := await upstream.receive():
                 parts.append(piece)
         except BaseException:
             upstream.close()
             raise
-        self._upstreams.give_back(upstream)
+        self._upstreams.release(upstream)
         return Response(head.status_code, headers, b"".join(parts))
 
-    def _long_answer(self, upstream: Upstream, status: int, headers: Headers) -> Response:
+    def _streamed_response(self, upstream: Upstream, status: int, headers: Headers) -> Response:
         """Stream a response of unbounded duration, such as a watch or a large directory."""
         whole = False
 
@@ -136,31 +136,31 @@ class V2ProxyHandler:
 
         def end() -> None:
             if whole:
-                self._upstreams.give_back(upstream)
+                self._upstreams.release(upstream)
             else:
                 upstream.close()
 
         return StreamedResponse(status, headers, produce, end)
 
 
-def _outward(request: Request, upstream: Upstream) -> Headers:
+def _request_headers(request: Request, upstream: Upstream) -> Headers:
     """Return the request headers to send to the member."""
-    kept = [(name, value) for name, value in request.headers.items() if name not in _OF_A_CONNECTION]
+    kept = [(name, value) for name, value in request.headers.items() if name not in _HOP_BY_HOP]
     if "host" not in request.headers:  # optional in HTTP/1.0, but required upstream in HTTP/1.1
         kept.append(("Host", read_url(upstream.url).authority))
     client = request.remote.rpartition(":")[0].strip("[]")
     before = request.headers.get("x-forwarded-for")
     kept = [pair for pair in kept if pair[0] != "x-forwarded-for"]
     kept.append(("X-Forwarded-For", f"{before}, {client}" if before else client))
-    if request.body or request.method not in _HARMLESS:
+    if request.body or request.method not in _SAFE_METHODS:
         kept.append(("Content-Length", str(len(request.body))))
     return kept
 
 
-def _homeward(head: h11.Response) -> Headers:
+def _response_headers(head: h11.Response) -> Headers:
     """Return the response headers to send to the client."""
     pairs = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in head.headers.raw_items()]
-    return [pair for pair in pairs if pair[0].lower() not in _OF_A_CONNECTION]
+    return [pair for pair in pairs if pair[0].lower() not in _HOP_BY_HOP]
 
 
 def _length(head: h11.Response) -> int:

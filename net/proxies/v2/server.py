@@ -11,14 +11,14 @@ from dataclasses import dataclass, replace
 import trio
 
 from tercet.core.errors import Rejected
-from tercet.net.connection_limits import ConnectionLimiter, share_out
-from tercet.net.server.http.connection import make_site_handler, only_http
+from tercet.net.connection_limits import ConnectionLimiter, divide_descriptors
+from tercet.net.server.http.connection import make_router_handler, only_http
 from tercet.net.startup.discovery import members_at_discovery
 from tercet.net.startup.discovery_srv import members_by_dns
 
 from ...config import MemberConfig
 from ...dial import Dialer
-from ...listeners import Listeners, with_own_certificates
+from ...listeners import Listeners, with_auto_certificates
 from ...tls.context import peer_client_tls
 from ...world import World
 from .endpoints import Endpoints, known_peers
@@ -72,24 +72,24 @@ async def run_proxy(
     """
     listeners = Listeners(world)
     try:
-        config = with_own_certificates(world, replace(config, listen_peer_urls=()))
+        config = with_auto_certificates(world, replace(config, listen_peer_urls=()))
         await listeners.open(config)
         world.probe.log("warn", "this proxy supports only the v2 API")
-        endpoints = Endpoints(world, config, await _first_peers(world, config))
+        endpoints = Endpoints(world, config, await _initial_peers(world, config))
         await endpoints.refresh()
         client_tls = config.peer_tls if config.client_tls.empty else config.client_tls
         dialer = Dialer(world, peer_client_tls(client_tls))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(endpoints.run)
             upstreams = Upstreams(world, config.proxy, dialer, nursery)
-            serve = only_http(world, make_site_handler(V2ProxyHandler(config, endpoints, upstreams)))
-            clients = ConnectionLimiter(world, "client", share_out(world.descriptors).relayed)
-            for places, bound in (
+            serve = only_http(world, make_router_handler(V2ProxyHandler(config, endpoints, upstreams)))
+            clients = ConnectionLimiter(world, "client", divide_descriptors(world.descriptors).relayed)
+            for limiter, bound in (
                 (clients, (*listeners.client, *listeners.http)),
-                (listeners.metrics_places, listeners.metrics),
+                (listeners.metrics_limiter, listeners.metrics),
             ):
                 for listener in bound:
-                    nursery.start_soon(places.fill, listener, serve)
+                    nursery.start_soon(limiter.accept_loop, listener, serve)
             addresses = tuple(listener.address for listener in listeners.client)
             world.probe.log("info", "v2 proxy started listening on client requests", addresses=addresses)
             task_status.started(RunningProxy(addresses))
@@ -98,13 +98,13 @@ async def run_proxy(
         listeners.close()
 
 
-async def _first_peers(world: World, config: MemberConfig) -> tuple[str, ...]:
+async def _initial_peers(world: World, config: MemberConfig) -> tuple[str, ...]:
     """Return the initial peer URLs: the stored ones, or else those from the flags."""
-    kept = known_peers(world, config.data_dir)
-    if kept:
+    stored = known_peers(world, config.data_dir)
+    if stored:
         log, path = world.probe.log, posixpath.join(config.data_dir, "proxy", "cluster")
-        log("info", "proxy using peer URLs from cluster file", **{"cluster-file": path, "peer-urls": kept})
-        return kept
+        log("info", "proxy using peer URLs from cluster file", **{"cluster-file": path, "peer-urls": stored})
+        return stored
     if config.discovery:
         members = await members_at_discovery(world, config)
     elif config.discovery_srv:

@@ -23,8 +23,8 @@ HEAD_BYTES_MAX: Final = 64 * 1024
 #: sooner.
 HEAD_SECONDS: Final = 30.0
 #: Idle connections per member, and their lifetime, which is below any member's idle timeout.
-RESTING_MAX: Final = 128
-REST_SECONDS: Final = 60.0
+IDLE_MAX: Final = 128
+IDLE_SECONDS: Final = 60.0
 _READ_BYTES: Final = 64 * 1024
 
 
@@ -37,10 +37,10 @@ class Upstream:
         self._mode = mode
         self._connection = connection
         self._http = h11.Connection(h11.CLIENT, max_incomplete_event_size=HEAD_BYTES_MAX)
-        self._resting = trio.CancelScope()
-        self._rested = trio.Event()
+        self._idle = trio.CancelScope()
+        self._monitor_done = trio.Event()
 
-    async def ask(
+    async def request(
         self, method: str, target: str, headers: list[tuple[str, str]], body: bytes
     ) -> h11.Response:
         """Send a request and return the response head. ``headers`` must include the body length."""
@@ -48,11 +48,11 @@ class Upstream:
         if body:
             events.insert(1, h11.Data(data=body))
         data = b"".join(self._http.send(event) or b"" for event in events)
-        with self._clock.timeout(self._mode.write_timeout) as patience:
+        with self._clock.timeout(self._mode.write_timeout) as timeout_scope:
             await self._connection.send_all(data)
-        if patience.cancelled_caught:
+        if timeout_scope.cancelled_caught:
             raise TimeoutError("timed out sending the request to the member")
-        with self._clock.timeout(self._mode.read_timeout or HEAD_SECONDS) as patience:
+        with self._clock.timeout(self._mode.read_timeout or HEAD_SECONDS) as timeout_scope:
             while not isinstance(event := await self._next_event(), h11.Response):
                 if not isinstance(event, h11.InformationalResponse):
                     raise ConnectionResetError("the member closed the connection")
@@ -78,27 +78,28 @@ class Upstream:
             raise ConnectionResetError(str(problem)) from None
         return event
 
-    def begin_anew(self) -> bool:
+    def start_next_cycle(self) -> bool:
         """Prepare for the next request; return False if the connection cannot be reused."""
         if self._http.our_state is not h11.DONE or self._http.their_state is not h11.DONE:
             return False
         self._http.start_next_cycle()
-        self._resting, self._rested = trio.CancelScope(), trio.Event()
+        self._idle, self._monitor_done = trio.CancelScope(), trio.Event()
         return True
 
-    async def rest(self) -> None:
-        """Monitor the idle connection until ``wake``. Close it if it becomes readable or times out first."""
-        with self._resting:
-            with self._clock.timeout(REST_SECONDS), suppress(OSError, trio.ClosedResourceError):
+    async def monitor_idle(self) -> None:
+        """Monitor the idle connection until ``stop_monitor``. Close it if it becomes readable or times out
+        first."""
+        with self._idle:
+            with self._clock.timeout(IDLE_SECONDS), suppress(OSError, trio.ClosedResourceError):
                 await self._connection.receive(1)
             self.close()
-        self._rested.set()
+        self._monitor_done.set()
 
-    async def wake(self) -> bool:
+    async def stop_monitor(self) -> bool:
         """Stop the idle monitor and return whether the connection is still usable."""
-        self._resting.cancel()
-        await self._rested.wait()
-        return self._resting.cancelled_caught
+        self._idle.cancel()
+        await self._monitor_done.wait()
+        return self._idle.cancelled_caught
 
     def close(self) -> None:
         """Close the connection."""
@@ -113,30 +114,30 @@ class Upstreams:
         self._mode = mode
         self._dialer = dialer
         self._nursery = nursery
-        self._resting: dict[str, list[Upstream]] = {}
+        self._idle: dict[str, list[Upstream]] = {}
 
     async def take(self, url: str) -> Upstream:
         """Return a connection to a member for one request. If this raises ``OSError``, nothing was sent."""
-        resting = self._resting.get(url)
-        while resting:
-            found = resting.pop()
-            if await found.wake():
+        idle = self._idle.get(url)
+        while idle:
+            found = idle.pop()
+            if await found.stop_monitor():
                 return found
         with self._world.clock.timeout(self._mode.dial_timeout):
             return Upstream(self._world, self._mode, url, await self._dialer.dial(url))
         raise TimeoutError(f"dial {url}: i/o timeout")
 
-    def give_back(self, upstream: Upstream) -> None:
+    def release(self, upstream: Upstream) -> None:
         """Return a connection to the pool, or close it if it cannot be reused."""
-        resting = self._resting.setdefault(upstream.url, [])
-        if len(resting) < RESTING_MAX and upstream.begin_anew():
-            resting.append(upstream)
-            self._nursery.start_soon(self._rest, upstream, resting)
+        idle = self._idle.setdefault(upstream.url, [])
+        if len(idle) < IDLE_MAX and upstream.start_next_cycle():
+            idle.append(upstream)
+            self._nursery.start_soon(self._monitor, upstream, idle)
         else:
             upstream.close()
 
     @staticmethod
-    async def _rest(upstream: Upstream, resting: list[Upstream]) -> None:
-        await upstream.rest()
-        if upstream in resting:
-            resting.remove(upstream)
+    async def _monitor(upstream: Upstream, idle: list[Upstream]) -> None:
+        await upstream.monitor_idle()
+        if upstream in idle:
+            idle.remove(upstream)

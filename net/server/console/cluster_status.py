@@ -18,14 +18,14 @@ from tercet.net.config import MemberConfig
 from tercet.net.storage.quota import DEFAULT_QUOTA_BYTES
 from tercet.net.world import World
 
-from .fault_tolerance import outlook
+from .fault_tolerance import fault_tolerance
 
 __all__ = ["OVERVIEW", "ClusterView", "MemberState", "MemberView", "Overview", "own_state"]
 
 #: The name of the peer call.
 OVERVIEW: Final = "console/overview"
-FRESH_SECONDS: Final = 0.9
-PATIENCE_SECONDS: Final = 1.0  # a slower member is shown as unreachable
+CACHE_SECONDS: Final = 0.9
+TIMEOUT_SECONDS: Final = 1.0  # a slower member is shown as unreachable
 
 
 class MemberState(msgspec.Struct, omit_defaults=True):
@@ -89,12 +89,12 @@ class Overview:
     def __init__(self, node: Any, config: MemberConfig) -> None:
         self._node = node
         self._config = config
-        self._found = b""
+        self._cached = b""
         self._until = 0.0
         self._lock = trio.Lock()
-        node.calls[OVERVIEW] = self._answer
+        node.calls[OVERVIEW] = self._serve_state
 
-    async def _answer(self, _: bytes) -> bytes:
+    async def _serve_state(self, _: bytes) -> bytes:
         await trio.lowlevel.checkpoint()
         return msgspec.json.encode(own_state(self._node, self._config))
 
@@ -102,23 +102,23 @@ class Overview:
         """Return a ``ClusterView`` as JSON, cached for up to 1 second."""
         async with self._lock:  # concurrent callers share one result
             if world.clock.monotonic() >= self._until:
-                view = await self._ask_everybody(world)
-                self._found = msgspec.json.encode(view)
-                self._until = world.clock.monotonic() + FRESH_SECONDS
-            return self._found
+                view = await self._query_all(world)
+                self._cached = msgspec.json.encode(view)
+                self._until = world.clock.monotonic() + CACHE_SECONDS
+            return self._cached
 
-    async def _ask_everybody(self, world: World) -> ClusterView:
+    async def _query_all(self, world: World) -> ClusterView:
         node = self._node
         members = sorted(node.members(), key=lambda one: (not one.name, one.name, one.id))
         states: dict[int, MemberState | None] = {}
         async with trio.open_nursery() as nursery:
             for member in members:
-                nursery.start_soon(partial(self._ask, world, member.id, states))
+                nursery.start_soon(partial(self._query, world, member.id, states))
         own = states.get(node.member_id) or own_state(node, self._config)
         voters = [member.id for member in members if not member.is_learner]
-        answering = sum(states[one] is not None for one in voters)
+        reachable = sum(states[one] is not None for one in voters)
         alarms = [alarm.name for alarm in node.alarms]
-        bears, sentence = outlook(len(voters), answering, bool(own.leader), alarms)
+        bears, sentence = fault_tolerance(len(voters), reachable, bool(own.leader), alarms)
         return ClusterView(
             cluster=f"{node.cluster_id:x}", asked=f"{node.member_id:x}", leader=own.leader, term=own.term,
             auth=node.machine.auth.enabled, bears=bears, outlook=sentence,
@@ -132,14 +132,14 @@ class Overview:
             ],
         )  # fmt: skip
 
-    async def _ask(self, world: World, member_id: int, states: dict[int, MemberState | None]) -> None:
+    async def _query(self, world: World, member_id: int, states: dict[int, MemberState | None]) -> None:
         states[member_id] = None
         if member_id == self._node.member_id:
             states[member_id] = own_state(self._node, self._config)
             return
-        with world.clock.timeout(PATIENCE_SECONDS):
+        with world.clock.timeout(TIMEOUT_SECONDS):
             try:
-                answer = await self._node.call_member(member_id, OVERVIEW, b"", PATIENCE_SECONDS)
-                states[member_id] = msgspec.json.decode(answer, type=MemberState)
+                response = await self._node.call_member(member_id, OVERVIEW, b"", TIMEOUT_SECONDS)
+                states[member_id] = msgspec.json.decode(response, type=MemberState)
             except (RpcError, msgspec.DecodeError):
                 return

@@ -30,8 +30,8 @@ __all__ = ["Console"]
 
 SCRIPTS: Final = ("tools", "members", "keys", "value", "old_keys", "leases", "raft", "main")
 #: Sent only by the console's script, as CSRF protection.
-OWN_HEADER: Final = "x-tercet-console"
-HAND_OVER: Final = "console/hand-over"
+CONSOLE_HEADER: Final = "x-tercet-console"
+TRANSFER_LEADER: Final = "console/hand-over"
 
 _PRIVATE: Final[Headers] = [
     ("Cache-Control", "no-store"),
@@ -49,10 +49,10 @@ _POLICY: Final = (
 @cache
 def _page() -> str:
     """Return the page with a placeholder for the nonce."""
-    folder = resources.files(__package__) / "page"
+    directory = resources.files(__package__) / "page"
 
     def text(name: str) -> str:
-        return (folder / name).read_text(encoding="utf-8")
+        return (directory / name).read_text(encoding="utf-8")
 
     script = "\n".join(text(f"{name}.js") for name in SCRIPTS)
     return text("console.html").replace("%%STYLE%%", text("console.css")).replace("%%SCRIPT%%", script)
@@ -67,30 +67,30 @@ class Call(msgspec.Struct):
 class Console:
     """The console of one member. Create one per node: it registers peer call handlers."""
 
-    def __init__(self, world: World, node: Any, config: MemberConfig, guard: Authenticator) -> None:
+    def __init__(self, world: World, node: Any, config: MemberConfig, authenticator: Authenticator) -> None:
         self._node = node
-        self._guard = guard
-        self._served = config.enable_ui
+        self._authenticator = authenticator
+        self._enabled = config.enable_ui
         self._overview = Overview(node, config)
         self._recordings = Recordings(world, node)
         #: Creates the trace player on first use; None if no player is available.
         self.player: Callable[[], Player] | None = None
-        self._made: Player | None = None
-        node.calls[HAND_OVER] = self._hand_over
+        self._player_instance: Player | None = None
+        node.calls[TRANSFER_LEADER] = self._transfer_as_leader
 
-    async def answer(self, world: World, request: Request) -> Response:
+    async def handle(self, world: World, request: Request) -> Response:
         """Return the response to a request under ``/ui``."""
-        if not self._served:
+        if not self._enabled:
             return plain_error(404, "404 page not found")
         if request.path in ("/ui", "/ui/"):
             return self._document(world, request)
-        if OWN_HEADER not in request.headers:
+        if CONSOLE_HEADER not in request.headers:
             return plain_error(403, "this endpoint is internal to the console; open /ui")
         if request.path == "/ui/cluster" and request.method == "GET":
             return Response(200, [JSON, *_PRIVATE], await self._overview.gather(world))
         try:
             if request.path == "/ui/lead" and request.method == "POST":
-                return await self._lead(request)
+                return await self._transfer_leader(request)
             if request.path.startswith("/ui/raft/") and request.method == "GET":
                 return await self._raft(world, request)
         except RpcError as error:
@@ -106,10 +106,10 @@ class Console:
         html = ("Content-Type", "text/html; charset=utf-8")
         return Response(200, [html, policy, *_PRIVATE], _page().replace("%%NONCE%%", nonce).encode())
 
-    async def _lead(self, request: Request) -> Response:
+    async def _transfer_leader(self, request: Request) -> Response:
         """Transfer leadership to the member whose hexadecimal ID is the request body."""
-        await self._guard.require_admin_stream(Call(metadata_of(request)))
-        await self._node.call_leader(HAND_OVER, request.body)
+        await self._authenticator.require_admin_stream(Call(metadata_of(request)))
+        await self._node.call_leader(TRANSFER_LEADER, request.body)
         return Response(200, [JSON, *_PRIVATE], b"{}")
 
     async def _raft(self, world: World, request: Request) -> Response:
@@ -117,21 +117,21 @@ class Console:
 
         Responds with 204 if nothing has changed since the mark in ``?since=``.
         """
-        await self._guard.require_admin_stream(Call(metadata_of(request)))  # traces contain keys
+        await self._authenticator.require_admin_stream(Call(metadata_of(request)))  # traces contain keys
         mark, trace = await self._recordings.gather()
         if request.query.get("since") == [mark]:
             return Response(204, _PRIVATE)
         headers = [("X-Tercet-Mark", mark), ("Content-Type", "application/octet-stream"), *_PRIVATE]
         if request.path == "/ui/raft/trace":
             return Response(200, headers, await world.compute.run(partial(write_trace, trace)))
-        if self._made is None and self.player is not None:
-            self._made = self.player()
-        if self._made is None:
+        if self._player_instance is None and self.player is not None:
+            self._player_instance = self.player()
+        if self._player_instance is None:
             return plain_error(404, "no trace player is available; download the trace instead")
-        draw = self._made.page if request.path == "/ui/raft/page" else self._made.view
-        return Response(200, headers, await world.compute.run(partial(draw, trace)))
+        render = self._player_instance.page if request.path == "/ui/raft/page" else self._player_instance.view
+        return Response(200, headers, await world.compute.run(partial(render, trace)))
 
-    async def _hand_over(self, payload: bytes) -> bytes:
+    async def _transfer_as_leader(self, payload: bytes) -> bytes:
         try:
             target = int(payload, 16)
         except ValueError:

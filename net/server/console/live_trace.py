@@ -16,14 +16,14 @@ from tercet.core import rpc_errors
 from tercet.core.raft.types import Message, Receive
 from tercet.core.rpc_errors import RpcError
 from tercet.core.trace import Header, Note, Record, Step, Trace
-from tercet.net.telemetry.flight_recorder import STEPS_MAX, FlightRecorder, is_beat
+from tercet.net.telemetry.flight_recorder import STEPS_MAX, FlightRecorder, is_heartbeat
 from tercet.net.world import World
 
 __all__ = ["RECORDING", "Player", "Recording", "Recordings"]
 
 #: The name of the peer call.
 RECORDING: Final = "console/recording"
-PATIENCE_SECONDS: Final = 2.0
+TIMEOUT_SECONDS: Final = 2.0
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -46,23 +46,23 @@ class Recording(msgspec.Struct):
     steps: list[Step] | None
 
 
-class _Known:
+class _MemberRecording:
     """The cached recording of one member."""
 
     def __init__(self) -> None:
         self.count = -1
         self.steps: list[Step] = []
-        self.silent_since: int | None = None
+        self.unreachable_since: int | None = None
 
-    def take(self, found: Recording, asked_ns: int, now_ns: int) -> None:
+    def take(self, found: Recording, sent_ns: int, now_ns: int) -> None:
         """Merge a recording, correcting for clock skew if it exceeds the round-trip time."""
-        self.silent_since = None
+        self.unreachable_since = None
         if found.steps is None:
             return
-        apart = found.now_ns - (asked_ns + now_ns) // 2
-        if abs(apart) <= now_ns - asked_ns:
-            apart = 0
-        fresh = [msgspec.structs.replace(step, time_ns=step.time_ns - apart) for step in found.steps]
+        skew = found.now_ns - (sent_ns + now_ns) // 2
+        if abs(skew) <= now_ns - sent_ns:
+            skew = 0
+        fresh = [msgspec.structs.replace(step, time_ns=step.time_ns - skew) for step in found.steps]
         old = [step for step in self.steps if not fresh or step.time_ns < fresh[0].time_ns]
         self.steps = [*old, *fresh][-STEPS_MAX:]
         self.count = found.count
@@ -74,10 +74,10 @@ class Recordings:
     def __init__(self, world: World, node: Any) -> None:
         self._world = world
         self._node = node
-        self._known: dict[int, _Known] = {}
-        node.calls[RECORDING] = self._answer
+        self._known: dict[int, _MemberRecording] = {}
+        node.calls[RECORDING] = self._serve_recording
 
-    async def _answer(self, payload: bytes) -> bytes:
+    async def _serve_recording(self, payload: bytes) -> bytes:
         await trio.lowlevel.checkpoint()
         recorder: FlightRecorder | None = self._node.recorder
         if recorder is None:
@@ -93,50 +93,54 @@ class Recordings:
         members = self._node.members()
         async with trio.open_nursery() as nursery:
             for member in members:
-                known = self._known.setdefault(member.id, _Known())
-                nursery.start_soon(partial(self._ask, member.id, known))
+                known = self._known.setdefault(member.id, _MemberRecording())
+                nursery.start_soon(partial(self._fetch, member.id, known))
         here = {member.id for member in members}
         self._known = {member: known for member, known in self._known.items() if member in here}
         names = tuple((member.id, member.name or f"{member.id:x}") for member in members)
-        mark = "-".join(f"{known.count}{'x' * bool(known.silent_since)}" for known in self._known.values())
+        mark = "-".join(
+            f"{known.count}{'x' * bool(known.unreachable_since)}" for known in self._known.values()
+        )
         return mark, Trace(Header(program="tercet", members=names), self._records(dict(names)), False)
 
-    async def _ask(self, member_id: int, known: _Known) -> None:
-        asked, payload = self._now_ns(), b"%d" % known.count
+    async def _fetch(self, member_id: int, known: _MemberRecording) -> None:
+        sent_ns, payload = self._now_ns(), b"%d" % known.count
         try:
             if member_id == self._node.member_id:
-                answer = await self._answer(payload)
+                response = await self._serve_recording(payload)
             else:
-                answer = await self._node.call_member(member_id, RECORDING, payload, PATIENCE_SECONDS)
-            known.take(msgspec.msgpack.decode(answer, type=Recording), asked, self._now_ns())
+                response = await self._node.call_member(member_id, RECORDING, payload, TIMEOUT_SECONDS)
+            known.take(msgspec.msgpack.decode(response, type=Recording), sent_ns, self._now_ns())
         except (RpcError, msgspec.DecodeError):
-            known.silent_since = known.silent_since or asked
+            known.unreachable_since = known.unreachable_since or sent_ns
 
     def _records(self, names: dict[int, str]) -> tuple[Record, ...]:
         steps = [step for known in self._known.values() for step in known.steps]
         began = [
-            min((step.time_ns for step in known.steps if is_beat(step.event, step.effects)), default=0)
+            min((step.time_ns for step in known.steps if is_heartbeat(step.event, step.effects)), default=0)
             for known in self._known.values()
-            if known.silent_since is None
+            if known.unreachable_since is None
         ]
         since = max(began, default=0)
-        steps = [one for one in steps if one.time_ns >= since or not is_beat(one.event, one.effects)]
-        records: list[Record] = list(_without_strays(steps, self._silent()))
+        steps = [one for one in steps if one.time_ns >= since or not is_heartbeat(one.event, one.effects)]
+        records: list[Record] = list(_drop_unmatched(steps, self._unreachable()))
         for member, known in self._known.items():
-            if known.silent_since is not None:
-                records.append(Note(member, known.silent_since, "crash", f"{names[member]} is unreachable"))
+            if known.unreachable_since is not None:
+                records.append(
+                    Note(member, known.unreachable_since, "crash", f"{names[member]} is unreachable")
+                )
         return tuple(sorted(records, key=lambda record: record.time_ns))
 
-    def _silent(self) -> set[int]:
-        return {member for member, known in self._known.items() if known.silent_since is not None}
+    def _unreachable(self) -> set[int]:
+        return {member for member, known in self._known.items() if known.unreachable_since is not None}
 
 
-def _without_strays(steps: list[Step], silent: set[int]) -> list[Step]:
+def _drop_unmatched(steps: list[Step], unreachable: set[int]) -> list[Step]:
     """Drop sent messages whose arrival was not recorded, so that they are not shown as lost."""
     arrived = {_encode(step.event.message) for step in steps if isinstance(step.event, Receive)}
 
     def known(messages: tuple[Message, ...]) -> tuple[Message, ...]:
-        return tuple(one for one in messages if one.to in silent or _encode(one) in arrived)
+        return tuple(one for one in messages if one.to in unreachable or _encode(one) in arrived)
 
     return [
         msgspec.structs.replace(

@@ -16,12 +16,12 @@ from tercet.core.rpc_errors import RpcError
 from ..http.fast_path import FastHandler, FastRequest, Reply
 from ..loopback_call import CallbackCall
 from .errors import HTTP_STATUS, GatewayFailure, error_body
-from .gateway import Gateway, first_message, in_one_piece, in_pieces
+from .gateway import Gateway, encode_chunked, encode_small, first_message
 
 __all__ = ["JsonFastPath"]
 
 _JSON: Final = b"Content-Type: application/json\r\n"
-_ANSWER: Final = _JSON + b"Grpc-Metadata-Content-Type: application/grpc\r\n"
+_SUCCESS: Final = _JSON + b"Grpc-Metadata-Content-Type: application/grpc\r\n"
 _FAILURE: Final = _JSON + b"Trailer: Grpc-Trailer-Content-Type\r\n"
 _TRAILERS: Final = b"Grpc-Trailer-Content-Type: application/grpc\r\n"
 
@@ -43,23 +43,23 @@ class JsonFastPath:
         method, handler = found
         metadata, reply_in_pieces = request.metadata, request.reply_in_pieces  # do not capture the body
 
-        def heard(call: CallbackCall) -> None:
+        def on_finished(call: CallbackCall) -> None:
             if call.error is not None:
                 body = error_body(int(call.error.code), call.error.message)
                 reply(HTTP_STATUS.get(int(call.error.code), 500), _FAILURE, body, _TRAILERS)
                 return
-            text = in_one_piece(method, call.parts)
+            text = encode_small(method, call.parts)
             if text is not None:
-                reply(200, _ANSWER, text)
+                reply(200, _SUCCESS, text)
             else:
-                reply_in_pieces(_ANSWER, partial(in_pieces, method, call.parts))
+                reply_in_pieces(_SUCCESS, partial(encode_chunked, method, call.parts))
 
-        def answer(body: bytes) -> bool:
+        def serve(body: bytes) -> bool:
             try:
-                handler(CallbackCall(first_message(method, body), metadata, heard))
+                handler(CallbackCall(first_message(method, body), metadata, on_finished))
             except (GatewayFailure, RpcError, DecodeError):
                 return False
             return True
 
-        request.again = answer
-        return answer(request.body)
+        request.cached_handler = serve
+        return serve(request.body)

@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError
 
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.services import METHODS, Method
-from tercet.net.tasks import beside
+from tercet.net.tasks import in_background
 
 from ..call import Methods, StreamHandler, UnaryHandler
 from ..loopback_call import InnerCall
@@ -24,7 +24,7 @@ from .errors import GatewayFailure
 from .json_codec import InputError, documents, from_json, to_json
 from .json_stream import PIECE_BYTES, json_pieces
 
-__all__ = ["PREFIXES", "ROUTES", "SINCE_3_5", "Gateway", "first_message", "in_one_piece", "in_pieces"]
+__all__ = ["PREFIXES", "ROUTES", "SINCE_3_5", "Gateway", "encode_chunked", "encode_small", "first_message"]
 
 PREFIXES: Final = ("/v3", "/v3beta")
 
@@ -103,15 +103,15 @@ class Gateway:
     """
 
     def __init__(
-        self, methods: Methods, *, max_calls: int | None = None, left_out: Sequence[str] = ()
+        self, methods: Methods, *, max_calls: int | None = None, excluded: Sequence[str] = ()
     ) -> None:
         self._slots = trio.Semaphore(max_calls) if max_calls is not None else None
         self._unary: dict[str, tuple[Method, UnaryHandler | None]] = {}
-        self._long: dict[str, StreamHandler] = {}  # unary methods whose handlers run as tasks
+        self._blocking: dict[str, StreamHandler] = {}  # unary methods whose handlers run as tasks
         self._stream: dict[str, tuple[Method, StreamHandler | None]] = {}
         for suffix, path in ROUTES.items():
             method = METHODS.get(path)
-            if method is None or suffix in left_out:
+            if method is None or suffix in excluded:
                 continue
             for prefix in PREFIXES:
                 if method.client_streaming or method.server_streaming:
@@ -119,14 +119,14 @@ class Gateway:
                 else:
                     self._unary[prefix + suffix] = (method, methods.unary.get(path))
                     if path in methods.stream:
-                        self._long[prefix + suffix] = methods.stream[path]
+                        self._blocking[prefix + suffix] = methods.stream[path]
 
     @staticmethod
     def owns(path: str) -> bool:
         """Return whether the path is under a gateway prefix, even if it matches no method."""
         return path.startswith(tuple(f"{prefix}/" for prefix in PREFIXES))
 
-    def knows(self, path: str) -> bool:
+    def has_route(self, path: str) -> bool:
         """Return whether the path matches a method."""
         return path in self._unary or path in self._stream
 
@@ -137,13 +137,13 @@ class Gateway:
     def plain(self, path: str) -> tuple[Method, UnaryHandler] | None:
         """Return the method and handler for a non-blocking unary path, or None."""
         method, handler = self._unary.get(path, (None, None))
-        if method is None or handler is None or path in self._long or self._slots is not None:
+        if method is None or handler is None or path in self._blocking or self._slots is not None:
             return None
         return method, handler
 
     def may_wait(self, path: str) -> bool:
         """Return whether the call may block, and so must be cancelled if its client disconnects."""
-        return path in self._long or (self._slots is not None and self._slots.value == 0)
+        return path in self._blocking or (self._slots is not None and self._slots.value == 0)
 
     async def call(self, path: str, body: bytes, metadata: Mapping[str, str]) -> list[bytes]:
         """Call a unary method and return its JSON response in chunks. Raises ``GatewayFailure``."""
@@ -155,9 +155,9 @@ class Gateway:
     async def _call(self, path: str, body: bytes, metadata: Mapping[str, str]) -> list[bytes]:
         method, handler = self._unary[path]
         request = first_message(method, body)
-        if path in self._long:
-            response = await WaitingCall(method.path, request, metadata).run(self._long[path])
-            return await in_pieces(method, (response,))
+        if path in self._blocking:
+            response = await WaitingCall(method.path, request, metadata).run(self._blocking[path])
+            return await encode_chunked(method, (response,))
         if handler is None:
             raise _not_implemented(method)
         call = InnerCall(request, metadata)
@@ -170,7 +170,7 @@ class Gateway:
         await call.finished.wait()
         if call.error is not None:
             raise GatewayFailure(int(call.error.code), call.error.message)
-        return await in_pieces(method, call.parts)
+        return await encode_chunked(method, call.parts)
 
     async def stream(
         self,
@@ -190,7 +190,7 @@ class Gateway:
         async with self._slots or nullcontext():
             await StreamingCall(method, messages, metadata, remote, write).run(handler)
 
-    async def converse(
+    async def stream_bidirectional(
         self,
         path: str,
         metadata: Mapping[str, str],
@@ -212,7 +212,7 @@ class Gateway:
                 found = _messages(method, text)
             return found
 
-        async def miss_the_client() -> None:
+        async def wait_disconnect() -> None:
             while await receive() is not None:
                 pass
 
@@ -221,20 +221,20 @@ class Gateway:
                 await StreamingCall(method, [], metadata, remote, write, more).run(handler)
                 return
             first = (await more() or [])[:1]
-            async with beside(miss_the_client):  # the service reads no further requests
+            async with in_background(wait_disconnect):  # the service reads no further requests
                 await StreamingCall(method, first, metadata, remote, write).run(handler)
 
 
-def in_one_piece(method: Method, parts: Sequence[bytes]) -> bytes | None:
+def encode_small(method: Method, parts: Sequence[bytes]) -> bytes | None:
     """Return the JSON of a small response, or None if the response is large."""
     if len(parts) > 1 or len(parts[0]) > PIECE_BYTES:
         return None
     return to_json(method.response.FromString(parts[0])).encode()
 
 
-async def in_pieces(method: Method, parts: Sequence[bytes]) -> list[bytes]:
+async def encode_chunked(method: Method, parts: Sequence[bytes]) -> list[bytes]:
     """Convert a response to JSON chunks, yielding to the scheduler between them."""
-    short = in_one_piece(method, parts)
+    short = encode_small(method, parts)
     if short is not None:
         return [short]
     pieces: list[bytes] = []
@@ -269,8 +269,8 @@ def first_message(method: Method, body: bytes) -> bytes:
     try:
         for value in documents(_text(body)):
             return _encode(method, value)
-    except InputError as problem:
-        raise GatewayFailure(Status.INVALID_ARGUMENT, str(problem), from_service=False) from None
+    except InputError as error:
+        raise GatewayFailure(Status.INVALID_ARGUMENT, str(error), from_service=False) from None
     return b""
 
 
@@ -280,9 +280,9 @@ def _messages(method: Method, body: bytes) -> list[bytes]:
     try:
         for value in documents(_text(body)):
             messages.append(_encode(method, value))
-    except InputError as problem:
+    except InputError as error:
         if not messages:
-            raise GatewayFailure(Status.UNKNOWN, str(problem), from_service=False) from None
+            raise GatewayFailure(Status.UNKNOWN, str(error), from_service=False) from None
     return messages
 
 

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple, cast
 from google.protobuf.descriptor import EnumDescriptor, FieldDescriptor
 from google.protobuf.message import Message
 
-from .json_errors import json_complaint
+from .json_errors import json_syntax_error
 
 __all__ = ["DEPTH_MAX", "InputError", "documents", "dumps", "from_json", "to_json"]
 
@@ -56,7 +56,7 @@ def documents(text: str) -> Iterator[Any]:
         try:
             value, at = _decode(text, at)
         except json.JSONDecodeError:
-            raise InputError(json_complaint(text, at) or "unexpected EOF") from None
+            raise InputError(json_syntax_error(text, at) or "unexpected EOF") from None
         except ValueError:  # Python's limit on integer digits
             raise InputError(_TOO_LONG) from None
         except RecursionError:
@@ -64,12 +64,12 @@ def documents(text: str) -> Iterator[Any]:
         yield value
 
 
-def _no_json(constant: str) -> None:
+def _reject_constant(constant: str) -> None:
     """Reject ``NaN`` and the infinities, which Python accepts but JSON does not."""
     raise json.JSONDecodeError(constant, constant, 0)
 
 
-_decode = json.JSONDecoder(parse_constant=_no_json, parse_float=lambda text: _Float(text)).raw_decode
+_decode = json.JSONDecoder(parse_constant=_reject_constant, parse_float=lambda text: _Float(text)).raw_decode
 
 
 def from_json(message_class: type[Message], value: Any) -> Message:
@@ -103,7 +103,7 @@ class _Name(NamedTuple):
 
 
 def _names_of(message_class: type[Message]) -> dict[str, _Name]:
-    fields = sorted(cast(Sequence[FieldDescriptor], message_class.DESCRIPTOR.fields), key=_is_one_of_many)
+    fields = sorted(cast(Sequence[FieldDescriptor], message_class.DESCRIPTOR.fields), key=_in_oneof)
     names = [(name, field) for field in fields for name in (field.json_name, _camel(field.name), field.name)]
     return {name: _Name(place, field) for place, (name, field) in reversed(list(enumerate(names)))}
 
@@ -111,7 +111,7 @@ def _names_of(message_class: type[Message]) -> dict[str, _Name]:
 _names: Final[Callable[[Any], dict[str, _Name]]] = cache(_names_of)
 
 
-def _is_one_of_many(field: FieldDescriptor) -> bool:
+def _in_oneof(field: FieldDescriptor) -> bool:
     """Return whether the field is in a ``oneof``; Go decodes those last."""
     return field.containing_oneof is not None
 
@@ -226,9 +226,9 @@ def _integer(kind: str, value: Any, go_type: str = "") -> int:
     go_type = go_type or kind
     if isinstance(value, str) and kind != "uint8":
         try:
-            value = json.loads(value, parse_float=_Float, parse_constant=_no_json)
+            value = json.loads(value, parse_float=_Float, parse_constant=_reject_constant)
         except ValueError:
-            raise InputError(json_complaint(value, alone=True) or _TOO_LONG) from None
+            raise InputError(json_syntax_error(value, alone=True) or _TOO_LONG) from None
         except RecursionError:
             raise InputError("exceeded max depth") from None
         if value is None:

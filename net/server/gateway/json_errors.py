@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-__all__ = ["json_complaint"]
+__all__ = ["json_syntax_error"]
 
 _SPACE: Final = " \t\r\n"
 _LITERALS: Final = {"t": "true", "f": "false", "n": "null"}
@@ -19,11 +19,11 @@ _END: Final = "unexpected EOF"
 _NUMBER: Final = re.compile(r"-?(?:0|[1-9][0-9]*)?(?:\.[0-9]*)?(?:[eE][+-]?[0-9]*)?")
 
 
-class _Bad(Exception):
+class _SyntaxError(Exception):
     """Carries Go's error message."""
 
 
-def json_complaint(text: str, start: int = 0, *, alone: bool = False) -> str:
+def json_syntax_error(text: str, start: int = 0, *, alone: bool = False) -> str:
     """Return Go's error message for the JSON value at ``start``, or "" if the value is valid.
 
     Args:
@@ -35,46 +35,46 @@ def json_complaint(text: str, start: int = 0, *, alone: bool = False) -> str:
         text += " "  # Go detects a truncated literal or number this way
     try:
         end = _skip(text, _value(text, _skip(text, start)))
-    except _Bad as bad:
-        return "unexpected end of JSON input" if alone and str(bad) == _END else str(bad)
+    except _SyntaxError as error:
+        return "unexpected end of JSON input" if alone and str(error) == _END else str(error)
     if alone and end < len(text):
-        return f"invalid character {_shown(text[end])} after top-level value"
+        return f"invalid character {_quote_char(text[end])} after top-level value"
     return ""
 
 
 def _value(text: str, at: int) -> int:
     """Scan one value and return its end offset. Iterative, because bodies may nest deeply."""
-    open_ones: list[str] = []
+    stack: list[str] = []
     while True:
-        at = _simple(text, at) if _at(text, at) not in "[{" else _opened(text, at, open_ones)
+        at = _simple(text, at) if _at(text, at) not in "[{" else _opened(text, at, stack)
         if at < 0:  # a container was opened; a value follows
             at = -at
             continue
         while True:  # after a value
-            if not open_ones:
+            if not stack:
                 return at
             at = _skip(text, at)
             found = _at(text, at)
-            if found == ("}" if open_ones[-1] == "{" else "]"):
-                open_ones.pop()
+            if found == ("}" if stack[-1] == "{" else "]"):
+                stack.pop()
                 at += 1
                 continue
             if found != ",":
-                where = "object key:value pair" if open_ones[-1] == "{" else "array element"
-                raise _Bad(f"invalid character {_shown(found)} after {where}")
+                where = "object key:value pair" if stack[-1] == "{" else "array element"
+                raise _SyntaxError(f"invalid character {_quote_char(found)} after {where}")
             at = _skip(text, at + 1)
-            if open_ones[-1] == "{":
+            if stack[-1] == "{":
                 at = _key(text, at)
             break
 
 
-def _opened(text: str, at: int, open_ones: list[str]) -> int:
+def _opened(text: str, at: int, stack: list[str]) -> int:
     """Scan an opening bracket. Return the first value's offset, negated, or the end if it is empty."""
     bracket = text[at]
     at = _skip(text, at + 1)
     if _at(text, at) == ("}" if bracket == "{" else "]"):
         return at + 1
-    open_ones.append(bracket)
+    stack.append(bracket)
     return -(_key(text, at) if bracket == "{" else at)
 
 
@@ -82,11 +82,13 @@ def _key(text: str, at: int) -> int:
     """Scan a key and its colon, and return the offset of the value."""
     found = _at(text, at)
     if found != '"':
-        raise _Bad(f"invalid character {_shown(found)} looking for beginning of object key string")
+        raise _SyntaxError(
+            f"invalid character {_quote_char(found)} looking for beginning of object key string"
+        )
     at = _skip(text, _string(text, at))
     found = _at(text, at)
     if found != ":":
-        raise _Bad(f"invalid character {_shown(found)} after object key")
+        raise _SyntaxError(f"invalid character {_quote_char(found)} after object key")
     return _skip(text, at + 1)
 
 
@@ -98,14 +100,17 @@ def _simple(text: str, at: int) -> int:
         return _literal(text, at, _LITERALS[found])
     if found == "-" or (found.isascii() and found.isdigit()):
         return _number(text, at)
-    raise _Bad(f"invalid character {_shown(found)} looking for beginning of value")
+    raise _SyntaxError(f"invalid character {_quote_char(found)} looking for beginning of value")
 
 
 def _literal(text: str, at: int, wanted: str) -> int:
-    for place, letter in enumerate(wanted):
+    for place, expected in enumerate(wanted):
         found = _at(text, at + place)
-        if found != letter:
-            raise _Bad(f"invalid character {_shown(found)} in literal {wanted} (expecting {_shown(letter)})")
+        if found != expected:
+            raise _SyntaxError(
+                f"invalid character {_quote_char(found)} in literal {wanted} (expecting "
+                f"{_quote_char(expected)})"
+            )
     return at + len(wanted)
 
 
@@ -114,11 +119,13 @@ def _number(text: str, at: int) -> int:
     end = matched.end() if matched else at
     last = text[end - 1]
     if last == "-" and end == at + 1:
-        raise _Bad(f"invalid character {_shown(_at(text, end))} in numeric literal")
+        raise _SyntaxError(f"invalid character {_quote_char(_at(text, end))} in numeric literal")
     if last == ".":
-        raise _Bad(f"invalid character {_shown(_at(text, end))} after decimal point in numeric literal")
+        raise _SyntaxError(
+            f"invalid character {_quote_char(_at(text, end))} after decimal point in numeric literal"
+        )
     if last in "eE+-":
-        raise _Bad(f"invalid character {_shown(_at(text, end))} in exponent of numeric literal")
+        raise _SyntaxError(f"invalid character {_quote_char(_at(text, end))} in exponent of numeric literal")
     return end
 
 
@@ -129,7 +136,7 @@ def _string(text: str, at: int) -> int:
         if found == '"':
             return at + 1
         if found < " ":
-            raise _Bad(f"invalid character {_shown(found)} in string literal")
+            raise _SyntaxError(f"invalid character {_quote_char(found)} in string literal")
         at += 1
         if found == "\\":
             at = _escape(text, at)
@@ -140,10 +147,12 @@ def _escape(text: str, at: int) -> int:
     if found == "u":
         for place in range(at + 1, at + 5):
             if _at(text, place) not in _HEX:
-                raise _Bad(f"invalid character {_shown(text[place])} in \\u hexadecimal character escape")
+                raise _SyntaxError(
+                    f"invalid character {_quote_char(text[place])} in \\u hexadecimal character escape"
+                )
         return at + 5
     if found not in 'bfnrt\\/"':
-        raise _Bad(f"invalid character {_shown(found)} in string escape code")
+        raise _SyntaxError(f"invalid character {_quote_char(found)} in string escape code")
     return at + 1
 
 
@@ -155,11 +164,11 @@ def _skip(text: str, at: int) -> int:
 
 def _at(text: str, at: int) -> str:
     if at >= len(text):
-        raise _Bad(_END)
+        raise _SyntaxError(_END)
     return text[at]
 
 
-def _shown(character: str) -> str:
+def _quote_char(character: str) -> str:
     """Quote a character as Go quotes the first byte of its encoding."""
     if character == "'":
         return r"'\''"

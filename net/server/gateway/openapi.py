@@ -71,7 +71,7 @@ def document() -> Json:
         "info": {"title": "etcd v3 API", "version": "3", "description": _DESCRIPTION},
         "tags": [{"name": name, "description": text} for name, text in _SERVICES.items()]
         + [{"name": "Pages", "description": "Health, version and metrics."}],
-        "paths": paths | _pages(),
+        "paths": paths | _endpoints(),
         "components": {
             "schemas": dict(sorted(schemas.items())),
             "securitySchemes": {"token": {"type": "apiKey", "in": "header", "name": "Authorization"}},
@@ -83,10 +83,10 @@ def document() -> Json:
 def _operation(path: str, method: Method, schemas: dict[str, Json]) -> Json:
     service, name = method.path[1:].split("/")
     request, response = method.request.DESCRIPTOR, method.response.DESCRIPTOR
-    answer = _reference(response, schemas)
+    schema = _reference(response, schemas)
     if method.server_streaming:
         failed = {"$ref": "#/components/schemas/Error"}
-        answer = {"type": "object", "properties": {"result": answer, "error": failed}}
+        schema = {"type": "object", "properties": {"result": schema, "error": failed}}
     statuses = sorted({status for code, status in HTTP_STATUS.items() if code})
     return {
         "tags": [service.rpartition(".")[2]],
@@ -96,7 +96,7 @@ def _operation(path: str, method: Method, schemas: dict[str, Json]) -> Json:
         "responses": {
             "200": {
                 "description": "One object per line." if method.server_streaming else "The response.",
-                "content": _json(answer),
+                "content": _json(schema),
             },
             "default": {
                 "description": f"An error, with one of the HTTP statuses {', '.join(map(str, statuses))}.",
@@ -135,7 +135,7 @@ def _enumeration(enum: EnumDescriptor, schemas: dict[str, Json]) -> Json:
     return {"$ref": f"#/components/schemas/{enum.full_name}"}
 
 
-def _pages() -> dict[str, Json]:
+def _endpoints() -> dict[str, Json]:
     exclude = _parameter("exclude", "A check or alarm to exclude; may be repeated.")
     serializable = _parameter("serializable", "If true, check only this member, without the leader.")
     verbose = _parameter("verbose", "If present, list every check.")
@@ -146,24 +146,26 @@ def _pages() -> dict[str, Json]:
     }
     text: Json = {"text/plain": {"schema": {"type": "string"}}}
     return {
-        "/health": _page(
+        "/health": _endpoint(
             "Whether the member is healthy.", _json(health), [exclude, serializable], fails=True
         ),
-        "/livez": _page("Whether the process is alive.", text, [exclude, verbose], fails=True),
-        "/readyz": _page("Whether the member is ready for requests.", text, [exclude, verbose], fails=True),
-        "/version": _page("The versions of the member and of the cluster.", _json(version), []),
-        "/metrics": _page("Metrics in the Prometheus text format.", text, []),
+        "/livez": _endpoint("Whether the process is alive.", text, [exclude, verbose], fails=True),
+        "/readyz": _endpoint(
+            "Whether the member is ready for requests.", text, [exclude, verbose], fails=True
+        ),
+        "/version": _endpoint("The versions of the member and of the cluster.", _json(version), []),
+        "/metrics": _endpoint("Metrics in the Prometheus text format.", text, []),
     }
 
 
-def _page(summary: str, content: Json, parameters: list[Json], *, fails: bool = False) -> Json:
+def _endpoint(summary: str, content: Json, parameters: list[Json], *, fails: bool = False) -> Json:
     responses: Json = {"200": {"description": summary, "content": content}}
     if fails:
         responses["503"] = {"description": "The check failed; the body gives the reason.", "content": content}
-    page: Json = {"tags": ["Pages"], "summary": summary, "responses": responses}
+    operation: Json = {"tags": ["Pages"], "summary": summary, "responses": responses}
     if parameters:
-        page["parameters"] = parameters
-    return {"get": page}
+        operation["parameters"] = parameters
+    return {"get": operation}
 
 
 def _parameter(name: str, description: str) -> Json:

@@ -84,7 +84,7 @@ class GrpcStreamCall:
         message = self._inbox.popleft()
         self._stream.head.route.received += 1
         self._connection.protocol.consumed(self._stream, message)
-        self._connection.front.flusher.request()
+        self._connection.server.flusher.request()
         return message
 
     async def send(self, message: bytes) -> None:
@@ -92,10 +92,10 @@ class GrpcStreamCall:
         await trio.lowlevel.checkpoint_if_cancelled()
         connection = self._connection
         stream = self._stream
-        limit = connection.front.limits.stream_queue_bytes
+        limit = connection.server.limits.stream_queue_bytes
         connection.protocol.send_message(stream, message)
         stream.head.route.sent += 1
-        connection.front.flusher.request()
+        connection.server.flusher.request()
         while True:
             if stream.queued > limit:
                 stream.starved = True
@@ -108,7 +108,7 @@ class GrpcStreamCall:
     def finish(self, code: int = 0, message: str = "") -> None:
         """End the stream with a status. Does nothing if it has already ended."""
         self._connection.protocol.finish(self._stream, code, message)
-        self._connection.front.flusher.request()
+        self._connection.server.flusher.request()
 
     def deliver(self, message: bytes) -> None:
         """Queue a message from the connection's reader."""
@@ -126,23 +126,23 @@ class GrpcStreamCall:
 class GrpcConnection:
     """Runs one connection. ``ClientServer`` creates it after detecting the HTTP/2 preface."""
 
-    def __init__(self, front: ServerState, transport: Connection) -> None:
-        self.front = front
+    def __init__(self, server: ServerState, transport: Connection) -> None:
+        self.server = server
         self.remote = transport.remote
-        self.protocol = ServerConnection(front.limits.http2, front.routes, front.flusher.dirty)
+        self.protocol = ServerConnection(server.limits.http2, server.routes, server.flusher.dirty)
         self.protocol.owner = self
         #: Bytes that the kernel has not accepted yet.
         self.backlog_bytes = 0
         #: Unparked whenever the backlog becomes empty.
         self.drained = trio.lowlevel.ParkingLot()
         #: Monotonic time at which data was last received.
-        self._begun = self.last_heard = front.world.clock.monotonic()
-        self._unread = (0, self.last_heard)  # unread bytes, and since when
+        self._started_at = self.last_received = server.world.clock.monotonic()
+        self._unread = (0, self.last_received)  # unread bytes, and since when
         self._transport = transport
         self._backlog: deque[memoryview] = deque()
         self._writing = False
         self._broken = False
-        self._departing = False
+        self._closing = False
         self._ended = False  # EOF, or the preface timed out
         self._nursery: trio.Nursery | None = None
 
@@ -160,71 +160,71 @@ class GrpcConnection:
                     await self._read(first)
                 finally:
                     self._nursery = None  # no new tasks after this point
-                    self.break_off()
+                    self.abort()
                     if nursery.child_tasks:
                         nursery.cancel_scope.cancel()
         finally:
-            self.protocol.cut_off()
+            self.protocol.connection_lost()
 
     async def _read(self, data: bytes) -> None:
         protocol = self.protocol
-        self._take(data)
+        self._on_data(data)
         while not (protocol.closed or protocol.drained):
-            while self.backlog_bytes > self.front.limits.pause_bytes:
+            while self.backlog_bytes > self.server.limits.pause_bytes:
                 await self.drained.park()
             try:
-                if protocol.greeted:
-                    await self._transport.hear(self._take)
+                if protocol.settings_received:
+                    await self._transport.receive_each(self._on_data)
                 else:
-                    self._take(await self._greeting())
+                    self._on_data(await self._read_preface())
             except (trio.BrokenResourceError, trio.ClosedResourceError):
                 return
             if self._ended:
                 return
-        await self._part()
+        await self._linger()
 
-    def _take(self, data: bytes) -> bool:
+    def _on_data(self, data: bytes) -> bool:
         """Process received data. Return False if reading should pause or stop."""
         if not data:
             self._ended = True
             return False
-        front, protocol = self.front, self.protocol
-        now = front.world.clock.monotonic()
-        self.last_heard = now
-        front.received_bytes += len(data)
+        server, protocol = self.server, self.protocol
+        now = server.world.clock.monotonic()
+        self.last_received = now
+        server.received_bytes += len(data)
         self.dispatch(protocol.receive(data, now))
-        front.flusher.flush()
+        server.flusher.flush()
         if protocol.next_deadline is not None:
-            front.want_sweep()
-        return not (protocol.closed or protocol.drained or self.backlog_bytes > front.limits.pause_bytes)
+            server.request_sweep()
+        return not (protocol.closed or protocol.drained or self.backlog_bytes > server.limits.pause_bytes)
 
-    async def _greeting(self) -> bytes:
+    async def _read_preface(self) -> bytes:
         """Read more of a fragmented preface. Return b"" on timeout or disconnect."""
-        limits, clock = self.front.limits, self.front.world.clock
+        limits, clock = self.server.limits, self.server.world.clock
         data = b""
-        left = max(0.0, self._begun + limits.first_bytes_seconds - clock.monotonic())
+        left = max(0.0, self._started_at + limits.first_bytes_seconds - clock.monotonic())
         with clock.timeout(left), contextlib.suppress(OSError):
             data = await self._transport.receive(_READ_BYTES)
         return data
 
-    def depart(self) -> None:
+    def close_gracefully(self) -> None:
         """Flush and close a drained connection. Idempotent."""
-        if not self._departing and not self._broken and self._nursery is not None:
-            self._departing = True
-            self._nursery.start_soon(self._depart)
+        if not self._closing and not self._broken and self._nursery is not None:
+            self._closing = True
+            self._nursery.start_soon(self._close_gracefully)
 
-    async def _depart(self) -> None:
-        with self.front.world.clock.timeout(self.front.limits.linger_seconds):
+    async def _close_gracefully(self) -> None:
+        with self.server.world.clock.timeout(self.server.limits.linger_seconds):
             while self.backlog_bytes:
                 await self.drained.park()
             with contextlib.suppress(OSError, trio.ClosedResourceError):
                 self._transport.close_sending()  # the client then closes, which ends the reader
             await trio.Event().wait()
-        self.break_off()
+        self.abort()
 
-    async def _part(self) -> None:
+    async def _linger(self) -> None:
         """Perform a lingering close; closing with unread input would discard the last response bytes."""
-        with self.front.world.clock.timeout(self.front.limits.linger_seconds):
+        with self.server.world.clock.timeout(self.server.limits.linger_seconds):
             while self.backlog_bytes:
                 await self.drained.park()
             try:
@@ -289,26 +289,26 @@ class GrpcConnection:
         data = self.protocol.take_output()
         if self._broken or not data:
             return
-        self.front.sent_bytes += len(data)
+        self.server.sent_bytes += len(data)
         if not self._writing:
             try:
                 taken = self._transport.try_send(data)
             except (OSError, trio.ClosedResourceError):
-                self.break_off()
+                self.abort()
                 return
             if taken == len(data):
-                self._go_on()
+                self._resume_output()
                 return
             rest = memoryview(data)[taken:]
         else:
             rest = memoryview(data)
         self._backlog.append(rest)
         self.backlog_bytes += len(rest)
-        if self.backlog_bytes > self.front.limits.max_backlog_bytes:
-            self.front.world.probe.log(
+        if self.backlog_bytes > self.server.limits.max_backlog_bytes:
+            self.server.world.probe.log(
                 "warn", "closing a client connection that is not reading", remote=self.remote
             )
-            self.break_off()
+            self.abort()
         elif not self._writing and self._nursery is not None:
             self._writing = True
             self._nursery.start_soon(self._write)
@@ -316,42 +316,42 @@ class GrpcConnection:
     async def _write(self) -> None:
         """Write the backlog until it is empty."""
         backlog = self._backlog
-        clock = self.front.world.clock
+        clock = self.server.world.clock
         while backlog and not self._broken:
             rest = backlog.popleft()
             while rest:
                 piece = rest[:_PIECE_BYTES]
                 rest = rest[_PIECE_BYTES:]
                 sent = False
-                with clock.timeout(self.front.limits.stall_seconds):
+                with clock.timeout(self.server.limits.stall_seconds):
                     try:
                         await self._transport.send_all(bytes(piece))
                         sent = True
                     except (OSError, trio.ClosedResourceError):
                         pass
                 if not sent:
-                    self.break_off()
+                    self.abort()
                     return
                 self.backlog_bytes -= len(piece)
         self._writing = False
-        self._go_on()
+        self._resume_output()
         self.drained.unpark_all()
 
-    def stands_still(self, now: float) -> bool:
+    def is_stalled(self, now: float) -> bool:
         """Return whether the client's backlog has stalled. Must be called periodically."""
         protocol = self.protocol
         if not protocol.is_behind or protocol.queued_bytes != self._unread[0]:
             self._unread = (protocol.queued_bytes, now)
-        return now - self._unread[1] > self.front.limits.stall_seconds
+        return now - self._unread[1] > self.server.limits.stall_seconds
 
-    def _go_on(self) -> None:
+    def _resume_output(self) -> None:
         """After a complete write, schedule the output that the protocol held back."""
-        if self.protocol.holds_back:
+        if self.protocol.has_deferred_output:
             self.protocol.resume()
             self.dispatch(self.protocol.take_events())
-            self.front.flusher.request()
+            self.server.flusher.request()
 
-    def break_off(self) -> None:
+    def abort(self) -> None:
         """Close the transport immediately, which ends the reader. Idempotent."""
         if not self._broken:
             self._broken = True

@@ -14,7 +14,7 @@ from tercet.net.telemetry.metrics import Sample
 
 from ..state import ServerState
 
-__all__ = ["CODE_NAMES", "front_samples"]
+__all__ = ["CODE_NAMES", "grpc_samples"]
 
 #: Status code names as spelled in grpc-go's metrics.
 CODE_NAMES = {
@@ -38,22 +38,22 @@ def _kind(path: str, route: Route) -> str:
     return _KINDS[method.client_streaming, method.server_streaming]
 
 
-def front_samples(front: ServerState, under_way: Mapping[Route, int]) -> Iterator[Sample]:
-    """Yield samples for ``Metrics.add_source``. ``under_way`` counts the in-flight calls per route.
+def grpc_samples(server: ServerState, in_flight: Mapping[Route, int]) -> Iterator[Sample]:
+    """Yield samples for ``Metrics.add_source``. ``in_flight`` counts the in-flight calls per route.
 
     Every method is reported with status OK from the start, so a method that was never called shows 0.
     """
-    yield Sample("etcd_network_client_grpc_received_bytes_total", front.received_bytes)
-    yield Sample("etcd_network_client_grpc_sent_bytes_total", front.sent_bytes)
+    yield Sample("etcd_network_client_grpc_received_bytes_total", server.received_bytes)
+    yield Sample("etcd_network_client_grpc_sent_bytes_total", server.sent_bytes)
     requests: dict[tuple[str, str], int] = {}
-    for path, route in front.routes.items():
+    for path, route in server.routes.items():
         service, _, method = path[1:].rpartition("/")
         kind = _kind(path, route)
         labels = (("grpc_method", method), ("grpc_service", service), ("grpc_type", kind))
         started, received, sent = 0, 0, 0
         handled = {0: 0}
         for version, one in (("unknown", route), *route.versions.items()):
-            begun = one.ok + sum(one.failed.values()) + under_way.get(one, 0)
+            begun = one.ok + sum(one.failed.values()) + in_flight.get(one, 0)
             started += begun
             received += one.received if one.streaming else begun
             sent += one.sent if one.streaming else one.ok
@@ -70,5 +70,5 @@ def front_samples(front: ServerState, under_way: Mapping[Route, int]) -> Iterato
             yield Sample("grpc_server_handled_total", count, (("grpc_code", name), *labels))
     for (version, shape), count in requests.items():
         if count:
-            who = (("client_api_version", version), ("type", shape))
-            yield Sample("etcd_server_client_requests_total", count, who)
+            client_labels = (("client_api_version", version), ("type", shape))
+            yield Sample("etcd_server_client_requests_total", count, client_labels)

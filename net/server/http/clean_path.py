@@ -10,12 +10,12 @@ from urllib.parse import quote
 
 from .handlers import Headers, Request, Response
 
-__all__ = ["redirect", "tidied"]
+__all__ = ["canonical_path", "redirect"]
 
 _SAFE = "/$&+,:;=@"
 
 
-def tidied(path: str) -> str:
+def canonical_path(path: str) -> str:
     """Return the path without empty, ``.`` and ``..`` segments. A trailing slash is kept."""
     kept: list[str] = []
     for segment in path.split("/"):
@@ -28,7 +28,7 @@ def tidied(path: str) -> str:
 
 def redirect(request: Request) -> Response | None:
     """Return a 301 response, or None if the target is canonical, an absolute URL or ``*``."""
-    path = tidied(request.path)
+    path = canonical_path(request.path)
     if path == request.path or not request.path.startswith("/"):
         return None
     target = quote(path, safe=_SAFE) + (f"?{request.search}" if request.search else "")

@@ -11,19 +11,19 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-__all__ = ["allowed_host", "allowed_origin", "cors_headers", "host_name", "host_refusal"]
+__all__ = ["allowed_host", "allowed_origin", "cors_headers", "host_error_text", "host_name"]
 
 _METHODS: Final = [
     ("Access-Control-Allow-Headers", "accept, content-type, authorization"),
     ("Access-Control-Allow-Methods", "POST, GET, OPTIONS, PUT, DELETE"),
 ]
-_EVERYBODY: Final = [*_METHODS, ("Access-Control-Allow-Origin", "*")]
+_ALLOW_ALL: Final = [*_METHODS, ("Access-Control-Allow-Origin", "*")]
 
 
 def cors_headers(origins: Sequence[str], origin: str) -> list[tuple[str, str]]:
     """Return the CORS headers for ``origin`` ("" if absent), or [] if it is not allowed."""
     if not origins or "*" in origins:
-        return _EVERYBODY
+        return _ALLOW_ALL
     if origin and origin in origins:
         return [*_METHODS, ("Access-Control-Allow-Origin", origin)]
     return []
@@ -49,7 +49,7 @@ def allowed_host(hosts: Sequence[str], header: str) -> bool:
     return not hosts or "*" in hosts or host_name(header) in hosts
 
 
-def host_refusal(header: str) -> str:
+def host_error_text(header: str) -> str:
     """Return etcd's error text for an unlisted Host header."""
     return f"""
 etcd received your request, but the Host header was unrecognized.

@@ -45,12 +45,12 @@ def set_log_level(probe: Probe, body: bytes) -> None:
     Raises ``InvalidLogLevel`` for a bad body. Does nothing if the probe has no log level.
     """
     try:
-        asked = msgspec.json.decode(body, type=_Level).Level
+        requested = msgspec.json.decode(body, type=_Level).Level
     except (msgspec.DecodeError, RecursionError):
         raise InvalidLogLevel("Invalid json body") from None
-    level = asked.lower()
+    level = requested.lower()
     if level not in LEVELS:
-        raise InvalidLogLevel(f"Invalid log level {asked}")
+        raise InvalidLogLevel(f"Invalid log level {requested}")
     change = getattr(probe, "set_log_level", None)
     if change is not None:
         change(level)

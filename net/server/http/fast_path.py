@@ -1,8 +1,8 @@
 """The HTTP/1.1 fast path: small, fully buffered requests, each served with a single write.
 
 Clients repeat the same headers, so each header block is parsed once per connection and then looked up by its
-bytes. No parser runs and no task waits for the response. If the handler sets ``FastRequest.again``, the
-request line is cached too. Anything unusual (another HTTP version, a chunked body, an unknown header, an
+bytes. No parser runs and no task waits for the response. If the handler sets ``FastRequest.cached_handler``,
+the request line is cached too. Anything unusual (another HTTP version, a chunked body, an unknown header, an
 unsupported path) falls back to the general path in ``connection``, one request at a time.
 """
 
@@ -24,21 +24,21 @@ from ..loopback_call import metadata_of
 __all__ = [
     "BUFFER_BYTES",
     "SENT_BYTES",
+    "DeferBody",
     "FastHandler",
     "FastPath",
     "FastRequest",
-    "Keep",
-    "Promise",
     "Reply",
+    "SendBody",
 ]  # fmt: skip
 
 #: Larger requests take the general path.
 REQUEST_BYTES_MAX: Final = 64 * 1024
 #: Idle timeout. A connection is closed after 1 to 1.5 times this duration.
 IDLE_SECONDS: Final = 120.0
-_HEADS_KEPT: Final = 32  # per connection
-_HEAD_KEPT: Final = 4096  # bytes; longer header blocks are not cached
-_AGAIN_KEPT: Final = 1024  # bytes, including the request line
+_CACHED_HEADS_MAX: Final = 32  # per connection
+_CACHED_HEAD_BYTES: Final = 4096  # bytes; longer header blocks are not cached
+_CACHED_REQUEST_BYTES: Final = 1024  # bytes, including the request line
 #: Bytes per write. Must exceed what the TLS layer encrypts and buffers at a time.
 SENT_BYTES: Final = 256 * 1024
 #: Go's HTTP server sends Content-Length only if the body fits in its buffer.
@@ -55,10 +55,10 @@ class Reply(Protocol):
 #: Produces the chunks of a large body.
 Pieces: TypeAlias = Callable[[], Awaitable[list[bytes]]]
 #: Sends the deferred body; b"" for an empty one.
-Keep: TypeAlias = Callable[[bytes], None]
+SendBody: TypeAlias = Callable[[bytes], None]
 #: Sends the headers now and defers the body. The callback runs when the body is sent or the client
 #: disconnects.
-Promise: TypeAlias = Callable[[bytes, Callable[[], None]], Keep]
+DeferBody: TypeAlias = Callable[[bytes, Callable[[], None]], SendBody]
 
 _STATUS: Final[Mapping[int, bytes]] = {
     status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n".encode() for status in HTTPStatus
@@ -76,15 +76,22 @@ class FastRequest:
     """A request with its raw method and target, and its body.
 
     ``metadata`` comes from ``loopback_call.metadata_of``. Use ``reply_in_pieces`` for a body that is slow to
-    produce, and ``promise`` to send the headers now and the body later.
+    produce, and ``defer_body`` to send the headers now and the body later.
 
-    The handler may set ``again`` to a function that serves later requests with identical headers, given their
-    body, and returns False to fall back to the general path. It is cached, so it must not reference this
-    request.
+    The handler may set ``cached_handler`` to a function that serves later requests with identical headers,
+    given their body, and returns False to fall back to the general path. It is cached, so it must not
+    reference this request.
     """
 
     __slots__ = (
-        "again", "body", "content_type", "metadata", "method", "promise", "reply_in_pieces", "target",
+        "body",
+        "cached_handler",
+        "content_type",
+        "defer_body",
+        "metadata",
+        "method",
+        "reply_in_pieces",
+        "target",
     )  # fmt: skip
 
     def __init__(
@@ -94,16 +101,16 @@ class FastRequest:
         head: _Head,
         body: bytes,
         reply_in_pieces: Callable[[bytes, Pieces], None],
-        promise: Promise,
+        promise: DeferBody,
     ) -> None:
-        self.again: Callable[[bytes], bool] | None = None
+        self.cached_handler: Callable[[bytes], bool] | None = None
         self.method = method
         self.target = target
         self.content_type = head.content_type
         self.metadata = head.metadata
         self.body = body
         self.reply_in_pieces = reply_in_pieces
-        self.promise = promise
+        self.defer_body = promise
 
 
 class FastHandler(Protocol):
@@ -163,13 +170,13 @@ class FastPath:
         self,
         world: World,
         connection: Connection,
-        pages: FastHandler,
+        handler: FastHandler,
         allowed: Callable[[str], bool],
         headers: bytes,
     ) -> None:
         self._clock = world.clock
         self._connection = connection
-        self._pages = pages
+        self._handler = handler
         self._allowed = allowed
         self._headers = headers
         self._heads: dict[bytes, _Head | None] = {}
@@ -177,12 +184,12 @@ class FastPath:
         self._known: dict[bytes, tuple[int, Callable[[bytes], bool]]] = {}
         self._data = b""  # received but not yet served
         self._ended = False  # the client sent EOF
-        self._answered = True
-        self._moved = 0.0  # time of the last request or write progress
+        self._responded = True
+        self._active_at = 0.0  # time of the last request or write progress
         self._woken: trio.Event | None = None  # set when the response that blocks the next request is sent
-        self._leave: Callable[[], None] | None = None  # cleanup callback of a deferred response
+        self._on_release: Callable[[], None] | None = None  # cleanup callback of a deferred response
         self._unsent = b""  # remainder of its headers
-        self._hearing = trio.CancelScope()
+        self._receive_scope = trio.CancelScope()
         self._nursery: trio.Nursery | None = None
         self._second = 0  # the second that ``_date`` represents
         self._date = b""
@@ -190,13 +197,13 @@ class FastPath:
     async def serve(self, data: bytes) -> bytes | None:
         """Serve requests. Return the bytes for the general path, or None if the connection ended."""
         self._data = data
-        self._moved = self._clock.monotonic()
+        self._active_at = self._clock.monotonic()
         left: bytes | None = None
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             try:
                 with suppress(trio.BrokenResourceError, trio.ClosedResourceError):  # the client disconnected
-                    left = await self._serve_while_used()
+                    left = await self._serve_until_idle()
             finally:
                 self._nursery = None  # the node's task may still respond later
                 self._known.clear()  # break the reference cycle
@@ -204,9 +211,9 @@ class FastPath:
             nursery.cancel_scope.cancel()
         return left
 
-    async def _serve_while_used(self) -> bytes | None:
+    async def _serve_until_idle(self) -> bytes | None:
         clock = self._clock
-        while self._leave is not None or clock.monotonic() - self._moved < IDLE_SECONDS:
+        while self._on_release is not None or clock.monotonic() - self._active_at < IDLE_SECONDS:
             with clock.timeout(IDLE_SECONDS / 2):
                 return await self._serve()
         return None
@@ -214,25 +221,25 @@ class FastPath:
     async def _serve(self) -> bytes | None:
         while True:
             taken = 0
-            if self._data and self._leave is None:
-                await self._wait_for_the_answer()
-                taken = self._take(self._data)
+            if self._data and self._on_release is None:
+                await self._wait_for_response()
+                taken = self._dispatch(self._data)
                 if taken < 0:
                     return _escaped(self._data)
                 self._data = self._data[taken:]
             if not taken:
-                with trio.CancelScope() as self._hearing:
-                    await self._connection.hear(self._arrived)
-                if self._leave is not None and (self._ended or len(self._data) > REQUEST_BYTES_MAX):
+                with trio.CancelScope() as self._receive_scope:
+                    await self._connection.receive_each(self._on_data)
+                if self._on_release is not None and (self._ended or len(self._data) > REQUEST_BYTES_MAX):
                     return None
                 if self._ended:
-                    await self._wait_for_the_answer()
+                    await self._wait_for_response()
                     return None
 
-    def _arrived(self, data: bytes) -> bool:
+    def _on_data(self, data: bytes) -> bool:
         """Serve a single complete request inline. Return False if the connection's task must take over."""
-        if self._answered and not self._data and data:
-            taken = self._take(data)
+        if self._responded and not self._data and data:
+            taken = self._dispatch(data)
             if taken == len(data):
                 return True
             data = data[max(taken, 0) :]
@@ -240,35 +247,35 @@ class FastPath:
         self._ended = not data
         return False
 
-    async def _wait_for_the_answer(self) -> None:
-        while not self._answered:
+    async def _wait_for_response(self) -> None:
+        while not self._responded:
             self._woken = trio.Event()
             await self._woken.wait()
             self._woken = None
 
-    def _take(self, data: bytes) -> int:
+    def _dispatch(self, data: bytes) -> int:
         """Serve the first request; return its length, 0 if incomplete, or -1 for the general path."""
         end = data.find(b"\r\n\r\n")
         known = self._known.get(data[: end + 4])
         if known is None:
-            return self._take_new(data, end)
+            return self._dispatch_uncached(data, end)
         size = end + 4 + known[0]
         if size > len(data):
             return 0
-        self._answered = False
-        self._moved = self._clock.monotonic()
+        self._responded = False
+        self._active_at = self._clock.monotonic()
         if known[1](data[end + 4 : size]):
             return size
-        self._answered = True
+        self._responded = True
         return -1
 
-    def _take_new(self, data: bytes, end: int) -> int:
-        """Like ``_take``, for uncached headers that end at ``end``."""
+    def _dispatch_uncached(self, data: bytes, end: int) -> int:
+        """Like ``_dispatch``, for uncached headers that end at ``end``."""
         if end < 0:
             return -1 if len(data) > REQUEST_BYTES_MAX else 0
         line_end = data.find(b"\r\n")
         block = data[line_end:end]
-        head = self._heads[block] if block in self._heads else self._learn(block)
+        head = self._heads[block] if block in self._heads else self._cache_head(block)
         line = data[:line_end].split(b" ")
         if head is None or len(line) != 3 or line[2] != b"HTTP/1.1":
             return -1
@@ -276,23 +283,23 @@ class FastPath:
         if size > len(data):
             return -1 if size > REQUEST_BYTES_MAX else 0
         request = FastRequest(
-            line[0], line[1], head, data[end + 4 : size], self._reply_in_pieces, self._promise
+            line[0], line[1], head, data[end + 4 : size], self._reply_in_pieces, self._defer_body
         )
-        self._answered = False
-        self._moved = self._clock.monotonic()
-        if not self._pages.take(request, self._reply):
-            self._answered = True
+        self._responded = False
+        self._active_at = self._clock.monotonic()
+        if not self._handler.take(request, self._reply):
+            self._responded = True
             return -1
-        if request.again is not None and end < _AGAIN_KEPT:
-            if len(self._known) >= _HEADS_KEPT:
+        if request.cached_handler is not None and end < _CACHED_REQUEST_BYTES:
+            if len(self._known) >= _CACHED_HEADS_MAX:
                 self._known.clear()
-            self._known[data[: end + 4]] = head.length, request.again
+            self._known[data[: end + 4]] = head.length, request.cached_handler
         return size
 
-    def _learn(self, block: bytes) -> _Head | None:
+    def _cache_head(self, block: bytes) -> _Head | None:
         head = _read_head(block, self._allowed)
-        if len(block) <= _HEAD_KEPT:
-            if len(self._heads) >= _HEADS_KEPT:
+        if len(block) <= _CACHED_HEAD_BYTES:
+            if len(self._heads) >= _CACHED_HEADS_MAX:
                 self._heads.clear()
             self._heads[block] = head
         return head
@@ -327,30 +334,30 @@ class FastPath:
             return len(data)  # the reader will see the error too
 
     def _done(self) -> None:
-        self._answered = True
+        self._responded = True
         if self._woken is not None:
             self._woken.set()
 
-    def _promise(self, headers: bytes, leave: Callable[[], None]) -> Keep:
-        self._leave = leave
+    def _defer_body(self, headers: bytes, on_release: Callable[[], None]) -> SendBody:
+        self._on_release = on_release
         head = self._head(200, headers, _CHUNKED)
         self._unsent = head[self._try_send(head) :]
-        return self._keep
+        return self._send_deferred
 
-    def _keep(self, body: bytes) -> None:
+    def _send_deferred(self, body: bytes) -> None:
         """Send the deferred body, unless the client has disconnected."""
-        if self._leave is not None:
+        if self._on_release is not None:
             self._release()
-            self._moved = self._clock.monotonic()
+            self._active_at = self._clock.monotonic()
             chunk = b"%x\r\n%b\r\n" % (len(body), body) if body else b""
             self._send_last(self._unsent + chunk + b"0\r\n\r\n")
             if self._data:
-                self._hearing.cancel()  # the next request is already buffered
+                self._receive_scope.cancel()  # the next request is already buffered
 
     def _release(self) -> None:
-        leave, self._leave = self._leave, None
-        if leave is not None:
-            leave()
+        on_release, self._on_release = self._on_release, None
+        if on_release is not None:
+            on_release()
 
     def _reply_in_pieces(self, headers: bytes, pieces: Pieces) -> None:
         if self._nursery is not None:
@@ -375,4 +382,4 @@ class FastPath:
         """Send in parts, resetting the idle timer after each."""
         for start in range(0, len(data), SENT_BYTES):
             await self._connection.send_all(data[start : start + SENT_BYTES])
-            self._moved = self._clock.monotonic()
+            self._active_at = self._clock.monotonic()

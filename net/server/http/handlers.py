@@ -137,13 +137,13 @@ class Handlers:
         streams = config.max_concurrent_streams
         bound = streams if 0 < streams < UNBOUNDED_STREAMS else None
         newer = SINCE_3_5 if config.reported_version.startswith("3.4.") else ()
-        self.gateway = Gateway(methods, max_calls=bound, left_out=newer) if methods is not None else None
+        self.gateway = Gateway(methods, max_calls=bound, excluded=newer) if methods is not None else None
 
     async def answer(self, world: World, request: Request) -> Response:
         """Return the response to a request that is not a gateway call."""
         path = request.path
         if self.gateway is None:
-            return self._peer_page(request)
+            return self._serve_peer(request)
         if request.method == "OPTIONS":
             return Response(200, [])
         if self._v2 is not None and path.startswith("/v2/"):
@@ -151,22 +151,22 @@ class Handlers:
         if path == "/version":
             return self._version(request)
         if path == "/health":
-            return await self._health_page(world, request)
+            return await self._serve_health(world, request)
         if path == "/metrics":
-            return await self._metrics_page(world)
+            return await self._serve_metrics(world)
         if path == "/debug/vars":
             headers = [("Content-Type", "application/json; charset=utf-8"), CHUNKED]
             return Response(200, headers, variables(self._node))
         if path == "/config/local/log":
-            return self._log_level_page(world, request)
+            return self._serve_log_level(world, request)
         head, _, check = path[1:].partition("/")
         if head in CHECKS:
-            return await self._checks_page(world, request, head, check)
+            return await self._serve_checks(world, request, head, check)
         if head == "ui" and self._console is not None:
             return await self._console(world, request)
         return plain_error(404, "404 page not found")
 
-    def _peer_page(self, request: Request) -> Response:
+    def _serve_peer(self, request: Request) -> Response:
         if request.path == "/version":
             return self._version(request)
         if request.path == "/members":
@@ -190,7 +190,7 @@ class Handlers:
         body = {"etcdserver": self.config.reported_version, "etcdcluster": cluster}
         return Response(200, [JSON], dumps(body).encode())
 
-    async def _health_page(self, world: World, request: Request) -> Response:
+    async def _serve_health(self, world: World, request: Request) -> Response:
         if request.method != "GET":
             return plain_error(405, "Method Not Allowed", [("Allow", "GET")])
         serializable = request.query.get("serializable", [""])[0] == "true"
@@ -202,20 +202,20 @@ class Handlers:
             return plain_error(503, body)
         return Response(200, [TEXT], body.encode())
 
-    async def _checks_page(self, world: World, request: Request, question: str, only: str) -> Response:
+    async def _serve_checks(self, world: World, request: Request, endpoint: str, only: str) -> Response:
         if request.method != "GET":
             return plain_error(405, "Method Not Allowed", [("Allow", "GET")])
-        names = [name for name in CHECKS[question] if name not in request.query.get("exclude", [])]
+        names = [name for name in CHECKS[endpoint] if name not in request.query.get("exclude", [])]
         if only:
-            if only not in CHECKS[question]:
+            if only not in CHECKS[endpoint]:
                 return plain_error(404, "404 page not found")
             names = [only]
         lines: list[str] = []
         failed = False
         for name in names:
-            reason = await self._health.run(world, question, name)
+            reason = await self._health.run(world, endpoint, name)
             failed = failed or bool(reason)
-            self._count_check(world, question, name, well=not reason)
+            self._count_check(world, endpoint, name, healthy=not reason)
             lines.append(f"[-]{name} failed: {reason}" if reason else f"[+]{name} ok")
         if failed:
             return plain_error(503, "\n".join([*lines, ""]))
@@ -225,22 +225,22 @@ class Handlers:
         return Response(200, [TEXT, _NO_SNIFF], b"ok\n")
 
     @staticmethod
-    def _count_check(world: World, question: str, name: str, *, well: bool) -> None:
-        of = {"name": name, "type": question}
-        world.probe.gauge("etcd_server_healthcheck", float(well), **of)
-        status = "success" if well else "error"
-        world.probe.count("etcd_server_healthchecks_total", status=status, **of)
+    def _count_check(world: World, endpoint: str, name: str, *, healthy: bool) -> None:
+        labels = {"name": name, "type": endpoint}
+        world.probe.gauge("etcd_server_healthcheck", float(healthy), **labels)
+        status = "success" if healthy else "error"
+        world.probe.count("etcd_server_healthchecks_total", status=status, **labels)
 
-    def _log_level_page(self, world: World, request: Request) -> Response:
+    def _serve_log_level(self, world: World, request: Request) -> Response:
         if request.method != "PUT":
             return plain_error(405, "Method Not Allowed", [("Allow", "PUT")])
         try:
             set_log_level(world.probe, request.body)
-        except InvalidLogLevel as problem:
-            return Response(400, [JSON], dumps({"message": str(problem)}).encode())
+        except InvalidLogLevel as error:
+            return Response(400, [JSON], dumps({"message": str(error)}).encode())
         return Response(204, [])
 
-    async def _metrics_page(self, world: World) -> Response:
+    async def _serve_metrics(self, world: World) -> Response:
         metrics = getattr(world.probe, "metrics", None)
         if not isinstance(metrics, Metrics):  # a simulated member has no metrics registry
             return plain_error(404, "404 page not found")
@@ -262,10 +262,10 @@ class MetricsHandler(Handlers):
 
     async def answer(self, world: World, request: Request) -> Response:
         if request.path == "/metrics":
-            return await self._metrics_page(world)
+            return await self._serve_metrics(world)
         if request.path == "/health":
-            return await self._health_page(world, request)
+            return await self._serve_health(world, request)
         head, _, check = request.path[1:].partition("/")
         if head in CHECKS:
-            return await self._checks_page(world, request, head, check)
+            return await self._serve_checks(world, request, head, check)
         return plain_error(404, "404 page not found")

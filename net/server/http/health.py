@@ -38,9 +38,9 @@ class HealthChecks:
 
     async def health(self, world: World, *, serializable: bool, exclude: Iterable[str]) -> str:
         """Run the ``/health`` check."""
-        left_out = tuple(exclude)
+        excluded = tuple(exclude)
         for name in self._alarms():
-            if name not in left_out:
+            if name not in excluded:
                 return f"ALARM {name}"
         if serializable:
             return ""
@@ -61,21 +61,21 @@ class HealthChecks:
 
     async def linearizable_read(self, world: World) -> str:
         """Check that the disk is not stalled and that ReadIndex succeeds within ``READ_SECONDS``."""
-        if complaint := self._node.disk_watch.complaint:
-            return str(complaint)
+        if message := self._node.disk_monitor.stall_message:
+            return str(message)
         finished = trio.Event()
-        answers: list[RpcError | None] = []
+        results: list[RpcError | None] = []
 
         def done(error: RpcError | None) -> None:
-            answers.append(error)
+            results.append(error)
             finished.set()
 
         with world.clock.timeout(READ_SECONDS):
             self._node.read_index(done, world.clock.monotonic() + READ_SECONDS)
             await finished.wait()
-        if not answers:
+        if not results:
             return "etcdserver: request timed out"
-        return "" if answers[0] is None else answers[0].message
+        return "" if results[0] is None else results[0].message
 
     def _alarms(self) -> Sequence[str]:
         return [ALARM_NAMES.get(int(alarm.kind), str(alarm.kind)) for alarm in self._node.machine.alarms]

@@ -19,7 +19,7 @@ from wsproto.utilities import LocalProtocolError, RemoteProtocolError, generate_
 
 from tercet.net.world import Connection
 
-__all__ = ["MESSAGE_BYTES_MAX", "WebSocket", "accepting_headers", "asks_for_web_socket", "with_token"]
+__all__ = ["MESSAGE_BYTES_MAX", "WebSocket", "accepting_headers", "is_websocket_upgrade", "with_token"]
 
 #: A larger message closes the connection.
 MESSAGE_BYTES_MAX: Final = 4 * 1024 * 1024
@@ -28,7 +28,7 @@ _BEARER: Final = "Bearer"
 _TOO_BIG: Final = 1009
 
 
-def asks_for_web_socket(method: str, headers: Mapping[str, str]) -> bool:
+def is_websocket_upgrade(method: str, headers: Mapping[str, str]) -> bool:
     """Return whether the request is a valid WebSocket upgrade."""
     return (
         method == "GET"
@@ -91,8 +91,8 @@ class WebSocket:
                             return None
                 data = await self._connection.receive(_READ_BYTES)
                 self._frames.receive_data(data or None)
-            except RemoteProtocolError as problem:
-                await self.close(1002, str(problem))
+            except RemoteProtocolError as error:
+                await self.close(1002, str(error))
                 return None
         return None
 
@@ -107,10 +107,10 @@ class WebSocket:
             return
         self._closed = True
         try:
-            farewell = self._frames.send(CloseConnection(code=code, reason=reason[:120]))
+            frame = self._frames.send(CloseConnection(code=code, reason=reason[:120]))
         except LocalProtocolError:  # the client already closed and disconnected
             return
-        await self._send(farewell)
+        await self._send(frame)
 
     async def _send(self, frame: bytes) -> None:
         async with self._sending:

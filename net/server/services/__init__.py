@@ -43,12 +43,12 @@ __all__ = ["Member", "ResponseWriter", "Services", "build_methods", "database_by
 class Services:
     """The services of one member (``net.server.call.Methods``) and their background tasks.
 
-    ``run`` must be running while calls are served. Call ``shut`` before the member stops, to end streams and
-    blocked calls gracefully.
+    ``run`` must be running while calls are served. Call ``shutdown`` before the member stops, to end streams
+    and blocked calls gracefully.
     """
 
     def __init__(self, node: Member, world: World, config: MemberConfig) -> None:
-        answers = ResponseWriter(node)
+        responses = ResponseWriter(node)
         election_timeout = config.election_timeout_ms / 1000
         self.leases = LeaseExpirer(
             world,
@@ -58,71 +58,75 @@ class Services:
         )
         self._leader = LeaderCalls(world, node, timeout=5 + 2 * election_timeout)
         tokens = open_tokens(world, lambda: node.machine.auth, config.auth_token, config.auth_token_ttl)
-        guard = Authenticator(node, tokens, world.clock, client_cert_auth=config.client_tls.client_cert_auth)
-        self._guard = guard
+        authenticator = Authenticator(
+            node, tokens, world.clock, client_cert_auth=config.client_tls.client_cert_auth
+        )
+        self._authenticator = authenticator
         passwords = Passwords(world, config.bcrypt_cost)
-        self.console = Console(world, node, config, guard)
-        self._auth = AuthService(node, answers, guard, passwords, tokens, world.probe)
+        self.console = Console(world, node, config, authenticator)
+        self._auth = AuthService(node, responses, authenticator, passwords, tokens, world.probe)
         quota = Quota(node, config.quota_backend_bytes)
-        if node.keeper is not None:
-            node.keeper.on_commit.append(quota.refresh)
-        self.turns = turns = ReadScheduler()
-        kv = KvService(node, answers, guard, quota, turns, max_txn_ops=config.max_txn_ops)
+        if node.committer is not None:
+            node.committer.on_commit.append(quota.refresh)
+        self.read_scheduler = read_scheduler = ReadScheduler()
+        kv = KvService(node, responses, authenticator, quota, read_scheduler, max_txn_ops=config.max_txn_ops)
         lease = LeaseService(
             world,
             node,
-            answers,
-            guard,
+            responses,
+            authenticator,
             self.leases,
             self._leader,
             quota,
-            turns,
+            read_scheduler,
             election_timeout_ms=config.election_timeout_ms,
         )
-        maintenance = MaintenanceService(world, node, answers, guard, config, turns)
+        maintenance = MaintenanceService(world, node, responses, authenticator, config, read_scheduler)
         self.watch = WatchService(
-            world, node, answers, guard,
+            world, node, responses, authenticator,
             election_timeout=election_timeout, fragment_bytes=config.max_request_bytes,
         )  # fmt: skip
         self._progress_interval = config.watch_progress_notify_interval
-        self._changes = KeyWaiters(node)
+        self._key_waiters = KeyWaiters(node)
         self._health = HealthService()
         if config.stop_grpc_service_on_defrag:
             maintenance.on_defragment = self._health.pause
-        contest = LockQueue(node, Handlers(kv.range, kv.delete_range, kv.txn, lease.grant), self._changes)
-        self._machines = MachineService(world, node, answers, guard, quota)
+        lock_queue = LockQueue(
+            node, Handlers(kv.range, kv.delete_range, kv.txn, lease.grant), self._key_waiters
+        )
+        self._machines = MachineService(world, node, responses, authenticator, quota)
         unary: dict[str, UnaryHandler] = {
             **kv.unary(),
             **self._auth.unary(),
             **lease.unary(),
-            **ClusterService(world, node, answers, self._leader, config).unary(),
+            **ClusterService(world, node, responses, self._leader, config).unary(),
             **maintenance.unary(),
             **self._health.unary(),
             **self._machines.unary(),
         }
         stream: dict[str, StreamHandler] = {
-            **RangeStreams(node, answers, guard).stream(),
+            **RangeStreams(node, responses, authenticator).stream(),
             **lease.stream(),
             **self.watch.stream(),
             **maintenance.stream(),
             **LeadershipService(world, node, config).stream(),
-            **LockService(contest).stream(),
-            **ElectionService(answers, contest).stream(),
+            **LockService(lock_queue).stream(),
+            **ElectionService(responses, lock_queue).stream(),
             **self._health.stream(),
             **ReflectionService().stream(),
         }
-        node.on_installed.append(self._take_new_state)
-        self.unary = guard_unary(node, protect_unary(guard, unary))
-        self.stream = guard_streams(node, protect_streams(guard, stream))
+        node.on_installed.append(self._on_snapshot_installed)
+        self.unary = guard_unary(node, protect_unary(authenticator, unary))
+        self.stream = guard_streams(node, protect_streams(authenticator, stream))
 
         metrics = getattr(world.probe, "metrics", None)
         if isinstance(metrics, Metrics):  # a simulated member has no metrics registry
             metrics.add_source(lambda: service_samples(self.watch.hub, self.leases))
 
-    def _take_new_state(self, revision_before: int) -> None:
+    def _on_snapshot_installed(self, revision_before: int) -> None:
         """Resynchronize watchers and waiters after a snapshot replaces the state machine."""
         self.watch.hub.catch_up(revision_before)
-        self._changes.look_again()
+        self._key_waiters.look_again()
 
     async def run(self) -> None:
         """Run the services' background tasks until cancelled."""
@@ -130,15 +134,15 @@ class Services:
             nursery.start_soon(self.leases.run)
             nursery.start_soon(self._leader.run)
             nursery.start_soon(self._auth.run)
-            nursery.start_soon(self._guard.run)
-            nursery.start_soon(self.turns.run)
+            nursery.start_soon(self._authenticator.run)
+            nursery.start_soon(self.read_scheduler.run)
             nursery.start_soon(self._machines.run)
             nursery.start_soon(self.watch.run, self._progress_interval)
 
-    def shut(self) -> None:
+    def shutdown(self) -> None:
         """End blocked calls and watch streams with etcd's "server stopped" error."""
-        self.watch.shut()
-        self._changes.stop()
+        self.watch.shutdown()
+        self._key_waiters.stop()
         self._health.stop()
 
 

@@ -44,15 +44,15 @@ class AuthService:
     def __init__(
         self,
         member: Member,
-        answers: ResponseWriter,
-        guard: Authenticator,
+        responses: ResponseWriter,
+        authenticator: Authenticator,
         passwords: Passwords,
         tokens: TokenProvider,
         probe: Probe,
     ) -> None:
         self._member = member
-        self._answers = answers
-        self._guard = guard
+        self._responses = responses
+        self._authenticator = authenticator
         self._passwords = passwords
         self._tokens = tokens
         self._probe = probe
@@ -75,8 +75,8 @@ class AuthService:
 
     def _forward(self, name: str, command: int, call: UnaryCall) -> None:
         METHODS[_SERVICE + name].request.FromString(call.message)  # do not propose an undecodable request
-        if not self._answers.refuse_without_leader(call):
-            self._guard.propose(call, command, call.message, partial(self._answers.finish, call))
+        if not self._responses.reject_without_leader(call):
+            self._authenticator.propose(call, command, call.message, partial(self._responses.finish, call))
 
     def user_add(self, call: UnaryCall) -> None:
         """Add a user. The password is hashed first, so it never enters the log."""
@@ -99,17 +99,19 @@ class AuthService:
         self._propose_user(call, name, request)
 
     def _propose_user(self, call: UnaryCall, name: str, request: Any) -> None:
-        if not self._answers.refuse_without_leader(call):
-            done = partial(self._answers.finish, call)
-            self._guard.propose(call, AUTH_COMMANDS[name], request.SerializeToString(), done)
+        if not self._responses.reject_without_leader(call):
+            done = partial(self._responses.finish, call)
+            self._authenticator.propose(call, AUTH_COMMANDS[name], request.SerializeToString(), done)
 
     def authenticate(self, call: UnaryCall) -> None:
         """Verify a user's password against the latest state and issue a token."""
         request = rpc.AuthenticateRequest.FromString(call.message)
-        if not self._answers.refuse_without_leader(call):
-            self._member.read_index(partial(self._up_to_date, call, request), call.deadline)
+        if not self._responses.reject_without_leader(call):
+            self._member.read_index(partial(self._on_read_index, call, request), call.deadline)
 
-    def _up_to_date(self, call: UnaryCall, request: rpc.AuthenticateRequest, error: RpcError | None) -> None:
+    def _on_read_index(
+        self, call: UnaryCall, request: rpc.AuthenticateRequest, error: RpcError | None
+    ) -> None:
         if error is not None:
             call.fail(error.code, error.message)
         else:
@@ -117,23 +119,23 @@ class AuthService:
 
     async def _authenticate(self, call: UnaryCall, request: rpc.AuthenticateRequest) -> None:
         for _ in range(_ATTEMPTS):
-            revision = await self._compare(request)
-            await self._guard.identity(call)  # as in etcd, an invalid token fails the call
+            revision = await self._verify_password(request)
+            await self._authenticator.identity(call)  # as in etcd, an invalid token fails the call
             self._tokens.require_signing()
-            letters, digest = self._tokens.draw()
+            secret, digest = self._tokens.generate_secret()
             outcome = await self._replicate(call, encode_authenticate(request.name, revision, digest))
             if outcome.error is not None:
                 if outcome.error == rpc_errors.AUTH_OLD_REVISION:
                     continue
                 raise outcome.error.with_traceback(None)
             index = rpc.AuthenticateResponse.FromString(outcome.body).token
-            token = self._tokens.issue(letters, index, request.name, revision)
+            token = self._tokens.issue(secret, index, request.name, revision)
             body = rpc.AuthenticateResponse(token=token).SerializeToString()
-            self._answers.reply(call, outcome.revision, body)
+            self._responses.reply(call, outcome.revision, body)
             return
         raise rpc_errors.AUTH_OLD_REVISION.with_traceback(None)
 
-    async def _compare(self, request: rpc.AuthenticateRequest) -> int:
+    async def _verify_password(self, request: rpc.AuthenticateRequest) -> int:
         """Verify the password and return the auth revision that was used. Raises ``RpcError``."""
         auth = self._member.machine.auth
         if not auth.enabled:

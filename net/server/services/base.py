@@ -39,7 +39,7 @@ class Member(Protocol):
     term: int
     leader_id: int  # 0 if unknown
     is_learner: bool
-    keeper: Committer | None  # None if the state is in memory only
+    committer: Committer | None  # None if the state is in memory only
     database_size: Callable[[], tuple[int, int]]  # bytes on disk, bytes in use
     on_installed: list[Callable[[int], None]]
     on_soft_state: list[Callable[[SoftState], None]]
@@ -118,7 +118,7 @@ class ResponseWriter:
             error = outcome
         call.fail(error.code, error.message)
 
-    def refuse_without_leader(self, call: UnaryCall) -> bool:
+    def reject_without_leader(self, call: UnaryCall) -> bool:
         """Fail a ``hasleader`` call if there is no leader, and return whether it was failed."""
         if self._member.leader_id or call.metadata.get("hasleader") != "true":
             return False

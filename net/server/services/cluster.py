@@ -35,12 +35,12 @@ _SERVICE = "etcdserverpb.Cluster"
 #: Seconds for which a member must have been connected to count as healthy.
 HEALTHY_SECONDS: Final = 5.0
 #: Fraction of the leader's log that a learner needs for promotion.
-READY_SHARE: Final = 0.9
+READY_FRACTION: Final = 0.9
 
 #: How long a leader that is being removed waits for its successor.
-STEP_ASIDE_SECONDS: Final = 1.0
-STEP_ASIDE_POLL_SECONDS: Final = 0.005
-STEPPED_ASIDE: Final = rpc_errors.NOT_LEADER
+STEP_DOWN_SECONDS: Final = 1.0
+STEP_DOWN_POLL_SECONDS: Final = 0.005
+STEPPED_DOWN: Final = rpc_errors.NOT_LEADER
 
 #: Permanent errors from the leader; these are not retried.
 _FINAL: Final = (
@@ -58,17 +58,22 @@ class ClusterService:
     """``etcdserverpb.Cluster`` of one member. Create one per node: it registers peer call handlers."""
 
     def __init__(
-        self, world: World, member: Member, answers: ResponseWriter, leader: LeaderCalls, config: MemberConfig
+        self,
+        world: World,
+        member: Member,
+        responses: ResponseWriter,
+        leader: LeaderCalls,
+        config: MemberConfig,
     ) -> None:
         self._clock = world.clock
         self._probe = world.probe
         self._member = member
-        self._answers = answers
+        self._responses = responses
         self._leader = leader
         self._strict = config.strict_reconfig_check
         self._max_learners = config.max_learners
         member.calls["member/promote"] = self._promote_as_leader
-        member.calls["member/step-aside"] = self._step_aside
+        member.calls["member/step-aside"] = self._step_down
 
     def unary(self) -> dict[str, UnaryHandler]:
         """Return the unary handlers by path."""
@@ -91,7 +96,7 @@ class ClusterService:
         if error is not None:
             call.fail(error.code, error.message)
         else:
-            call.reply(self._answers.header(0) + list_body(self._member.machine.members))
+            call.reply(self._responses.header(0) + list_body(self._member.machine.members))
 
     def add(self, call: UnaryCall) -> None:
         """Add a voter or learner. It is a member once the change is applied, even before it starts."""
@@ -114,24 +119,26 @@ class ClusterService:
             raise rpc_errors.MEMBER_NOT_FOUND.with_traceback(None)
         self._check_removing(request.ID)
         if self._member.leader_id == request.ID and self._others(request.ID):
-            done = partial(self._remove_after_stepping_aside, call)
-            self._leader.ask("member/step-aside", call.message, done, call.deadline, final=(STEPPED_ASIDE,))
+            done = partial(self._remove_after_step_down, call)
+            self._leader.forward(
+                "member/step-aside", call.message, done, call.deadline, final=(STEPPED_DOWN,)
+            )
         else:
             self._change(MemberCommand.REMOVE, call.message, call)
 
-    def _remove_after_stepping_aside(self, call: UnaryCall, _: bytes | RpcError) -> None:
+    def _remove_after_step_down(self, call: UnaryCall, _: bytes | RpcError) -> None:
         """Propose the removal even if the transfer failed; that only makes the failover slower."""
         self._change(MemberCommand.REMOVE, call.message, call)
 
-    async def _step_aside(self, payload: bytes) -> bytes:
+    async def _step_down(self, payload: bytes) -> bytes:
         """Transfer leadership before the leader is removed, to avoid waiting for an election."""
         member = self._member
         if member.member_id != rpc.MemberRemoveRequest.FromString(payload).ID or not member.is_leader:
-            raise STEPPED_ASIDE.with_traceback(None)
+            raise STEPPED_DOWN.with_traceback(None)
         member.transfer_leadership(0)
-        with self._clock.timeout(STEP_ASIDE_SECONDS):
+        with self._clock.timeout(STEP_DOWN_SECONDS):
             while member.leader_id in (0, member.member_id):
-                await self._clock.sleep(STEP_ASIDE_POLL_SECONDS)
+                await self._clock.sleep(STEP_DOWN_POLL_SECONDS)
         return b""
 
     def update(self, call: UnaryCall) -> None:
@@ -147,7 +154,7 @@ class ClusterService:
         if not rpc.MemberPromoteRequest.FromString(call.message).ID:
             raise rpc_errors.MEMBER_NOT_FOUND.with_traceback(None)
         done = partial(self._finish_promotion, call)
-        self._leader.ask("member/promote", call.message, done, call.deadline, final=_FINAL)
+        self._leader.forward("member/promote", call.message, done, call.deadline, final=_FINAL)
 
     def _change(self, command: MemberCommand, payload: bytes, call: UnaryCall) -> None:
         self._member.propose_change(command, payload, partial(self._finish, call), call.deadline)
@@ -157,15 +164,15 @@ class ClusterService:
         if error is not None:
             call.fail(error.code, error.message)
         elif isinstance(outcome, ApplyResult):
-            call.reply(self._answers.header(0) + outcome.body)
+            call.reply(self._responses.header(0) + outcome.body)
 
-    def _finish_promotion(self, call: UnaryCall, answer: bytes | RpcError) -> None:
-        if isinstance(answer, RpcError):
-            self._probe.count("etcd_server_learner_promote_failures", Reason=answer.message)
-            call.fail(answer.code, answer.message)
+    def _finish_promotion(self, call: UnaryCall, response: bytes | RpcError) -> None:
+        if isinstance(response, RpcError):
+            self._probe.count("etcd_server_learner_promote_failures", Reason=response.message)
+            call.fail(response.code, response.message)
         else:
             self._probe.count("etcd_server_learner_promote_successes")
-            call.reply(self._answers.header(0) + answer)
+            call.reply(self._responses.header(0) + response)
 
     async def _promote_as_leader(self, payload: bytes) -> bytes:
         """Promote a learner on the leader, provided that it has nearly caught up."""
@@ -173,11 +180,15 @@ class ClusterService:
         member = self._member
         if not member.is_leader:
             raise rpc_errors.NOT_LEADER.with_traceback(None)
-        there, here = member.match_index(member_id), member.match_index(member.member_id)
-        if there is not None and here is not None and there < here * READY_SHARE:
+        learner_index, leader_index = member.match_index(member_id), member.match_index(member.member_id)
+        if (
+            learner_index is not None
+            and leader_index is not None
+            and learner_index < leader_index * READY_FRACTION
+        ):
             raise rpc_errors.LEARNER_NOT_READY.with_traceback(None)
         others = self._others(member_id)  # the learner counts as one more started voter
-        if self._strict and not _enough(1 + _started(others), 1 + len(others)):
+        if self._strict and not _is_quorum(1 + _started(others), 1 + len(others)):
             raise rpc_errors.NOT_ENOUGH_STARTED.with_traceback(None)
         finished = trio.Event()
         box: list[ApplyResult | RpcError] = []
@@ -207,11 +218,11 @@ class ClusterService:
         started = _started(voters)
         alone = len(voters) == 1 and started == 1  # adding a second member is always allowed
         after = len(voters) + (not is_learner and not alone)
-        if not is_learner and not _enough(started, after):
+        if not is_learner and not _is_quorum(started, after):
             raise rpc_errors.NOT_ENOUGH_STARTED.with_traceback(None)
         # etcd since 3.4.44 requires only a quorum of the current voters. This check is stricter: with 1 of 3
         # down, a fourth voter would block the cluster until it starts. New members must start one at a time.
-        if started < len(voters) or not _enough(self._connected(voters), after):
+        if started < len(voters) or not _is_quorum(self._connected(voters), after):
             raise rpc_errors.UNHEALTHY.with_traceback(None)
 
     def _check_removing(self, member_id: int) -> None:
@@ -220,7 +231,7 @@ class ClusterService:
         if not self._strict or (leaving is not None and leaving.is_learner):
             return
         others = self._others(member_id)
-        if not _enough(_started(others), len(others)):
+        if not _is_quorum(_started(others), len(others)):
             raise rpc_errors.NOT_ENOUGH_STARTED.with_traceback(None)
         own_id = self._member.member_id
         if member_id != own_id and self._member.connected_since(member_id) is None:
@@ -232,9 +243,11 @@ class ClusterService:
     def _connected(self, voters: tuple[MemberView, ...]) -> int:
         """Count the voters that have been connected for long enough, including this member."""
         latest = self._clock.monotonic() - HEALTHY_SECONDS
-        return sum(one.id == self._member.member_id or self._is_since(one.id, latest) for one in voters)
+        return sum(
+            one.id == self._member.member_id or self._connected_before(one.id, latest) for one in voters
+        )
 
-    def _is_since(self, member_id: int, latest: float) -> bool:
+    def _connected_before(self, member_id: int, latest: float) -> bool:
         since = self._member.connected_since(member_id)
         return since is not None and since <= latest
 
@@ -243,7 +256,7 @@ def _started(members: tuple[MemberView, ...]) -> int:
     return sum(member.is_started for member in members)
 
 
-def _enough(started: int, voters: int) -> bool:
+def _is_quorum(started: int, voters: int) -> bool:
     """Return whether ``started`` members are a quorum of ``voters``."""
     return started >= voters // 2 + 1
 

@@ -95,9 +95,9 @@ class LockQueue:
             if cancelled and call.error is None:
                 late = rpc.TxnResponse.FromString(call.response)
                 if late.succeeded:
-                    entrant = Waiter(prefix, key, late.header.revision, late.header, None)
+                    waiter = Waiter(prefix, key, late.header.revision, late.header, None)
                     with suppress(RpcError):  # the key then expires with its lease
-                        self._withdraw(entrant, metadata)
+                        self._withdraw(waiter, metadata)
 
         call = CallbackCall(request.SerializeToString(), metadata, on_finished)
         self.calls.txn(call)
@@ -116,7 +116,7 @@ class LockQueue:
         found = response.responses[0].response_range.kvs[0]
         return Waiter(prefix, key, found.create_revision, response.header, found.value)
 
-    async def wait_for_turn(self, entrant: Waiter, metadata: Mapping[str, str]) -> rpc.ResponseHeader | None:
+    async def wait_for_turn(self, waiter: Waiter, metadata: Mapping[str, str]) -> rpc.ResponseHeader | None:
         """Wait until no earlier key remains. On cancellation, delete the contender's key.
 
         Returns:
@@ -128,19 +128,19 @@ class LockQueue:
         """
         waited = False
         try:
-            if entrant.value is None:  # a new key must be cleaned up if the call was cancelled
+            if waiter.value is None:  # a new key must be cleaned up if the call was cancelled
                 await trio.lowlevel.checkpoint_if_cancelled()
-            while (earlier := self._before(entrant)) is not None and self._stands(entrant):
+            while (earlier := self._predecessor(waiter)) is not None and self._is_queued(waiter):
                 waited = True
-                await self.changes.wait(_one(earlier.key), _one(entrant.key))
+                await self.changes.wait(_single_key_range(earlier.key), _single_key_range(waiter.key))
             if earlier is None and not waited:
                 return None
-            request = rpc.RangeRequest(key=entrant.key)
+            request = rpc.RangeRequest(key=waiter.key)
             response = await perform(self.calls.range, request, rpc.RangeResponse, metadata)
         except (RpcError, trio.Cancelled):
-            self._withdraw(entrant, metadata)
+            self._withdraw(waiter, metadata)
             raise
-        if not response.kvs or response.kvs[0].create_revision != entrant.revision:
+        if not response.kvs or response.kvs[0].create_revision != waiter.revision:
             raise LookupError("session expired")
         return response.header
 
@@ -148,26 +148,26 @@ class LockQueue:
         """Run a transaction. Raises ``RpcError``."""
         return await perform(self.calls.txn, request, rpc.TxnResponse, metadata)
 
-    def _before(self, entrant: Waiter) -> Record | None:
+    def _predecessor(self, waiter: Waiter) -> Record | None:
         """Return the contender's immediate predecessor, or None if it is first.
 
         Local state suffices: it contains the contender's key, no earlier key can appear, and deletions are
         final.
         """
         store = self._member.machine.store
-        records = store.select(entrant.prefix, entrant.prefix[:-1] + b"0", store.revision)
-        earlier = [record for record in records if record.create_revision < entrant.revision]
+        records = store.select(waiter.prefix, waiter.prefix[:-1] + b"0", store.revision)
+        earlier = [record for record in records if record.create_revision < waiter.revision]
         return max(earlier, key=lambda record: record.create_revision, default=None)
 
-    def _stands(self, entrant: Waiter) -> bool:
-        record = self._member.machine.store.latest(entrant.key)
-        return record is not None and record.create_revision == entrant.revision
+    def _is_queued(self, waiter: Waiter) -> bool:
+        record = self._member.machine.store.latest(waiter.key)
+        return record is not None and record.create_revision == waiter.revision
 
-    def _withdraw(self, entrant: Waiter, metadata: Mapping[str, str]) -> None:
+    def _withdraw(self, waiter: Waiter, metadata: Mapping[str, str]) -> None:
         """Request the deletion of the contender's key without waiting for it."""
         request = rpc.TxnRequest(
-            compare=[created_at(entrant.key, entrant.revision)],
-            success=[rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=entrant.key))],
+            compare=[created_at(waiter.key, waiter.revision)],
+            success=[rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=waiter.key))],
         )
         begin(self.calls.txn, request, metadata)
 
@@ -177,5 +177,5 @@ def created_at(key: bytes, revision: int) -> rpc.Compare:
     return rpc.Compare(key=key, target=rpc.Compare.CREATE, result=rpc.Compare.EQUAL, create_revision=revision)
 
 
-def _one(key: bytes) -> tuple[bytes, bytes]:
+def _single_key_range(key: bytes) -> tuple[bytes, bytes]:
     return key, key + b"\0"

@@ -25,17 +25,17 @@ __all__ = ["Downgrades"]
 _WRONG_FORMAT = RpcRejected(Status.INVALID_ARGUMENT, "etcdserver: wrong downgrade target version format")
 _INVALID_TARGET = RpcRejected(Status.INVALID_ARGUMENT, "etcdserver: invalid downgrade target version")
 _NO_VERSION = RpcRejected(Status.UNAVAILABLE, "etcdserver: cluster version not found during downgrade")
-_UNDER_WAY = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: cluster has a downgrade job in progress")
-_NOT_UNDER_WAY = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: no inflight downgrade job")
+_IN_PROGRESS = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: cluster has a downgrade job in progress")
+_NOT_IN_PROGRESS = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: no inflight downgrade job")
 
 
 class Downgrades:
     """The handler of the Downgrade RPC."""
 
-    def __init__(self, member: Member, answers: ResponseWriter, guard: Authenticator) -> None:
+    def __init__(self, member: Member, responses: ResponseWriter, authenticator: Authenticator) -> None:
         self._member = member
-        self._answers = answers
-        self._guard = guard
+        self._responses = responses
+        self._authenticator = authenticator
 
     def downgrade(self, call: UnaryCall) -> None:
         request = rpc.DowngradeRequest.FromString(call.message)
@@ -48,18 +48,18 @@ class Downgrades:
             call.fail(_WRONG_FORMAT.code, _WRONG_FORMAT.message)
             return
         then = partial(self._member.read_index, partial(self._decide, call, request), call.deadline)
-        if request.action != kinds.VALIDATE and self._guard.on:
-            self._guard.require_admin(call, then, plain=True)
+        if request.action != kinds.VALIDATE and self._authenticator.auth_enabled:
+            self._authenticator.require_admin(call, then, plain=True)
         else:
             then()
 
     def _decide(self, call: UnaryCall, request: rpc.DowngradeRequest, error: RpcError | None) -> None:
         """Validate and execute the request once ReadIndex has completed."""
-        error = error or self._judge(request)
+        error = error or self._validate(request)
         if error is not None:
             call.fail(error.code, error.message)
         elif request.action == rpc.DowngradeRequest.VALIDATE:
-            self._tell(call)
+            self._reply(call)
         else:
             wanted = minor_version(request.version)
             target = (
@@ -70,25 +70,25 @@ class Downgrades:
             payload = internal.Downgrade(target=target).SerializeToString()
             self._member.propose(Command.DOWNGRADE, payload, partial(self._done, call), call.deadline)
 
-    def _judge(self, request: rpc.DowngradeRequest) -> RpcError | None:
+    def _validate(self, request: rpc.DowngradeRequest) -> RpcError | None:
         machine = self._member.machine
         if request.action == rpc.DowngradeRequest.CANCEL:
-            return None if machine.downgrade else _NOT_UNDER_WAY
+            return None if machine.downgrade else _NOT_IN_PROGRESS
         current = minor_version(machine.cluster_version)
         if current is None:
             return _NO_VERSION
         if minor_version(request.version) != (current[0], current[1] - 1):
             return _INVALID_TARGET
-        return _UNDER_WAY if machine.downgrade else None
+        return _IN_PROGRESS if machine.downgrade else None
 
     def _done(self, call: UnaryCall, outcome: ApplyResult | RpcError) -> None:
         error = outcome.error if isinstance(outcome, ApplyResult) else outcome
         if error is not None:
             call.fail(error.code, error.message)
         else:
-            self._tell(call)
+            self._reply(call)
 
-    def _tell(self, call: UnaryCall) -> None:
+    def _reply(self, call: UnaryCall) -> None:
         machine = self._member.machine
         body = rpc.DowngradeResponse(version=machine.cluster_version).SerializeToString()
-        self._answers.reply(call, machine.revision, body)
+        self._responses.reply(call, machine.revision, body)

@@ -24,9 +24,9 @@ _SERVICE = "/v3electionpb.Election"
 class ElectionService:
     """``v3electionpb.Election`` of one member. A campaign is withdrawn if its client disconnects."""
 
-    def __init__(self, answers: ResponseWriter, contest: LockQueue) -> None:
-        self._answers = answers
-        self._contest = contest
+    def __init__(self, responses: ResponseWriter, lock_queue: LockQueue) -> None:
+        self._responses = responses
+        self._lock_queue = lock_queue
 
     def stream(self) -> dict[str, StreamHandler]:
         """Return the streaming handlers by path."""
@@ -68,7 +68,7 @@ class ElectionService:
 
     async def _observe_one(self, call: StreamCall, request: electionpb.LeaderRequest) -> None:
         """Wait for a leader and stream its values until its key is deleted."""
-        events, data_of = self._contest.changes.events, self._contest.changes.data_of
+        events, data_of = self._lock_queue.changes.events, self._lock_queue.changes.data_of
         current = await self._first(request.name, credentials(call))
         revision = current.header.revision
         if current.kvs:
@@ -76,7 +76,7 @@ class ElectionService:
         else:
             leader = await self._next_leader(request.name, revision + 1)
             revision = leader.mod_revision
-        await self._tell(call, revision, leader)
+        await self._send_leader(call, revision, leader)
         after = revision + 1
         while True:
             found, after = await events(leader.key, leader.key + b"\0", after)
@@ -84,21 +84,21 @@ class ElectionService:
                 if not event.record.version:
                     return
                 proclaimed = kv_pb2.KeyValue.FromString(data_of(event.record))
-                await self._tell(call, proclaimed.mod_revision, proclaimed)
+                await self._send_leader(call, proclaimed.mod_revision, proclaimed)
 
     async def _next_leader(self, name: bytes, revision: int) -> kv_pb2.KeyValue:
         """Return the first key put under ``name`` at or after ``revision``."""
         start, end = prefix_of(name)
-        data_of = self._contest.changes.data_of
+        data_of = self._lock_queue.changes.data_of
         while True:
-            found, revision = await self._contest.changes.events(start, end, revision)
+            found, revision = await self._lock_queue.changes.events(start, end, revision)
             for event in found:
                 if event.record.version:
                     return kv_pb2.KeyValue.FromString(data_of(event.record))
 
-    async def _tell(self, call: StreamCall, revision: int, leader: kv_pb2.KeyValue) -> None:
+    async def _send_leader(self, call: StreamCall, revision: int, leader: kv_pb2.KeyValue) -> None:
         body = electionpb.LeaderResponse(kv=leader).SerializeToString()
-        await call.send(self._answers.header(revision) + body)
+        await call.send(self._responses.header(revision) + body)
 
     async def _first(self, name: bytes, metadata: Mapping[str, str]) -> rpc.RangeResponse:
         start, end = prefix_of(name)
@@ -106,7 +106,7 @@ class ElectionService:
             key=start, range_end=end, limit=1,
             sort_target=rpc.RangeRequest.CREATE, sort_order=rpc.RangeRequest.ASCEND,
         )  # fmt: skip
-        return await perform(self._contest.calls.range, request, rpc.RangeResponse, metadata)
+        return await perform(self._lock_queue.calls.range, request, rpc.RangeResponse, metadata)
 
     async def _leader(
         self, request: electionpb.LeaderRequest, metadata: Mapping[str, str]
@@ -119,23 +119,23 @@ class ElectionService:
     async def _campaign(
         self, request: electionpb.CampaignRequest, metadata: Mapping[str, str]
     ) -> electionpb.CampaignResponse:
-        contest = self._contest
-        lease = await contest.session(request.lease, metadata)
-        entrant = await contest.enter(request.name, lease, request.value, metadata)
-        if entrant.value is not None and entrant.value != request.value:
-            await self._replace_value(entrant, lease, request.value, metadata)
+        lock_queue = self._lock_queue
+        lease = await lock_queue.session(request.lease, metadata)
+        waiter = await lock_queue.enter(request.name, lease, request.value, metadata)
+        if waiter.value is not None and waiter.value != request.value:
+            await self._replace_value(waiter, lease, request.value, metadata)
         try:
-            await contest.wait_for_turn(entrant, metadata)
+            await lock_queue.wait_for_turn(waiter, metadata)
         except LookupError:
             raise rpc_errors.ELECTION_NOT_LEADER.with_traceback(None) from None
-        leader = electionpb.LeaderKey(name=request.name, key=entrant.key, rev=entrant.revision, lease=lease)
-        return electionpb.CampaignResponse(header=entrant.header, leader=leader)
+        leader = electionpb.LeaderKey(name=request.name, key=waiter.key, rev=waiter.revision, lease=lease)
+        return electionpb.CampaignResponse(header=waiter.header, leader=leader)
 
     async def _replace_value(
-        self, entrant: Waiter, lease: int, value: bytes, metadata: Mapping[str, str]
+        self, waiter: Waiter, lease: int, value: bytes, metadata: Mapping[str, str]
     ) -> None:
         """Update the value of a contender that campaigns again with a different one."""
-        leader = electionpb.LeaderKey(key=entrant.key, rev=entrant.revision, lease=lease)
+        leader = electionpb.LeaderKey(key=waiter.key, rev=waiter.revision, lease=lease)
         request = electionpb.ProclaimRequest(leader=leader, value=value)
         await self._proclaim(request, metadata)
 
@@ -145,12 +145,12 @@ class ElectionService:
         if not request.HasField("leader"):
             raise rpc_errors.MISSING_LEADER_KEY.with_traceback(None)
         leader = request.leader
-        lease = await self._contest.session(leader.lease, metadata)
+        lease = await self._lock_queue.session(leader.lease, metadata)
         put = rpc.PutRequest(key=leader.key, value=request.value, lease=lease)
         txn = rpc.TxnRequest(
             compare=[created_at(leader.key, leader.rev)], success=[rpc.RequestOp(request_put=put)]
         )
-        response = await self._contest.txn(txn, metadata)
+        response = await self._lock_queue.txn(txn, metadata)
         if not response.succeeded:
             raise rpc_errors.ELECTION_NOT_LEADER.with_traceback(None)
         return electionpb.ProclaimResponse(header=response.header)
@@ -163,5 +163,5 @@ class ElectionService:
         leader = request.leader
         deletion = rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=leader.key))
         txn = rpc.TxnRequest(compare=[created_at(leader.key, leader.rev)], success=[deletion])
-        response = await self._contest.txn(txn, metadata)
+        response = await self._lock_queue.txn(txn, metadata)
         return electionpb.ResignResponse(header=response.header)

@@ -35,14 +35,14 @@ class HealthService:
     def stop(self) -> None:
         """Report NOT_SERVING and end all watches, at shutdown."""
         self._stopped = True
-        self._tell()
+        self._notify()
 
     def pause(self, on: bool) -> None:
         """Begin or end a period in which clients should use another member. Calls may nest."""
         self._pauses += 1 if on else -1
-        self._tell()
+        self._notify()
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         changed, self._changed = self._changed, trio.Event()
         changed.set()
 
@@ -51,7 +51,7 @@ class HealthService:
         if healthpb.HealthCheckRequest.FromString(call.message).service:
             call.fail(_UNKNOWN.code, _UNKNOWN.message)
         else:
-            call.reply(_status(self._now()))
+            call.reply(_status(self._current_status()))
 
     async def watch(self, call: StreamCall) -> None:
         """Stream the current status and its changes. An unknown service stays unknown."""
@@ -59,18 +59,18 @@ class HealthService:
         if message is None:
             raise rpc_errors.undecodable("grpc.health.v1.HealthCheckRequest")
         known = not healthpb.HealthCheckRequest.FromString(message).service
-        told: int | None = None
+        last_sent: int | None = None
         while True:
             changed, stopped = self._changed, self._stopped
-            now = self._now() if known else healthpb.HealthCheckResponse.SERVICE_UNKNOWN
-            if now != told:
-                told = now
+            now = self._current_status() if known else healthpb.HealthCheckResponse.SERVICE_UNKNOWN
+            if now != last_sent:
+                last_sent = now
                 await call.send(_status(now))
             if stopped:
                 return
             await changed.wait()
 
-    def _now(self) -> healthpb.HealthCheckResponse.ServingStatus.ValueType:
+    def _current_status(self) -> healthpb.HealthCheckResponse.ServingStatus.ValueType:
         if self._stopped or self._pauses:
             return healthpb.HealthCheckResponse.NOT_SERVING
         return healthpb.HealthCheckResponse.SERVING

@@ -43,13 +43,13 @@ class KeyWaiters:
             raise rpc_errors.STOPPED.with_traceback(None)
         self._next += 1
         number = self._next
-        happened = self._waiting[number] = trio.Event()
+        changed = self._waiting[number] = trio.Event()
         for start, end in ranges:
             self._index.add(start, end, number)
         if self._unsubscribe is None:
             self._unsubscribe = self._member.subscribe(self._publish)
         try:
-            await happened.wait()
+            await changed.wait()
         finally:
             self._leave(number, ranges)
         if self._stopped:
@@ -78,8 +78,8 @@ class KeyWaiters:
 
     def look_again(self) -> None:
         """Wake all waiters, because a snapshot has replaced the store."""
-        for happened in self._waiting.values():
-            happened.set()
+        for changed in self._waiting.values():
+            changed.set()
 
     def data_of(self, record: Record) -> bytes:
         """Return the encoded key-value pair of an event's record.
@@ -95,8 +95,8 @@ class KeyWaiters:
     def stop(self) -> None:
         """Fail all current and future waits, at shutdown."""
         self._stopped = True
-        for happened in self._waiting.values():
-            happened.set()
+        for changed in self._waiting.values():
+            changed.set()
 
     def _leave(self, number: int, ranges: Sequence[Range]) -> None:
         del self._waiting[number]

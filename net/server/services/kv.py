@@ -46,20 +46,20 @@ class KvService:
     def __init__(
         self,
         member: Member,
-        answers: ResponseWriter,
-        guard: Authenticator,
+        responses: ResponseWriter,
+        authenticator: Authenticator,
         quota: Quota,
-        turns: ReadScheduler,
+        read_scheduler: ReadScheduler,
         *,
         max_txn_ops: int,
     ) -> None:
-        self._turns = turns
+        self._read_scheduler = read_scheduler
         self._quota = quota
         self._member = member
-        self._answers = answers
-        self._guard = guard
+        self._responses = responses
+        self._authenticator = authenticator
         self._max_txn_ops = max_txn_ops
-        self._finish = answers.finish
+        self._finish = responses.finish
 
     def unary(self) -> dict[str, UnaryHandler]:
         """Return the unary handlers by path."""
@@ -79,7 +79,7 @@ class KvService:
             call.fail(error.code, error.message)
             return
         member = self._member
-        if not member.leader_id and self._answers.refuse_without_leader(call):
+        if not member.leader_id and self._responses.reject_without_leader(call):
             return
         if request.serializable:
             self._read(call, request, None)
@@ -90,7 +90,11 @@ class KvService:
         request = _parse_put(call.message)
         error = check_put(request)
         quota = self._quota
-        if quota.tight and error is None and quota.refuse(put_cost(request), partial(_fail, call)):
+        if (
+            quota.near_limit
+            and error is None
+            and quota.reject_if_full(put_cost(request), partial(_fail, call))
+        ):
             return
         self._propose(call, Command.PUT, error)
 
@@ -103,11 +107,11 @@ class KvService:
         request = rpc.TxnRequest.FromString(call.message)
         error = check_txn(request, self._max_txn_ops)
         if error is not None or not is_read_only(request):
-            tight = error is None and self._quota.tight
-            if tight and self._quota.refuse(txn_cost(request), partial(_fail, call)):
+            tight = error is None and self._quota.near_limit
+            if tight and self._quota.reject_if_full(txn_cost(request), partial(_fail, call)):
                 return
             self._propose(call, Command.TXN, error)
-        elif self._answers.refuse_without_leader(call):
+        elif self._responses.reject_without_leader(call):
             return
         elif _is_serializable(request):
             self._read(call, request, None)
@@ -117,13 +121,13 @@ class KvService:
     def compact(self, call: UnaryCall) -> None:
         """Respond once the compaction is applied or, if ``physical`` is set, once the rows are deleted."""
         request = rpc.CompactionRequest.FromString(call.message)
-        keeper = self._member.keeper
-        if not request.physical or keeper is None:
+        committer = self._member.committer
+        if not request.physical or committer is None:
             self._propose(call, Command.COMPACTION, None)
             return
 
         def done(outcome: ApplyResult | RpcError) -> None:
-            keeper.when_scrubbed(partial(self._finish, call, outcome))
+            committer.when_compacted(partial(self._finish, call, outcome))
 
         self._propose(call, Command.COMPACTION, None, done)
 
@@ -134,56 +138,56 @@ class KvService:
             call.fail(error.code, error.message)
             return
         member = self._member
-        if not member.leader_id and self._answers.refuse_without_leader(call):
+        if not member.leader_id and self._responses.reject_without_leader(call):
             return
-        metadata = call.metadata  # ``Authenticator.concerns``, inlined because this is the hottest path
+        metadata = call.metadata  # ``Authenticator.needs_check``, inlined because this is the hottest path
         if member.machine.auth.enabled or "token" in metadata or "authorization" in metadata:
-            self._guard.propose(call, kind, call.message, done or partial(self._finish, call))
+            self._authenticator.propose(call, kind, call.message, done or partial(self._finish, call))
         else:
             member.propose(kind, call.message, done or partial(self._finish, call), call.deadline)
 
     def _read(self, call: UnaryCall, request: Read, error: RpcError | None) -> None:
         """Authorize and serve a read once ReadIndex has completed, or fail it with ``error``."""
         if error is None:
-            if self._guard.concerns(call):
+            if self._authenticator.needs_check(call):
                 permission = partial(self._permission, request)
-                self._guard.check(call, permission, partial(self._reply, call, request))
+                self._authenticator.check(call, permission, partial(self._reply, call, request))
             else:
                 self._reply(call, request)
         else:
             call.fail(error.code, error.message)
 
-    def _permission(self, request: Read, auth: AuthStore, who: Identity) -> RpcError | None:
+    def _permission(self, request: Read, auth: AuthStore, identity: Identity) -> RpcError | None:
         if isinstance(request, rpc.RangeRequest):
-            return check_range_permission(auth, who, request)
-        return check_txn_permission(auth, who, request, self._member.machine.lessor)
+            return check_range_permission(auth, identity, request)
+        return check_txn_permission(auth, identity, request, self._member.machine.lessor)
 
     def _reply(self, call: UnaryCall, request: Read) -> None:
         """Respond from the current state: inline for a small range, otherwise through the scheduler."""
         machine = self._member.machine
         if isinstance(request, rpc.TxnRequest):
-            self._reply_in_turns(call, lambda machine: machine.read_txn(request))
-        elif machine.range_is_long(request) or self._turns.is_full(call):
-            self._reply_in_turns(call, lambda machine: machine.range_in_pages(request))
+            self._reply_incrementally(call, lambda machine: machine.read_txn(request))
+        elif machine.range_is_long(request) or self._read_scheduler.is_full(call):
+            self._reply_incrementally(call, lambda machine: machine.range_in_pages(request))
         else:
             try:
                 revision, body = machine.range(request)
-            except RpcError as refused:
-                call.fail(refused.code, refused.message)
+            except RpcError as error:
+                call.fail(error.code, error.message)
             else:
-                self._answers.reply(call, revision, body)
-                self._turns.count(len(body))
+                self._responses.reply(call, revision, body)
+                self._read_scheduler.count(len(body))
 
-    def _reply_in_turns(
+    def _reply_incrementally(
         self, call: UnaryCall, begin: Callable[[Machine], Steps[tuple[int, list[bytes]]]]
     ) -> None:
         steps = restarting(lambda: self._member.machine, begin)
 
         def done(result: tuple[int, list[bytes]]) -> None:
-            self._answers.reply_in_parts(call, *result)
-            self._turns.count(sum(map(len, result[1])))
+            self._responses.reply_in_parts(call, *result)
+            self._read_scheduler.count(sum(map(len, result[1])))
 
-        self._turns.start(call, steps, done)
+        self._read_scheduler.start(call, steps, done)
 
 
 def _is_serializable(request: rpc.TxnRequest) -> bool:

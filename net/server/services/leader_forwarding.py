@@ -33,10 +33,10 @@ class LeaderCalls:
         self._waiting = 0
 
     async def run(self) -> None:
-        """Host the tasks of ``ask`` until cancelled. Calls in flight at that point get no response."""
+        """Host the tasks of ``forward`` until cancelled. Calls in flight at that point get no response."""
         await self._tasks.run()
 
-    def ask(
+    def forward(
         self,
         method: str,
         payload: bytes,
@@ -58,7 +58,7 @@ class LeaderCalls:
             done(rpc_errors.TOO_MANY_REQUESTS)
         else:
             self._waiting += 1
-            nursery.start_soon(self._answer, method, payload, done, deadline, final)
+            nursery.start_soon(self._forward, method, payload, done, deadline, final)
 
     async def wait(
         self,
@@ -80,7 +80,7 @@ class LeaderCalls:
             await self._clock.sleep(min(_RETRY_SECONDS, max(0.0, deadline - self._clock.monotonic())))
         raise rpc_errors.TIMEOUT.with_traceback(None)
 
-    async def _answer(
+    async def _forward(
         self,
         method: str,
         payload: bytes,
@@ -88,11 +88,11 @@ class LeaderCalls:
         deadline: float | None,
         final: tuple[RpcError, ...],
     ) -> None:
-        answer: bytes | RpcError
+        response: bytes | RpcError
         try:
-            answer = await self.wait(method, payload, deadline, final)
+            response = await self.wait(method, payload, deadline, final)
         except RpcError as error:
-            answer = error
+            response = error
         finally:
             self._waiting -= 1
-        done(answer)
+        done(response)

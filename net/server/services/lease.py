@@ -30,7 +30,7 @@ from .leader_forwarding import LeaderCalls
 
 __all__ = ["LeaseService"]
 
-_LISTED_IN_A_TURN = 5_000
+_LEASES_PER_STEP = 5_000
 
 
 class LeaseService:
@@ -40,20 +40,20 @@ class LeaseService:
         self,
         world: World,
         member: Member,
-        answers: ResponseWriter,
-        guard: Authenticator,
-        keeper: LeaseExpirer,
+        responses: ResponseWriter,
+        authenticator: Authenticator,
+        expirer: LeaseExpirer,
         leader: LeaderCalls,
         quota: Quota,
-        turns: ReadScheduler,
+        read_scheduler: ReadScheduler,
         *,
         election_timeout_ms: int,
     ) -> None:
         self._member = member
-        self._turns = turns
-        self._answers = answers
-        self._guard = guard
-        self._keeper = keeper
+        self._read_scheduler = read_scheduler
+        self._responses = responses
+        self._authenticator = authenticator
+        self._expirer = expirer
         self._leader = leader
         self._quota = quota
         self._ids = world.rng.stream("lease-ids")
@@ -74,12 +74,12 @@ class LeaseService:
 
     def grant(self, call: UnaryCall) -> None:
         request = rpc.LeaseGrantRequest.FromString(call.message)
-        if self._answers.refuse_without_leader(call):
+        if self._responses.reject_without_leader(call):
             return
         if request.TTL > MAX_TTL:
             call.fail(rpc_errors.LEASE_TTL_TOO_LARGE.code, rpc_errors.LEASE_TTL_TOO_LARGE.message)
             return
-        if self._quota.tight and self._quota.refuse(
+        if self._quota.near_limit and self._quota.reject_if_full(
             LEASE_COST, lambda error: call.fail(error.code, error.message)
         ):
             return
@@ -91,14 +91,14 @@ class LeaseService:
         self._member.propose(Command.LEASE_GRANT, payload, partial(self._granted, call), call.deadline)
 
     def _granted(self, call: UnaryCall, outcome: ApplyResult | RpcError) -> None:
-        self._answers.finish(call, outcome)
-        self._keeper.notice_grant()
+        self._responses.finish(call, outcome)
+        self._expirer.on_grant()
 
     def revoke(self, call: UnaryCall) -> None:
         rpc.LeaseRevokeRequest.FromString(call.message)
-        if not self._answers.refuse_without_leader(call):
-            done = partial(self._answers.finish, call)
-            self._guard.propose(call, Command.LEASE_REVOKE, call.message, done)
+        if not self._responses.reject_without_leader(call):
+            done = partial(self._responses.finish, call)
+            self._authenticator.propose(call, Command.LEASE_REVOKE, call.message, done)
 
     def leases(self, call: UnaryCall) -> None:
         rpc.LeaseLeasesRequest.FromString(call.message)
@@ -109,32 +109,36 @@ class LeaseService:
             call.fail(error.code, error.message)
             return
         machine = self._member.machine
-        ids = self._keeper.ids()
+        ids = self._expirer.ids()
         revision = machine.revision
-        self._turns.start(
+        self._read_scheduler.start(
             call,
-            _listed(ids),
-            lambda parts: self._answers.reply_in_parts(call, revision, parts),
-            at_once=len(ids) <= _LISTED_IN_A_TURN,
+            _encode_leases(ids),
+            lambda parts: self._responses.reply_in_parts(call, revision, parts),
+            inline=len(ids) <= _LEASES_PER_STEP,
         )
 
     def time_to_live(self, call: UnaryCall) -> None:
         """Query the leader and respond with the local header. Listing keys requires read access to all."""
         rpc.LeaseTimeToLiveRequest.FromString(call.message)
-        if not self._answers.refuse_without_leader(call):
-            self._leader.ask("lease/time-to-live", call.message, partial(self._told, call), call.deadline)
+        if not self._responses.reject_without_leader(call):
+            self._leader.forward(
+                "lease/time-to-live", call.message, partial(self._on_time_to_live, call), call.deadline
+            )
 
-    def _told(self, call: UnaryCall, answer: bytes | RpcError) -> None:
-        if isinstance(answer, RpcError):
-            call.fail(answer.code, answer.message)
-        elif self._guard.on and rpc.LeaseTimeToLiveRequest.FromString(call.message).keys:
-            keys = rpc.LeaseTimeToLiveResponse.FromString(answer).keys
-            self._guard.check(call, partial(_refuse_keys, keys), partial(self._tell, call, answer))
+    def _on_time_to_live(self, call: UnaryCall, response: bytes | RpcError) -> None:
+        if isinstance(response, RpcError):
+            call.fail(response.code, response.message)
+        elif self._authenticator.auth_enabled and rpc.LeaseTimeToLiveRequest.FromString(call.message).keys:
+            keys = rpc.LeaseTimeToLiveResponse.FromString(response).keys
+            self._authenticator.check(
+                call, partial(_check_read_keys, keys), partial(self._reply, call, response)
+            )
         else:
-            self._tell(call, answer)
+            self._reply(call, response)
 
-    def _tell(self, call: UnaryCall, answer: bytes) -> None:
-        self._answers.reply(call, self._member.machine.revision, answer)
+    def _reply(self, call: UnaryCall, response: bytes) -> None:
+        self._responses.reply(call, self._member.machine.revision, response)
 
     async def keep_alive(self, call: StreamCall) -> None:
         """Renew a lease for each request, in order, until the client half-closes."""
@@ -142,25 +146,25 @@ class LeaseService:
             request = rpc.LeaseKeepAliveRequest.FromString(message)
             if not self._member.leader_id and call.metadata.get("hasleader") == "true":
                 raise rpc_errors.NO_LEADER.with_traceback(None)
-            await self._guard.require_renewal(call, request.ID)
-            answer = await self._leader.wait("lease/renew", message)
-            await call.send(self._answers.header(self._member.machine.revision) + answer)
+            await self._authenticator.require_renewal(call, request.ID)
+            response = await self._leader.wait("lease/renew", message)
+            await call.send(self._responses.header(self._member.machine.revision) + response)
 
 
-def _listed(ids: Sequence[int]) -> Steps[list[bytes]]:
+def _encode_leases(ids: Sequence[int]) -> Steps[list[bytes]]:
     """Encode the body of a ``LeaseLeasesResponse`` incrementally and return its parts."""
     parts: list[bytes] = []
-    for start in range(0, len(ids), _LISTED_IN_A_TURN):
-        page = [rpc.LeaseStatus(ID=lease_id) for lease_id in ids[start : start + _LISTED_IN_A_TURN]]
+    for start in range(0, len(ids), _LEASES_PER_STEP):
+        page = [rpc.LeaseStatus(ID=lease_id) for lease_id in ids[start : start + _LEASES_PER_STEP]]
         parts.append(rpc.LeaseLeasesResponse(leases=page).SerializeToString())
         yield
     return parts
 
 
-def _refuse_keys(keys: Iterable[bytes], auth: AuthStore, who: Identity) -> RpcError | None:
+def _check_read_keys(keys: Iterable[bytes], auth: AuthStore, identity: Identity) -> RpcError | None:
     """Return an error unless the user may read all of ``keys``."""
     for key in keys:
-        error = check_keys(auth, who, key, b"", READ)
+        error = check_keys(auth, identity, key, b"", READ)
         if error is not None:
             return error
     return None

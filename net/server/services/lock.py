@@ -18,8 +18,8 @@ __all__ = ["LockService"]
 class LockService:
     """``v3lockpb.Lock`` of one member. A waiting call leaves the queue if its client disconnects."""
 
-    def __init__(self, contest: LockQueue) -> None:
-        self._contest = contest
+    def __init__(self, lock_queue: LockQueue) -> None:
+        self._lock_queue = lock_queue
 
     def stream(self) -> dict[str, StreamHandler]:
         """Return the streaming handlers by path."""
@@ -34,19 +34,19 @@ class LockService:
         await serve_one(call, lockpb.UnlockRequest, self._unlock)
 
     async def _lock(self, request: lockpb.LockRequest, metadata: Mapping[str, str]) -> lockpb.LockResponse:
-        contest = self._contest
-        lease = await contest.session(request.lease, metadata)
-        entrant = await contest.enter(request.name, lease, b"", metadata)
+        lock_queue = self._lock_queue
+        lease = await lock_queue.session(request.lease, metadata)
+        waiter = await lock_queue.enter(request.name, lease, b"", metadata)
         try:
-            header = await contest.wait_for_turn(entrant, metadata)
+            header = await lock_queue.wait_for_turn(waiter, metadata)
         except LookupError:
             raise rpc_errors.MUTEX_SESSION_EXPIRED.with_traceback(None) from None
-        return lockpb.LockResponse(header=header or entrant.header, key=entrant.key)
+        return lockpb.LockResponse(header=header or waiter.header, key=waiter.key)
 
     async def _unlock(
         self, request: lockpb.UnlockRequest, metadata: Mapping[str, str]
     ) -> lockpb.UnlockResponse:
         deletion = rpc.DeleteRangeRequest(key=request.key)
-        handler = self._contest.calls.delete_range
+        handler = self._lock_queue.calls.delete_range
         response = await perform(handler, deletion, rpc.DeleteRangeResponse, metadata)
         return lockpb.UnlockResponse(header=response.header)

@@ -43,7 +43,7 @@ async def perform(
 
 
 async def serve_one(
-    call: StreamCall, request: type[R], answer: Callable[[R, Mapping[str, str]], Awaitable[Message]]
+    call: StreamCall, request: type[R], handler: Callable[[R, Mapping[str, str]], Awaitable[Message]]
 ) -> None:
     """Serve a blocking unary method as a one-message stream, so that a disconnect cancels it.
 
@@ -53,7 +53,7 @@ async def serve_one(
     if message is None:
         raise rpc_errors.undecodable(request.DESCRIPTOR.full_name)
     try:
-        response = await answer(request.FromString(message), credentials(call))
+        response = await handler(request.FromString(message), credentials(call))
     except RpcError as error:
         raise RpcError(Status.UNKNOWN, error.message) from None
     await call.send(response.SerializeToString())

@@ -39,18 +39,18 @@ class MaintenanceService:
         self,
         world: World,
         member: Member,
-        answers: ResponseWriter,
-        guard: Authenticator,
+        responses: ResponseWriter,
+        authenticator: Authenticator,
         config: MemberConfig,
-        turns: ReadScheduler,
+        read_scheduler: ReadScheduler,
     ) -> None:
         self._world = world
         self._member = member
-        self._turns = turns
-        self._answers = answers
+        self._read_scheduler = read_scheduler
+        self._responses = responses
         self._config = config
-        self._downgrades = Downgrades(member, answers, guard)
-        self._snapshots = Snapshots(world, partial(open_view, world, member), answers)
+        self._downgrades = Downgrades(member, responses, authenticator)
+        self._snapshots = Snapshots(world, partial(open_view, world, member), responses)
         self.defragmenting = 0  # calls in flight
         #: Called with True when a defragmentation starts and with False when it ends.
         self.on_defragment: Callable[[bool], None] = lambda on: None
@@ -91,7 +91,7 @@ class MaintenanceService:
             dbSizeInUse=size_in_use,
             isLearner=member.is_learner,
         )
-        self._answers.reply(call, machine.revision, response.SerializeToString())
+        self._responses.reply(call, machine.revision, response.SerializeToString())
 
     def alarm(self, call: UnaryCall) -> None:
         """Propose an alarm request. Reads also go through the log."""
@@ -101,14 +101,14 @@ class MaintenanceService:
     async def defragment(self, call: StreamCall) -> None:
         """Reclaim free space in this member's database without blocking reads or writes."""
         rpc.DefragmentRequest.FromString(await call.receive() or b"")
-        if self._member.keeper is not None:
+        if self._member.committer is not None:
             clock, probe = self._world.clock, self._world.probe
             started = clock.monotonic()
             self.defragmenting += 1
             self.on_defragment(True)
             probe.gauge("etcd_disk_defrag_inflight", 1.0)
             try:
-                await self._member.keeper.defragment()
+                await self._member.committer.defragment()
             finally:
                 self.defragmenting -= 1
                 self.on_defragment(False)
@@ -121,26 +121,26 @@ class MaintenanceService:
         request = rpc.HashKVRequest.FromString(call.message)
         clock, started = self._world.clock, self._world.clock.monotonic()
 
-        def done(answer: tuple[int, bytes]) -> None:
-            taken = clock.monotonic() - started
-            self._world.probe.observe("etcd_mvcc_hash_rev_duration_seconds", taken)
-            self._answers.reply(call, *answer)
+        def done(result: tuple[int, bytes]) -> None:
+            elapsed = clock.monotonic() - started
+            self._world.probe.observe("etcd_mvcc_hash_rev_duration_seconds", elapsed)
+            self._responses.reply(call, *result)
 
         steps = restarting(
             lambda: self._member.machine, lambda machine: _hash_history(machine, request.revision)
         )
-        self._turns.start(call, steps, done, at_once=not hash_is_long(self._member.machine.store))
+        self._read_scheduler.start(call, steps, done, inline=not hash_is_long(self._member.machine.store))
 
 
-def _hash_history(machine: Machine, asked: int) -> Steps[tuple[int, bytes]]:
+def _hash_history(machine: Machine, revision: int) -> Steps[tuple[int, bytes]]:
     """Return the newest revision and the response body, both as of the first step."""
     store = machine.store
     newest, compacted = store.revision, store.compacted
-    if asked > 0:
-        error = check_compaction(asked, compacted, newest)
+    if revision > 0:
+        error = check_compaction(revision, compacted, newest)
         if error is not None:
             raise error.with_traceback(None)
-    hashed = yield from hash_in_pages(store, asked or newest)
+    hashed = yield from hash_in_pages(store, revision or newest)
     return newest, rpc.HashKVResponse(hash=hashed, compact_revision=compacted).SerializeToString()
 
 

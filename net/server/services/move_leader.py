@@ -27,7 +27,7 @@ class LeadershipService:
     def __init__(self, world: World, member: Member, config: MemberConfig) -> None:
         self._clock = world.clock
         self._member = member
-        self._patience = 5 + 2 * config.election_timeout_ms / 1000
+        self._timeout = 5 + 2 * config.election_timeout_ms / 1000
 
     def stream(self) -> dict[str, StreamHandler]:
         """Return the streaming handlers by path."""
@@ -44,7 +44,7 @@ class LeadershipService:
             raise rpc_errors.BAD_LEADER_TRANSFEREE.with_traceback(None)
         if target != member.member_id:
             member.transfer_leadership(target)
-            with self._clock.timeout(self._patience):
+            with self._clock.timeout(self._timeout):
                 while member.leader_id != target:
                     await self._clock.sleep(POLL_SECONDS)
             if member.leader_id != target:

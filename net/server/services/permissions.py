@@ -42,33 +42,35 @@ _USERS: Final = frozenset({
 _ALARM: Final = "/etcdserverpb.Maintenance/Alarm"
 
 
-def protect_unary(guard: Authenticator, handlers: dict[str, UnaryHandler]) -> dict[str, UnaryHandler]:
+def protect_unary(authenticator: Authenticator, handlers: dict[str, UnaryHandler]) -> dict[str, UnaryHandler]:
     """Wrap the handlers so that they reject unauthorized callers."""
-    return {path: _unary(guard, path, handler) for path, handler in handlers.items()}
+    return {path: _unary(authenticator, path, handler) for path, handler in handlers.items()}
 
 
-def protect_streams(guard: Authenticator, handlers: dict[str, StreamHandler]) -> dict[str, StreamHandler]:
+def protect_streams(
+    authenticator: Authenticator, handlers: dict[str, StreamHandler]
+) -> dict[str, StreamHandler]:
     """Like ``protect_unary``, for streaming handlers."""
-    return {path: _stream(guard, path, handler) for path, handler in handlers.items()}
+    return {path: _stream(authenticator, path, handler) for path, handler in handlers.items()}
 
 
-def _unary(guard: Authenticator, path: str, handler: UnaryHandler) -> UnaryHandler:
+def _unary(authenticator: Authenticator, path: str, handler: UnaryHandler) -> UnaryHandler:
     plain = path in _ADMINS_PLAIN
     if not plain and path != _ALARM and path not in _ADMINS | _USERS:
         return handler
 
     def guarded(call: UnaryCall) -> None:
-        if not guard.concerns(call):
+        if not authenticator.needs_check(call):
             handler(call)
-        elif path in _USERS or (path == _ALARM and _only_asks(call.message)):
-            guard.require_user(call, partial(_serve, handler, call))
+        elif path in _USERS or (path == _ALARM and _is_alarm_get(call.message)):
+            authenticator.require_user(call, partial(_serve, handler, call))
         else:
-            guard.require_admin(call, partial(_serve, handler, call), plain=plain)
+            authenticator.require_admin(call, partial(_serve, handler, call), plain=plain)
 
     return guarded
 
 
-def _only_asks(message: bytes) -> bool:
+def _is_alarm_get(message: bytes) -> bool:
     return rpc.AlarmRequest.FromString(message).action == rpc.AlarmRequest.GET
 
 
@@ -82,12 +84,12 @@ def _serve(handler: UnaryHandler, call: UnaryCall) -> None:
         call.fail(Status.INTERNAL, UNREADABLE_TEXT)
 
 
-def _stream(guard: Authenticator, path: str, handler: StreamHandler) -> StreamHandler:
+def _stream(authenticator: Authenticator, path: str, handler: StreamHandler) -> StreamHandler:
     if path not in _ADMINS | _ADMINS_PLAIN:
         return handler
 
     async def for_admins(call: StreamCall) -> None:
-        await guard.require_admin_stream(call, plain=path in _ADMINS_PLAIN)
+        await authenticator.require_admin_stream(call, plain=path in _ADMINS_PLAIN)
         await handler(call)
 
     return for_admins

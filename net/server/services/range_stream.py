@@ -32,10 +32,10 @@ _NO_BOUNDS = RpcRejected(Status.UNIMPLEMENTED, "RangeStream does not support rev
 class RangeStreams:
     """The streamed reads of one member."""
 
-    def __init__(self, member: Member, answers: ResponseWriter, guard: Authenticator) -> None:
+    def __init__(self, member: Member, responses: ResponseWriter, authenticator: Authenticator) -> None:
         self._member = member
-        self._answers = answers
-        self._guard = guard
+        self._responses = responses
+        self._authenticator = authenticator
 
     def stream(self) -> dict[str, StreamHandler]:
         """Return the streaming handlers by path."""
@@ -49,15 +49,15 @@ class RangeStreams:
         if error is None and not member.leader_id and call.metadata.get("hasleader") == "true":
             error = rpc_errors.NO_LEADER
         if error is None and not request.serializable:
-            error = await self._read_point()
-        if error is None and self._guard.concerns(call):
-            who = await self._guard.identity(call)
-            error = check_keys(member.machine.auth, who, request.key, request.range_end, READ)
+            error = await self._wait_read_index()
+        if error is None and self._authenticator.needs_check(call):
+            identity = await self._authenticator.identity(call)
+            error = check_keys(member.machine.auth, identity, request.key, request.range_end, READ)
         if error is not None:
             raise error.with_traceback(None)
         await self._send(call, request)
 
-    async def _read_point(self) -> RpcError | None:
+    async def _wait_read_index(self) -> RpcError | None:
         """Wait for ReadIndex and return its error, or None on success."""
         reached = trio.Event()
         errors: list[RpcError | None] = []
@@ -72,7 +72,7 @@ class RangeStreams:
 
     async def _send(self, call: StreamCall, request: rpc.RangeRequest) -> None:
         machine = self._member.machine
-        header = self._answers.header(machine.revision)
+        header = self._responses.header(machine.revision)
         rest = b""
         slices = machine.range_in_slices(request)
         try:

@@ -34,7 +34,7 @@ Request = reflection_pb2.ServerReflectionRequest
 Response = reflection_pb2.ServerReflectionResponse
 
 
-class _Known:
+class _Descriptors:
     """An index of all descriptor files, symbols and services."""
 
     def __init__(self) -> None:
@@ -47,8 +47,8 @@ class _Known:
 
 
 @cache
-def _known() -> _Known:
-    return _Known()
+def _descriptors() -> _Descriptors:
+    return _Descriptors()
 
 
 class ReflectionService:
@@ -62,59 +62,61 @@ class ReflectionService:
         """Respond to reflection requests until the client half-closes."""
         while (message := await call.receive()) is not None:
             request = Request.FromString(message)
-            response = self._answer(request)
+            response = self._respond(request)
             response.valid_host = request.host
             response.original_request.CopyFrom(request)
             await call.send(response.SerializeToString())
 
-    def _answer(self, request: Request) -> Response:
-        response, known = Response(), _known()
+    def _respond(self, request: Request) -> Response:
+        response, known = Response(), _descriptors()
         match request.WhichOneof("message_request"):
             case "list_services":
                 for name in known.services:
                     response.list_services_response.service.add(name=name)
             case "file_by_filename":
-                _give(response, known.files.get(request.file_by_filename), request.file_by_filename)
+                _add_file(response, known.files.get(request.file_by_filename), request.file_by_filename)
             case "file_containing_symbol":
                 symbol = request.file_containing_symbol
-                _give(response, known.by_symbol.get(symbol), symbol)
+                _add_file(response, known.by_symbol.get(symbol), symbol)
             case "all_extension_numbers_of_type":
                 name = request.all_extension_numbers_of_type
                 if name in known.by_symbol:
                     response.all_extension_numbers_response.base_type_name = name
                 else:
-                    _refuse(response, f"unknown type: {name}")
+                    _set_not_found(response, f"unknown type: {name}")
             case "file_containing_extension":
-                asked = request.file_containing_extension
-                _refuse(response, f"unknown extension: {asked.containing_type} {asked.extension_number}")
+                requested = request.file_containing_extension
+                _set_not_found(
+                    response, f"unknown extension: {requested.containing_type} {requested.extension_number}"
+                )
             case _:
                 response.error_response.error_code = Status.INVALID_ARGUMENT
                 response.error_response.error_message = "empty or unknown reflection request"
         return response
 
 
-def _give(response: Response, file: FileDescriptorProto | None, asked: str) -> None:
+def _add_file(response: Response, file: FileDescriptorProto | None, requested: str) -> None:
     """Add the file, followed by its transitive dependencies, to the response."""
     if file is None:
-        _refuse(response, f"not found: {asked}")
+        _set_not_found(response, f"not found: {requested}")
         return
-    files = _known().files
+    files = _descriptors().files
     wanted = {file.name: file}
-    for name in _needed(file, files):
+    for name in _dependencies(file, files):
         wanted[name] = files[name]
     for one in wanted.values():
         response.file_descriptor_response.file_descriptor_proto.append(one.SerializeToString())
 
 
-def _refuse(response: Response, text: str) -> None:
+def _set_not_found(response: Response, text: str) -> None:
     response.error_response.error_code = Status.NOT_FOUND
     response.error_response.error_message = text
 
 
-def _needed(file: FileDescriptorProto, files: dict[str, FileDescriptorProto]) -> Iterator[str]:
+def _dependencies(file: FileDescriptorProto, files: dict[str, FileDescriptorProto]) -> Iterator[str]:
     for name in file.dependency:
         yield name
-        yield from _needed(files[name], files)
+        yield from _dependencies(files[name], files)
 
 
 def _with_dependencies(files: Iterable[FileDescriptor]) -> list[FileDescriptorProto]:

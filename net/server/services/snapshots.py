@@ -75,15 +75,15 @@ class StoredView(SnapshotView):
 
 async def open_view(world: World, member: Member) -> SnapshotView:
     """Return a view that includes every entry applied so far, and possibly later ones."""
-    keeper = member.keeper
-    if keeper is None:
+    committer = member.committer
+    if committer is None:
         return MachineView(member.machine)
     wanted = member.machine.applied_index
-    await keeper.commit()
-    while keeper.meta.index < wanted:  # the log was lagging
+    await committer.commit()
+    while committer.meta.index < wanted:  # the log was lagging
         await world.clock.sleep(_COMMIT_AGAIN_SECONDS)
-        await keeper.commit()
-    return StoredView(keeper.view()[1], member)
+        await committer.commit()
+    return StoredView(committer.view()[1], member)
 
 
 OpenView: TypeAlias = Callable[[], Awaitable[SnapshotView]]
@@ -96,10 +96,10 @@ class Snapshots:
         open_view: Returns a view that includes every entry applied at the time of the call.
     """
 
-    def __init__(self, world: World, open_view: OpenView, answers: ResponseWriter) -> None:
+    def __init__(self, world: World, open_view: OpenView, responses: ResponseWriter) -> None:
         self._world = world
         self._open_view = open_view
-        self._answers = answers
+        self._responses = responses
 
     async def snapshot(self, call: StreamCall) -> None:
         """Stream the database in chunks, each with the remaining byte count, followed by its hash."""
@@ -115,7 +115,7 @@ class Snapshots:
                 message = rpc.SnapshotResponse(remaining_bytes=left, blob=chunk)
                 await call.send(message.SerializeToString())
                 await trio.lowlevel.checkpoint()
-        self._note("etcd_disk_backend_snapshot_duration_seconds", started)
+        self._observe_duration("etcd_disk_backend_snapshot_duration_seconds", started)
 
     async def hash(self, call: StreamCall) -> None:
         """Respond with the hash that etcd computes for a database with the same entries."""
@@ -125,9 +125,9 @@ class Snapshots:
             summed = DatabaseHash(view.buckets)
             for _ in summed.compute():
                 await trio.lowlevel.checkpoint()
-            header = self._answers.header(view.revision)
+            header = self._responses.header(view.revision)
             await call.send(header + rpc.HashResponse(hash=summed.value).SerializeToString())
-        self._note("etcd_mvcc_hash_duration_seconds", started)
+        self._observe_duration("etcd_mvcc_hash_duration_seconds", started)
 
-    def _note(self, metric: str, started: float) -> None:
+    def _observe_duration(self, metric: str, started: float) -> None:
         self._world.probe.observe(metric, self._world.clock.monotonic() - started)

@@ -35,16 +35,16 @@ __all__ = ["MachineService"]
 
 #: How long a call waits for all members to support the state machine, and the polling interval.
 WAIT_SECONDS = 2.0
-_LOOK_SECONDS = 0.05
+_POLL_SECONDS = 0.05
 #: Limit on the expected response size of a shared entry, because every member computes all of it at once.
-ANSWERS_BYTES = 256 << 10
+RESPONSE_BYTES = 256 << 10
 _VERSION_FIELD = b"\x78"  # tag in ``CallRequest``; appended last, so it overrides the client's value
 
 
-class _Shared:
+class _Batch:
     """Requests that share one log entry."""
 
-    def __init__(self, finish: Callable[[_Shared, ApplyResult | RpcError], None]) -> None:
+    def __init__(self, finish: Callable[[_Batch, ApplyResult | RpcError], None]) -> None:
         self.requests: list[tuple[UnaryCall, int]] = []  # each with its number of ``Calls`` messages
         self.calls = 0
         self._finish = finish
@@ -62,16 +62,21 @@ class MachineService:
     """``tercetpb.Machines`` of one member."""
 
     def __init__(
-        self, world: World, member: Member, answers: ResponseWriter, guard: Authenticator, quota: Quota
+        self,
+        world: World,
+        member: Member,
+        answers: ResponseWriter,
+        authenticator: Authenticator,
+        quota: Quota,
     ) -> None:
         self._clock = world.clock
         self._member = member
-        self._answers = answers
-        self._guard = guard
+        self._responses = answers
+        self._authenticator = authenticator
         self._quota = quota
         self._waiting: list[tuple[UnaryCall, float]] = []  # each with its deadline
         self._wake = trio.lowlevel.ParkingLot()
-        self._shared = _Shared(self._finish_many)  # the newest batch
+        self._batch = _Batch(self._finish_many)  # the newest batch
 
     def unary(self) -> dict[str, UnaryHandler]:
         """Return the unary handlers by path."""
@@ -86,7 +91,7 @@ class MachineService:
         while True:
             if not self._waiting:
                 await self._wake.park()
-            await self._clock.sleep(_LOOK_SECONDS)
+            await self._clock.sleep(_POLL_SECONDS)
             waiting, self._waiting = self._waiting, []
             for call, until in waiting:
                 if not call.answered:
@@ -94,7 +99,7 @@ class MachineService:
 
     def call(self, call: UnaryCall) -> None:
         """Replicate a command, or run a query (linearizable unless the request is serializable)."""
-        if not self._answers.refuse_without_leader(call):
+        if not self._responses.reject_without_leader(call):
             self._try(call, 0.0)
 
     def _try(self, call: UnaryCall, until: float) -> None:
@@ -119,64 +124,72 @@ class MachineService:
                 self._read(call, request, None)
             else:
                 self._member.read_index(partial(self._read, call, request), call.deadline)
-        elif not self._refused_for_space(call):
+        elif not self._reject_over_quota(call):
             payload = call.message + _VERSION_FIELD + encode_varint(version)
-            again = partial(self._try, call, 0.0)
-            self._guard.propose(call, Command.MACHINE_CALL, payload, partial(self._finish, call, again))
+            retry = partial(self._try, call, 0.0)
+            self._authenticator.propose(
+                call, Command.MACHINE_CALL, payload, partial(self._finish, call, retry)
+            )
 
     def call_many(self, call: UnaryCall) -> None:
         """Replicate several commands in one entry. If any cannot be included, none is executed."""
-        if self._answers.refuse_without_leader(call):
+        if self._responses.reject_without_leader(call):
             return
         request = rpc.CallManyRequest.FromString(call.message)
         try:
-            payload = self._member.machine.custom.together(request).SerializeToString()
+            payload = self._member.machine.custom.batch_request(request).SerializeToString()
         except RpcError as error:
             call.fail(error.code, error.message)
             return
-        if self._refused_for_space(call):
+        if self._reject_over_quota(call):
             return
-        if self._guard.concerns(call) or call.deadline is not None:  # identity and deadline are per entry
-            again = partial(self.call_many, call)
-            self._guard.propose(call, Command.MACHINE_CALL, payload, partial(self._finish, call, again))
+        if (
+            self._authenticator.needs_check(call) or call.deadline is not None
+        ):  # identity and deadline are per entry
+            retry = partial(self.call_many, call)
+            self._authenticator.propose(
+                call, Command.MACHINE_CALL, payload, partial(self._finish, call, retry)
+            )
             return
-        shared = self._shared
-        calls = shared.calls + sum(len(one.arguments) for one in request.calls)
-        is_short = calls <= CALLS_MAX and calls * self._member.machine.custom.answer_bytes <= ANSWERS_BYTES
-        if is_short and self._member.extend(shared, payload):
-            shared.join(call, request)
+        batch = self._batch
+        calls = batch.calls + sum(len(one.arguments) for one in request.calls)
+        is_short = calls <= CALLS_MAX and calls * self._member.machine.custom.result_bytes <= RESPONSE_BYTES
+        if is_short and self._member.extend(batch, payload):
+            batch.join(call, request)
             return
-        shared = self._shared = _Shared(self._finish_many)
-        shared.join(call, request)
-        self._member.propose(Command.MACHINE_CALL, payload, shared)
+        batch = self._batch = _Batch(self._finish_many)
+        batch.join(call, request)
+        self._member.propose(Command.MACHINE_CALL, payload, batch)
 
-    def _finish_many(self, shared: _Shared, outcome: ApplyResult | RpcError) -> None:
-        if isinstance(outcome, RpcError) or outcome.error is not None or len(shared.requests) == 1:
-            for call, _ in shared.requests:
+    def _finish_many(self, batch: _Batch, outcome: ApplyResult | RpcError) -> None:
+        if isinstance(outcome, RpcError) or outcome.error is not None or len(batch.requests) == 1:
+            for call, _ in batch.requests:
                 self._finish(call, partial(self.call_many, call), outcome)
             return
         answers = iter(rpc.CallManyResponse.FromString(outcome.body).answers)
-        for call, commands in shared.requests:
+        for call, commands in batch.requests:
             body = rpc.CallManyResponse(answers=islice(answers, commands)).SerializeToString()
-            self._answers.reply(call, outcome.revision, body)
+            self._responses.reply(call, outcome.revision, body)
 
-    def _refused_for_space(self, call: UnaryCall) -> bool:
+    def _reject_over_quota(self, call: UnaryCall) -> bool:
         quota = self._quota
-        return quota.tight and quota.refuse(
+        return quota.near_limit and quota.reject_if_full(
             len(call.message), lambda error: call.fail(error.code, error.message)
         )
 
-    def _finish(self, call: UnaryCall, again: Callable[[], None], outcome: ApplyResult | RpcError) -> None:
+    def _finish(self, call: UnaryCall, retry: Callable[[], None], outcome: ApplyResult | RpcError) -> None:
         if isinstance(outcome, ApplyResult) and outcome.error == MACHINE_CHANGED:
-            again()  # the version changed before apply, so the call had no effect
+            retry()  # the version changed before apply, so the call had no effect
         else:
-            self._answers.finish(call, outcome)
+            self._responses.finish(call, outcome)
 
     def _read(self, call: UnaryCall, request: rpc.CallRequest, error: RpcError | None) -> None:
         if error is not None:
             call.fail(error.code, error.message)
-        elif self._guard.concerns(call):
-            self._guard.check(call, partial(_permission, request), partial(self._reply, call, request))
+        elif self._authenticator.needs_check(call):
+            self._authenticator.check(
+                call, partial(_permission, request), partial(self._reply, call, request)
+            )
         else:
             self._reply(call, request)
 
@@ -184,17 +197,17 @@ class MachineService:
         machine = self._member.machine
         try:
             body = machine.query_custom(request)
-        except RpcError as refused:
-            call.fail(refused.code, refused.message)
+        except RpcError as error:
+            call.fail(error.code, error.message)
         else:
-            self._answers.reply(call, machine.revision, body)
+            self._responses.reply(call, machine.revision, body)
 
     def list(self, call: UnaryCall) -> None:
         """List the state machines and methods known to this member."""
         machine = self._member.machine
         found = rpc.ListMachinesResponse(machines=machine.custom.describe())
-        self._answers.reply(call, machine.revision, found.SerializeToString())
+        self._responses.reply(call, machine.revision, found.SerializeToString())
 
 
-def _permission(request: rpc.CallRequest, auth: AuthStore, who: Identity) -> RpcError | None:
-    return check_call(auth, who, request.machine, request.method, READ)
+def _permission(request: rpc.CallRequest, auth: AuthStore, identity: Identity) -> RpcError | None:
+    return check_call(auth, identity, request.machine, request.method, READ)

@@ -6,10 +6,10 @@ from tercet.core.rpc_errors import unimplemented
 
 from ..call import StreamCall, StreamHandler, UnaryCall, UnaryHandler
 
-__all__ = ["not_offered", "stream_not_offered"]
+__all__ = ["unimplemented_stream", "unimplemented_unary"]
 
 
-def not_offered(service: str, method: str) -> UnaryHandler:
+def unimplemented_unary(service: str, method: str) -> UnaryHandler:
     """Return a unary handler that fails with UNIMPLEMENTED."""
     error = unimplemented(service, method)
 
@@ -19,7 +19,7 @@ def not_offered(service: str, method: str) -> UnaryHandler:
     return handler
 
 
-def stream_not_offered(service: str, method: str) -> StreamHandler:
+def unimplemented_stream(service: str, method: str) -> StreamHandler:
     """Return a streaming handler that fails with UNIMPLEMENTED."""
     error = unimplemented(service, method)
 

@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError
 
 from tercet.core import rpc_errors
 from tercet.core.auth.authorize import check_keys
-from tercet.core.auth.values import NOBODY, READ
+from tercet.core.auth.values import ANONYMOUS, READ
 from tercet.core.machine import Machine
 from tercet.core.mvcc.incremental import PAGE_KEYS, Steps, finish
 from tercet.core.mvcc.ranges import range_end_of
@@ -30,7 +30,7 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.varint import encode_varint
 from tercet.net.auth.authenticator import Authenticator
-from tercet.net.node.cooperative import in_turns, restarting
+from tercet.net.node.cooperative import restarting, run_cooperatively
 
 from ...world import World
 from ..call import StreamCall, StreamHandler
@@ -47,7 +47,7 @@ _LEADERLESS_CHECKS = 3  # election timeouts without a leader before a hasleader 
 _MAX_WATCHES = 100_000  # per stream
 _MAX_CONTROL = 10_000  # queued control responses per stream before reading pauses
 
-_SENT_IN_A_TURN = 16  # responses per stream between checkpoints
+_RESPONSES_PER_YIELD = 16  # responses per stream between checkpoints
 
 _BELOW_ZERO = "mvcc: required revision has been compacted"
 _EMPTY_RANGE = "mvcc: watcher range is empty"
@@ -67,21 +67,21 @@ class WatchService:
         self,
         world: World,
         member: Member,
-        answers: ResponseWriter,
-        guard: Authenticator,
+        responses: ResponseWriter,
+        authenticator: Authenticator,
         *,
         election_timeout: float,
         fragment_bytes: int,
     ) -> None:
         self.world = world
         self.member = member
-        self.answers = answers
-        self.guard = guard
+        self.responses = responses
+        self.authenticator = authenticator
         self.election_timeout = election_timeout
         self.fragment_bytes = fragment_bytes
         self._last: tuple[Event, bytes] | None = None  # the last event and its encoding
         self.hub = WatchHub(lambda: member.machine.store, member.subscribe)
-        self.crowd = Fanout(_Stream.look)
+        self.fanout = Fanout(_Stream.wake_sender)
 
     def event_field(self, event: Event, store: Store) -> bytes:
         """Encode an event without prev_kv as a ``WatchResponse`` field, caching it for other watchers."""
@@ -100,16 +100,16 @@ class WatchService:
     async def run(self, interval: float = PROGRESS_SECONDS) -> None:
         """Run the fan-out and send progress notifications every ``interval`` seconds, until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.crowd.run)
+            nursery.start_soon(self.fanout.run)
             while True:
                 await self.world.clock.sleep(interval)
                 for stream in list(self.hub.streams.values()):
-                    stream.notice_quiet()
+                    stream.notify_idle()
 
-    def shut(self) -> None:
+    def shutdown(self) -> None:
         """End all streams, at shutdown."""
         for stream in list(self.hub.streams.values()):
-            stream.shut()
+            stream.shutdown()
 
     async def watch(self, call: StreamCall) -> None:
         """Serve one stream until its client disconnects."""
@@ -125,11 +125,11 @@ class _Stream:
     def __init__(self, service: WatchService, call: StreamCall) -> None:
         self._service = service
         self._hub = service.hub
-        self._answers = service.answers
+        self._writer = service.responses
         self._call = call
         self._watchers: dict[int, Watcher] = {}
-        self._outrun: dict[int, None] = {}  # IDs of compacted watches, until the client cancels them
-        self._who = NOBODY  # last resolved identity
+        self._compacted: dict[int, None] = {}  # IDs of compacted watches, until the client cancels them
+        self._identity = ANONYMOUS  # last resolved identity
         self._allowed: dict[int, int] = {}  # by watch ID: auth stamp of the last permission check
         self._next_id = 0
         self._control: deque[bytes] = deque()
@@ -152,16 +152,16 @@ class _Stream:
                     await trio.Event().wait()  # a half-closed client still receives events
         finally:
             for watcher in self._watchers.values():
-                self._hub.leave(self._number, watcher)
+                self._hub.remove_watcher(self._number, watcher)
             self._hub.drop_stream(self._number)
 
     # ---- callbacks from the hub
 
     def wake(self, watcher: Watcher) -> None:
         self._ready[watcher.id] = watcher
-        self._service.crowd.tell(self)
+        self._service.fanout.notify(self)
 
-    def look(self) -> None:
+    def wake_sender(self) -> None:
         """Wake the sender task."""
         self._wakeup.set()
 
@@ -169,14 +169,14 @@ class _Stream:
     def watch_count(self) -> int:
         return len(self._watchers)
 
-    def notice_quiet(self) -> None:
+    def notify_idle(self) -> None:
         for watcher in self._watchers.values():
             if watcher.progress_notify and watcher.quiet:
                 watcher.progress_due = True
                 self.wake(watcher)
             watcher.quiet = True
 
-    def shut(self) -> None:
+    def shutdown(self) -> None:
         self._end(rpc_errors.STOPPED)
 
     def _end(self, error: rpc_errors.RpcError) -> None:
@@ -202,7 +202,7 @@ class _Stream:
                 return
             match request.WhichOneof("request_union"):
                 case "create_request":
-                    self._create(request.create_request, await self._refusal(request.create_request))
+                    self._create(request.create_request, await self._check_permission(request.create_request))
                 case "cancel_request":
                     self._cancel(request.cancel_request.watch_id)
                 case "progress_request":
@@ -212,34 +212,34 @@ class _Stream:
                 self._room = trio.Event()
                 await self._room.wait()
 
-    async def _refusal(self, request: rpc.WatchCreateRequest) -> str:
+    async def _check_permission(self, request: rpc.WatchCreateRequest) -> str:
         """Return the cancel reason if the client may not watch the range, otherwise ""."""
-        guard = self._service.guard
-        if not guard.concerns(self._call):
+        authenticator = self._service.authenticator
+        if not authenticator.needs_check(self._call):
             return ""
         try:
-            self._who = await guard.identity(self._call)
+            self._identity = await authenticator.identity(self._call)
         except RpcError as error:
             return _as_reason(error)
         auth = self._service.member.machine.auth
-        refused = check_keys(auth, self._who, request.key or b"\0", request.range_end, READ)
-        return _as_reason(refused) if refused is not None else ""
+        rejection = check_keys(auth, self._identity, request.key or b"\0", request.range_end, READ)
+        return _as_reason(rejection) if rejection is not None else ""
 
     async def _still_allowed(self, watcher: Watcher) -> bool:
         """Recheck a watch's permission after an auth change, and cancel the watch if it was revoked."""
-        guard = self._service.guard
-        stamp = guard.stamp
+        authenticator = self._service.authenticator
+        stamp = authenticator.permissions_version
         if not stamp or self._allowed.get(watcher.id) == stamp:
             return True
         error: RpcError | None
         try:
-            if not self._who.name:
-                self._who = await guard.identity(self._call)
+            if not self._identity.name:
+                self._identity = await authenticator.identity(self._call)
             range_end = b"\0" if watcher.end is None else watcher.end
-            error = guard.may_read(self._who, watcher.start, range_end)
-        except RpcError as problem:
-            error = problem
-        if not self._has(watcher):  # cancelled in the meantime
+            error = authenticator.check_read(self._identity, watcher.start, range_end)
+        except RpcError as failure:
+            error = failure
+        if not self._is_active(watcher):  # cancelled in the meantime
             return False
         if error is None:
             self._allowed[watcher.id] = stamp
@@ -247,7 +247,7 @@ class _Stream:
         self._drop(watcher.id)
         reason = _as_reason(error)
         response = rpc.WatchResponse(watch_id=watcher.id, canceled=True, cancel_reason=reason)
-        self._answer(self._hub.store().revision, response)
+        self._queue_control(self._hub.store().revision, response)
         return False
 
     def _create(self, request: rpc.WatchCreateRequest, reason: str) -> None:
@@ -262,11 +262,11 @@ class _Stream:
             reason = _BELOW_ZERO
         elif request.watch_id and self._is_taken(request.watch_id):
             reason = _DUPLICATE_ID
-        elif len(self._watchers) + len(self._outrun) >= _MAX_WATCHES:
+        elif len(self._watchers) + len(self._compacted) >= _MAX_WATCHES:
             reason = _TOO_MANY
         if reason:
-            refused = rpc.WatchResponse(watch_id=-1, created=True, canceled=True, cancel_reason=reason)
-            self._answer(store.revision, refused)
+            rejection = rpc.WatchResponse(watch_id=-1, created=True, canceled=True, cancel_reason=reason)
+            self._queue_control(store.revision, rejection)
             return
         watcher = Watcher(
             request.watch_id or self._free_id(),
@@ -281,16 +281,16 @@ class _Stream:
             progress_notify=request.progress_notify,
         )
         self._watchers[watcher.id] = watcher
-        self._answer(store.revision, rpc.WatchResponse(watch_id=watcher.id, created=True))
+        self._queue_control(store.revision, rpc.WatchResponse(watch_id=watcher.id, created=True))
         if watcher.next_revision > store.revision:
             watcher.lagging = False
-            self._hub.enter(self._number, watcher)
+            self._hub.add_watcher(self._number, watcher)
         else:
             self.wake(watcher)
 
     def _is_taken(self, watch_id: int) -> bool:
         """Return whether the ID is in use. As in etcd, a compacted watch keeps it until cancelled."""
-        return watch_id in self._watchers or watch_id in self._outrun
+        return watch_id in self._watchers or watch_id in self._compacted
 
     def _free_id(self) -> int:
         while self._is_taken(self._next_id):
@@ -299,10 +299,12 @@ class _Stream:
         return self._next_id - 1
 
     def _cancel(self, watch_id: int) -> None:
-        outrun = watch_id in self._outrun
-        self._outrun.pop(watch_id, None)
-        if self._drop(watch_id) or outrun:
-            self._answer(self._hub.store().revision, rpc.WatchResponse(watch_id=watch_id, canceled=True))
+        compacted = watch_id in self._compacted
+        self._compacted.pop(watch_id, None)
+        if self._drop(watch_id) or compacted:
+            self._queue_control(
+                self._hub.store().revision, rpc.WatchResponse(watch_id=watch_id, canceled=True)
+            )
 
     def _drop(self, watch_id: int) -> bool:
         watcher = self._watchers.pop(watch_id, None)
@@ -310,43 +312,46 @@ class _Stream:
             return False
         self._ready.pop(watch_id, None)
         self._allowed.pop(watch_id, None)
-        self._hub.leave(self._number, watcher)
+        self._hub.remove_watcher(self._number, watcher)
         return True
 
-    def _answer(self, revision: int, response: rpc.WatchResponse) -> None:
+    def _queue_control(self, revision: int, response: rpc.WatchResponse) -> None:
         """Queue a control response. Revision 0 is omitted from the header."""
-        self._control.append(self._answers.header(revision) + response.SerializeToString())
+        self._control.append(self._writer.header(revision) + response.SerializeToString())
         self._wakeup.set()
 
     # ---- responses
 
     async def _send_all(self) -> None:
-        turn = 0
+        count = 0
         while True:
-            turn += 1
-            if turn % _SENT_IN_A_TURN == 0:
+            count += 1
+            if count % _RESPONSES_PER_YIELD == 0:
                 await trio.lowlevel.checkpoint()
             if self._control:
                 await self._call.send(self._control.popleft())
                 self._room.set()
             elif self._ready:
-                await self._send_turn(self._ready.pop(next(iter(self._ready))))
+                await self._send_next(self._ready.pop(next(iter(self._ready))))
             elif self._progress_asked:
                 self._progress_asked = False
                 revision = self._hub.store().revision
                 if all(watcher.accepts_progress(revision) for watcher in self._watchers.values()):
-                    self._answer(revision, rpc.WatchResponse(watch_id=-1))
+                    self._queue_control(revision, rpc.WatchResponse(watch_id=-1))
             else:
                 self._wakeup = trio.Event()
                 await self._wakeup.wait()
 
-    async def _send_turn(self, watcher: Watcher) -> None:
+    async def _send_next(self, watcher: Watcher) -> None:
         """Send the next response of a ready watcher."""
-        if self._service.guard.stamp and not await self._still_allowed(watcher):
+        if self._service.authenticator.permissions_version and not await self._still_allowed(watcher):
             return
         if watcher.lagging:
-            member, past = self._service.member, partial(self._past, watcher, watcher.next_revision)
-            messages = await in_turns(restarting(lambda: member.machine, past))
+            member, history = (
+                self._service.member,
+                partial(self._read_history, watcher, watcher.next_revision),
+            )
+            messages = await run_cooperatively(restarting(lambda: member.machine, history))
         else:
             messages = self._queued(watcher, self._hub.store())
         for message in messages:
@@ -354,55 +359,57 @@ class _Stream:
         if not messages:
             await trio.lowlevel.checkpoint()
 
-    def _ends_outrun(self, watcher: Watcher, store: Store) -> bool:
+    def _cancel_if_compacted(self, watcher: Watcher, store: Store) -> bool:
         """Cancel the watcher if events that it needs were compacted, and return whether it was."""
-        if not watcher.is_outrun(store):
+        if not watcher.is_compacted(store):
             return False
         self._drop(watcher.id)
-        self._outrun[watcher.id] = None
+        self._compacted[watcher.id] = None
         response = rpc.WatchResponse(watch_id=watcher.id, canceled=True, compact_revision=store.compacted)
-        self._answer(0, response)
+        self._queue_control(0, response)
         return True
 
     def _queued(self, watcher: Watcher, store: Store) -> list[bytes]:
         """Serialize the queued events without yielding, because compacted values may be evicted."""
-        if self._ends_outrun(watcher, store):
+        if self._cancel_if_compacted(watcher, store):
             return []
-        return finish(self._told(watcher, store, *watcher.take(store)))
+        return finish(self._build_responses(watcher, store, *watcher.take(store)))
 
-    def _past(self, watcher: Watcher, begin: int, machine: Machine) -> Steps[list[bytes]]:
+    def _read_history(self, watcher: Watcher, begin: int, machine: Machine) -> Steps[list[bytes]]:
         """Serialize a batch of history from revision ``begin``, in several steps if it is large.
 
         Nothing is sent before the last step, so this can restart if a snapshot replaces the state machine.
         """
-        if not self._has(watcher):
+        if not self._is_active(watcher):
             return []
         store = machine.store
         watcher.read_from(begin)
-        if self._ends_outrun(watcher, store):
+        if self._cancel_if_compacted(watcher, store):
             return []
         store.pin(begin)
         try:
             events, revision = yield from watcher.read(store)
-            if not self._has(watcher):  # cancelled in the meantime
+            if not self._is_active(watcher):  # cancelled in the meantime
                 return []
             if not watcher.lagging:
-                self._hub.enter(self._number, watcher)
-            return (yield from self._told(watcher, store, events, revision))
+                self._hub.add_watcher(self._number, watcher)
+            return (yield from self._build_responses(watcher, store, events, revision))
         finally:
             store.unpin(begin)
 
-    def _has(self, watcher: Watcher) -> bool:
+    def _is_active(self, watcher: Watcher) -> bool:
         """Return whether this watcher is still active. Its ID may have been reused."""
         return self._watchers.get(watcher.id) is watcher
 
-    def _told(self, watcher: Watcher, store: Store, events: list[Event], revision: int) -> Steps[list[bytes]]:
+    def _build_responses(
+        self, watcher: Watcher, store: Store, events: list[Event], revision: int
+    ) -> Steps[list[bytes]]:
         """Return the responses for these events, or for progress; requeue the watcher if more is pending."""
         progress = watcher.progress_due and not watcher.lagging and not events
         if progress:
             watcher.progress_due = False
             progress = watcher.accepts_progress(revision)
-        if watcher.owed:
+        if watcher.has_output:
             self._ready[watcher.id] = watcher
         if not events and not progress:
             return []
@@ -414,7 +421,7 @@ class _Stream:
         self, watcher: Watcher, events: list[Event], revision: int, store: Store
     ) -> Steps[list[bytes]]:
         """Return the serialized response, fragmented if it is large and the watch allows it."""
-        head = self._answers.header(revision)
+        head = self._writer.header(revision)
         if watcher.id:
             head += b"\x10" + encode_varint(watcher.id & 0xFFFFFFFFFFFFFFFF)
         if len(events) == 1 and not watcher.prev_kv:

@@ -32,10 +32,10 @@ class HubStream(Protocol):
     def watch_count(self) -> int:
         """The number of open watches on the stream."""
 
-    def notice_quiet(self) -> None:
+    def notify_idle(self) -> None:
         """Schedule progress notifications for idle watchers that requested them."""
 
-    def shut(self) -> None:
+    def shutdown(self) -> None:
         """End the stream, at shutdown."""
 
 
@@ -80,46 +80,46 @@ class WatchHub:
         """Unregister a stream. Its watchers must already be removed."""
         self.streams.pop(number, None)
 
-    def enter(self, number: int, watcher: Watcher) -> None:
+    def add_watcher(self, number: int, watcher: Watcher) -> None:
         """Start delivering new events to a synced watcher of stream ``number``."""
         key = (number, watcher.id)
         self._watchers[key] = watcher
         self._index.add(watcher.start, watcher.end, key)
 
-    def leave(self, number: int, watcher: Watcher) -> None:
+    def remove_watcher(self, number: int, watcher: Watcher) -> None:
         """Stop delivering events to a watcher. Idempotent."""
         key = (number, watcher.id)
         if self._watchers.pop(key, None) is not None:
             self._index.remove(watcher.start, watcher.end, key)
 
-    def catch_up(self, told: int) -> None:
-        """After a snapshot, make all watchers read the new store from revision ``told`` + 1."""
+    def catch_up(self, last_revision: int) -> None:
+        """After a snapshot, make all watchers read the new store from revision ``last_revision`` + 1."""
         watchers, self._watchers, self._index = self._watchers, {}, WatchIndex()
         for (number, _), watcher in watchers.items():
-            watcher.fall_behind(told + 1)
+            watcher.fall_behind(last_revision + 1)
             self.streams[number].wake(watcher)
 
     def _publish(self, events: Sequence[Event], revision: int) -> None:
         if not self._watchers:
             return
         if len(events) > _MANY_EVENTS:
-            self._leave_to_the_store(events)
+            self._defer_to_store(events)
             return
         for event in events:
             for key in self._index.matching(event.record.key):
                 watcher = self._watchers[key]
                 if watcher.wants(event):
                     if not watcher.offer(event):
-                        self.leave(key[0], watcher)
+                        self.remove_watcher(key[0], watcher)
                     self.streams[key[0]].wake(watcher)
 
-    def _leave_to_the_store(self, events: Sequence[Event]) -> None:
+    def _defer_to_store(self, events: Sequence[Event]) -> None:
         """Make the watchers affected by a very large batch read it from the store instead."""
         keys = sorted([event.record.key for event in events])
         revision = events[0].record.mod_revision
         for (number, _), watcher in list(self._watchers.items()):
-            place = bisect_left(keys, watcher.start)
-            if place < len(keys) and (watcher.end is None or keys[place] < watcher.end):
-                self.leave(number, watcher)
+            position = bisect_left(keys, watcher.start)
+            if position < len(keys) and (watcher.end is None or keys[position] < watcher.end):
+                self.remove_watcher(number, watcher)
                 watcher.fall_behind(revision)
                 self.streams[number].wake(watcher)

@@ -81,7 +81,7 @@ class Watcher:
         self._pending_bytes = 0
 
     @property
-    def owed(self) -> bool:
+    def has_output(self) -> bool:
         """Whether there is something to send."""
         return self.lagging or self.progress_due or bool(self._pending)
 
@@ -98,7 +98,7 @@ class Watcher:
         """
         return revision >= self.start_revision
 
-    def is_outrun(self, store: Store) -> bool:
+    def is_compacted(self, store: Store) -> bool:
         """Return whether compaction has removed an event that this watcher still needs."""
         queued = self._pending
         oldest = queued[0].record.mod_revision if queued else self.next_revision
@@ -152,7 +152,7 @@ class Watcher:
             self.next_revision, self.start, self.end, _READ_EVENTS
         )
         wanted = [event for event in found if self.wants(event)]
-        store.recall([event.record for event in wanted], CHUNK_BYTES)
+        store.prefetch([event.record for event in wanted], CHUNK_BYTES)
         size = cut_at_revision(wanted, CHUNK_BYTES)
         if size < len(wanted):
             after = wanted[size].record.mod_revision
@@ -171,11 +171,11 @@ class Watcher:
             self.next_revision = revision + 1
             return pending, revision
         size = cut_at_revision(pending, CHUNK_BYTES)
-        told, self._pending = pending[:size], pending[size:]
+        batch, self._pending = pending[:size], pending[size:]
         self._pending_bytes = sum(len(event.record.data or b"") for event in self._pending)
-        revision = told[-1].record.mod_revision
+        revision = batch[-1].record.mod_revision
         self.next_revision = revision + 1
-        return told, revision
+        return batch, revision
 
     def encode(self, events: list[Event], store: Store) -> Iterator[bytes]:
         """Yield each event encoded as field 11 of a ``WatchResponse``, without tag and length.
@@ -190,8 +190,12 @@ class Watcher:
 def cut_at_revision(events: list[Event], limit: int) -> int:
     """Return the length of a prefix of about ``limit`` bytes that has at least one revision, all complete."""
     size = 0
-    for place, event in enumerate(events):
-        if place and size >= limit and event.record.mod_revision != events[place - 1].record.mod_revision:
-            return place
+    for position, event in enumerate(events):
+        if (
+            position
+            and size >= limit
+            and event.record.mod_revision != events[position - 1].record.mod_revision
+        ):
+            return position
         size += len(event.record.data or b"")
     return len(events)

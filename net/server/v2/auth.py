@@ -25,7 +25,7 @@ from .propose import write
 
 __all__ = ["Access"]
 
-_REMEMBERED_MAX: Final = 1000
+_CACHE_MAX: Final = 1000
 
 
 class Access:
@@ -34,7 +34,7 @@ class Access:
     def __init__(self, node: Node, passwords: Passwords) -> None:
         self._node = node
         self._passwords = passwords
-        self._right: OrderedDict[bytes, None] = OrderedDict()  # LRU cache of verified passwords
+        self._verified: OrderedDict[bytes, None] = OrderedDict()  # LRU cache of verified passwords
 
     @property
     def tree(self) -> Tree:
@@ -42,20 +42,20 @@ class Access:
         return self._node.machine.v2.secrets
 
     @property
-    def on(self) -> bool:
+    def auth_enabled(self) -> bool:
         """Whether v2 auth is enabled."""
         return enabled(self._node.machine.v2.secrets)  # hot path: evaluated for every request
 
     async def is_root(self, request: Request) -> bool:
         """Return whether the request may change members and users."""
-        if not self.on:
+        if not self.auth_enabled:
             return True
         user = await self._user(request)
         return user is not None and ROOT in (user.roles or ())
 
-    async def may(self, request: Request, key: str, *, recursive: bool) -> bool:
+    async def is_allowed(self, request: Request, key: str, *, recursive: bool) -> bool:
         """Return whether the request may read or write ``key``, depending on its method."""
-        if not self.on:
+        if not self.auth_enabled:
             return True
         write = request.method not in ("GET", "HEAD")
         if not request.headers.get("authorization"):
@@ -76,14 +76,14 @@ class Access:
         if user is None or not user.password:
             return None
         proof = sha256(f"{user.password}:{password}".encode()).digest()
-        if proof in self._right:
-            self._right.move_to_end(proof)
+        if proof in self._verified:
+            self._verified.move_to_end(proof)
             return user
         if not await self._passwords.matches(password, user.password.encode()):
             return None
-        self._right[proof] = None
-        if len(self._right) > _REMEMBERED_MAX:
-            self._right.popitem(last=False)
+        self._verified[proof] = None
+        if len(self._verified) > _CACHE_MAX:
+            self._verified.popitem(last=False)
         return user
 
     # ---- changes
@@ -103,8 +103,8 @@ class Access:
         """
         if ENABLED not in self.tree.nodes:
             for directory in SETUP:
-                await self._make(directory, is_dir=True)
-            await self._make(ENABLED, "false")
+                await self._create_if_missing(directory, is_dir=True)
+            await self._create_if_missing(ENABLED, "false")
         text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
         request = Write("PUT", path, 0, text, prev_exist=before > 0, prev_index=before, secret=True)
         await self._write(request)
@@ -113,7 +113,7 @@ class Access:
         """Delete a user or a role. Raises ``V2Error``."""
         await self._write(Write("DELETE", path, 0, secret=True))
 
-    async def _make(self, path: str, value: str = "", *, is_dir: bool = False) -> None:
+    async def _create_if_missing(self, path: str, value: str = "", *, is_dir: bool = False) -> None:
         try:
             await self._write(Write("PUT", path, 0, value, dir=is_dir, prev_exist=False, secret=True))
         except V2Error as error:

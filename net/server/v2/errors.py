@@ -8,14 +8,14 @@ from tercet.core.v2.responses import go_json
 
 from ..http.handlers import JSON, Response
 
-__all__ = ["complaint", "no_credentials"]
+__all__ = ["error_response", "no_credentials"]
 
 
-def complaint(status: int, text: str, headers: Sequence[tuple[str, str]] = (JSON,)) -> Response:
+def error_response(status: int, text: str, headers: Sequence[tuple[str, str]] = (JSON,)) -> Response:
     """Return an error response with a message."""
     return Response(status, list(headers), go_json({"message": text}))
 
 
 def no_credentials() -> Response:
     """Return the 401 response for a caller that is not root."""
-    return complaint(401, "Insufficient credentials")
+    return error_response(401, "Insufficient credentials")

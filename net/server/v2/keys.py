@@ -28,10 +28,10 @@ from tercet.core.v2.values import Event, Node, Write
 from tercet.net.node.node import Node as Member
 
 from ...world import World
-from ..http.fast_path import BUFFER_BYTES, FastRequest, Promise, Reply
+from ..http.fast_path import BUFFER_BYTES, DeferBody, FastRequest, Reply
 from ..http.handlers import CHUNKED, JSON, Headers, Request, Response, StreamedResponse, plain_error
 from .auth import Access
-from .parameters import Form, Read, parse_form, parse_read, parse_write, write_of_value
+from .parameters import Form, Read, parse_form, parse_read, parse_simple_write, parse_write
 from .watch import Watcher, Watchers
 
 __all__ = ["KEYS_PATH", "LONG_NODES", "KeysHandler"]
@@ -41,18 +41,18 @@ _METHODS: Final = ("HEAD", "GET", "PUT", "POST", "DELETE")
 _FORM: Final = "application/x-www-form-urlencoded"
 _NO_CREDENTIALS: Final = V2Error(Reason.UNAUTHORIZED, "Insufficient credentials")
 #: Substrings that send a path to the general path for normalization.
-_UNTIDY: Final = ("%", "//", "/.", "?")
-_READS_KEPT: Final = 4096
-_FILES_KEPT: Final = 4096
-_TARGET_KEPT: Final = 512  # bytes; longer targets are not cached
+_NEEDS_NORMALIZATION: Final = ("%", "//", "/.", "?")
+_READ_CACHE_MAX: Final = 4096
+_FILE_CACHE_MAX: Final = 4096
+_CACHED_TARGET_MAX: Final = 512  # bytes; longer targets are not cached
 #: Listings with more nodes are built outside the event loop.
 LONG_NODES: Final = 5000
 
 
 #: A response without headers: status, store index, body.
-_Told: TypeAlias = tuple[int, int, bytes]
+_Result: TypeAlias = tuple[int, int, bytes]
 _Done: TypeAlias = Callable[[int, int, bytes], None]
-#: See ``FastRequest.again``.
+#: See ``FastRequest.cached_handler``.
 _Again: TypeAlias = Callable[[bytes], bool]
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -70,7 +70,7 @@ class KeysHandler:
         self._access = access
         self._cluster = cluster
         self._first_lines = f"Content-Type: application/json\r\n{cluster[0]}: {cluster[1]}\r\n".encode()
-        self._aside = trio.Lock()  # one large listing at a time, because each copies all nodes
+        self._listing_lock = trio.Lock()  # one large listing at a time, because each copies all nodes
         self._reads: dict[bytes, Read] = {}  # fast path: parsed GETs by request target
         self._files: dict[str, tuple[Node, bytes]] = {}  # cached response bodies by path
         self._lines_for, self._last_lines = (-1, 0, 0), b""
@@ -87,19 +87,19 @@ class KeysHandler:
         path = request.path[len(KEYS_PATH) :].rstrip("/") or "/"
         try:
             form = parse_form(_body_form(request), request.search)
-            asked = self._parse(method, path, form)
+            parsed = self._parse(method, path, form)
             named = request.path[len(KEYS_PATH) :] or "/"  # keep the trailing slash: /a/ matches /a/*
-            if not await self._access.may(request, named, recursive=asked.recursive):
+            if not await self._access.is_allowed(request, named, recursive=parsed.recursive):
                 raise _NO_CREDENTIALS.with_traceback(None)
-            if method == "GET" and isinstance(asked, Read) and asked.wait and not asked.quorum:
-                return self._wait(asked)
-            if isinstance(asked, Read) and self._is_long(asked):
-                told = await self._look_aside(asked)
+            if method == "GET" and isinstance(parsed, Read) and parsed.wait and not parsed.quorum:
+                return self._wait(parsed)
+            if isinstance(parsed, Read) and self._is_large(parsed):
+                result = await self._read_offloaded(parsed)
             else:
-                told = await self._do_and_wait(asked, form)
+                result = await self._do_and_wait(parsed, form)
         except RpcError as error:
-            told = _refusal(error)
-        status, index, body = told
+            result = _error_result(error)
+        status, index, body = result
         headers = self._headers(index, status < 300)
         if len(body) > BUFFER_BYTES:
             headers.append(CHUNKED)
@@ -112,84 +112,87 @@ class KeysHandler:
             found += [("X-Raft-Index", str(node.commit_index)), ("X-Raft-Term", str(node.term))]
         return found
 
-    async def _do_and_wait(self, asked: Read | Write, form: Form) -> _Told:
+    async def _do_and_wait(self, parsed: Read | Write, form: Form) -> _Result:
         finished = trio.Event()
-        found: list[_Told] = []
+        found: list[_Result] = []
 
-        def done(*told: Any) -> None:
-            found.append(told)
+        def done(*result: Any) -> None:
+            found.append(result)
             finished.set()
 
-        self._do(asked, form, done)
+        self._execute(parsed, form, done)
         await finished.wait()
         return found[0]
 
-    def _is_long(self, read: Read) -> bool:
+    def _is_large(self, read: Read) -> bool:
         """Return whether the listing may be large enough to stall the event loop."""
         tree = self._node.machine.v2.tree
-        return tree.holds_more(read.path, LONG_NODES, recursive=read.recursive)
+        return tree.has_more_than(read.path, LONG_NODES, recursive=read.recursive)
 
-    async def _look_aside(self, read: Read) -> _Told:
+    async def _read_offloaded(self, read: Read) -> _Result:
         """Copy the nodes, which is fast, and build the listing outside the event loop."""
         if read.quorum:
-            await self._node.wait_read_point()
-        async with self._aside:
+            await self._node.wait_read_index()
+        async with self._listing_lock:
             store = self._node.machine.v2
             index = store.index
             try:
                 store.tree.find(read.path)
             except V2Error as error:
-                return self._absent(error)
+                return self._read_failed(error)
             store.tally["getsSuccess"] += 1
             store.tally["recursive"] += read.recursive
-            listed = partial(_listed, store.tree.copy(), read, self._now())
+            listed = partial(_encode_listing, store.tree.copy(), read, self._now())
             return 200, index, await self._compute.run(listed)
 
     def _wait(self, read: Read) -> Response:
-        watcher = self.watchers.enter(
+        watcher = self.watchers.register(
             read.path, recursive=read.recursive, from_index=read.wait_index, once=not read.stream
         )
         headers = self._headers(self._node.machine.v2.index, True)
-        tell, leave = partial(_tell, watcher, read.stream), partial(self.watchers.leave, watcher)
-        return StreamedResponse(200, headers, tell, leave)
+        produce, leave = (
+            partial(_send_events, watcher, read.stream),
+            partial(self.watchers.unregister, watcher),
+        )
+        return StreamedResponse(200, headers, produce, leave)
 
     # ---- fast path
 
     def take(self, request: FastRequest, reply: Reply) -> bool:
         """Handle a request through ``reply``, now or later; return False if it needs the general path."""
         if request.method == b"GET":
-            request.again = self._reader(request, reply)
+            request.cached_handler = self._reader(request, reply)
         elif request.method in (b"PUT", b"POST", b"DELETE"):
-            request.again = self._writer(request, reply)
-        return request.again is not None and request.again(request.body)
+            request.cached_handler = self._writer(request, reply)
+        return request.cached_handler is not None and request.cached_handler(request.body)
 
     def _reader(self, request: FastRequest, reply: Reply) -> _Again | None:
         """Return a reusable handler for GETs with this request head, or None."""
-        read = self._reads.get(request.target) or self._learn(request.target)
+        read = self._reads.get(request.target) or self._parse_target(request.target)
         if read is None:
             return None
-        done, promise = partial(self._reply, reply), request.promise
+        done, promise = partial(self._reply, reply), request.defer_body
 
         def answer(_: bytes) -> bool:
-            if self._access.on:
+            if self._access.auth_enabled:
                 return False
             if read.wait and not read.quorum:
-                self._promise(read, promise, done)
-            elif self._is_long(read):
+                self._watch_once(read, promise, done)
+            elif self._is_large(read):
                 return False
             elif read.quorum:
                 self._node.read_index(partial(self._confirmed, read, done))
             else:
-                done(*self._look(read))
+                done(*self._read_local(read))
             self.received["GET"] += 1
             return True
 
         return answer
 
-    def _learn(self, target: bytes) -> Read | None:
+    def _parse_target(self, target: bytes) -> Read | None:
         """Parse and cache a GET target; return None if it needs the general path."""
         path, _, search = target.decode("latin-1").partition("?")
-        key = _tidy_key(path)
+        key = _simple_key(path)
         if not key:
             return None
         try:
@@ -198,8 +201,8 @@ class KeysHandler:
             return None
         if read.stream:
             return None
-        if len(target) <= _TARGET_KEPT:
-            if len(self._reads) >= _READS_KEPT:
+        if len(target) <= _CACHED_TARGET_MAX:
+            if len(self._reads) >= _READ_CACHE_MAX:
                 self._reads.clear()
             self._reads[target] = read
         return read
@@ -208,7 +211,7 @@ class KeysHandler:
         """Return a reusable handler for writes with this request head, or None."""
         method = request.method.decode()
         path, _, search = request.target.decode("latin-1").partition("?")
-        key = _tidy_key(path)
+        key = _simple_key(path)
         if not key or not search.isascii():
             return None
         is_form = request.content_type == _FORM.encode()
@@ -218,52 +221,56 @@ class KeysHandler:
         def write(body: bytes) -> bool:
             if method == "DELETE":
                 body = b""
-            if self._access.on or (body and not is_form):  # the content type may be spelled differently
+            if self._access.auth_enabled or (
+                body and not is_form
+            ):  # the content type may be spelled differently
                 return False
-            lone = None if search else write_of_value(method, key, body, self._now())
-            if lone is not None:
-                self._node.propose(_WRITE, _encode(lone), written)
+            simple_write = None if search else parse_simple_write(method, key, body, self._now())
+            if simple_write is not None:
+                self._node.propose(_WRITE, _encode(simple_write), written)
                 self.received[method] += 1
                 return True
             try:
                 form = parse_form(body.decode(), search)
-                asked = self._parse(method, key, form)
+                parsed = self._parse(method, key, form)
             except (V2Error, UnicodeDecodeError):
                 return False
-            self._do(asked, form, done)
+            self._execute(parsed, form, done)
             return True
 
         return write
 
-    def _promise(self, read: Read, promise: Promise, done: _Done) -> None:
+    def _watch_once(self, read: Read, promise: DeferBody, done: _Done) -> None:
         """Register a one-shot watcher that responds with the next event."""
         try:
-            watcher = self.watchers.enter(
+            watcher = self.watchers.register(
                 read.path, recursive=read.recursive, from_index=read.wait_index, once=True
             )
         except V2Error as error:
-            done(*_refusal(error))
+            done(*_error_result(error))
             return
-        keep = promise(self._lines(self._node.machine.v2.index), partial(self.watchers.leave, watcher))
+        keep = promise(
+            self._header_lines(self._node.machine.v2.index), partial(self.watchers.unregister, watcher)
+        )
         if watcher.bodies:
             keep(watcher.bodies.popleft())
         else:
-            watcher.answer = keep
+            watcher.callback = keep
 
     def _reply(self, reply: Reply, status: int, index: int, body: bytes) -> None:
         if status < 300:
-            reply(status, self._lines(index), body)
+            reply(status, self._header_lines(index), body)
         else:
             reply(status, b"%bX-Etcd-Index: %d\r\n" % (self._first_lines, index), body)
 
-    def _lines(self, index: int) -> bytes:
+    def _header_lines(self, index: int) -> bytes:
         """Return the headers of a successful response, cached until an index or the term changes."""
         node = self._node
-        place = (index, node.commit_index, node.term)
-        if place != self._lines_for:
-            self._lines_for = place
+        position = (index, node.commit_index, node.term)
+        if position != self._lines_for:
+            self._lines_for = position
             self._last_lines = b"%bX-Etcd-Index: %d\r\nX-Raft-Index: %d\r\nX-Raft-Term: %d\r\n" % (
-                self._first_lines, *place,
+                self._first_lines, *position,
             )  # fmt: skip
         return self._last_lines
 
@@ -280,20 +287,20 @@ class KeysHandler:
     def _now(self) -> int:
         return int(self._clock.wall() * SECOND)
 
-    def _do(self, asked: Read | Write, form: Form, done: _Done) -> None:
+    def _execute(self, parsed: Read | Write, form: Form, done: _Done) -> None:
         """Execute a request and call ``done`` with the result, immediately or from the node's task."""
-        if isinstance(asked, Write):
+        if isinstance(parsed, Write):
             silent = form.get("noValueOnSuccess") in ("true", "1")
-            self._node.propose(_WRITE, _encode(asked), partial(self._written, silent, done))
-        elif asked.quorum:
-            self._node.read_index(partial(self._confirmed, asked, done))
+            self._node.propose(_WRITE, _encode(parsed), partial(self._written, silent, done))
+        elif parsed.quorum:
+            self._node.read_index(partial(self._confirmed, parsed, done))
         else:
-            done(*self._look(asked))
+            done(*self._read_local(parsed))
 
     def _confirmed(self, read: Read, done: _Done, error: RpcError | None) -> None:
-        done(*(self._look(read) if error is None else _refusal(error)))
+        done(*(self._read_local(read) if error is None else _error_result(error)))
 
-    def _look(self, read: Read) -> _Told:
+    def _read_local(self, read: Read) -> _Result:
         store = self._node.machine.v2
         node, body = self._files.get(read.path, _NO_FILE)
         if node is not store.tree.nodes.get(read.path):
@@ -302,58 +309,62 @@ class KeysHandler:
                     read.path, self._now(), recursive=read.recursive, in_order=read.in_order
                 )
             except V2Error as error:
-                return self._absent(error)
+                return self._read_failed(error)
             body = event_json(Event("get", node))
-            self._keep(node, body)
+            self._cache_response(node, body)
         store.tally["getsSuccess"] += 1
         if read.recursive:
             store.tally["recursive"] += 1
         return 200, store.index, body
 
-    def _keep(self, node: Node, body: bytes) -> None:
+    def _cache_response(self, node: Node, body: bytes) -> None:
         """Cache the response for a file. It stays valid until the node is replaced."""
         if not node.dir and node.expiration is None and len(body) <= BUFFER_BYTES:
-            if len(self._files) >= _FILES_KEPT:
+            if len(self._files) >= _FILE_CACHE_MAX:
                 self._files.clear()
             self._files[node.key] = node, body
 
-    def _absent(self, error: V2Error) -> _Told:
+    def _read_failed(self, error: V2Error) -> _Result:
         store = self._node.machine.v2
         store.tally["getsFail"] += 1
         error.index = store.index
-        return _refusal(error)
+        return _error_result(error)
 
     def _written(self, silent: bool, done: _Done, outcome: ApplyResult | RpcError) -> None:
         error = outcome.error if isinstance(outcome, ApplyResult) else outcome
         if error is not None:
-            done(*_refusal(error))
+            done(*_error_result(error))
             return
         store = self._node.machine.v2  # nothing was applied since, so the last event is this write's
-        event = store.newest
+        event = store.last_event
         body = b'{"action":"%b"}\n' % event.action.encode() if silent else event_json(event)
-        done(201 if event.made_node else 200, store.index, body)
+        done(201 if event.created_node else 200, store.index, body)
 
 
-def _listed(tree: Tree, read: Read, now: int) -> bytes:
-    tree.link(read.path)
+def _encode_listing(tree: Tree, read: Read, now: int) -> bytes:
+    tree.rebuild_children(read.path)
     node = tree.listing(read.path, now, recursive=read.recursive, in_order=read.in_order)
     return event_json(Event("get", node))
 
 
-def _refusal(error: RpcError) -> _Told:
+def _error_result(error: RpcError) -> _Result:
     if not isinstance(error, V2Error):
         error = V2Error(Reason.RAFT_INTERNAL, error.message)
     return error.status, error.index, error_json(error)
 
 
-def _tidy_key(path: str) -> str:
+def _simple_key(path: str) -> str:
     """Return the key of a simple ``/v2/keys`` path; "" for other paths and those that need normalization."""
-    if not path.startswith(f"{KEYS_PATH}/") or not path.isascii() or any(part in path for part in _UNTIDY):
+    if (
+        not path.startswith(f"{KEYS_PATH}/")
+        or not path.isascii()
+        or any(part in path for part in _NEEDS_NORMALIZATION)
+    ):
         return ""
     return path[len(KEYS_PATH) :].rstrip("/") or "/"
 
 
-async def _tell(watcher: Watcher, stream: bool, write: Callable[[bytes], Awaitable[None]]) -> None:
+async def _send_events(watcher: Watcher, stream: bool, write: Callable[[bytes], Awaitable[None]]) -> None:
     """Write one event, or all events if ``stream`` is set."""
     body = await watcher.next()
     while body is not None:

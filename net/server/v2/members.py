@@ -19,11 +19,11 @@ from tercet.net.cli.goflags.values import check_url
 from tercet.net.node.node import Node
 
 from ..call import Methods
-from ..gateway.json_errors import json_complaint
+from ..gateway.json_errors import json_syntax_error
 from ..http.handlers import JSON, TEXT, Request, Response, plain_error
 from ..loopback_call import InnerCall
 from .auth import Access
-from .errors import complaint, no_credentials
+from .errors import error_response, no_credentials
 
 __all__ = ["MACHINES_PATH", "MEMBERS_PATH", "MembersHandler"]
 
@@ -36,7 +36,7 @@ class _Urls(msgspec.Struct):
     urls: list[str] | None = msgspec.field(name="peerURLs", default=None)
 
 
-class _Refused(Exception):
+class _HttpError(Exception):
     """An error response with an HTTP status."""
 
     def __init__(self, status: int, text: str) -> None:
@@ -76,28 +76,28 @@ class MembersHandler:
             if not name:
                 return plain_error(405, "Method Not Allowed", [self._cluster])
             return await self._change(request, name)
-        except _Refused as refused:
-            return complaint(refused.status, str(refused), self._headers)
+        except _HttpError as rejected:
+            return error_response(rejected.status, str(rejected), self._headers)
 
     def _show(self, name: str) -> Response:
         node = self._node
         if not name:
-            return self._say({"members": [_shown(member) for member in node.members()]})
+            return self._json_response({"members": [_member_json(member) for member in node.members()]})
         if name != "leader":
-            raise _Refused(404, "Not found")
+            raise _HttpError(404, "Not found")
         leader = node.machine.members.get(node.leader_id)
         if leader is None:
-            raise _Refused(503, "During election")
-        return self._say(_shown(leader))
+            raise _HttpError(503, "During election")
+        return self._json_response(_member_json(leader))
 
-    def _say(self, value: Any, status: int = 200) -> Response:
+    def _json_response(self, value: Any, status: int = 200) -> Response:
         return Response(status, self._headers, go_json(value) + b"\n")
 
     async def _add(self, request: Request) -> Response:
         urls = _read_urls(request)
-        answer = await self._call(request, "MemberAdd", rpc.MemberAddRequest(peerURLs=urls), "")
-        added = rpc.MemberAddResponse.FromString(answer).member
-        return self._say(_shown(MemberView(added.ID, "", tuple(added.peerURLs))), 201)
+        response = await self._call(request, "MemberAdd", rpc.MemberAddRequest(peerURLs=urls), "")
+        added = rpc.MemberAddResponse.FromString(response).member
+        return self._json_response(_member_json(MemberView(added.ID, "", tuple(added.peerURLs))), 201)
 
     async def _change(self, request: Request, name: str) -> Response:
         try:
@@ -105,13 +105,13 @@ class MembersHandler:
         except ValueError:
             member_id = -1
         if not 0 <= member_id < 1 << 64 or name.strip() != name:
-            raise _Refused(404, f"No such member: {name}")
+            raise _HttpError(404, f"No such member: {name}")
         if request.method == "PUT":
             update = rpc.MemberUpdateRequest(ID=member_id, peerURLs=_read_urls(request))
             await self._call(request, "MemberUpdate", update, name)
         else:
             if member_id in self._node.machine.members.removed:
-                raise _Refused(410, f"Member permanently removed: {name}")
+                raise _HttpError(410, f"Member permanently removed: {name}")
             await self._call(request, "MemberRemove", rpc.MemberRemoveRequest(ID=member_id), name)
         return Response(204, [self._cluster])
 
@@ -121,46 +121,46 @@ class MembersHandler:
         try:
             self._methods.unary[f"/etcdserverpb.Cluster/{method}"](call)
             await call.finished.wait()
-        except RpcError as refused:
-            call.error = refused
+        except RpcError as rejected:
+            call.error = rejected
         if call.error is None:
             return call.response
-        raise _refusal(call.error, name)
+        raise _to_http_error(call.error, name)
 
 
-def _refusal(error: RpcError, name: str) -> _Refused:
+def _to_http_error(error: RpcError, name: str) -> _HttpError:
     """Map client errors to 4xx statuses. etcd reports most of them as internal errors."""
     if error == rpc_errors.PEER_URL_EXISTS or error == rpc_errors.MEMBER_EXISTS:
-        return _Refused(409, "membership: peerURL exists")
+        return _HttpError(409, "membership: peerURL exists")
     if error == rpc_errors.MEMBER_NOT_FOUND:
-        return _Refused(404, f"No such member: {name}")
+        return _HttpError(404, f"No such member: {name}")
     if error in (rpc_errors.NOT_ENOUGH_STARTED, rpc_errors.UNHEALTHY):
-        return _Refused(409, error.message)
+        return _HttpError(409, error.message)
     if error.code in (Status.UNAUTHENTICATED, Status.PERMISSION_DENIED) or error == rpc_errors.USER_EMPTY:
-        return _Refused(401, error.message)
+        return _HttpError(401, error.message)
     if error.code == Status.INVALID_ARGUMENT:
-        return _Refused(400, error.message)
-    return _Refused(500, "Internal Server Error")
+        return _HttpError(400, error.message)
+    return _HttpError(500, "Internal Server Error")
 
 
 def _read_urls(request: Request) -> list[str]:
     kind = request.headers.get("content-type", "").partition(";")[0]
     if kind != "application/json":
-        raise _Refused(415, f"Bad Content-Type {kind}, accept application/json")
+        raise _HttpError(415, f"Bad Content-Type {kind}, accept application/json")
     text = request.body.decode("utf-8", "replace")
     try:
         urls = msgspec.json.decode(text, type=_Urls).urls
     except (msgspec.MsgspecError, RecursionError) as problem:
-        raise _Refused(400, json_complaint(text, alone=True) or str(problem)) from None
+        raise _HttpError(400, json_syntax_error(text, alone=True) or str(problem)) from None
     if not urls:
-        raise _Refused(400, "no valid URLs given")
+        raise _HttpError(400, "no valid URLs given")
     try:
         return sorted(check_url(url.strip()) for url in urls)
     except ValueError as problem:
-        raise _Refused(400, str(problem)) from None
+        raise _HttpError(400, str(problem)) from None
 
 
-def _shown(member: MemberView) -> dict[str, Any]:
+def _member_json(member: MemberView) -> dict[str, Any]:
     return {
         "id": f"{member.id:x}",
         "name": member.name,

@@ -21,14 +21,14 @@ _WRITES: Final = {
 
 def v2_samples(store: V2Store, watchers: Watchers, received: Mapping[str, int]) -> Iterator[Sample]:
     """Yield one member's current samples. ``received`` counts requests by method."""
-    tally, name = store.tally, "etcd_debugging_store_"
-    recursive = tally["recursive"]
-    for action, reads in (("get", tally["getsSuccess"] - recursive), ("getRecursive", recursive)):
+    counters, name = store.tally, "etcd_debugging_store_"
+    recursive = counters["recursive"]
+    for action, reads in (("get", counters["getsSuccess"] - recursive), ("getRecursive", recursive)):
         yield Sample(f"{name}reads_total", float(reads), (("action", action),))
     for count, action in _WRITES.items():
-        yield Sample(f"{name}writes_total", float(tally[f"{count}Success"]), (("action", action),))
-    yield Sample(f"{name}expires_total", float(tally["expireCount"]))
-    yield Sample(f"{name}watch_requests_total", float(watchers.entered))
+        yield Sample(f"{name}writes_total", float(counters[f"{count}Success"]), (("action", action),))
+    yield Sample(f"{name}expires_total", float(counters["expireCount"]))
+    yield Sample(f"{name}watch_requests_total", float(watchers.registered_total))
     yield Sample(f"{name}watchers", float(watchers.count))
     for method, requests in received.items():
         yield Sample("etcd_http_received_total", float(requests), (("method", method),))

@@ -15,7 +15,7 @@ import msgspec
 from tercet.core.v2.errors import Reason, V2Error
 from tercet.core.v2.values import Write
 
-__all__ = ["DEPTH_MAX", "Read", "parse_form", "parse_read", "parse_write", "write_of_value"]
+__all__ = ["DEPTH_MAX", "Read", "parse_form", "parse_read", "parse_simple_write", "parse_write"]
 
 #: Maximum number of path components.
 DEPTH_MAX: Final = 256
@@ -97,7 +97,7 @@ def parse_write(method: str, path: str, form: Form, now: int) -> Write:
     )  # fmt: skip
 
 
-def write_of_value(method: str, path: str, body: bytes, now: int) -> Write | None:
+def parse_simple_write(method: str, path: str, body: bytes, now: int) -> Write | None:
     """Parse the common form that has only an unescaped ``value``; return None for any other form.
 
     The result equals that of ``parse_write``, but this is 5 times faster.

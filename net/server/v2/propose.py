@@ -31,7 +31,7 @@ async def write(node: Node, request: Write) -> tuple[Event, int]:
         error = outcome.error if isinstance(outcome, ApplyResult) else outcome
         if error is None:  # nothing was applied since, so the last event is this write's
             store = node.machine.v2
-            done.append((store.newest, store.index))
+            done.append((store.last_event, store.index))
         else:
             failed.append(error)
         finished.set()

@@ -49,7 +49,7 @@ class V2Router:
         if isinstance(metrics, Metrics):  # simulated members have no metrics registry
             metrics.add_source(lambda: v2_samples(node.machine.v2, self._keys.watchers, self._keys.received))
         if config.enable_v2:
-            node.subscribe_v2(lambda events, _: self._keys.watchers.tell(events))
+            node.subscribe_v2(lambda events, _: self._keys.watchers.dispatch(events))
             node.on_installed.append(lambda _: self._keys.watchers.catch_up())
 
     def take(self, request: FastRequest, reply: Reply) -> bool:
@@ -59,9 +59,9 @@ class V2Router:
     async def answer(self, world: World, request: Request) -> Response:
         """Handle a request under ``/v2/``."""
         path = request.path
-        if _is_below(path, KEYS_PATH):
+        if _is_under(path, KEYS_PATH):
             return await self._keys.answer(request)
-        if _is_below(path, MEMBERS_PATH):
+        if _is_under(path, MEMBERS_PATH):
             return await self._members.answer(request)
         if path.startswith(f"{AUTH_PATH}/"):
             return await self._users.answer(request)
@@ -82,5 +82,5 @@ class V2Router:
         self._keys.watchers.end_all()
 
 
-def _is_below(path: str, page: str) -> bool:
-    return path == page or path.startswith(f"{page}/")
+def _is_under(path: str, prefix: str) -> bool:
+    return path == prefix or path.startswith(f"{prefix}/")

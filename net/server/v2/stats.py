@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from tercet.core.raft.types import SoftState
 from tercet.core.v2.responses import go_json
-from tercet.core.v2.timestamps import SECOND, moment_text
+from tercet.core.v2.timestamps import SECOND, format_timestamp
 from tercet.net.cli.goflags.go_format import duration_text
 from tercet.net.node.node import Node
 from tercet.net.peers.v2_stats import Traffic
@@ -15,7 +15,7 @@ from ...peers.server import PeerServer
 from ...peers.transport import Peer, Peers
 from ...world import World
 from ..http.handlers import JSON, Request, Response, plain_error
-from .errors import complaint
+from .errors import error_response
 from .watch import Watchers
 
 __all__ = ["STATS_PATH", "StatsHandler"]
@@ -51,15 +51,15 @@ class StatsHandler:
 
     def answer(self, request: Request) -> Response:
         """Handle a request under ``STATS_PATH``."""
-        pages = {"self": self._self, "leader": self._followers, "store": self._store}
-        page = pages.get(request.path[len(STATS_PATH) + 1 :])
-        if page is None:
+        handlers = {"self": self._self, "leader": self._followers, "store": self._store}
+        handler = handlers.get(request.path[len(STATS_PATH) + 1 :])
+        if handler is None:
             return plain_error(404, "404 page not found")
         if request.method != "GET":
             return plain_error(405, "Method Not Allowed", [("Allow", "GET")])
-        if page == self._followers and not self._node.is_leader:
-            return complaint(403, "not current leader")
-        return Response(200, [JSON], go_json(page()))
+        if handler == self._followers and not self._node.is_leader:
+            return error_response(403, "not current leader")
+        return Response(200, [JSON], go_json(handler()))
 
     def _self(self) -> dict[str, Any]:
         node, now = self._node, self._clock.wall()
@@ -67,30 +67,30 @@ class StatsHandler:
             "name": self._name,
             "id": f"{node.member_id:x}",
             "state": "StateLeader" if node.is_leader else "StateFollower",
-            "startTime": _moment(self._started),
+            "startTime": _timestamp(self._started),
             "leaderInfo": {
                 "leader": f"{self._leader:x}",
                 "uptime": duration_text(now - self._led_since),
-                "startTime": _moment(self._led_since),
+                "startTime": _timestamp(self._led_since),
             },
             **self._traffic("recv", self._server.received),
             **self._traffic("send", self._peers.sent),
         }
 
-    def _traffic(self, way: str, traffic: Traffic) -> dict[str, Any]:
+    def _traffic(self, direction: str, traffic: Traffic) -> dict[str, Any]:
         """Return the traffic statistics of one direction, omitting zero rates."""
         batches, size = traffic.rates(self._clock.monotonic())
-        rates = {f"{way}PkgRate": batches, f"{way}BandwidthRate": size}
+        rates = {f"{direction}PkgRate": batches, f"{direction}BandwidthRate": size}
         shown = {name: rate for name, rate in rates.items() if rate}
-        return {f"{way}AppendRequestCnt": traffic.batches} | shown
+        return {f"{direction}AppendRequestCnt": traffic.batches} | shown
 
     def _followers(self) -> dict[str, Any]:
         followers = {f"{member:x}": _follower(peer) for member, peer in sorted(self._peers.peers.items())}
         return {"leader": f"{self._node.member_id:x}", "followers": followers}
 
     def _store(self) -> dict[str, int]:
-        tally = self._node.machine.v2.tally
-        return {name: tally[name] for name in _STORE} | {"watchers": self._watchers.count}
+        counters = self._node.machine.v2.tally
+        return {name: counters[name] for name in _STORE} | {"watchers": self._watchers.count}
 
 
 def _follower(peer: Peer) -> dict[str, Any]:
@@ -107,5 +107,5 @@ def _follower(peer: Peer) -> dict[str, Any]:
     }
 
 
-def _moment(seconds: float) -> str:
-    return moment_text(int(seconds * SECOND))
+def _timestamp(seconds: float) -> str:
+    return format_timestamp(int(seconds * SECOND))

@@ -28,8 +28,8 @@ EVENTS_WAITING_MAX: Final = 100
 class Watcher:
     """A client that waits for events from index ``since`` on, which this member may not have reached yet.
 
-    ``bodies`` holds the unsent events as JSON. If ``answer`` is set, it is called with one event, so that no
-    task has to wait; b"" means that the watch ended without an event.
+    ``bodies`` holds the unsent events as JSON. If ``callback`` is set, it is called with one event, so that
+    no task has to wait; b"" means that the watch ended without an event.
     """
 
     def __init__(self, path: str, since: int, *, recursive: bool) -> None:
@@ -38,36 +38,36 @@ class Watcher:
         self.recursive = recursive
         self.bodies: deque[bytes] = deque()
         self.ended = False  # no further events will be queued
-        self.answer: Callable[[bytes], None] | None = None
-        self._told = trio.Event()
+        self.callback: Callable[[bytes], None] | None = None
+        self._wakeup = trio.Event()
 
     async def next(self) -> bytes | None:
         """Return the next event, or None once the watch has ended and the queue is empty."""
         while not self.bodies and not self.ended:
-            self._told = trio.Event()
-            await self._told.wait()
+            self._wakeup = trio.Event()
+            await self._wakeup.wait()
         return self.bodies.popleft() if self.bodies else None
 
-    def offer(self, body: bytes) -> None:
-        """Queue an event; ``tell`` delivers it later."""
+    def enqueue(self, body: bytes) -> None:
+        """Queue an event; ``deliver`` delivers it later."""
         if len(self.bodies) >= EVENTS_WAITING_MAX:
             self.end()
         elif not self.ended:
             self.bodies.append(body)
 
-    def tell(self) -> None:
+    def deliver(self) -> None:
         """Deliver the queued events."""
-        if self.answer is not None:
-            answer, self.answer, self.ended = self.answer, None, True
-            answer(self.bodies.popleft() if self.bodies else b"")
-        self._told.set()
+        if self.callback is not None:
+            callback, self.callback, self.ended = self.callback, None, True
+            callback(self.bodies.popleft() if self.bodies else b"")
+        self._wakeup.set()
 
     def end(self) -> None:
         """End the watch after the queued events."""
         self.ended = True
-        self.tell()
+        self.deliver()
 
-    def wants(self, event: Event) -> bool:
+    def matches(self, event: Event) -> bool:
         """Return whether the event matches this watcher."""
         key, path = event.node.key, self.path
         if event.silent or event.node.modified < self.since:
@@ -90,12 +90,12 @@ class Watchers:
         self._store = store
         self._by_path: dict[str, dict[Watcher, None]] = {}
         self.count = 0
-        self.entered = 0  # cumulative
-        self._told = store().index  # the last index dispatched to watchers
-        self._crowd = Fanout(Watcher.tell)
-        self.run = self._crowd.run
+        self.registered_total = 0  # cumulative
+        self._dispatched_index = store().index  # the last index dispatched to watchers
+        self._fanout = Fanout(Watcher.deliver)
+        self.run = self._fanout.run
 
-    def enter(self, path: str, *, recursive: bool, from_index: int, once: bool) -> Watcher:
+    def register(self, path: str, *, recursive: bool, from_index: int, once: bool) -> Watcher:
         """Register a watcher and queue the events since ``from_index``; 0 watches only future events.
 
         Args:
@@ -104,19 +104,19 @@ class Watchers:
         Raises:
             V2Error: EVENT_INDEX_CLEARED.
         """
-        self.entered += 1
+        self.registered_total += 1
         watcher = Watcher(path, from_index, recursive=recursive)
         if from_index:
             for event in self._store().events_from(from_index):
-                if watcher.wants(event):
-                    watcher.offer(event_json(event))
+                if watcher.matches(event):
+                    watcher.enqueue(event_json(event))
                     if once:
                         return watcher
         self._by_path.setdefault(path, {})[watcher] = None
         self.count += 1
         return watcher
 
-    def leave(self, watcher: Watcher) -> None:
+    def unregister(self, watcher: Watcher) -> None:
         """Unregister a watcher. Idempotent."""
         here = self._by_path.get(watcher.path, {})
         if watcher in here:
@@ -125,18 +125,18 @@ class Watchers:
             if not here:
                 del self._by_path[watcher.path]
 
-    def tell(self, events: Sequence[Event]) -> None:
+    def dispatch(self, events: Sequence[Event]) -> None:
         """Dispatch events, in order, to the matching watchers."""
         for event in events if self._by_path else ():
             if not event.silent:
-                found = [watcher for watcher in self._near(event) if watcher.wants(event)]
+                found = [watcher for watcher in self._candidates(event) if watcher.matches(event)]
                 body = event_json(event) if found else b""
                 for watcher in found:
-                    watcher.offer(body)
-                    self._crowd.tell(watcher)
-        self._told = events[-1].node.modified
+                    watcher.enqueue(body)
+                    self._fanout.notify(watcher)
+        self._dispatched_index = events[-1].node.modified
 
-    def _near(self, event: Event) -> list[Watcher]:
+    def _candidates(self, event: Event) -> list[Watcher]:
         """Return the watchers of the key and its ancestors, and of its descendants if a directory was
         removed.
         """
@@ -160,13 +160,13 @@ class Watchers:
         """
         store = self._store()
         try:
-            missed = list(store.events_from(self._told + 1))
+            missed = list(store.events_from(self._dispatched_index + 1))
         except V2Error:
             self.end_all()
             missed = []
         if missed:
-            self.tell(missed)
-        self._told = store.index
+            self.dispatch(missed)
+        self._dispatched_index = store.index
 
     def end_all(self) -> None:
         """End all watches."""

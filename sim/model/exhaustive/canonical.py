@@ -15,21 +15,28 @@ class Canonicalizer:
     """Sorts nodes by their cells' symmetry classes, and breaks ties by choosing the smallest state."""
 
     def __init__(self, cells: NodeStates) -> None:
-        tables = cells.tables
+        interner = cells.interner
         self._cells = cells
-        self._tables = tables
-        self._free = [node - 1 for node in tables.free]
+        self._interner = interner
+        self._free = [node - 1 for node in interner.free]
         # For each order, the renaming that moves the node at free position order[k] to position k.
-        self._places = {
-            tuple([tables.renamings[tables.inverse[place]][node] - 1 for node in tables.free]): place
-            for place in range(tables.count)
+        self._renaming_by_order = {
+            tuple(
+                [interner.renamings[interner.inverse[renaming]][node] - 1 for node in interner.free]
+            ): renaming
+            for renaming in range(interner.count)
         }
         self._origins = [  # by renaming: the source position of each cell
-            tuple([tables.renamings[tables.inverse[place]][node] - 1 for node in range(1, tables.size + 1)])
-            for place in range(tables.count)
+            tuple(
+                [
+                    interner.renamings[interner.inverse[renaming]][node] - 1
+                    for node in range(1, interner.size + 1)
+                ]
+            )
+            for renaming in range(interner.count)
         ]
 
-        self._three = self._by_comparisons() if tables.count == 6 else []
+        self._three = self._by_comparisons() if interner.count == 6 else []
 
     def _by_comparisons(self) -> list[int]:
         """Return renamings for three nodes, indexed by the comparisons of the first, last and outer pairs."""
@@ -37,43 +44,43 @@ class Canonicalizer:
         for ranks in permutations(range(3)):
             one, two, three = ranks
             order = tuple([self._free[ranks.index(rank)] for rank in range(3)])
-            known[(one < two) + 2 * (two < three) + 4 * (one < three)] = self._places[order]
+            known[(one < two) + 2 * (two < three) + 4 * (one < three)] = self._renaming_by_order[order]
         return known
 
     def canonical(self, budget: int, history: int, cells: list[int]) -> tuple[int, State]:
         """Return the renaming applied and the canonical state."""
-        if len(self._places) == 1:
+        if len(self._renaming_by_order) == 1:
             return 0, (budget, history, *cells)
         families = self._cells.families
         if self._three:
             one, two, three = [families[cells[position]] for position in self._free]
             if one != two and two != three and one != three:
-                place = self._three[(one < two) + 2 * (two < three) + 4 * (one < three)]
-                return place, self._renamed(place, budget, history, cells)
+                renaming = self._three[(one < two) + 2 * (two < three) + 4 * (one < three)]
+                return renaming, self._renamed(renaming, budget, history, cells)
         ranked = sorted([families[cells[position]] << 3 | position for position in self._free])
         previous, tie = -1, False
         for rank in ranked:
             tie = tie or rank >> 3 == previous
             previous = rank >> 3
         if not tie:
-            place = self._places[tuple([rank & 7 for rank in ranked])]
-            return place, self._renamed(place, budget, history, cells)
+            renaming = self._renaming_by_order[tuple([rank & 7 for rank in ranked])]
+            return renaming, self._renamed(renaming, budget, history, cells)
         classes = [rank >> 3 for rank in ranked]
         return min(
             [
-                (place, self._renamed(place, budget, history, cells))
-                for order, place in self._places.items()
+                (renaming, self._renamed(renaming, budget, history, cells))
+                for order, renaming in self._renaming_by_order.items()
                 if [families[cells[position]] for position in order] == classes
             ],
             key=_state_of,
         )
 
-    def _renamed(self, place: int, budget: int, history: int, cells: list[int]) -> State:
-        if place == 0:
+    def _renamed(self, renaming: int, budget: int, history: int, cells: list[int]) -> State:
+        if renaming == 0:
             return (budget, history, *cells)
-        renamed = self._cells.renamed[place]
-        history = self._tables.renamed_history(place, history)
-        return (budget, history, *[renamed[cells[origin]] for origin in self._origins[place]])
+        renamed = self._cells.renamed[renaming]
+        history = self._interner.renamed_history(renaming, history)
+        return (budget, history, *[renamed[cells[origin]] for origin in self._origins[renaming]])
 
 
 def _state_of(renamed: tuple[int, State]) -> State:

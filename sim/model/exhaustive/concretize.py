@@ -14,14 +14,14 @@ from msgspec.structs import replace
 
 from tercet.core.raft import Config, Message
 
-from .moves import carry_out
-from .node_model import NodeModel, StepResult, born, digest_of
+from .moves import execute_move
+from .node_model import NodeModel, StepResult, digest_of, initial_node
 from .scope import IoMode, Kind, Move, Scope
 
-__all__ = ["explicit", "first_config"]
+__all__ = ["concretize", "node_config"]
 
 
-def first_config(scope: Scope, node: int) -> Config:
+def node_config(scope: Scope, node: int) -> Config:
     """Return the configuration of one node of the scope."""
     voters = tuple(range(1, scope.nodes + 1))
     return Config(
@@ -34,18 +34,18 @@ def first_config(scope: Scope, node: int) -> Config:
     )
 
 
-def explicit(scope: Scope, moves: Sequence[Move]) -> tuple[Move, ...]:
+def concretize(scope: Scope, moves: Sequence[Move]) -> tuple[Move, ...]:
     """Return ``moves`` with the elided deliveries inserted.
 
     Raises:
         ValueError: A move is not enabled, or delivers a message that cannot have been sent.
     """
     run = _Run(scope)
-    followed = [run.follow(place, move) for place, move in enumerate(moves)]
+    followed = [run.execute(position, move) for position, move in enumerate(moves)]
     found = []
-    for place, move in enumerate(followed):
+    for position, move in enumerate(followed):
         found.append(move)
-        found += [each for at, each in run.needed if at == place]
+        found += [each for at, each in run.needed if at == position]
     return tuple(found)
 
 
@@ -53,12 +53,12 @@ class _Run:
     def __init__(self, scope: Scope) -> None:
         self.scope = scope
         size = scope.nodes + scope.joining
-        self.nodes = {node: born(first_config(scope, node)) for node in range(1, size + 1)}
+        self.nodes = {node: initial_node(node_config(scope, node)) for node in range(1, size + 1)}
         #: Each message's origin: None if a move sent it, otherwise (move index, elided delivery).
         self.sources: dict[Message, tuple[int, Move] | None] = {}
         self.needed: list[tuple[int, Move]] = []
 
-    def follow(self, place: int, move: Move) -> Move:
+    def execute(self, position: int, move: Move) -> Move:
         """Execute a move and return it with the concrete message."""
         if move.message is not None:
             move = replace(move, message=self._sent(move, move.message))
@@ -68,14 +68,16 @@ class _Run:
         self.nodes[move.node] = outcome.local
         for message in outcome.sent:
             self.sources.setdefault(message, None)
-        self._answer(place, [each for each in self.sources if each.to == move.node or each in outcome.sent])
+        self._respond(
+            position, [each for each in self.sources if each.to == move.node or each in outcome.sent]
+        )
         return move
 
     def _outcome(self, move: Move) -> StepResult | None:
-        found = carry_out(self.scope, self.nodes[move.node], move)
+        found = execute_move(self.scope, self.nodes[move.node], move)
         return next((each for each in found if each.how == move.how), None)
 
-    def _answer(self, place: int, messages: Sequence[Message]) -> None:
+    def _respond(self, position: int, messages: Sequence[Message]) -> None:
         """Generate all responses to ``messages`` that leave the responder unchanged."""
         while messages:
             fresh = []
@@ -85,12 +87,12 @@ class _Run:
                     continue
                 move = Move(Kind.DELIVER, message.to, message)
                 outcome = self._outcome(move)
-                if outcome is None or outcome.how != IoMode.DONE or not _leaves(local, outcome):
+                if outcome is None or outcome.how != IoMode.DONE or not _is_unchanged(local, outcome):
                     continue
-                for answer in outcome.sent:
-                    if answer not in self.sources:
-                        self.sources[answer] = (place, move)
-                        fresh.append(answer)
+                for response in outcome.sent:
+                    if response not in self.sources:
+                        self.sources[response] = (position, move)
+                        fresh.append(response)
             messages = fresh
 
     def _sent(self, move: Move, message: Message) -> Message:
@@ -99,14 +101,14 @@ class _Run:
         """
         found: Message | None = message
         if message not in self.sources:
-            wanted = _deed(self._outcome(move))
+            wanted = _outcome_key(self._outcome(move))
             found = next(
                 (
                     each
                     for each in self.sources
                     if each.to == message.to
                     and type(each) is type(message)
-                    and _deed(self._outcome(replace(move, message=each))) == wanted
+                    and _outcome_key(self._outcome(replace(move, message=each))) == wanted
                 ),
                 None,
             )
@@ -126,12 +128,12 @@ class _Run:
         self.needed.append(source)
 
 
-def _leaves(local: NodeModel, outcome: StepResult) -> bool:
+def _is_unchanged(local: NodeModel, outcome: StepResult) -> bool:
     """Return whether the outcome leaves the node unchanged."""
     unseen = outcome.fact is None and outcome.broken is None
     return unseen and digest_of(outcome.local) == digest_of(local)
 
 
-def _deed(outcome: StepResult | None) -> object:
+def _outcome_key(outcome: StepResult | None) -> object:
     """Return a comparison key for an outcome."""
     return None if outcome is None else (digest_of(outcome.local), outcome.sent, outcome.broken)

@@ -16,10 +16,10 @@ from tercet.core.raft.log import empty_log
 from tercet.core.trace import Header, TraceEncoder
 from tercet.sim.checkers.invariants import Violation
 
-from .concretize import explicit, first_config
-from .moves import carry_out
-from .node_model import NodeModel, StepResult, Steps, silent
-from .observations import History, logs_agree, match_is_true, remember, with_read
+from .concretize import concretize, node_config
+from .moves import execute_move
+from .node_model import NodeModel, StepResult, Steps, without_reason
+from .observations import History, logs_agree, match_index_valid, update_history, with_read
 from .scope import IoMode, Kind, Move, Scope, describe_move
 from .search import Finding, Search
 
@@ -31,29 +31,29 @@ _MOVE_NS = 1_000_000  # trace time between two moves; the model has no clock
 def moves_of(search: Search, finding: Finding) -> tuple[Move, ...]:
     """Return the moves of a finding, with consistent node IDs.
 
-    The result includes the deliveries that the search elided (see ``explicit``), so it may be longer than the
-    list of labels.
+    The result includes the deliveries that the search elided (see ``concretize``), so it may be longer than
+    the list of labels.
     """
-    tables = search.tables
-    known, state = 0, search.first()  # all nodes are initially symmetric, so any naming works
+    interner = search.interner
+    known, state = 0, search.initial_state()  # all nodes are initially symmetric, so any naming works
     moves = []
-    for place, label in enumerate(finding.labels):
+    for step_index, label in enumerate(finding.labels):
         kind, how, twice = Kind(label & 15), IoMode(label >> 4 & 7), bool(label & 1 << 7)
         position, argument = label >> 8 & 255, label >> 16
-        back = tables.inverse[known]
-        node = tables.renamings[back][position + 1]
+        back = interner.inverse[known]
+        node = interner.renamings[back][position + 1]
         message = None
         number = argument
         if kind == Kind.DELIVER:
-            message = tables.messages[tables.renamed_messages[back][argument]]
+            message = interner.messages[interner.renamed_messages[back][argument]]
             number = 0
         elif kind == Kind.TRANSFER:
-            number = tables.renamings[back][argument]
+            number = interner.renamings[back][argument]
         moves.append(Move(kind, node, message, how, number, twice))
-        if place + 1 < len(finding.labels):
+        if step_index + 1 < len(finding.labels):
             renaming, state = search.follow(state, label)
-            known = tables.after[renaming][known]
-    return explicit(search.scope, moves)
+            known = interner.after[renaming][known]
+    return concretize(search.scope, moves)
 
 
 class Replayed(msgspec.Struct, frozen=True):
@@ -78,7 +78,7 @@ class _Cluster:
         self.nodes: dict[int, NodeModel] = {}
         self.sent: dict[Message, Message] = {}  # abstract message -> concrete message
         for node in range(1, size + 1):
-            config = first_config(scope, node)
+            config = node_config(scope, node)
             state = restart(config, HardState())
             self.nodes[node] = NodeModel(config, state, HardState(), empty_log())
             self.record([(None, Effects(), state)])
@@ -100,32 +100,32 @@ class _Cluster:
         before = self.nodes[move.node]
         if move.message is not None:
             move = msgspec.structs.replace(move, message=self.sent.get(move.message, move.message))
-        found = carry_out(self.scope, before, move, steps=steps, only=move.how)
+        found = execute_move(self.scope, before, move, steps=steps, only=move.how)
         self.record(steps)
         outcome = next((each for each in found if each.how == move.how), None)
         if outcome is None:
             raise ValueError(f"move is not enabled in this core: {move}")
         self.nodes[move.node] = outcome.local
-        self.sent |= {silent(message): message for message in outcome.sent}
+        self.sent |= {without_reason(message): message for message in outcome.sent}
         if outcome.broken is not None:
             raise Violation(*outcome.broken)
-        self.judge(move.node, outcome)
+        self.check(move.node, outcome)
 
-    def judge(self, moved: int, outcome: StepResult) -> None:
+    def check(self, moved: int, outcome: StepResult) -> None:
         """Check a move's observation against the history and the other nodes, or raise ``Violation``."""
-        fact = outcome.fact
-        if fact is None:
+        observation = outcome.fact
+        if observation is None:
             return
-        self.history = remember(self.history, fact)
+        self.history = update_history(self.history, observation)
         mine = self.nodes[moved].state
         for node, other in self.nodes.items():
-            if fact.log_changed and node != moved and not logs_agree(mine.log, other.state.log):
-                story = f"nodes {moved} and {node} share an entry but differ before it"
-                raise Violation("log matching", story)
-        for peer, match_index in fact.matches:
-            if not match_is_true(mine, self.nodes[peer].state, match_index):
-                story = f"leader {moved} has an incorrect match index {match_index} for node {peer}"
-                raise Violation("match index", story)
+            if observation.log_changed and node != moved and not logs_agree(mine.log, other.state.log):
+                description = f"nodes {moved} and {node} share an entry but differ before it"
+                raise Violation("log matching", description)
+        for peer, match_index in observation.matches:
+            if not match_index_valid(mine, self.nodes[peer].state, match_index):
+                description = f"leader {moved} has an incorrect match index {match_index} for node {peer}"
+                raise Violation("match index", description)
 
 
 def replay_moves(scope: Scope, moves: Sequence[Move], comment: str = "") -> Replayed:

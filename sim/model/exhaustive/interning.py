@@ -25,18 +25,18 @@ from tercet.core.raft import (
 )
 from tercet.sim.checkers.invariants import Violation
 
-from .concretize import first_config
-from .moves import carry_out, possible
-from .node_model import NodeModel, StepResult, born, digest_of, without_hint
-from .observations import History, Observation, logs_agree, match_is_true, remember, with_read
+from .concretize import node_config
+from .moves import enabled_events, execute_move
+from .node_model import NodeModel, StepResult, digest_of, initial_node, without_hint
+from .observations import History, Observation, logs_agree, match_index_valid, update_history, with_read
 from .scope import IoMode, Kind, Move, Scope
 from .symmetry import Renaming, rename
 
-__all__ = ["Broken", "Effect", "Interner", "is_echo"]
+__all__ = ["Effect", "Interner", "ViolationInfo", "is_echo"]
 
 #: (I/O mode, next node state, messages sent, observation or -1, violation or None)
-Effect = tuple[IoMode, int, tuple[int, ...], int, "Broken | None"]
-Broken = tuple[str, str]
+Effect = tuple[IoMode, int, tuple[int, ...], int, "ViolationInfo | None"]
+ViolationInfo = tuple[str, str]
 
 
 class Interner:
@@ -69,11 +69,11 @@ class Interner:
         self._message_numbers: dict[Message, int] = {}
         self.renamed_messages: list[list[int]] = [[] for _ in range(self.count)]
         self.receivers: list[int] = []  # position of the receiver, from 0
-        self.facts: list[Observation] = []
-        self._fact_numbers: dict[Observation, int] = {}
+        self.observations: list[Observation] = []
+        self._observation_numbers: dict[Observation, int] = {}
         self.histories: list[History] = []
         self._history_numbers: dict[History, int] = {}
-        self._remembered: dict[tuple[int, int], int | Broken] = {}
+        self._after_observation: dict[tuple[int, int], int | ViolationInfo] = {}
         self._renamed_histories: dict[tuple[int, int], int] = {}
         self._effects: dict[tuple[int, Kind, int], tuple[Effect, ...]] = {}
         self._in_class: dict[tuple[int, Kind, int], list[StepResult]] = {}
@@ -83,14 +83,14 @@ class Interner:
         self._normal_messages: dict[tuple[int, int], int] = {}
         self._echoes: dict[tuple[int, int], tuple[int, ...]] = {}
         # tuples start with a -1 marker
-        self._answers: dict[tuple[int, int, bool], tuple[int, ...] | None] = {}
+        self._fixed_responses: dict[tuple[int, int, bool], tuple[int, ...] | None] = {}
 
     # --- numbers ---------------------------------------------------------------------------------------
 
     def start(self) -> tuple[int, ...]:
         """Return the numbers of the initial node states."""
         nodes = range(1, self.size + 1)
-        return tuple([self.node_number(born(first_config(self.scope, node))) for node in nodes])
+        return tuple([self.node_number(initial_node(node_config(self.scope, node))) for node in nodes])
 
     def node_number(self, local: NodeModel) -> int:
         """Intern a node state, with all renamings if its class is new, and return its number."""
@@ -144,13 +144,13 @@ class Interner:
                 self.renamed_messages[other][number] = self._message_numbers[image]
         return self._message_numbers[message]
 
-    def fact_number(self, fact: Observation | None) -> int:
+    def observation_number(self, observation: Observation | None) -> int:
         """Intern an observation and return its number, or -1 for None."""
-        if fact is None:
+        if observation is None:
             return -1
-        number = self._fact_numbers.setdefault(fact, len(self.facts))
-        if number == len(self.facts):
-            self.facts.append(fact)
+        number = self._observation_numbers.setdefault(observation, len(self.observations))
+        if number == len(self.observations):
+            self.observations.append(observation)
         return number
 
     def history_number(self, history: History) -> int:
@@ -172,10 +172,12 @@ class Interner:
         return self.node(number).config.node_id - 1
 
     def possible(self, number: int) -> tuple[Kind, ...]:
-        """See ``moves.possible``."""
+        """See ``moves.enabled_events``."""
         kinds = self.kinds.get(number)
         if kinds is None:
-            kinds = self.kinds[number] = possible(self.scope, self._representatives[number // self.count])
+            kinds = self.kinds[number] = enabled_events(
+                self.scope, self._representatives[number // self.count]
+            )
         return kinds
 
     def effects(self, node: int, kind: Kind, argument: int) -> tuple[Effect, ...]:
@@ -183,7 +185,7 @@ class Interner:
         key = (node, kind, argument)
         found = self._effects.get(key)
         if found is None:
-            found = self._effects[key] = tuple(self._work_out(node, kind, argument))
+            found = self._effects[key] = tuple(self._compute_effects(node, kind, argument))
         return found
 
     def move(self, node: int, kind: Kind, argument: int) -> Move:
@@ -191,7 +193,7 @@ class Interner:
         message = self.messages[argument] if kind == Kind.DELIVER else None
         return Move(kind, self.node(node).config.node_id, message, number=0 if message else argument)
 
-    def _work_out(self, node: int, kind: Kind, argument: int) -> Iterable[Effect]:
+    def _compute_effects(self, node: int, kind: Kind, argument: int) -> Iterable[Effect]:
         """Compute the effects on the class representative and rename them."""
         family, place = divmod(node, self.count)
         back = self.inverse[place]
@@ -204,15 +206,15 @@ class Interner:
         outcomes = self._in_class.get(key)
         if outcomes is None:
             move = self.move(base, kind, argument)
-            outcomes = carry_out(self.scope, self._representatives[family], move)
+            outcomes = execute_move(self.scope, self._representatives[family], move)
             self._in_class[key] = outcomes
         renaming = self._maps[place]
         for outcome in outcomes:
             after = self.renamed_node(place, self.node_number(outcome.local))
             column = self.renamed_messages[place]
             sent = [self.message_number(message) for message in outcome.sent]
-            fact = self.fact_number(rename(outcome.fact, renaming) if place else outcome.fact)
-            yield outcome.how, after, tuple([column[number] for number in sent]), fact, outcome.broken
+            observation = self.observation_number(rename(outcome.fact, renaming) if place else outcome.fact)
+            yield outcome.how, after, tuple([column[number] for number in sent]), observation, outcome.broken
 
     def without_hint(self, number: int) -> int:
         """Return the node state without its commit hint, for use once the crash budget is exhausted."""
@@ -221,16 +223,18 @@ class Interner:
             found = self._plain[number] = self.node_number(without_hint(self.node(number)))
         return found
 
-    def remembered(self, history: int, fact: int) -> int | Broken:
+    def after_observation(self, history: int, observation: int) -> int | ViolationInfo:
         """Return the history after an observation, or the violation that it causes."""
-        key = (history, fact)
-        found = self._remembered.get(key)
+        key = (history, observation)
+        found = self._after_observation.get(key)
         if found is None:
             try:
-                found = self.history_number(remember(self.histories[history], self.facts[fact]))
+                found = self.history_number(
+                    update_history(self.histories[history], self.observations[observation])
+                )
             except Violation as violation:
                 found = (violation.rule, violation.text)
-            self._remembered[key] = found
+            self._after_observation[key] = found
         return found
 
     def with_read(self, history: int, context: int) -> int:
@@ -246,17 +250,17 @@ class Interner:
             found = self._renamed_histories[key] = self.history_number(renamed)
         return found
 
-    def compare(self, fact: int, moved: int, nodes: tuple[int, ...]) -> Broken | None:
-        """Check the node at position ``moved``, which produced ``fact``, against the other nodes."""
-        what = self.facts[fact]
+    def compare(self, observation: int, moved: int, nodes: tuple[int, ...]) -> ViolationInfo | None:
+        """Check the node at position ``moved``, which produced ``observation``, against the other nodes."""
+        what = self.observations[observation]
         if what.log_changed:
             for position, other in enumerate(nodes):
                 if position != moved and not self._logs_agree(nodes[moved], other):
-                    story = f"nodes {moved + 1} and {position + 1} share an entry but differ before it"
-                    return "log matching", story
+                    description = f"nodes {moved + 1} and {position + 1} share an entry but differ before it"
+                    return "log matching", description
         for peer, match_index in what.matches:
             leader, member = self.node(nodes[moved]).state, self.node(nodes[peer - 1]).state
-            if not match_is_true(leader, member, match_index):
+            if not match_index_valid(leader, member, match_index):
                 return (
                     "match index",
                     f"leader {moved + 1} has an incorrect match index {match_index} for node {peer}",
@@ -283,17 +287,17 @@ class Interner:
         key = (message, node)
         found = self._normal_messages.get(key)
         if found is None:
-            found = self._normal_messages[key] = self._worked_normal(message, node)
+            found = self._normal_messages[key] = self._compute_normal(message, node)
         return found
 
-    def _worked_normal(self, number: int, node: int) -> int:
+    def _compute_normal(self, number: int, node: int) -> int:
         message, local = self.messages[number], self.node(node)
         if local.pending:
             return number
         if isinstance(message, VoteRequest) and message.term and _is_spent(message, local):
             replies = [self.messages[reply] for reply in self.echoes(number, node)]
             if replies and not any(isinstance(each, VoteReply) and each.vote_granted for each in replies):
-                asks = VoteRequest(
+                request = VoteRequest(
                     sender=message.sender,
                     to=message.to,
                     term=0,
@@ -303,10 +307,10 @@ class Interner:
                     commit_index=message.commit_index,
                     commit_term=message.commit_term,
                 )
-                return self.message_number(_without_old_news(asks, local))
+                return self.message_number(_without_stale_commit(request, local))
         if isinstance(message, VoteRequest):
-            return self.message_number(_without_old_news(message, local))
-        if isinstance(message, VoteReply) and _only_tells(message, local):
+            return self.message_number(_without_stale_commit(message, local))
+        if isinstance(message, VoteReply) and _conveys_only_commit(message, local):
             return self.message_number(replace(message, sender=message.to))
         return number
 
@@ -320,7 +324,7 @@ class Interner:
             self._echoes[key] = found
         return found
 
-    def answers(self, message: int, node: int, crashes: bool) -> tuple[int, ...] | None:
+    def fixed_responses(self, message: int, node: int, crashes: bool) -> tuple[int, ...] | None:
         """Return the responses to a request that can no longer affect its receiver, or None if it still can.
 
         In the scope's last term, the response is constant for a leader of an earlier term, and for a leader
@@ -331,12 +335,12 @@ class Interner:
             crashes: Whether crashes are still possible. If not, redundant information has no effect.
         """
         key = (message, node, crashes)
-        found = self._answers.get(key, ())
+        found = self._fixed_responses.get(key, ())
         if found == ():
-            found = self._answers[key] = self._answer(message, node, crashes)
+            found = self._fixed_responses[key] = self._compute_fixed_responses(message, node, crashes)
         return None if found is None else found[1:]
 
-    def _answer(self, number: int, node: int, crashes: bool) -> tuple[int, ...] | None:
+    def _compute_fixed_responses(self, number: int, node: int, crashes: bool) -> tuple[int, ...] | None:
         message, local = self.messages[number], self.node(node)
         hard = local.hard
         if local.pending or not isinstance(message, AppendRequest | HeartbeatRequest):
@@ -353,16 +357,16 @@ class Interner:
         if not settled:
             return None
         effects = [each for each in self.effects(node, Kind.DELIVER, number) if each[0] == IoMode.DONE]
-        (_, after, sent, fact, broken), *others = effects
-        if others or broken or fact >= 0 or after != node:
+        (_, after, sent, observation, broken), *others = effects
+        if others or broken or observation >= 0 or after != node:
             return None
         return (-1, *sent)
 
 
 def is_echo(effect: Effect, node: int) -> bool:
     """Return whether a delivery at ``node`` has no effect other than a response."""
-    how, after, _, fact, broken = effect
-    return how == IoMode.DONE and after == node and fact < 0 and broken is None
+    how, after, _, observation, broken = effect
+    return how == IoMode.DONE and after == node and observation < 0 and broken is None
 
 
 def _image(free: Renaming, size: int) -> tuple[int, ...]:
@@ -391,7 +395,9 @@ def _is_dead(message: Message, local: NodeModel, crashes: bool) -> bool:
         return message.term < term and not pre_vote
     role = local.state.role
     if isinstance(message, VoteReply):
-        return not message.pre_vote and role != Role.CANDIDATE and not _tells(message, local, crashes)
+        return (
+            not message.pre_vote and role != Role.CANDIDATE and not _may_raise_commit(message, local, crashes)
+        )
     return role in (Role.FOLLOWER, Role.PRE_CANDIDATE)
 
 
@@ -404,21 +410,21 @@ def _is_spent(request: VoteRequest, local: NodeModel) -> bool:
     return request.term == hard.current_term and given and not request.pre_vote
 
 
-def _without_old_news(request: VoteRequest, local: NodeModel) -> VoteRequest:
+def _without_stale_commit(request: VoteRequest, local: NodeModel) -> VoteRequest:
     """Clear the request's commit index if the receiver has durably recorded at least as much."""
     if request.commit_index > local.hard.commit_index:
         return request
     return replace(request, commit_index=0, commit_term=0)
 
 
-def _only_tells(reply: VoteReply, local: NodeModel) -> bool:
+def _conveys_only_commit(reply: VoteReply, local: NodeModel) -> bool:
     """Return whether a vote rejection conveys only a commit index, so that its sender is irrelevant."""
-    refused = not reply.vote_granted and not reply.pre_vote and reply.term == local.hard.current_term
-    return refused and local.state.role != Role.CANDIDATE
+    rejected = not reply.vote_granted and not reply.pre_vote and reply.term == local.hard.current_term
+    return rejected and local.state.role != Role.CANDIDATE
 
 
-def _tells(refusal: VoteReply, local: NodeModel, crashes: bool) -> bool:
+def _may_raise_commit(rejection: VoteReply, local: NodeModel, crashes: bool) -> bool:
     """Return whether a vote rejection may raise the receiver's commit index, now or after a crash."""
     if crashes:
-        return refusal.commit_index > local.hard.commit_index
-    return local.state.leadership is None and refusal.commit_index > local.state.commit_index
+        return rejection.commit_index > local.hard.commit_index
+    return local.state.leadership is None and rejection.commit_index > local.state.commit_index

@@ -13,13 +13,13 @@ from tercet.core.raft.types import (
     TransferLeader,
 )
 
-from .node_model import NodeModel, StepResult, Steps, crashed, happen, resume, sync
+from .node_model import NodeModel, StepResult, Steps, apply_events, crashed, resume, sync
 from .scope import IoMode, Kind, Move, Scope
 
-__all__ = ["carry_out", "possible", "wants"]
+__all__ = ["budget_name", "enabled_events", "execute_move"]
 
 
-def possible(scope: Scope, local: NodeModel) -> tuple[Kind, ...]:
+def enabled_events(scope: Scope, local: NodeModel) -> tuple[Kind, ...]:
     """Return the events other than deliveries that are enabled at this node, ignoring the budget."""
     state = local.state
     leads = state.role == Role.LEADER
@@ -36,7 +36,7 @@ def possible(scope: Scope, local: NodeModel) -> tuple[Kind, ...]:
     return tuple(kinds)
 
 
-def wants(kind: Kind) -> str:
+def budget_name(kind: Kind) -> str:
     """Return the name of the budget that this kind of event consumes, or ""."""
     return {
         Kind.PROPOSE: "entries",
@@ -48,10 +48,11 @@ def wants(kind: Kind) -> str:
     }.get(kind, "")
 
 
-def carry_out(
+def execute_move(
     scope: Scope, local: NodeModel, move: Move, *, steps: Steps | None = None, only: IoMode | None = None
 ) -> list[StepResult]:
-    """Return all outcomes of ``move`` at ``local``, ignoring ``move.how``. See ``node_model.happen``."""
+    """Return all outcomes of ``move`` at ``local``, ignoring ``move.how``. See
+    ``node_model.apply_events``."""
     if move.kind == Kind.CRASH:
         return [crashed(local, steps)]
     if move.kind == Kind.SYNC:
@@ -69,7 +70,7 @@ def carry_out(
         events = (Tick(),) * waits
     else:
         events = (_event(scope, local.state, move),)
-    return happen(local, events, strict=scope.strict, steps=steps, only=only)
+    return apply_events(local, events, strict=scope.strict, steps=steps, only=only)
 
 
 def _event(scope: Scope, state: RaftState, move: Move) -> Event:

@@ -37,24 +37,24 @@ from tercet.core.raft import (
 from tercet.core.raft.log import empty_log
 from tercet.core.raft.membership import meta_of
 from tercet.core.raft.quorum import configuration_of
-from tercet.sim.checkers.invariants import Violation, check_decided
+from tercet.sim.checkers.invariants import Violation, check_commit_quorum
 
-from ..random.configurations import after_change, quorums_meet
-from .observations import Observation, fact_of
+from ..random.configurations import after_change, quorums_intersect
+from .observations import Observation, observation_of
 from .scope import IoMode
 
 __all__ = [
     "NodeModel",
     "StepResult",
     "Steps",
-    "born",
+    "apply_events",
     "crashed",
     "digest_of",
-    "happen",
+    "initial_node",
     "resume",
-    "silent",
     "sync",
     "without_hint",
+    "without_reason",
 ]
 
 _LEADER = int(Role.LEADER)
@@ -84,9 +84,9 @@ class StepResult(msgspec.Struct, frozen=True, gc=False):
     broken: tuple[str, str] | None = None  # rule and description of a node-local violation
 
 
-def born(config: Config) -> NodeModel:
+def initial_node(config: Config) -> NodeModel:
     """Return a node's initial state."""
-    return NodeModel(config, _plain(restart(config, HardState())), HardState(), empty_log())
+    return NodeModel(config, _normalized(restart(config, HardState())), HardState(), empty_log())
 
 
 def digest_of(local: NodeModel) -> bytes:
@@ -95,7 +95,7 @@ def digest_of(local: NodeModel) -> bytes:
     return state_digest(local.state) + msgspec.msgpack.encode(parts)
 
 
-def _plain(state: RaftState) -> RaftState:
+def _normalized(state: RaftState) -> RaftState:
     """Normalize ``state`` by resetting timers and sorting unordered fields."""
     leadership = state.leadership
     if leadership is not None:
@@ -118,7 +118,7 @@ def without_hint(local: NodeModel) -> NodeModel:
     return replace(local, hard=replace(local.hard, commit_index=0))
 
 
-def silent(message: Message) -> Message:
+def without_reason(message: Message) -> Message:
     """Return the message without its rejection reason."""
     if isinstance(message, VoteReply | AppendReply) and message.refusal:
         return replace(message, refusal="")
@@ -143,8 +143,8 @@ class _Run:
         except Corruption as error:
             raise Violation("corruption", f"node {state.config.node_id}: {error}") from error
         except Exception as error:  # any exception from the core is a violation
-            story = f"node {state.config.node_id} at {event}: {type(error).__name__}: {error}"
-            raise Violation("core failed", story) from error
+            description = f"node {state.config.node_id} at {event}: {type(error).__name__}: {error}"
+            raise Violation("core failed", description) from error
         _check_step(state, after, effects)
         if self.steps is not None:
             self.steps.append((event, effects, after))
@@ -189,18 +189,18 @@ class _Run:
             self.settle(self.step(Applied(state.released_index)))
             state = self.local.state
 
-    def told(self) -> tuple[Message, ...]:
+    def sent_messages(self) -> tuple[Message, ...]:
         """Return the sent messages. Rejection reasons have no effect and are stripped unless tracing."""
         if self.steps is not None:
             return tuple(self.sent)
-        return tuple([silent(message) for message in self.sent])
+        return tuple([without_reason(message) for message in self.sent])
 
     def outcome(self, how: IoMode, broken: Violation | None = None) -> StepResult:
         faithful = self.steps is not None
-        local = self.local if faithful else replace(self.local, state=_plain(self.local.state))
-        fact = fact_of(self.before.state, local.state, tuple(self.reads))
-        story = None if broken is None else (broken.rule, broken.text)
-        return StepResult(how, local, self.told(), fact, story)
+        local = self.local if faithful else replace(self.local, state=_normalized(self.local.state))
+        fact = observation_of(self.before.state, local.state, tuple(self.reads))
+        description = None if broken is None else (broken.rule, broken.text)
+        return StepResult(how, local, self.sent_messages(), fact, description)
 
     def died(self, how: IoMode, hard: HardState, disk: Log) -> StepResult:
         """Return the outcome of a crash at this point."""
@@ -209,12 +209,12 @@ class _Run:
             state = restart(config, hard, disk.entries(1, disk.last_index))
         except ValueError as error:
             broken = ("lost on disk", f"node {config.node_id} cannot start: {error}")
-            return StepResult(how, self.before, self.told(), None, broken)
+            return StepResult(how, self.before, self.sent_messages(), None, broken)
         if self.steps is not None:
             self.steps.append((None, Effects(), state))
         else:
-            state = _plain(state)
-        return StepResult(how, NodeModel(config, state, hard, disk), self.told(), None)
+            state = _normalized(state)
+        return StepResult(how, NodeModel(config, state, hard, disk), self.sent_messages(), None)
 
 
 def _written(local: NodeModel, hard: HardState | None, entries: tuple[Entry, ...]) -> NodeModel:
@@ -225,7 +225,7 @@ def _written(local: NodeModel, hard: HardState | None, entries: tuple[Entry, ...
     return replace(local, hard=hard or local.hard, disk=disk)
 
 
-def happen(
+def apply_events(
     local: NodeModel,
     events: tuple[Event, ...],
     *,
@@ -341,13 +341,13 @@ def _check_step(before: RaftState, after: RaftState, effects: Effects) -> None:
     if after.current_term < before.current_term:
         raise Violation("term", f"node {node} regressed from {before.current_term} to {after.current_term}")
     if after.commit_index < before.commit_index:
-        story = f"node {node} regressed from {before.commit_index} to {after.commit_index}"
-        raise Violation("commit index", story)
+        description = f"node {node} regressed from {before.commit_index} to {after.commit_index}"
+        raise Violation("commit index", description)
     if after.commit_index > after.log.last_index:
-        story = f"node {node} committed {after.commit_index} of {after.log.last_index} entries"
-        raise Violation("commit beyond log", story)
+        description = f"node {node} committed {after.commit_index} of {after.log.last_index} entries"
+        raise Violation("commit beyond log", description)
     if after.leadership is not None and after.commit_index > before.commit_index:
-        check_decided(node, after)
+        check_commit_quorum(node, after)
     if effects.configuration is not None:
         _check_configuration(after, effects.configuration)
     if before.role == _LEADER == after.role and before.current_term == after.current_term:
@@ -362,12 +362,12 @@ def _check_configuration(state: RaftState, meta: SnapshotMeta) -> None:
     for entry in state.log.entries(1, meta.index):
         if entry.kind:
             before, configuration = configuration, after_change(configuration, entry)
-            if not quorums_meet(before, configuration):
-                story = f"{before} and {configuration} (entry {entry.index}) have disjoint quorums"
-                raise Violation("joint safety", story)
+            if not quorums_intersect(before, configuration):
+                description = f"{before} and {configuration} (entry {entry.index}) have disjoint quorums"
+                raise Violation("joint safety", description)
     if meta_of(configuration, meta.index, meta.term) != meta:
-        story = f"node {state.config.node_id} derived {meta}, but its log gives {configuration}"
-        raise Violation("configuration", story)
+        description = f"node {state.config.node_id} derived {meta}, but its log gives {configuration}"
+        raise Violation("configuration", description)
 
 
 def _check_promise(local: NodeModel, message: Message) -> None:

@@ -18,16 +18,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from .interning import Broken, Effect, Interner, is_echo
+from .interning import Effect, Interner, ViolationInfo, is_echo
 from .scope import IoMode, Kind, budget_unit, full_budget
 
 __all__ = ["NodeStates", "Step"]
 
 #: (label, remaining budget, next cell, messages sent, observation or -1, violation or None, read context or
 #: 0)
-Step = tuple[int, int, int, tuple[int, ...], int, "Broken | None", int]
+Step = tuple[int, int, int, tuple[int, ...], int, "ViolationInfo | None", int]
 
-_HOW_COSTS = {
+_IO_MODE_COSTS = {
     IoMode.DONE: 0,
     IoMode.LOST: budget_unit("crashes"),
     IoMode.TORN: budget_unit("crashes"),
@@ -52,29 +52,29 @@ _MANY_MESSAGES = 1 << 24
 class NodeStates:
     """All cells found so far. The lists are indexed by cell number."""
 
-    def __init__(self, tables: Interner) -> None:
-        self.tables = tables
+    def __init__(self, interner: Interner) -> None:
+        self.interner = interner
         self.nodes: list[int] = []  # the node state's number
         self.families: list[int] = []  # symmetry class
-        self.renamed: list[list[int]] = [[] for _ in range(tables.count)]  # by renaming
+        self.renamed: list[list[int]] = [[] for _ in range(interner.count)]  # by renaming
         self._inboxes: list[tuple[int, ...]] = []
         self._numbers: dict[tuple[int, tuple[int, ...]], int] = {}
         self._count = 0  # number of symmetry classes
         self._steps: dict[int, dict[int, tuple[Step, ...]]] = {}  # by budget
         self._put: tuple[dict[int, tuple[int, ...]], dict[int, tuple[int, ...]]] = ({}, {})
-        self._calm: dict[int, int] = {}
+        self._without_crashes: dict[int, int] = {}
 
     def number(self, node: int, inbox: tuple[int, ...]) -> int:
         """Intern a node state and its sorted ``inbox``, with all renamings, and return the cell number."""
         found = self._numbers.get((node, inbox))
         if found is not None:
             return found
-        tables = self.tables
+        interner = self.interner
         copies = []
-        for place in range(tables.count):
-            column = tables.renamed_messages[place]
+        for place in range(interner.count):
+            column = interner.renamed_messages[place]
             copies.append(
-                (tables.renamed_node(place, node), tuple(sorted([column[message] for message in inbox])))
+                (interner.renamed_node(place, node), tuple(sorted([column[message] for message in inbox])))
             )
         for copy in copies:
             if copy not in self._numbers:
@@ -87,64 +87,64 @@ class NodeStates:
         self._count += 1
         for place, copy in enumerate(copies):
             number = self._numbers[copy]
-            for other in range(tables.count):
-                self.renamed[other][number] = self._numbers[copies[tables.after[other][place]]]
+            for other in range(interner.count):
+                self.renamed[other][number] = self._numbers[copies[interner.after[other][place]]]
         return self._numbers[node, inbox]
 
     def put(self, message: int, cells: list[int], crashes: bool) -> None:
         """Add a message to its receiver's inbox. Drop it if it is dead, or send its responses if they are
         fixed.
         """
-        position = self.tables.receivers[message]
+        position = self.interner.receivers[message]
         if position < 0:
             return
         known = self._put[crashes]
         key = cells[position] * _MANY_MESSAGES + message
         found = known.get(key)
         if found is None:
-            found = known[key] = self._worked_put(message, cells[position], crashes)
+            found = known[key] = self._compute_put(message, cells[position], crashes)
         cells[position] = found[0]
-        for answer in found[1:]:
-            self.put(answer, cells, crashes)
+        for response in found[1:]:
+            self.put(response, cells, crashes)
 
-    def _worked_put(self, message: int, cell: int, crashes: bool) -> tuple[int, ...]:
-        if self.tables.scope.lasting and message in self._inboxes[cell]:
+    def _compute_put(self, message: int, cell: int, crashes: bool) -> tuple[int, ...]:
+        if self.interner.scope.lasting and message in self._inboxes[cell]:
             return (cell,)
-        inbox, answers = self._settled((message,), self.nodes[cell], self._inboxes[cell], crashes)
-        return self.number(self.nodes[cell], inbox), *answers
+        inbox, responses = self._settled((message,), self.nodes[cell], self._inboxes[cell], crashes)
+        return self.number(self.nodes[cell], inbox), *responses
 
     def _settled(
         self, messages: Sequence[int], node: int, inbox: Sequence[int], crashes: bool
     ) -> tuple[tuple[int, ...], list[int]]:
         """Return ``inbox`` extended with ``messages``, and the responses that can be sent immediately."""
-        tables = self.tables
-        lasting = tables.scope.lasting
+        interner = self.interner
+        lasting = interner.scope.lasting
         after = list(inbox)
-        answers: list[int] = []
+        responses: list[int] = []
         for message in messages:
-            message = tables.normal(message, node)
+            message = interner.normal(message, node)
             if lasting and message in after:
                 continue
-            if tables.is_dead(message, node, crashes):
+            if interner.is_dead(message, node, crashes):
                 continue
-            found = tables.answers(message, node, crashes)
+            found = interner.fixed_responses(message, node, crashes)
             if found is not None:
-                answers += found
+                responses += found
             else:
                 after.append(message)
                 if lasting:
-                    answers += tables.echoes(message, node)
-        return tuple(sorted(after)), answers
+                    responses += interner.echoes(message, node)
+        return tuple(sorted(after)), responses
 
-    def calm(self, cell: int) -> int:
+    def without_crashes(self, cell: int) -> int:
         """Return the equivalent cell once the crash budget is exhausted."""
-        found = self._calm.get(cell)
+        found = self._without_crashes.get(cell)
         if found is None:
-            node = self.tables.without_hint(self.nodes[cell])
+            node = self.interner.without_hint(self.nodes[cell])
             inbox = self._inboxes[cell]
-            if self.tables.scope.lasting:  # all responses have already been sent
+            if self.interner.scope.lasting:  # all responses have already been sent
                 inbox, _ = self._settled(inbox, node, (), False)
-            found = self._calm[cell] = self.number(node, inbox)
+            found = self._without_crashes[cell] = self.number(node, inbox)
         return found
 
     def steps(self, cell: int, budget: int) -> tuple[Step, ...]:
@@ -156,16 +156,16 @@ class NodeStates:
         return found
 
     def _deliveries(self, cell: int, budget: int) -> Iterator[Step]:
-        tables = self.tables
+        interner = self.interner
         node, inbox = self.nodes[cell], self._inboxes[cell]
-        lasting = tables.scope.lasting
+        lasting = interner.scope.lasting
         for place, message in enumerate(inbox):
             if place and message == inbox[place - 1]:
                 continue
-            label = tables.receivers[message] << 8 | message << 16
+            label = interner.receivers[message] << 8 | message << 16
             rest = inbox if lasting else inbox[:place] + inbox[place + 1 :]
-            for effect in tables.effects(node, Kind.DELIVER, message):
-                if _is_nothing(effect, node) or (lasting and is_echo(effect, node)):
+            for effect in interner.effects(node, Kind.DELIVER, message):
+                if _is_noop(effect, node) or (lasting and is_echo(effect, node)):
                     continue
                 yield from self._step(label, budget, node, rest, effect, 0, 0)
                 if budget & 15 * _DUPLICATES and not lasting:
@@ -174,10 +174,10 @@ class NodeStates:
 
     def _events(self, cell: int, budget: int) -> Iterator[Step]:
         """Yield the transitions other than deliveries."""
-        tables = self.tables
+        interner = self.interner
         node, inbox = self.nodes[cell], self._inboxes[cell]
-        position = tables.position(node)
-        for kind in tables.possible(node):
+        position = interner.position(node)
+        for kind in interner.possible(node):
             cost = _KIND_COSTS[kind]
             needs = _CRASHES if kind == Kind.CRASH else cost
             if budget & 15 * needs < needs:
@@ -185,37 +185,45 @@ class NodeStates:
             for argument in self._arguments(kind, position, budget):
                 label = kind | position << 8 | argument << 16
                 read = argument if kind == Kind.READ else 0
-                for effect in tables.effects(node, kind, argument):
-                    if read or not _is_nothing(effect, node):
+                for effect in interner.effects(node, kind, argument):
+                    if read or not _is_noop(effect, node):
                         yield from self._step(label, budget, node, inbox, effect, cost, read)
 
     def _arguments(self, kind: Kind, position: int, budget: int) -> Sequence[int]:
         if kind == Kind.TRANSFER:
-            return [node for node in range(1, self.tables.size + 1) if node != position + 1]
+            return [node for node in range(1, self.interner.size + 1) if node != position + 1]
         unit = _KIND_COSTS[kind]
         if unit == 0:
             return (0,)
         left = (budget // unit) & 15
-        return ((full_budget(self.tables.scope) // unit & 15) - left + 1,)
+        return ((full_budget(self.interner.scope) // unit & 15) - left + 1,)
 
     def _step(
         self, label: int, budget: int, node: int, inbox: tuple[int, ...], effect: Effect, cost: int, read: int
     ) -> Iterator[Step]:
         """Yield the transition for ``effect`` if the budget allows it."""
-        how, after, sent, fact, broken = effect
-        unit = _HOW_COSTS[how]
+        how, after, sent, observation, broken = effect
+        unit = _IO_MODE_COSTS[how]
         if budget & 15 * unit < unit:
             return
         budget -= cost + unit
         crashes = budget & 15 * _CRASHES > 0
         if not crashes:
-            after = self.tables.without_hint(after)
-        answers: list[int] = []
+            after = self.interner.without_hint(after)
+        responses: list[int] = []
         if after != node:
-            inbox, answers = self._settled(inbox, after, (), crashes)
-        yield label | how << 4, budget, self.number(after, inbox), (*answers, *sent), fact, broken, read
+            inbox, responses = self._settled(inbox, after, (), crashes)
+        yield (
+            label | how << 4,
+            budget,
+            self.number(after, inbox),
+            (*responses, *sent),
+            observation,
+            broken,
+            read,
+        )
 
 
-def _is_nothing(effect: Effect, node: int) -> bool:
-    _, after, sent, fact, broken = effect
-    return after == node and not sent and fact < 0 and broken is None
+def _is_noop(effect: Effect, node: int) -> bool:
+    _, after, sent, observation, broken = effect
+    return after == node and not sent and observation < 0 and broken is None

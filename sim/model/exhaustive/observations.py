@@ -1,9 +1,9 @@
 """Observations of moves, and the history variables that they are checked against.
 
 Past elections and commits constrain the future even if no node remembers them, so the global state includes a
-``History``. ``remember`` checks each new ``Observation`` against it for election safety, leader completeness,
-state machine safety and read linearizability. Log matching and match indexes are checked between nodes
-(``logs_agree``, ``match_is_true``).
+``History``. ``update_history`` checks each new ``Observation`` against it for election safety, leader
+completeness, state machine safety and read linearizability. Log matching and match indexes are checked
+between nodes (``logs_agree``, ``match_index_valid``).
 
 Source: Ongaro and Ousterhout 2014, figure 3; section 6.4 of Ongaro's thesis for reads.
 """
@@ -18,11 +18,11 @@ from tercet.sim.checkers.invariants import Violation
 __all__ = [
     "History",
     "Observation",
-    "fact_of",
     "logs_agree",
-    "match_is_true",
-    "remember",
+    "match_index_valid",
+    "observation_of",
     "terms_of",
+    "update_history",
     "with_read",
 ]
 
@@ -52,7 +52,7 @@ class History(msgspec.Struct, frozen=True, gc=False):
     floors: tuple[tuple[int, int], ...] = ()  # pending reads: (context, minimum read index)
 
 
-def fact_of(
+def observation_of(
     before: RaftState, after: RaftState, reads: tuple[tuple[int, int], ...] = ()
 ) -> Observation | None:
     """Return the observation for a transition from ``before`` to ``after``, or None if there is none."""
@@ -99,36 +99,36 @@ def with_read(history: History, context: int) -> History:
     return msgspec.structs.replace(history, floors=(*history.floors, floor))
 
 
-def remember(history: History, fact: Observation) -> History:
-    """Return the history updated with ``fact``.
+def update_history(history: History, observation: Observation) -> History:
+    """Return the history updated with ``observation``.
 
     Raises:
         Violation: The observation contradicts the history.
     """
     elected, committed, commit_terms = history.elected, history.committed, history.commit_terms
-    if fact.elected:
-        if any(term == fact.term and node_id != fact.node_id for term, node_id in elected):
-            raise Violation("election safety", f"term {fact.term} has a second leader")
+    if observation.elected:
+        if any(term == observation.term and node_id != observation.node_id for term, node_id in elected):
+            raise Violation("election safety", f"term {observation.term} has a second leader")
         for entry, commit_term in zip(committed, commit_terms, strict=True):
-            held = entry.index <= len(fact.terms) and fact.terms[entry.index - 1] == entry.term
-            if commit_term < fact.term and not held:
+            held = entry.index <= len(observation.terms) and observation.terms[entry.index - 1] == entry.term
+            if commit_term < observation.term and not held:
                 raise Violation(
                     "leader completeness",
-                    f"the leader of term {fact.term} lacks entry {entry.index} of term {entry.term}, "
+                    f"the leader of term {observation.term} lacks entry {entry.index} of term {entry.term}, "
                     f"committed in term {commit_term}",
                 )
-        elected = tuple(sorted({**dict(elected), fact.term: fact.node_id}.items()))
-    for entry in fact.commits:
+        elected = tuple(sorted({**dict(elected), observation.term: observation.node_id}.items()))
+    for entry in observation.commits:
         if entry.index > len(committed):
-            committed, commit_terms = (*committed, entry), (*commit_terms, fact.term)
+            committed, commit_terms = (*committed, entry), (*commit_terms, observation.term)
         elif committed[entry.index - 1] != entry:
             raise Violation(
                 "state machine safety", f"{entry} is committed where {committed[entry.index - 1]} was before"
             )
     floors = history.floors
-    for context, read_index in fact.reads:
-        for asked, floor in history.floors:
-            if asked == context and read_index < floor:
+    for context, read_index in observation.reads:
+        for requested, floor in history.floors:
+            if requested == context and read_index < floor:
                 raise Violation(
                     "read linearizability",
                     f"read {context} got read index {read_index}, but {floor} was committed before the "
@@ -146,7 +146,7 @@ def logs_agree(one: Log, other: Log) -> bool:
     return True
 
 
-def match_is_true(leader: RaftState, peer: RaftState, match_index: int) -> bool:
+def match_index_valid(leader: RaftState, peer: RaftState, match_index: int) -> bool:
     """Return whether ``peer`` has the leader's log up to ``match_index`` or has moved to a later term."""
     if peer.current_term > leader.current_term:
         return True

@@ -18,14 +18,14 @@ from . import search
 from .counterexample import Replayed, moves_of, replay_moves
 from .scope import BUDGETS, Move, Scope, describe_move
 
-__all__ = ["changes_of", "command_of", "search_scope"]
+__all__ = ["command_of", "parse_changes", "search_scope"]
 
 _LINE_EVERY = 500_000  # states
 _EXIT_CODES = {"valid": 0, "invalid": 1, "unknown": 2}
 _KINDS = {"add": ChangeKind.ADD_VOTER, "remove": ChangeKind.REMOVE, "learner": ChangeKind.ADD_LEARNER}
 
 
-def changes_of(text: str) -> tuple[tuple[int, int], ...]:
+def parse_changes(text: str) -> tuple[tuple[int, int], ...]:
     """Parse a configuration change such as ``add 4``, ``remove 1, add 4`` or ``learner 4``.
 
     Raises:
@@ -33,33 +33,33 @@ def changes_of(text: str) -> tuple[tuple[int, int], ...]:
     """
     changes = []
     for part in text.split(","):
-        words = part.split()
-        if len(words) != 2 or words[0] not in _KINDS or not words[1].isdecimal() or words[1] == "0":
+        tokens = part.split()
+        if len(tokens) != 2 or tokens[0] not in _KINDS or not tokens[1].isdecimal() or tokens[1] == "0":
             raise ValueError(f"need changes like 'add 4' or 'remove 1, add 4', got {text!r}")
-        changes.append((int(_KINDS[words[0]]), int(words[1])))
+        changes.append((int(_KINDS[tokens[0]]), int(tokens[1])))
     return tuple(changes)
 
 
 def command_of(scope: Scope, mutation: str | None = None) -> str:
     """Return the command line that searches ``scope``."""
     plain = Scope()
-    words = ["tercet sim explore --exhaustive", f"--nodes {scope.nodes}"]
+    tokens = ["tercet sim explore --exhaustive", f"--nodes {scope.nodes}"]
     for name in scope.__struct_fields__:
         value = getattr(scope, name)
         if name in ("terms", "entries") or (name in BUDGETS and name != "changes" and value):
-            words.append(f"--{name.replace('_', '-')} {value}")
-    words += [f"--change '{_change_text(change)}'" for change in scope.changes]
+            tokens.append(f"--{name.replace('_', '-')} {value}")
+    tokens += [f"--change '{_change_text(change)}'" for change in scope.changes]
     if scope.batch:
-        words.append(f"--batch {scope.batch}")
+        tokens.append(f"--batch {scope.batch}")
     if not scope.lasting:
-        words.append("--once")
+        tokens.append("--once")
     if scope.pre_vote:
-        words.append("--pre-vote")
+        tokens.append("--pre-vote")
     if scope.strict != plain.strict:
-        words.append("--consequences")
+        tokens.append("--consequences")
     if mutation:
-        words.append(f"--mutation {mutation}")
-    return " ".join(words)
+        tokens.append(f"--mutation {mutation}")
+    return " ".join(tokens)
 
 
 def _change_text(change: tuple[tuple[int, int], ...]) -> str:
@@ -86,7 +86,7 @@ def search_scope(
     Returns:
         The exit code: 0 if valid, 1 if invalid, 2 if a limit was hit.
     """
-    with _telling() as progress:
+    with _progress_reporter() as progress:
         run = search.Search(
             scope,
             memory_mb=memory_mb,
@@ -107,7 +107,7 @@ def search_scope(
     if as_json:
         click.echo(msgspec.json.encode(_as_dict(finding, moves)).decode())
     else:
-        _tell(finding, moves)
+        _print_result(finding, moves)
     return _EXIT_CODES[finding.verdict]
 
 
@@ -133,7 +133,7 @@ def _as_dict(finding: search.Finding, moves: tuple[Move, ...]) -> dict[str, obje
     }
 
 
-def _tell(finding: search.Finding, moves: tuple[Move, ...]) -> None:
+def _print_result(finding: search.Finding, moves: tuple[Move, ...]) -> None:
     speed = finding.states / max(finding.cpu_seconds, 1e-9)
     click.echo(
         f"{finding.states} states and {finding.transitions} transitions, up to {finding.depth} moves "
@@ -162,17 +162,17 @@ def _lines() -> Callable[[search.Progress], None]:
     """Return a callback that prints a progress line every ``_LINE_EVERY`` states."""
     shown = 0
 
-    def tell(progress: search.Progress) -> None:
+    def update(progress: search.Progress) -> None:
         nonlocal shown
         if progress.states // _LINE_EVERY > shown:
             shown = progress.states // _LINE_EVERY
             click.echo(_progress_text(progress), err=True)
 
-    return tell
+    return update
 
 
 @contextmanager
-def _telling() -> Iterator[Callable[[search.Progress], None]]:
+def _progress_reporter() -> Iterator[Callable[[search.Progress], None]]:
     """Yield a progress callback: a bar of expanded states on a terminal, otherwise periodic lines."""
     if not sys.stderr.isatty():
         yield _lines()
@@ -182,8 +182,8 @@ def _telling() -> Iterator[Callable[[search.Progress], None]]:
     with Progress(*columns, console=console, transient=True) as bars:
         task = bars.add_task("searching", total=1.0)
 
-        def tell(progress: search.Progress) -> None:
+        def update(progress: search.Progress) -> None:
             done = progress.states - progress.waiting
             bars.update(task, total=progress.states, completed=done, description=_progress_text(progress))
 
-        yield tell
+        yield update

@@ -94,7 +94,7 @@ def _bound(scope: Scope, name: str) -> int:
 
 def full_budget(scope: Scope) -> int:
     """Return the initial packed budget."""
-    return sum(_bound(scope, name) << 4 * place for place, name in enumerate(BUDGETS))
+    return sum(_bound(scope, name) << 4 * position for position, name in enumerate(BUDGETS))
 
 
 def budget_unit(name: str) -> int:
@@ -128,9 +128,9 @@ def describe_move(move: Move) -> str:
     if move.kind == Kind.DELIVER:
         assert move.message is not None
         twice = " (and stays in flight)" if move.again else ""
-        words = f"{type(move.message).__name__} from node {move.message.sender} arrives at node {node}{twice}"
+        text = f"{type(move.message).__name__} from node {move.message.sender} arrives at node {node}{twice}"
     else:
-        words = {
+        text = {
             Kind.CAMPAIGN: f"node {node}'s election timeout fires",
             Kind.PROPOSE: f"a client proposes entry {move.number} at node {node}",
             Kind.BEAT: f"node {node} sends heartbeats",
@@ -141,4 +141,4 @@ def describe_move(move: Move) -> str:
             Kind.APPLY: f"node {node}'s state machine resumes",
             Kind.TRANSFER: f"node {node} is asked to transfer leadership to node {move.number}",
         }[move.kind]
-    return words + _DISK[move.how]
+    return text + _DISK[move.how]

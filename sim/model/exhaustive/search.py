@@ -64,7 +64,7 @@ class _Limit(Exception):
     pass
 
 
-class _Broken(Exception):
+class _ViolationFound(Exception):
     """A successor state violates a rule."""
 
     def __init__(self, rule: str, text: str) -> None:
@@ -92,7 +92,7 @@ class Search:
         progress: Callable[[Progress], None] | None = None,
     ) -> None:
         self.scope = scope
-        self.tables = Interner(scope)
+        self.interner = Interner(scope)
         self.limits = (memory_mb, cpu_seconds, max_states)
         self.progress = progress
         self.transitions = 0
@@ -103,16 +103,16 @@ class Search:
         self._labels = array("I")  # interned label of the move to each state, in its parent's node names
         self._label_numbers: dict[int, int] = {}
         self._next = array("Q")  # the states of the next level, flattened
-        self._width = 2 + self.tables.size  # integers per state
-        self.cells = NodeStates(self.tables)
-        self._shapes = Canonicalizer(self.cells)
+        self._width = 2 + self.interner.size  # integers per state
+        self.cells = NodeStates(self.interner)
+        self._canonicalizer = Canonicalizer(self.cells)
 
     def run(self) -> Finding:
         """Search until the state space is exhausted, a violation is found or a limit is hit."""
         collecting = gc.isenabled()
         gc.disable()  # there are no reference cycles, and the collector would rescan all states
         try:
-            self._visit(self.first(), 0, 0)
+            self._visit(self.initial_state(), 0, 0)
             return self._levels()
         except _Limit as limit:
             return self._finding("unknown", reason=str(limit))
@@ -120,13 +120,13 @@ class Search:
             if collecting:
                 gc.enable()
 
-    def first(self) -> State:
+    def initial_state(self) -> State:
         """Return the canonical initial state."""
-        nodes = self.tables.start()
+        nodes = self.interner.start()
         if not self.scope.crashes:
-            nodes = tuple([self.tables.without_hint(node) for node in nodes])
+            nodes = tuple([self.interner.without_hint(node) for node in nodes])
         cells = [self.cells.number(node, ()) for node in nodes]
-        return self.canonical(full_budget(self.scope), self.tables.history_number(History()), cells)[1]
+        return self.canonical(full_budget(self.scope), self.interner.history_number(History()), cells)[1]
 
     def _levels(self) -> Finding:
         index, width = 0, self._width
@@ -134,10 +134,10 @@ class Search:
             level, self._next = self._next, array("Q")
             for start in range(0, len(level), width):
                 if index % _PERIOD == 0:
-                    self._look((len(level) - start) // width)
+                    self._check_limits((len(level) - start) // width)
                 try:
                     self._expand(tuple(level[start : start + width]), index)
-                except _Broken as broken:
+                except _ViolationFound as broken:
                     path = self._path(index)
                     return self._finding(
                         "invalid", rule=broken.rule, text=broken.text, labels=(*path, self._label)
@@ -162,33 +162,33 @@ class Search:
         Raises:
             _Broken: The step violates a rule.
         """
-        _, budget, cell, sent, fact, broken, read = step
+        _, budget, cell, sent, observation, broken, read = step
         self.transitions += 1
         if broken is not None:
-            raise _Broken(*broken)
+            raise _ViolationFound(*broken)
         history = state[1]
         cells = list(state[2:])
         crashes = budget & _CRASHES > 0
         if not crashes and state[0] & _CRASHES:
-            cells = [self.cells.calm(each) for each in cells]
+            cells = [self.cells.without_crashes(each) for each in cells]
         cells[position] = cell
         if read:
-            history = self.tables.with_read(history, read)
-        if fact >= 0:
-            history = self._judged(history, fact, position, cells)
+            history = self.interner.with_read(history, read)
+        if observation >= 0:
+            history = self._check_observation(history, observation, position, cells)
         for message in sent:
             self.cells.put(message, cells, crashes)
-        return self._shapes.canonical(budget, history, cells)
+        return self._canonicalizer.canonical(budget, history, cells)
 
-    def _judged(self, history: int, fact: int, position: int, cells: list[int]) -> int:
+    def _check_observation(self, history: int, observation: int, position: int, cells: list[int]) -> int:
         """Check an observation and return the updated history."""
-        remembered = self.tables.remembered(history, fact)
+        remembered = self.interner.after_observation(history, observation)
         if not isinstance(remembered, int):
-            raise _Broken(*remembered)
+            raise _ViolationFound(*remembered)
         nodes = self.cells.nodes
-        story = self.tables.compare(fact, position, tuple([nodes[cell] for cell in cells]))
-        if story is not None:
-            raise _Broken(*story)
+        violation = self.interner.compare(observation, position, tuple([nodes[cell] for cell in cells]))
+        if violation is not None:
+            raise _ViolationFound(*violation)
         return remembered
 
     def _visit(self, state: State, parent: int, label: int) -> None:
@@ -199,7 +199,7 @@ class Search:
 
     def canonical(self, budget: int, history: int, cells: list[int]) -> tuple[int, State]:
         """See ``Canonicalizer.canonical``."""
-        return self._shapes.canonical(budget, history, cells)
+        return self._canonicalizer.canonical(budget, history, cells)
 
     def follow(self, state: State, label: int) -> tuple[int, State]:
         """Return the renaming and canonical state that a label leads to."""
@@ -220,7 +220,7 @@ class Search:
 
     # --- limits and results ----------------------------------------------------------------------------
 
-    def _look(self, left: int) -> None:
+    def _check_limits(self, left: int) -> None:
         used, memory = time.process_time() - self._begun, _memory_mb()
         memory_mb, cpu_seconds, max_states = self.limits
         if self.progress is not None:
@@ -242,8 +242,8 @@ class Search:
             len(self._seen),
             self.transitions,
             self.depth,
-            self.tables.classes,
-            len(self.tables.messages),
+            self.interner.classes,
+            len(self.interner.messages),
             time.process_time() - self._begun,
             _memory_mb(),
             reason,

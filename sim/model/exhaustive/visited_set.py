@@ -13,7 +13,7 @@ from array import array
 __all__ = ["Digests"]
 
 _MASK = (1 << 64) - 1
-_PARTS = 256
+_SHARDS = 256
 _FIRST_SIZE = 16  # initial slots per shard; a power of two
 
 
@@ -21,8 +21,8 @@ class Digests:
     """The digests seen so far."""
 
     def __init__(self) -> None:
-        self._parts = [array("Q", bytes(8 * _FIRST_SIZE)) for _ in range(_PARTS)]
-        self._room = [_FIRST_SIZE * 3 // 4] * _PARTS  # insertions left before each shard grows
+        self._shards = [array("Q", bytes(8 * _FIRST_SIZE)) for _ in range(_SHARDS)]
+        self._free = [_FIRST_SIZE * 3 // 4] * _SHARDS  # insertions left before each shard grows
         self._count = 0
 
     def __len__(self) -> int:
@@ -32,30 +32,30 @@ class Digests:
         """Add the low 64 bits of an integer. Return False if they were already present."""
         digest = digest & _MASK or 1  # 0 marks an empty slot
         number = digest >> 56
-        part = self._parts[number]
-        mask = len(part) - 1
-        place = digest & mask
-        while found := part[place]:
+        shard = self._shards[number]
+        mask = len(shard) - 1
+        slot = digest & mask
+        while found := shard[slot]:
             if found == digest:
                 return False
-            place = (place + 1) & mask
-        part[place] = digest
+            slot = (slot + 1) & mask
+        shard[slot] = digest
         self._count += 1
-        self._room[number] -= 1
-        if not self._room[number]:
+        self._free[number] -= 1
+        if not self._free[number]:
             self._grow(number)
         return True
 
     def _grow(self, number: int) -> None:
-        old = self._parts[number]
+        old = self._shards[number]
         size = 2 * len(old)
         mask = size - 1
-        part = array("Q", bytes(8 * size))
+        shard = array("Q", bytes(8 * size))
         for digest in old:
             if digest:
-                place = digest & mask
-                while part[place]:
-                    place = (place + 1) & mask
-                part[place] = digest
-        self._parts[number] = part
-        self._room[number] = size * 3 // 4 - len(old) * 3 // 4
+                slot = digest & mask
+                while shard[slot]:
+                    slot = (slot + 1) & mask
+                shard[slot] = digest
+        self._shards[number] = shard
+        self._free[number] = size * 3 // 4 - len(old) * 3 // 4

@@ -25,15 +25,25 @@ from tercet.core.raft.state import election_timeout
 from tercet.sim.checkers.invariants import Violation, voted_for
 
 from .messages import from_message, to_entries, to_message
-from .server import AppendEntries, AppendReply, Entry, Letter, RequestVote, Role, Server, ServerIo, VoteReply
+from .server import (
+    AppendEntries,
+    AppendReply,
+    Entry,
+    LabMessage,
+    RequestVote,
+    Role,
+    Server,
+    ServerIo,
+    VoteReply,
+)
 
-__all__ = ["LabCore", "WrittenServer"]
+__all__ = ["LabCore", "ServerClass"]
 
 #: A run reaches this many steps only in a message storm.
-_STORM = 60_000
+_MAX_STEPS = 60_000
 
 #: The student's server class.
-WrittenServer = Callable[[int, tuple[int, ...], ServerIo], Server]
+ServerClass = Callable[[int, tuple[int, ...], ServerIo], Server]
 
 
 class LabCore:
@@ -44,10 +54,12 @@ class LabCore:
         hear: Called with a server's ID and its printed output from one step. None discards the output.
     """
 
-    def __init__(self, written: WrittenServer, hear: Callable[[int, str], None] | None = None) -> None:
-        self._written = written
-        self._hear = hear
-        self._lives: dict[int, _Life] = {}
+    def __init__(
+        self, server_class: ServerClass, on_output: Callable[[int, str], None] | None = None
+    ) -> None:
+        self._server_class = server_class
+        self._on_output = on_output
+        self._incarnations: dict[int, _Incarnation] = {}
         self._steps = 0
 
     def restart(
@@ -59,8 +71,8 @@ class LabCore:
             config, raft.configuration_of(config.voters), log_of(entries), hard_state.current_term,
             hard_state.voted_for, persisted_index=len(entries), released_index=applied, applied_index=applied,
         )  # fmt: skip
-        with self._heard(config.node_id):
-            self._lives[config.node_id] = _Life(state, self._written)
+        with self._capture(config.node_id):
+            self._incarnations[config.node_id] = _Incarnation(state, self._server_class)
         return state
 
     def step(self, state: RaftState, event: Event) -> Transition:
@@ -71,54 +83,56 @@ class LabCore:
                 storm.
         """
         self._steps += 1
-        if self._steps > _STORM:
-            raise Violation("storm", f"{_STORM} steps so far, the last one at node {state.config.node_id}")
-        with self._heard(state.config.node_id):
-            return self._lives[state.config.node_id].step(event)
+        if self._steps > _MAX_STEPS:
+            raise Violation(
+                "storm", f"{_MAX_STEPS} steps so far, the last one at node {state.config.node_id}"
+            )
+        with self._capture(state.config.node_id):
+            return self._incarnations[state.config.node_id].step(event)
 
     @contextmanager
-    def _heard(self, server: int) -> Iterator[None]:
+    def _capture(self, server: int) -> Iterator[None]:
         """Capture a server's printed output, and convert its exceptions to violations."""
-        said = io.StringIO()
+        output = io.StringIO()
         try:
-            with redirect_stdout(said):
+            with redirect_stdout(output):
                 yield
         except Violation:
             raise
         except (Exception, SystemExit) as error:
-            raise Violation("exception", _story(server, error)) from error
+            raise Violation("exception", _format_exception(server, error)) from error
         finally:
-            if self._hear is not None and said.tell():
-                self._hear(server, said.getvalue())
+            if self._on_output is not None and output.tell():
+                self._on_output(server, output.getvalue())
 
 
-class _Life:
+class _Incarnation:
     """One incarnation of a server. ``state`` is its equivalent ``RaftState``."""
 
-    def __init__(self, state: RaftState, written: WrittenServer) -> None:
+    def __init__(self, state: RaftState, server_class: ServerClass) -> None:
         self.state = state
         config = state.config
         others = tuple([voter for voter in config.voters if voter != config.node_id])
         self._draws = self._clock = self._timeout = 0  # in ticks
         self._restart_clock()
-        post = ServerIo(self._send, self._save, self._restart_clock)
-        self._server = server = written(config.node_id, others, post)
+        server_io = ServerIo(self._send, self._save, self._restart_clock)
+        self._server = server = server_class(config.node_id, others, server_io)
         entries = state.log.entries(1, state.log.last_index)
         server.current_term, server.voted_for = state.current_term, state.voted_for or None
         server.log = [Entry(entry.term, entry.data.decode()) for entry in entries]
         self._kept = self._saved = (server.current_term, server.voted_for, server.log.copy())
         self._sent: list[raft.Message] = []  # in this step
         self._sent_first = -1  # messages sent before the first save; -1: no save
-        self._heard = (0, 0)  # (term, ID) of the latest known leader
-        _part_from_others(server)
+        self._known_leader = (0, 0)  # (term, ID) of the latest known leader
+        _copy_class_attributes(server)
         server.on_start()
 
     # --- calls from the server ----------------------------------------------------------------------------
 
-    def _send(self, to: int, letter: Letter) -> None:
+    def _send(self, to: int, rpc: LabMessage) -> None:
         if to not in self._server.others:
             raise ValueError(f"cannot send to unknown server {to!r}; others is {self._server.others}")
-        self._sent.append(to_message(self._server.me, to, letter))
+        self._sent.append(to_message(self._server.me, to, rpc))
 
     def _save(self) -> None:
         if self._sent_first < 0:
@@ -135,12 +149,12 @@ class _Life:
 
     def step(self, event: Event) -> Transition:
         """Run the server's handler for an event and return the transition."""
-        self._tell(event)
+        self._dispatch(event)
         _check_attributes(self._server)
         kept, self._kept = self._kept, self._saved
         transition = self._outcome(event, kept)
         for message in self._sent[: max(0, self._sent_first)]:
-            if not _is_kept(message, kept) and _is_kept(message, self._saved):
+            if not _is_durable(message, kept) and _is_durable(message, self._saved):
                 what = "its vote" if voted_for(message) else "an acknowledgement"
                 raise Violation(
                     "promise before disk", f"server {message.sender} sent {what} before saving it"
@@ -149,7 +163,7 @@ class _Life:
         self.state = transition.state
         return transition
 
-    def _tell(self, event: Event) -> None:
+    def _dispatch(self, event: Event) -> None:
         server = self._server
         if isinstance(event, raft.Tick):
             self._tick()
@@ -169,23 +183,23 @@ class _Life:
             self._restart_clock()
             self._server.on_election_timeout()
 
-    def _receive(self, sender: int, letter: Letter) -> None:
+    def _receive(self, sender: int, rpc: LabMessage) -> None:
         server = self._server
-        match letter:
+        match rpc:
             case RequestVote():
-                server.on_request_vote(sender, letter)
+                server.on_request_vote(sender, rpc)
             case VoteReply():
-                server.on_vote_reply(sender, letter)
+                server.on_vote_reply(sender, rpc)
             case AppendEntries():
-                server.on_append_entries(sender, letter)
-                if letter.term == server.current_term:
-                    self._heard = (letter.term, sender)
+                server.on_append_entries(sender, rpc)
+                if rpc.term == server.current_term:
+                    self._known_leader = (rpc.term, sender)
             case AppendReply():
-                server.on_append_reply(sender, letter)
+                server.on_append_reply(sender, rpc)
 
     # --- state and effects --------------------------------------------------------------------------------
 
-    def _outcome(self, event: Event, kept: _Kept) -> Transition:
+    def _outcome(self, event: Event, kept: _DurableState) -> Transition:
         """Return the new state and its effects."""
         server, before = self._server, self.state
         term, vote, _ = self._saved
@@ -226,7 +240,7 @@ class _Life:
         server = self._server
         if server.role == Role.LEADER:
             return server.me
-        term, leader = self._heard
+        term, leader = self._known_leader
         return leader if term == server.current_term else 0
 
     def _leadership(self, persisted: int) -> raft.Leadership | None:
@@ -240,7 +254,7 @@ class _Life:
         return known if known is not None and known.progress == progress else raft.Leadership(progress)
 
 
-def _part_from_others(server: Server) -> None:
+def _copy_class_attributes(server: Server) -> None:
     """Copy mutable class attributes to the instance, because real servers share no memory."""
     for kind in type(server).__mro__:
         for name, value in vars(kind).items():
@@ -274,10 +288,10 @@ def _rewritten(log: Log, old: list[Entry], new: list[Entry]) -> tuple[Log, tuple
     return (log.append(entries) if entries else log), entries
 
 
-_Kept = tuple[int, int | None, list[Entry]]
+_DurableState = tuple[int, int | None, list[Entry]]
 
 
-def _is_kept(message: raft.Message, kept: _Kept) -> bool:
+def _is_durable(message: raft.Message, kept: _DurableState) -> bool:
     """Return whether the state that a message promises, if any, would survive a crash."""
     term, vote, log = kept
     if given := voted_for(message):
@@ -287,7 +301,7 @@ def _is_kept(message: raft.Message, kept: _Kept) -> bool:
     return True
 
 
-def _story(me: int, error: BaseException) -> str:
+def _format_exception(me: int, error: BaseException) -> str:
     """Format a server's exception with the traceback frames of the student's code."""
     frames = [
         frame

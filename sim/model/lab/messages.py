@@ -6,45 +6,45 @@ from collections.abc import Iterable
 
 from tercet.core import raft
 
-from .server import AppendEntries, AppendReply, Entry, Letter, RequestVote, VoteReply
+from .server import AppendEntries, AppendReply, Entry, LabMessage, RequestVote, VoteReply
 
 __all__ = ["from_message", "to_entries", "to_message"]
 
 
-def to_message(sender: int, to: int, letter: Letter) -> raft.Message:
+def to_message(sender: int, to: int, rpc: LabMessage) -> raft.Message:
     """Convert a lab message to a core message.
 
     Raises:
         TypeError, ValueError: A field has an invalid value.
     """
-    for name, value in letter._asdict().items():
+    for name, value in rpc._asdict().items():
         if name in ("vote_granted", "success"):
             if not isinstance(value, bool):
-                raise TypeError(f"{type(letter).__name__}.{name} must be True or False, got {value!r}")
+                raise TypeError(f"{type(rpc).__name__}.{name} must be True or False, got {value!r}")
         elif name != "entries" and (type(value) is not int or value < 0):
-            raise TypeError(f"{type(letter).__name__}.{name} must be an int >= 0, got {value!r}")
-    match letter:
+            raise TypeError(f"{type(rpc).__name__}.{name} must be an int >= 0, got {value!r}")
+    match rpc:
         case RequestVote():
             return raft.VoteRequest(
-                sender=sender, to=to, term=letter.term, last_log_index=letter.last_log_index,
-                last_log_term=letter.last_log_term,
+                sender=sender, to=to, term=rpc.term, last_log_index=rpc.last_log_index,
+                last_log_term=rpc.last_log_term,
             )  # fmt: skip
         case VoteReply():
-            return raft.VoteReply(sender=sender, to=to, term=letter.term, vote_granted=letter.vote_granted)
+            return raft.VoteReply(sender=sender, to=to, term=rpc.term, vote_granted=rpc.vote_granted)
         case AppendEntries():
             return raft.AppendRequest(
-                sender=sender, to=to, term=letter.term, prev_log_index=letter.prev_log_index,
-                prev_log_term=letter.prev_log_term, leader_commit=letter.leader_commit,
-                entries=to_entries(letter.entries, letter.prev_log_index + 1),
+                sender=sender, to=to, term=rpc.term, prev_log_index=rpc.prev_log_index,
+                prev_log_term=rpc.prev_log_term, leader_commit=rpc.leader_commit,
+                entries=to_entries(rpc.entries, rpc.prev_log_index + 1),
             )  # fmt: skip
         case AppendReply():
             return raft.AppendReply(
-                sender=sender, to=to, term=letter.term, success=letter.success, match_index=letter.match_index
+                sender=sender, to=to, term=rpc.term, success=rpc.success, match_index=rpc.match_index
             )
-    raise TypeError(f"not one of the lab's messages: {letter!r}")
+    raise TypeError(f"not one of the lab's messages: {rpc!r}")
 
 
-def from_message(message: raft.Message) -> Letter:
+def from_message(message: raft.Message) -> LabMessage:
     """Convert a core message to a lab message."""
     match message:
         case raft.VoteRequest():

@@ -11,7 +11,16 @@ from collections.abc import Callable
 from enum import IntEnum
 from typing import NamedTuple
 
-__all__ = ["AppendEntries", "AppendReply", "Entry", "Letter", "RequestVote", "Role", "Server", "VoteReply"]
+__all__ = [
+    "AppendEntries",
+    "AppendReply",
+    "Entry",
+    "LabMessage",
+    "RequestVote",
+    "Role",
+    "Server",
+    "VoteReply",
+]
 
 
 class Role(IntEnum):
@@ -63,7 +72,7 @@ class AppendReply(NamedTuple):
 
 
 #: Any lab message.
-Letter = RequestVote | VoteReply | AppendEntries | AppendReply
+LabMessage = RequestVote | VoteReply | AppendEntries | AppendReply
 
 
 class Server:
@@ -84,7 +93,7 @@ class Server:
         match_index: On a leader, the highest index known to be replicated on each server.
     """
 
-    def __init__(self, me: int, others: tuple[int, ...], post: ServerIo) -> None:
+    def __init__(self, me: int, others: tuple[int, ...], server_io: ServerIo) -> None:
         self.me = me
         self.others = others
         self.current_term = 0
@@ -94,7 +103,7 @@ class Server:
         self.commit_index = 0
         self.next_index: dict[int, int] = {}
         self.match_index: dict[int, int] = {}
-        self._post = post
+        self._post = server_io
 
     # --- event handlers: override these ---------------------------------------------------------------------
 
@@ -124,7 +133,7 @@ class Server:
 
     # --- actions --------------------------------------------------------------------------------------------
 
-    def send(self, to: int, message: Letter) -> None:
+    def send(self, to: int, message: LabMessage) -> None:
         """Send a message. It may be lost, delayed or duplicated."""
         self._post.send(to, message)
 
@@ -164,6 +173,6 @@ class Server:
 class ServerIo(NamedTuple):
     """The callbacks that perform a server's I/O."""
 
-    send: Callable[[int, Letter], None]
+    send: Callable[[int, LabMessage], None]
     save: Callable[[], None]
     restart_clock: Callable[[], None]

@@ -21,11 +21,11 @@ from msgspec.structs import replace
 
 from tercet.core.raft import Change, ChangeKind, TransitionKind
 
-from .schedule import WAITING_ACTS, Action, ActionKind, Schedule, Settings, pack_changes
+from .schedule import ARMED_ACTIONS, Action, ActionKind, Schedule, Settings, pack_changes
 
-__all__ = ["Choices", "FixedChoices", "RandomChoices", "draw_settings"]
+__all__ = ["Choices", "FixedChoices", "RandomChoices", "generate_settings"]
 
-_MESSAGE_ACTS = (ActionKind.DROP, ActionKind.DUPLICATE, ActionKind.DELAY)
+_MESSAGE_FAULTS = (ActionKind.DROP, ActionKind.DUPLICATE, ActionKind.DELAY)
 _FAULTS = (ActionKind.CRASH, ActionKind.PARTITION, ActionKind.PAUSE, ActionKind.HURRY)
 _GROUPS: dict[int, int] = {  # action kinds that share a decision point
     ActionKind.DUPLICATE: ActionKind.DROP,
@@ -40,9 +40,11 @@ class Choices(Protocol):
     """
 
     taken: list[Action]  # all actions returned so far, in order
-    calm: int  # fault-free messages remaining; while nonzero, the sender decrements it and skips ``message``
+    fault_free_messages: (
+        int  # fault-free messages remaining; while nonzero, the sender decrements it and skips ``message``
+    )
 
-    def next_act(self, now: int, leader: int) -> Action | None:
+    def next_action(self, now: int, leader: int) -> Action | None:
         """Return the next action after ``now``, or None if there are no more. ``leader`` is 0 if there is
         none.
         """
@@ -59,11 +61,11 @@ class Choices(Protocol):
     def apply(self, node: int, now: int, nth: int) -> Action | None:
         """Return the fault for an apply that is starting, or None for normal latency."""
 
-    def finale(self, now: int) -> Action:
+    def liveness_phase(self, now: int) -> Action:
         """Choose the liveness phase's nodes (a mask) and whether to cut one follower off from the leader."""
 
 
-def draw_settings(seed: int, nodes: int, seconds: float, strict: bool = True) -> Settings:
+def generate_settings(seed: int, nodes: int, seconds: float, strict: bool = True) -> Settings:
     """Generate the settings of a run: mostly the defaults, sometimes with a protection disabled."""
     rng = random.Random(f"{seed}/settings")
     if rng.random() < 0.2:  # churn: leaders fail while their first entries are replicated one by one
@@ -122,28 +124,28 @@ class RandomChoices:
         self.settings = settings
         self.taken: list[Action] = []
         rng = self._rng = random.Random(f"{settings.seed}/choices")
-        self._message_acts = [act for act in _MESSAGE_ACTS if rng.random() < 0.6 and act in acts]
+        self._message_faults = [act for act in _MESSAGE_FAULTS if rng.random() < 0.6 and act in acts]
         mean = rng.choice((12, 40, 150))
-        self._message_rate = 1.0 / mean if self._message_acts else 0.0
+        self._message_rate = 1.0 / mean if self._message_faults else 0.0
         self._disk_rate = rng.choice((0.0, 0.02, 0.1)) * (ActionKind.SLOW_WRITE in acts)
-        self.calm = self._gap(self._message_rate) - 1
+        self.fault_free_messages = self._gap(self._message_rate) - 1
         self._until_write = self._gap(self._disk_rate)
         self._until_apply = self._gap(self._disk_rate / 2)
-        nobody_asks = ActionKind.PROPOSE not in acts
-        faults = [act for act in _FAULTS if (rng.random() < 0.6 or nobody_asks) and act in acts]
+        no_proposals = ActionKind.PROPOSE not in acts
+        faults = [act for act in _FAULTS if (rng.random() < 0.6 or no_proposals) and act in acts]
         if settings.lease:  # leases tolerate clock drift, but not jumps or pauses
             faults = [act for act in faults if act not in (ActionKind.PAUSE, ActionKind.HURRY)]
         self._faults = faults
         self._crashes = ActionKind.CRASH in faults
         self._fault_share = rng.choice((0.1, 0.25, 0.5)) if faults else 0.0
-        if nobody_asks:
+        if no_proposals:
             self._fault_share = 1.0
-        self._act_gap_us = rng.choice((60_000, 120_000, 250_000))
+        self._action_gap_us = rng.choice((60_000, 120_000, 250_000))
         self._leader_share = rng.choice((0.2, 0.5, 0.8))
         self._long = rng.random() < 0.3  # delays of the order of election timeouts
-        self._coups = rng.choice((0.0, 0.0, 0.4, 0.8)) if faults else 0.0
+        self._depose_rate = rng.choice((0.0, 0.0, 0.4, 0.8)) if faults else 0.0
         self._churn = not settings.pre_vote and not settings.check_quorum and settings.max_append_entries == 1
-        self._moments: set[int] = set()  # action times, which must be unique
+        self._used_times: set[int] = set()  # action times, which must be unique
         self._changes = rng.choice((0.1, 0.3, 0.5)) if 0 < settings.voters < settings.nodes else 0.0
         self._transfers = (
             0.0 if self._churn else rng.choice((0.0, 0.0, 0.1, 0.2)) * (ActionKind.TRANSFER in acts)
@@ -171,18 +173,18 @@ class RandomChoices:
             return leader
         return self._rng.randint(1, self.settings.nodes)
 
-    def _take(self, deviation: Action) -> Action:
-        self.taken.append(deviation)
-        return deviation
+    def _take(self, action: Action) -> Action:
+        self.taken.append(action)
+        return action
 
-    def next_act(self, now: int, leader: int) -> Action | None:
+    def next_action(self, now: int, leader: int) -> Action | None:
         rng = self._rng
-        at = now + int(rng.expovariate(1.0) * self._act_gap_us)
+        at = now + int(rng.expovariate(1.0) * self._action_gap_us)
         if self._planned and self._planned[-1].at <= at:
             planned = self._planned.pop()
-            planned = replace(planned, at=self._moment(max(now, planned.at)))
+            planned = replace(planned, at=self._unique_time(max(now, planned.at)))
             return self._take(planned) if planned.at < self.settings.duration_us else None
-        at = self._moment(at)
+        at = self._unique_time(at)
         if at >= self.settings.duration_us:
             return None
         if self._changes and rng.random() < self._changes:
@@ -221,9 +223,9 @@ class RandomChoices:
         draw = rng.random()
         spares = range(settings.voters + 1, settings.nodes + 1)
         if draw < 0.15 and leader:
-            return self._grow_behind_a_back(at, where)
+            return self._grow_during_stall(at, where)
         if draw < 0.35 and leader:
-            return self._return_wiped(at, where, rng.choice(spares))
+            return self._rejoin_wiped(at, where, rng.choice(spares))
         if draw < 0.55:
             changes = tuple([self._one_change() for _ in range(rng.randint(2, 3))])
             return Action(ActionKind.CHANGE, at, where, pack_changes(changes), rng.choice((0, 1, 1, 2)))
@@ -236,7 +238,7 @@ class RandomChoices:
         kinds = (ChangeKind.ADD_VOTER, ChangeKind.ADD_VOTER, ChangeKind.REMOVE, ChangeKind.ADD_LEARNER)
         return Change(self._rng.choice(kinds), self._rng.randint(1, self.settings.nodes))
 
-    def _grow_behind_a_back(self, at: int, where: int) -> Action:
+    def _grow_during_stall(self, at: int, where: int) -> Action:
         """Stall one state machine while voters are added one by one, then trigger an election."""
         rng, settings = self._rng, self.settings
         behind = rng.randint(1, settings.voters)
@@ -250,7 +252,7 @@ class RandomChoices:
         self._plan(acts[1:])
         return acts[0]
 
-    def _return_wiped(self, at: int, where: int, node: int) -> Action:
+    def _rejoin_wiped(self, at: int, where: int, node: int) -> Action:
         """Add a learner, remove it, wipe its disk, add it again and try to promote it."""
         rng, step = self._rng, self.settings.latency_us
         learn = ChangeKind.ADD_LEARNER
@@ -266,11 +268,11 @@ class RandomChoices:
         self._plan(acts[1:])
         return acts[0]
 
-    def _moment(self, at: int) -> int:
+    def _unique_time(self, at: int) -> int:
         at = (at + 1) | 1
-        while at in self._moments:
+        while at in self._used_times:
             at += 2
-        self._moments.add(at)
+        self._used_times.add(at)
         return at
 
     def elected(self, now: int, leader: int) -> tuple[Action, ...]:
@@ -278,33 +280,35 @@ class RandomChoices:
         rng = self._rng
         step = self.settings.latency_us
         if self._churn:
-            return self._coup(now, leader, step)
-        if rng.random() >= self._coups:
+            return self._depose(now, leader, step)
+        if rng.random() >= self._depose_rate:
             return ()
-        strike = now + rng.randint(0, 10 * step)
+        fault_time = now + rng.randint(0, 10 * step)
         act = rng.choice(self._faults)
         if act == ActionKind.HURRY:
-            fault = Action(act, self._moment(strike), rng.randint(1, self.settings.nodes), 20)
+            fault = Action(act, self._unique_time(fault_time), rng.randint(1, self.settings.nodes), 20)
         else:
-            fault = self._fault(act, self._moment(strike), leader)
+            fault = self._fault(act, self._unique_time(fault_time), leader)
             if act != ActionKind.PARTITION:
                 fault = replace(fault, node=leader)
-        after = self._moment(strike + rng.randint(step, 20 * step))
-        heir = Action(ActionKind.HURRY, after, rng.randint(1, self.settings.nodes), 20)
-        return self._take(fault), self._take(heir)
+        after = self._unique_time(fault_time + rng.randint(step, 20 * step))
+        successor = Action(ActionKind.HURRY, after, rng.randint(1, self.settings.nodes), 20)
+        return self._take(fault), self._take(successor)
 
-    def _coup(self, now: int, leader: int, step: int) -> tuple[Action, ...]:
+    def _depose(self, now: int, leader: int, step: int) -> tuple[Action, ...]:
         """Partition the leader away, alone or with one other node, and trigger an election."""
         rng = self._rng
-        strike = now + rng.randint(0, 8 * step)
+        fault_time = now + rng.randint(0, 8 * step)
         mask = 1 << leader
         if rng.random() < 0.5:
             mask |= 1 << rng.randint(1, self.settings.nodes)
         span = 2_000 * rng.randint(20, 200)
-        cut = Action(ActionKind.PARTITION, self._moment(strike), mask, span, rng.choice((0, 0, 1, 2)))
-        after = self._moment(strike + rng.randint(0, 6 * step))
-        heir = Action(ActionKind.HURRY, after, rng.randint(1, self.settings.nodes), 20)
-        return self._take(cut), self._take(heir)
+        cut = Action(
+            ActionKind.PARTITION, self._unique_time(fault_time), mask, span, rng.choice((0, 0, 1, 2))
+        )
+        after = self._unique_time(fault_time + rng.randint(0, 6 * step))
+        successor = Action(ActionKind.HURRY, after, rng.randint(1, self.settings.nodes), 20)
+        return self._take(cut), self._take(successor)
 
     def _fault(self, act: ActionKind, at: int, leader: int) -> Action:
         rng = self._rng
@@ -323,8 +327,8 @@ class RandomChoices:
         return Action(act, at, mask, 2_000 * rng.randint(50, 1500), rng.choice((0, 0, 0, 1, 2)))
 
     def message(self, link: int, now: int, nth: int) -> Action | None:
-        self.calm = self._gap(self._message_rate) - 1
-        act = self._rng.choice(self._message_acts)
+        self.fault_free_messages = self._gap(self._message_rate) - 1
+        act = self._rng.choice(self._message_faults)
         return self._take(Action(act, now, link, 0 if act == ActionKind.DROP else self._delay(), nth))
 
     def write(self, node: int, now: int) -> Action | None:
@@ -345,12 +349,14 @@ class RandomChoices:
         self._until_apply = self._gap(self._disk_rate / 2)
         return self._take(Action(ActionKind.SLOW_APPLY, now, node, self._delay(), nth))
 
-    def finale(self, now: int) -> Action:
+    def liveness_phase(self, now: int) -> Action:
         nodes = self.settings.nodes
         size = self._rng.randint(nodes // 2 + 1, nodes)
         mask = sum(1 << node for node in self._rng.sample(range(1, nodes + 1), size))
-        calm = self.settings.pre_vote and self.settings.check_quorum
-        return self._take(Action(ActionKind.FINALE, now, mask, 0, int(calm and self._rng.random() < 0.25)))
+        fault_free_messages = self.settings.pre_vote and self.settings.check_quorum
+        return self._take(
+            Action(ActionKind.FINALE, now, mask, 0, int(fault_free_messages and self._rng.random() < 0.25))
+        )
 
 
 class FixedChoices:
@@ -358,25 +364,25 @@ class FixedChoices:
 
     def __init__(self, schedule: Schedule) -> None:
         self.taken: list[Action] = list(schedule.deviations)
-        self.calm = 0
+        self.fault_free_messages = 0
         self._acts: list[Action] = []
         self._waiting: dict[tuple[int, int], list[Action]] = {}  # by group and link or node, next one last
-        self._finale: Action | None = None
+        self._liveness_phase: Action | None = None
         self._nodes = schedule.settings.nodes
-        for deviation in schedule.deviations:
-            act = deviation.act
+        for action in schedule.deviations:
+            act = action.act
             if act == ActionKind.FINALE:
-                self._finale = deviation
-            elif act not in WAITING_ACTS:
-                self._acts.append(deviation)
+                self._liveness_phase = action
+            elif act not in ARMED_ACTIONS:
+                self._acts.append(action)
             else:
-                key = (_GROUPS.get(act, act), deviation.node)
-                self._waiting.setdefault(key, []).append(deviation)
-        self._acts.sort(key=lambda deviation: -deviation.at)
+                key = (_GROUPS.get(act, act), action.node)
+                self._waiting.setdefault(key, []).append(action)
+        self._acts.sort(key=lambda action: -action.at)
         for waiting in self._waiting.values():
-            waiting.sort(key=lambda deviation: (-deviation.at, -deviation.extra))
+            waiting.sort(key=lambda action: (-action.at, -action.extra))
 
-    def next_act(self, now: int, leader: int) -> Action | None:
+    def next_action(self, now: int, leader: int) -> Action | None:
         return self._acts.pop() if self._acts else None
 
     def elected(self, now: int, leader: int) -> tuple[Action, ...]:
@@ -400,7 +406,7 @@ class FixedChoices:
     def apply(self, node: int, now: int, nth: int) -> Action | None:
         return self._next(ActionKind.SLOW_APPLY, node, now, nth)
 
-    def finale(self, now: int) -> Action:
-        if self._finale is not None:
-            return self._finale
+    def liveness_phase(self, now: int) -> Action:
+        if self._liveness_phase is not None:
+            return self._liveness_phase
         return Action(ActionKind.FINALE, now, (2 << self._nodes) - 2)

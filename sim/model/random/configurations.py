@@ -11,13 +11,13 @@ from collections.abc import Iterable, Sequence
 from functools import lru_cache
 
 from tercet.core.raft import Entry, EntryKind, RaftState
-from tercet.core.raft.membership import ImpossibleChange, changed, decoded
+from tercet.core.raft.membership import ImpossibleChange, apply_change, decode_change
 from tercet.core.raft.quorum import Configuration, VoteResult, configuration_of, vote_result
 from tercet.sim.checkers.invariants import Violation
 
 from .disk import Disk
 
-__all__ = ["Configurations", "after_change", "quorums_meet"]
+__all__ = ["Configurations", "after_change", "quorums_intersect"]
 
 
 class Configurations:
@@ -34,14 +34,14 @@ class Configurations:
             if entry.kind == EntryKind.CONF_CHANGE:
                 before = self._chain[-1][1]
                 configuration = after_change(before, entry)
-                if not quorums_meet(before, configuration):
-                    story = f"{before} and {configuration} (entry {entry.index}) have disjoint quorums"
-                    raise Violation("joint safety", story)
+                if not quorums_intersect(before, configuration):
+                    description = f"{before} and {configuration} (entry {entry.index}) have disjoint quorums"
+                    raise Violation("joint safety", description)
                 self._chain.append((entry.index, configuration))
                 self._voted.update(dict.fromkeys(configuration.voters))
         self._read = len(self._committed)
 
-    def has_voted(self, node: int) -> bool:
+    def was_voter(self, node: int) -> bool:
         """Return whether the node has ever been a voter."""
         self._catch_up()
         return node in self._voted
@@ -51,12 +51,12 @@ class Configurations:
         self._catch_up()
         return node in self._chain[-1][1].members
 
-    def decides(self, nodes: Sequence[int]) -> bool:
+    def is_quorum(self, nodes: Sequence[int]) -> bool:
         """Return whether ``nodes`` form a quorum of the latest committed configuration."""
         self._catch_up()
         return vote_result(self._chain[-1][1], nodes) == VoteResult.WON
 
-    def able(self, mask: int, nodes: Iterable[tuple[Disk, RaftState | None]], size: int) -> int:
+    def extend_to_quorum(self, mask: int, nodes: Iterable[tuple[Disk, RaftState | None]], size: int) -> int:
         """Extend ``mask`` with nodes up to ``size`` until it is a quorum of every possible configuration.
 
         A node may not have applied the latest configurations yet, and uncommitted changes may still commit.
@@ -85,7 +85,7 @@ class Configurations:
 
 
 @lru_cache(maxsize=4096)
-def quorums_meet(one: Configuration, other: Configuration) -> bool:
+def quorums_intersect(one: Configuration, other: Configuration) -> bool:
     """Return whether every quorum of one configuration intersects every quorum of the other.
 
     This must hold for consecutive configurations (section 6), but not for the configurations of any two
@@ -96,13 +96,9 @@ def quorums_meet(one: Configuration, other: Configuration) -> bool:
     if not one.voters or not other.voters:
         return True
     either = sorted({*one.voters, *one.outgoing, *other.voters, *other.outgoing})
-    place = {node: 1 << number for number, node in enumerate(either)}
+    bit = {node: 1 << number for number, node in enumerate(either)}
     groups, others = (
-        [
-            (sum([place[node] for node in group]), len(group))
-            for group in (each.voters, each.outgoing)
-            if group
-        ]
+        [(sum([bit[node] for node in group]), len(group)) for group in (each.voters, each.outgoing) if group]
         for each in (one, other)
     )
     full = (1 << len(either)) - 1
@@ -116,7 +112,7 @@ def quorums_meet(one: Configuration, other: Configuration) -> bool:
 def after_change(configuration: Configuration, entry: Entry) -> Configuration:
     """Return the configuration after the change in ``entry``, or the same one if the change is invalid."""
     try:
-        return changed(configuration, decoded(entry.data))
+        return apply_change(configuration, decode_change(entry.data))
     except ImpossibleChange:
         return configuration
 

@@ -25,18 +25,18 @@ __all__ = ["Batch", "Disk"]
 class Batch:
     """The updates of one write, in order, and the messages to send once it is durable."""
 
-    __slots__ = ("messages", "steps", "under")
+    __slots__ = ("messages", "steps", "term")
 
     def __init__(self) -> None:
         self.steps: list[tuple[HardState | None, tuple[Entry, ...], SnapshotMeta | None]] = []
         self.messages: list[Message] = []
-        self.under = 0  # the core's term when the write began
+        self.term = 0  # the core's term when the write began
 
 
 class Disk:
     """Durable state of one node, and its queue of writes."""
 
-    __slots__ = ("base_index", "base_term", "entries", "hard_state", "snapshot", "under_way", "waiting")
+    __slots__ = ("base_index", "base_term", "entries", "hard_state", "in_flight", "snapshot", "waiting")
 
     def __init__(self) -> None:
         self.hard_state = HardState()
@@ -44,7 +44,7 @@ class Disk:
         self.base_index = 0
         self.base_term = 0
         self.snapshot: SnapshotMeta | None = None  # the durable state machine
-        self.under_way: Batch | None = None
+        self.in_flight: Batch | None = None
         self.waiting: Batch | None = None
 
     def bootstrap(self, voters: int) -> None:
@@ -57,7 +57,7 @@ class Disk:
     def add(self, effects: Effects) -> bool:
         """Queue the effects' writes and messages. Return False if the messages can be sent immediately."""
         nothing = effects.hard_state is None and not effects.entries and effects.install is None
-        if nothing and self.under_way is None and self.waiting is None:
+        if nothing and self.in_flight is None and self.waiting is None:
             return False
         if self.waiting is None:
             self.waiting = Batch()
@@ -68,17 +68,17 @@ class Disk:
 
     def begin(self, current_term: int) -> bool:
         """Start the next write, if one is queued and none is in flight. Return whether it started."""
-        if self.under_way is not None or self.waiting is None:
+        if self.in_flight is not None or self.waiting is None:
             return False
-        self.under_way, self.waiting = self.waiting, None
-        self.under_way.under = current_term
+        self.in_flight, self.waiting = self.waiting, None
+        self.in_flight.term = current_term
         return True
 
     def complete(self) -> Batch:
         """Make the write in flight durable and return it."""
-        batch = self.under_way
+        batch = self.in_flight
         assert batch is not None
-        self.under_way = None
+        self.in_flight = None
         for hard_state, entries, install in batch.steps:
             self._apply(hard_state, entries, install)
         return batch
@@ -105,7 +105,7 @@ class Disk:
 
     def crash(self, survives: int) -> None:
         """Drop queued writes. ``survives`` keeps none (0), all (1) or half (2) of the write in flight."""
-        batch, self.under_way, self.waiting = self.under_way, None, None
+        batch, self.in_flight, self.waiting = self.in_flight, None, None
         if batch is None or survives == 0:
             return
         steps = batch.steps if survives == 1 else batch.steps[: len(batch.steps) // 2 + 1]

@@ -11,13 +11,13 @@ __all__ = ["Links"]
 
 
 class Links:
-    """State of all links; ``cut_until`` and ``slower`` are read for every message."""
+    """State of all links; ``cut_until`` and ``extra_delay`` are read for every message."""
 
-    __slots__ = ("_begun", "_moment", "cut_until", "slower")
+    __slots__ = ("_begun", "_moment", "cut_until", "extra_delay")
 
     def __init__(self) -> None:
         self.cut_until = [0] * 256  # by link
-        self.slower = [0] * 16  # extra message delay, by receiver
+        self.extra_delay = [0] * 16  # extra message delay, by receiver
         self._moment = -1
         self._begun: list[int] = []  # the link of each event started at that instant
 
@@ -35,21 +35,21 @@ class Links:
         begun.append(link)
         return before
 
-    def cut(self, deviation: Action, now: int, end: int) -> None:
+    def cut(self, action: Action, now: int, end: int) -> None:
         """Apply a PARTITION action. Node IDs are less than ``end``."""
-        until = now + deviation.amount
-        mask, way = deviation.node, deviation.extra
+        until = now + action.amount
+        mask, direction = action.node, action.extra
         for one in range(1, end):
             if not mask >> one & 1:
                 continue
             for other in range(1, end):
                 if mask >> other & 1:
                     continue
-                for cut, link in ((way != 2, one * 16 + other), (way != 1, other * 16 + one)):
+                for cut, link in ((direction != 2, one * 16 + other), (direction != 1, other * 16 + one)):
                     if cut and self.cut_until[link] < until:
                         self.cut_until[link] = until
 
     def heal(self) -> None:
         """Remove all cuts and delays."""
         self.cut_until = [0] * len(self.cut_until)
-        self.slower = [0] * len(self.slower)
+        self.extra_delay = [0] * len(self.extra_delay)

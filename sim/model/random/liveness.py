@@ -15,74 +15,74 @@ from tercet.sim.checkers.invariants import Violation
 
 from .world import Node, World
 
-__all__ = ["elect_somebody", "finish"]
+__all__ = ["check_election", "check_progress"]
 
 _LIVENESS_US = 30_000_000  # a majority alone must commit within this time
 # Without PreVote, progress is only probabilistic: a voter whose log is too short to win can repeatedly raise
 # the term before an eligible voter campaigns.
-_LIVENESS_BY_CHANCE_US = 180_000_000
+_LIVENESS_NO_PRE_VOTE_US = 180_000_000
 _FINAL_PROPOSALS_US = 400_000
 _SETTLE_US = 1_000_000  # after the last commit, before one follower is cut off from the leader
-_CALM_US = 5_000_000  # a leader must be stable for this long without faults
+_STABLE_US = 5_000_000  # a leader must be stable for this long without faults
 _ELECTION_US = 30_000_000  # a majority whose logs are equal must agree on a leader within this time
 _BRIDGE_US = 4_000_000  # duration of the partial partition; longer than any election timeout
 
 
-def finish(world: World) -> None:
+def check_progress(world: World) -> None:
     """Stop faults, keep only a majority running, and check that it commits a new entry in time."""
-    chosen, calm = _only_a_majority(world)
-    bound = _LIVENESS_US if world.settings.pre_vote else _LIVENESS_BY_CHANCE_US
-    _commit_something(world, chosen, bound)
+    chosen, test_bridge = _keep_majority(world)
+    bound = _LIVENESS_US if world.settings.pre_vote else _LIVENESS_NO_PRE_VOTE_US
+    _check_commit(world, chosen, bound)
     _catch_up(world, chosen, bound)
-    if calm:
+    if test_bridge:
         _bridge(world, chosen)
 
 
-def elect_somebody(world: World) -> None:
+def check_election(world: World) -> None:
     """Stop faults, keep only a majority running, and check that it elects a stable leader in time."""
-    chosen, _ = _only_a_majority(world)
-    world.until(world.now + _CALM_US)  # let in-flight messages arrive
+    chosen, _ = _keep_majority(world)
+    world.run_until(world.now + _STABLE_US)  # let in-flight messages arrive
     end = world.now + _ELECTION_US
-    while not _followed(chosen)[0]:
+    while not _agreed_leader(chosen)[0]:
         if world.now >= end:
             side = ", ".join(str(node.node_id) for node in chosen)
             raise Violation("liveness", f"majority {side} elected no leader in {_ELECTION_US // 1000} ms")
-        world.until(world.now + _FINAL_PROPOSALS_US)
-    leader, term = _followed(chosen)
-    world.until(world.now + _CALM_US)
-    if _followed(chosen) != (leader, term):
-        story = f"leader {leader} of term {term} was replaced although no fault was active"
-        raise Violation("stable leader", story)
+        world.run_until(world.now + _FINAL_PROPOSALS_US)
+    leader, term = _agreed_leader(chosen)
+    world.run_until(world.now + _STABLE_US)
+    if _agreed_leader(chosen) != (leader, term):
+        description = f"leader {leader} of term {term} was replaced although no fault was active"
+        raise Violation("stable leader", description)
 
 
-def _followed(nodes: list[Node]) -> tuple[int, int]:
+def _agreed_leader(nodes: list[Node]) -> tuple[int, int]:
     """Return the (leader, term) that all nodes agree on if that leader is among them, otherwise (0, 0)."""
     leaders = {(node.state.leader_id, node.state.current_term) for node in nodes if node.state is not None}
     leader, term = leaders.pop() if len(leaders) == 1 else (0, 0)
     return (leader, term) if any(node.node_id == leader for node in nodes) else (0, 0)
 
 
-def _only_a_majority(world: World) -> tuple[list[Node], bool]:
+def _keep_majority(world: World) -> tuple[list[Node], bool]:
     """Heal all faults and stop all but a majority. Return it, and whether to test a partial partition."""
-    finale = world.choices.finale(world.now)
+    phase = world.choices.liveness_phase(world.now)
     states = [(node.disk, node.state) for node in world.nodes[1:]]
-    mask = world.configurations.able(finale.node, states, world.settings.nodes)
-    world.note(msgspec.structs.replace(finale, node=mask))
+    mask = world.configurations.extend_to_quorum(phase.node, states, world.settings.nodes)
+    world.note(msgspec.structs.replace(phase, node=mask))
     world.faults = False
     world.links.heal()
-    world.lose_under_way(_brings_a_change)
+    world.drop_in_flight(_carries_conf_change)
     chosen = [node for node in world.nodes[1:] if mask >> node.node_id & 1]
     for node in world.nodes[1:]:
         node.paused_until = 0
         if node not in chosen:
             world.stop(node, 1)
         elif node.state is None:
-            node.life += 1
+            node.incarnation += 1
             world.start(node)
-    return chosen, bool(finale.extra)
+    return chosen, bool(phase.extra)
 
 
-def _brings_a_change(event: Event) -> bool:
+def _carries_conf_change(event: Event) -> bool:
     """Return whether the event carries a configuration change, which could invalidate the chosen quorum."""
     message = event.message if isinstance(event, Receive) else None
     if isinstance(message, ProposeRequest):
@@ -90,7 +90,7 @@ def _brings_a_change(event: Event) -> bool:
     return isinstance(message, AppendRequest) and any(entry.kind for entry in message.entries)
 
 
-def _commit_something(world: World, chosen: Sequence[Node], bound: int) -> None:
+def _check_commit(world: World, chosen: Sequence[Node], bound: int) -> None:
     base = len(world.invariants.committed)
     end = world.now + bound
     while not any(entry.data == b"final" for entry in world.invariants.committed[base:]):
@@ -100,7 +100,7 @@ def _commit_something(world: World, chosen: Sequence[Node], bound: int) -> None:
             raise Violation("liveness", f"majority {side} committed nothing in {waited}")
         for node in chosen:
             world.step(node, Propose((b"final",)))
-        world.until(world.now + _FINAL_PROPOSALS_US)
+        world.run_until(world.now + _FINAL_PROPOSALS_US)
 
 
 def _catch_up(world: World, chosen: Sequence[Node], bound: int) -> None:
@@ -112,9 +112,9 @@ def _catch_up(world: World, chosen: Sequence[Node], bound: int) -> None:
         if not behind:
             return
         if world.now >= end:
-            story = f"nodes {behind} did not commit entry {goal} in {bound // 1000} ms"
-            raise Violation("liveness", story)
-        world.until(world.now + _FINAL_PROPOSALS_US)
+            description = f"nodes {behind} did not commit entry {goal} in {bound // 1000} ms"
+            raise Violation("liveness", description)
+        world.run_until(world.now + _FINAL_PROPOSALS_US)
 
 
 def _is_behind(world: World, node: Node, goal: int) -> bool:
@@ -130,21 +130,21 @@ def _bridge(world: World, chosen: Sequence[Node]) -> None:
 
     Source: Howard and Abraham 2020, "Raft does not guarantee liveness in the face of network faults".
     """
-    world.until(world.now + _SETTLE_US)
-    world.lose_under_way(lambda event: True)
+    world.run_until(world.now + _SETTLE_US)
+    world.drop_in_flight(lambda event: True)
     leaders = [node for node in chosen if node.state is not None and node.state.leadership is not None]
     leader = max(leaders, key=lambda node: node.state.current_term if node.state else 0, default=None)
     if leader is None or leader.state is None or leader.state.applied_index < leader.state.commit_index:
         return  # an unapplied configuration change may be about to remove this leader
     voters = [node.node_id for node in chosen if node.node_id in leader.state.configuration.voters]
     cut = next((node for node in voters if node != leader.node_id), 0)
-    if not cut or not world.configurations.decides([node for node in voters if node != cut]):
+    if not cut or not world.configurations.is_quorum([node for node in voters if node != cut]):
         return
     term = leader.state.current_term
     for link in (cut * 16 + leader.node_id, leader.node_id * 16 + cut):
         world.links.cut_until[link] = world.now + _BRIDGE_US
     world.bridged = True
-    world.until(world.now + _BRIDGE_US)
+    world.run_until(world.now + _BRIDGE_US)
     if leader.state.leadership is None or leader.state.current_term != term:
-        story = f"leader {leader.node_id} was deposed although only node {cut} could not reach it"
-        raise Violation("stable leader", story)
+        description = f"leader {leader.node_id} was deposed although only node {cut} could not reach it"
+        raise Violation("stable leader", description)

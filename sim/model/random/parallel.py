@@ -42,9 +42,9 @@ def explore_in_processes(
     blocks = _blocks(first_seed, schedules)
     waiting: deque[Future[Exploration]] = deque()
     found = Exploration(first_seed, 0, 0.0, 0.0, 0, "0" * 16, None)
-    at_once = (signal.SIGINT, signal.SIG_DFL)  # Ctrl-C kills the workers immediately
+    default_sigint = (signal.SIGINT, signal.SIG_DFL)  # Ctrl-C kills the workers immediately
     with ProcessPoolExecutor(
-        jobs, mp_context=get_context("fork"), initializer=signal.signal, initargs=at_once
+        jobs, mp_context=get_context("fork"), initializer=signal.signal, initargs=default_sigint
     ) as pool:
         try:
             while True:
@@ -52,7 +52,7 @@ def explore_in_processes(
                     waiting.append(pool.submit(work, block))
                 if not waiting:
                     return found
-                found = _added(found, waiting.popleft().result())
+                found = _merge(found, waiting.popleft().result())
                 if progress is not None:
                     progress(found.schedules, found.cpu_seconds)
                 if found.failure is not None or (
@@ -76,7 +76,7 @@ def _explore_block(block: tuple[int, int], nodes: int, seconds: float, strict: b
     return explore(first_seed=block[0], schedules=block[1], nodes=nodes, seconds=seconds, strict=strict)
 
 
-def _added(one: Exploration, other: Exploration) -> Exploration:
+def _merge(one: Exploration, other: Exploration) -> Exploration:
     digest = (int(one.digest, 16) + int(other.digest, 16)) & (1 << 64) - 1
     return Exploration(
         one.first_seed,

@@ -21,7 +21,7 @@ from .search import Exploration, SearchResult, replay
 from .shrink import shrink
 from .tracing import trace_schedule
 
-__all__ = ["Output", "replay_schedule", "schedule_from_text", "schedule_to_text", "search_at_random"]
+__all__ = ["Output", "random_search", "replay_schedule", "schedule_from_text", "schedule_to_text"]
 
 _DEFAULT_SCHEDULES = 1000
 _LINE_EVERY = 10_000  # schedules between progress lines when stderr is not a terminal
@@ -53,7 +53,7 @@ def schedule_from_text(text: str) -> Schedule:
         raise ValueError(f"not a schedule: {error}") from error
 
 
-def search_at_random(
+def random_search(
     output: Output,
     *,
     seed: int | None,
@@ -91,18 +91,18 @@ def search_at_random(
             strict=strict,
             progress=progress,
         )
-    short = None if found.failure is None else shrink(found.failure)
-    if short is not None:
-        _write_trace(short.schedule, output)
+    shrunk = None if found.failure is None else shrink(found.failure)
+    if shrunk is not None:
+        _write_trace(shrunk.schedule, output)
     if output.as_json:
-        click.echo(msgspec.json.encode(_as_dict(found, short, output)).decode())
+        click.echo(msgspec.json.encode(_as_dict(found, shrunk, output)).decode())
     else:
-        _tell(found, short, output)
-    return 0 if short is None else 1
+        _print_result(found, shrunk, output)
+    return 0 if shrunk is None else 1
 
 
 def replay_schedule(schedule: Schedule, output: Output) -> int:
-    """Replay one schedule, print the result and return the exit code, as ``search_at_random`` does."""
+    """Replay one schedule, print the result and return the exit code, as ``random_search`` does."""
     _write_trace(schedule, output)
     outcome = replay(schedule)
     verdict = "valid" if outcome.valid else "invalid"
@@ -118,8 +118,8 @@ def replay_schedule(schedule: Schedule, output: Output) -> int:
         }
         click.echo(msgspec.json.encode(row).decode())
     else:
-        for deviation in schedule.deviations:
-            click.echo(f"  {describe(deviation)}")
+        for action in schedule.deviations:
+            click.echo(f"  {describe(action)}")
         click.echo(f"{verdict}, digest {outcome.digest}")
         if not outcome.valid:
             click.echo(f"  {outcome.rule}: {outcome.text}")
@@ -129,14 +129,14 @@ def replay_schedule(schedule: Schedule, output: Output) -> int:
 def _write_trace(schedule: Schedule, output: Output) -> None:
     if output.trace is None:
         return
-    _, data = trace_schedule(schedule, _again(schedule, output))
+    _, data = trace_schedule(schedule, _replay_command(schedule, output))
     try:
         Path(output.trace).write_bytes(data)
     except OSError as error:
         raise click.FileError(output.trace, str(error)) from error
 
 
-def _again(schedule: Schedule, output: Output) -> str:
+def _replay_command(schedule: Schedule, output: Output) -> str:
     planted = f"--mutation {output.mutation} " if output.mutation else ""
     return f"tercet sim explore {planted}--replay {schedule_to_text(schedule)}"
 
@@ -153,10 +153,10 @@ def _progress(schedules: int | None, quiet: bool) -> Iterator[Callable[[int, flo
         with Progress(*columns, console=Console(stderr=True), transient=True) as bars:
             task = bars.add_task("exploring", total=schedules)
 
-            def tell(done: int, used: float) -> None:
+            def update(done: int, used: float) -> None:
                 bars.update(task, completed=done, description=_speed(done, used))
 
-            yield tell
+            yield update
 
 
 def _line(done: int, used: float) -> None:
@@ -168,7 +168,7 @@ def _speed(done: int, used: float) -> str:
     return f"{done} schedules, {done / max(used, 1e-9):.0f} per CPU second"
 
 
-def _as_dict(found: Exploration, short: SearchResult | None, output: Output) -> dict[str, object]:
+def _as_dict(found: Exploration, shrunk: SearchResult | None, output: Output) -> dict[str, object]:
     return {
         "schedules": found.schedules,
         "seed": found.first_seed,
@@ -177,28 +177,28 @@ def _as_dict(found: Exploration, short: SearchResult | None, output: Output) -> 
         "steps": found.steps,
         "digest": found.digest,
         "mutation": output.mutation,
-        "verdict": "valid" if short is None else "invalid",
-        "failing_seed": None if short is None else short.seed,
-        "violation": None if short is None else f"{short.rule}: {short.text}",
-        "trace": None if short is None else [describe(act) for act in short.schedule.deviations],
-        "replay": None if short is None else _again(short.schedule, output),
+        "verdict": "valid" if shrunk is None else "invalid",
+        "failing_seed": None if shrunk is None else shrunk.seed,
+        "violation": None if shrunk is None else f"{shrunk.rule}: {shrunk.text}",
+        "trace": None if shrunk is None else [describe(act) for act in shrunk.schedule.deviations],
+        "replay": None if shrunk is None else _replay_command(shrunk.schedule, output),
     }
 
 
-def _tell(found: Exploration, short: SearchResult | None, output: Output) -> None:
+def _print_result(found: Exploration, shrunk: SearchResult | None, output: Output) -> None:
     speed = found.schedules / max(found.cpu_seconds, 1e-9)
     click.echo(
         f"{found.schedules} schedules, {found.virtual_seconds:.0f} virtual seconds in "
         f"{found.cpu_seconds:.1f} CPU seconds ({speed:.0f} schedules/s), digest {found.digest}"
     )
-    if short is None:
+    if shrunk is None:
         click.echo("valid")
         return
     assert found.failure is not None
-    click.echo(f"invalid: seed {short.seed} violates {short.rule}")
-    click.echo(f"  {short.text}")
-    before, after = len(found.failure.schedule.deviations), len(short.schedule.deviations)
+    click.echo(f"invalid: seed {shrunk.seed} violates {shrunk.rule}")
+    click.echo(f"  {shrunk.text}")
+    before, after = len(found.failure.schedule.deviations), len(shrunk.schedule.deviations)
     click.echo(f"shrunk from {before} actions to {after}:")
-    for deviation in short.schedule.deviations:
-        click.echo(f"  {describe(deviation)}")
-    click.echo(f"reproduce with: {_again(short.schedule, output)}")
+    for action in shrunk.schedule.deviations:
+        click.echo(f"  {describe(action)}")
+    click.echo(f"reproduce with: {_replay_command(shrunk.schedule, output)}")

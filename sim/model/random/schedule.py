@@ -17,16 +17,16 @@ import msgspec
 from tercet.core.raft import Change, ChangeKind
 
 __all__ = [
-    "WAITING_ACTS",
+    "ARMED_ACTIONS",
     "Action",
     "ActionKind",
     "Schedule",
     "Settings",
     "describe",
+    "describe_action",
     "members_of",
     "pack_changes",
     "unpack_changes",
-    "what_happens",
 ]
 
 
@@ -53,7 +53,7 @@ class ActionKind(IntEnum):
 
 #: Armed actions, which affect the first message on a link, or the first write or apply on a node, that starts
 #: at or after ``at``. ``extra`` is the number of events to skip among those that start exactly at ``at``.
-WAITING_ACTS = frozenset(
+ARMED_ACTIONS = frozenset(
     (
         ActionKind.DROP,
         ActionKind.DUPLICATE,
@@ -142,16 +142,16 @@ def members_of(mask: int) -> tuple[int, ...]:
     return tuple([node for node in range(1, 16) if mask >> node & 1])
 
 
-def describe(deviation: Action) -> str:
+def describe(action: Action) -> str:
     """Return a one-line description of an action, prefixed with its time."""
-    return f"{deviation.at / 1e6:9.6f} s  {what_happens(deviation)}"
+    return f"{action.at / 1e6:9.6f} s  {describe_action(action)}"
 
 
-def what_happens(deviation: Action) -> str:
+def describe_action(action: Action) -> str:
     """Return a one-line description of an action."""
-    act = ActionKind(deviation.act)
-    too = f" and node {deviation.extra}" if act == ActionKind.HURRY and deviation.extra else ""
-    node, amount, extra = deviation.node, deviation.amount, deviation.extra
+    act = ActionKind(action.act)
+    too = f" and node {action.extra}" if act == ActionKind.HURRY and action.extra else ""
+    node, amount, extra = action.node, action.amount, action.extra
     ms = f"{amount / 1000:g} ms"
     link = f"the next message from {node // 16} to {node % 16}"
     sides = {0: "both ways", 1: "its messages are lost", 2: "messages to it are lost"}.get(extra, "")

@@ -13,12 +13,12 @@ import msgspec
 
 from tercet.sim.checkers.invariants import Violation
 
-from .choices import Choices, FixedChoices, RandomChoices, draw_settings
-from .liveness import finish
+from .choices import Choices, FixedChoices, RandomChoices, generate_settings
+from .liveness import check_progress
 from .schedule import Schedule, Settings
 from .world import Recorder, World
 
-__all__ = ["Exploration", "SearchResult", "explore", "outcome_of", "replay", "run_seed"]
+__all__ = ["Exploration", "SearchResult", "explore", "replay", "run_seed", "run_world"]
 
 
 class SearchResult(msgspec.Struct, frozen=True):
@@ -52,7 +52,7 @@ def run_seed(
     """Run the random schedule of ``seed``: ``seconds`` of virtual time with faults, then the liveness
     phase.
     """
-    settings = draw_settings(seed, nodes, seconds, strict)
+    settings = generate_settings(seed, nodes, seconds, strict)
     return _run(settings, RandomChoices(settings), recorder)
 
 
@@ -62,10 +62,10 @@ def replay(schedule: Schedule, recorder: Recorder | None = None) -> SearchResult
 
 
 def _run(settings: Settings, choices: Choices, recorder: Recorder | None) -> SearchResult:
-    return outcome_of(World(settings, choices, recorder))
+    return run_world(World(settings, choices, recorder))
 
 
-def outcome_of(world: World, end: Callable[[World], None] = finish) -> SearchResult:
+def run_world(world: World, end: Callable[[World], None] = check_progress) -> SearchResult:
     """Run a world's fault phase, then the liveness check ``end``, and return the result."""
     rule = text = ""
     try:

@@ -19,7 +19,7 @@ from .search import SearchResult, replay
 
 __all__ = ["shrink"]
 
-_PLAIN = (
+_RESETTABLE = (
     "voters",
     "lease",
     "snapshot_every",
@@ -36,7 +36,7 @@ _PLAIN = (
     "max_inflight_bytes",
     "max_uncommitted_bytes",
 )
-_SHIPPED = Settings(seed=0)
+_DEFAULTS = Settings(seed=0)
 _MERGED = (
     ActionKind.PROPOSE,
     ActionKind.PARTITION,
@@ -71,7 +71,7 @@ class _Search:
 
 
 def shrink(
-    failure: SearchResult, max_runs: int = 3000, *, plain: Settings = _SHIPPED, fewest: int = 1,
+    failure: SearchResult, max_runs: int = 3000, *, plain: Settings = _DEFAULTS, fewest: int = 1,
     run: Callable[[Schedule], SearchResult] = replay,
 ) -> SearchResult:  # fmt: skip
     """Find a short schedule that violates the same rule as ``failure``.
@@ -93,17 +93,17 @@ def shrink(
     if failure.valid or run(failure.schedule).rule != failure.rule:
         raise ValueError(f"need a reproducible failure, got seed {failure.seed}: {failure.rule or 'valid'}")
     search = _Search(failure, max_runs, plain, fewest, run)
-    _leave_out(search)
-    _plain_settings(search)
+    _remove_actions(search)
+    _reset_settings(search)
     length = len(search.best.schedule.deviations) + 1
     while len(search.best.schedule.deviations) < length and search.runs_left > 0:
         length = len(search.best.schedule.deviations)
-        _leave_out(search)
+        _remove_actions(search)
         _merge(search)
     return search.best
 
 
-def _leave_out(search: _Search) -> None:
+def _remove_actions(search: _Search) -> None:
     size = max(1, len(search.best.schedule.deviations) // 2)
     while True:
         removed = False
@@ -121,30 +121,30 @@ def _leave_out(search: _Search) -> None:
             size = max(1, min(size // 2, len(search.best.schedule.deviations)))
 
 
-def _plain_settings(search: _Search) -> None:
+def _reset_settings(search: _Search) -> None:
     plain = search.plain
-    for name in _PLAIN:
+    for name in _RESETTABLE:
         schedule = search.best.schedule
         value = getattr(plain, name)
         if getattr(schedule.settings, name) != value:
             search.accepts(replace(schedule.settings, **{name: value}), schedule.deviations)
     while (nodes := search.best.schedule.settings.nodes) > search.fewest:
         schedule = search.best.schedule
-        rest = tuple([act for act in schedule.deviations if not _names(act, nodes)])
+        rest = tuple([act for act in schedule.deviations if not _involves(act, nodes)])
         settings = replace(schedule.settings, nodes=nodes - 1)
         if settings.voters >= nodes or not search.accepts(settings, rest):
             return
 
 
-def _names(deviation: Action, node: int) -> bool:
-    act = deviation.act
+def _involves(action: Action, node: int) -> bool:
+    act = action.act
     if act in (ActionKind.DROP, ActionKind.DUPLICATE, ActionKind.DELAY):
-        return node in (deviation.node // 16, deviation.node % 16)
+        return node in (action.node // 16, action.node % 16)
     if act in (ActionKind.PARTITION, ActionKind.FINALE):
-        return bool(deviation.node >> node & 1)
-    if act == ActionKind.CHANGE and any((deviation.amount >> 8 * place & 31) == node for place in range(6)):
+        return bool(action.node >> node & 1)
+    if act == ActionKind.CHANGE and any((action.amount >> 8 * place & 31) == node for place in range(6)):
         return True
-    return deviation.node == node or (act == ActionKind.HURRY and deviation.extra == node)
+    return action.node == node or (act == ActionKind.HURRY and action.extra == node)
 
 
 def _merge(search: _Search) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from tercet.core.raft import Effects, Event, RaftState
 from tercet.core.trace import Header, TraceEncoder
 
-from .schedule import Action, ActionKind, Schedule, Settings, members_of, what_happens
+from .schedule import Action, ActionKind, Schedule, Settings, describe_action, members_of
 from .search import SearchResult, replay
 
 __all__ = ["ScheduleRecorder", "trace_schedule"]
@@ -37,20 +37,20 @@ class ScheduleRecorder:
         self._heal(now_us)
         self.chunks.append(self._encoder.record(now_us * 1000, event, effects, state))
 
-    def say(self, now_us: int, text: str, node: int = 0) -> None:
+    def annotate(self, now_us: int, text: str, node: int = 0) -> None:
         """Add a note that is not a fault, such as a violation."""
         self.chunks.append(self._encoder.note(now_us * 1000, "other", text, node))
 
-    def note(self, now_us: int, deviation: Action) -> None:
-        act = ActionKind(deviation.act)
-        node = deviation.node if act not in (ActionKind.PARTITION, ActionKind.FINALE) else 0
+    def note(self, now_us: int, action: Action) -> None:
+        act = ActionKind(action.act)
+        node = action.node if act not in (ActionKind.PARTITION, ActionKind.FINALE) else 0
         if act in (ActionKind.DROP, ActionKind.DUPLICATE, ActionKind.DELAY):
-            node = deviation.node // 16
-        kind, text = _KINDS.get(act, "fault"), what_happens(deviation)
+            node = action.node // 16
+        kind, text = _KINDS.get(act, "fault"), describe_action(action)
         # use the nemesis's wording, which the player draws
-        if act == ActionKind.PARTITION and not deviation.extra:
-            text = f"partition {', '.join(f'n{each}' for each in members_of(deviation.node))}"
-            self._cuts.append((now_us + deviation.amount, text))
+        if act == ActionKind.PARTITION and not action.extra:
+            text = f"partition {', '.join(f'n{each}' for each in members_of(action.node))}"
+            self._cuts.append((now_us + action.amount, text))
         if act == ActionKind.FINALE:
             self._cuts = [(now_us, text) for _, text in self._cuts]
         self._heal(now_us)
@@ -77,5 +77,5 @@ def trace_schedule(schedule: Schedule, comment: str = "") -> tuple[SearchResult,
     )
     outcome = replay(schedule, recorder)
     if not outcome.valid:
-        recorder.say(outcome.virtual_us, f"{outcome.rule}: {outcome.text}")
+        recorder.annotate(outcome.virtual_us, f"{outcome.rule}: {outcome.text}")
     return outcome, b"".join(recorder.chunks)

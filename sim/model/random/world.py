@@ -61,7 +61,7 @@ __all__ = ["TICK_US", "Core", "Node", "Recorder", "World"]
 
 TICK_US = 100_000
 _MASK = (1 << 64) - 1
-_TICK, _DELIVER, _WRITTEN, _APPLIED, _RESTART, _POWER_CUT, _ANSWER, _ACT, _END = range(9)
+_TICK, _DELIVER, _WRITTEN, _APPLIED, _RESTART, _POWER_CUT, _REACTION, _ACT, _END = range(9)
 _TRANSFER_FACTOR = 5  # snapshot transfer time, in message latencies
 _MIX = 0x9E3779B97F4A7C15
 _SPECIAL = (AppendReply, VoteReply, VoteRequest, SnapshotRequest)  # need more than plain delivery
@@ -74,7 +74,7 @@ class Recorder(Protocol):
     def step(self, now_us: int, event: Event | None, effects: Effects, state: RaftState) -> None:
         """Record a step that produced ``state``. ``event`` is None when a node starts."""
 
-    def note(self, now_us: int, deviation: Action) -> None:
+    def note(self, now_us: int, action: Action) -> None:
         """Record that an action takes effect."""
 
 
@@ -100,7 +100,7 @@ class Node:
         "digest_added",
         "digest_mixed",
         "disk",
-        "life",
+        "incarnation",
         "node_id",
         "paused_until",
         "state",
@@ -111,14 +111,14 @@ class Node:
         self.node_id = node_id
         self.state: RaftState | None = None
         self.disk = Disk()
-        self.life = 0  # incarnation number; events of earlier incarnations are ignored
+        self.incarnation = 0  # incarnation number; events of earlier incarnations are ignored
         self.applied = 0
         self.apply_end = 0  # when the last apply in flight completes
         self.paused_until = 0
         self.tick_us = TICK_US
         self.digest_mixed = self.digest_added = 0  # the node's contribution to the digest
 
-    def show(self, state: RaftState) -> None:
+    def update_digest(self, state: RaftState) -> None:
         """Update the node's contribution to the digest from ``state``."""
         self.digest_mixed = (self.node_id << 52) + (state.log.last_index << 32)
         self.digest_added = state.current_term + (state.commit_index << 20) + (state.role << 56)
@@ -142,7 +142,7 @@ class World:
         self.digest = settings.seed & _MASK
         self.nodes = [Node(node_id) for node_id in range(settings.nodes + 1)]  # position 0 is unused
         self._heap: list[tuple[int, int, int, int, Any]] = []
-        self._place = count(1).__next__  # tie-breaker for simultaneous events
+        self._next_sequence = count(1).__next__  # tie-breaker for simultaneous events
         self.links = Links()
         self._leader = 0  # the most recently elected leader
         self._proposals = 0
@@ -153,7 +153,7 @@ class World:
     # --- the run ---------------------------------------------------------------------------------------
 
     def run(self) -> None:
-        """Run the fault phase. ``liveness.finish`` runs the liveness phase.
+        """Run the fault phase. ``liveness.check_progress`` runs the liveness phase.
 
         Raises:
             Violation: A property was violated. The world is left in the state at the violation.
@@ -166,58 +166,58 @@ class World:
                 node.disk.bootstrap(self.settings.voters)
             self.start(node)
             self._push(node.node_id * 14_000, _TICK, node.node_id, _TICKED)
-        self._next_act()
-        self.until(self.settings.duration_us)
+        self._schedule_next_action()
+        self.run_until(self.settings.duration_us)
 
-    def lose_under_way(self, which: Callable[[Event], bool]) -> None:
+    def drop_in_flight(self, which: Callable[[Event], bool]) -> None:
         """Drop all in-flight messages that match ``which``, including delayed ones."""
         self._heap[:] = [event for event in self._heap if event[2] != _DELIVER or not which(event[4])]
         heapify(self._heap)
 
-    def until(self, end: int) -> None:
+    def run_until(self, end: int) -> None:
         """Process all events that are due before ``end``."""
-        heap, nodes, place = self._heap, self.nodes, self._place
+        heap, nodes, next_sequence = self._heap, self.nodes, self._next_sequence
         heappush(heap, (end, -1, _END, 0, None))
         while True:
-            now, _, kind, node_id, load = heappop(heap)
+            now, _, kind, node_id, payload = heappop(heap)
             self.now = now
             node = nodes[node_id]
             if kind == _TICK:
-                heappush(heap, (now + node.tick_us, place(), _TICK, node_id, _TICKED))
-            if node.paused_until > now and kind < _ANSWER:
+                heappush(heap, (now + node.tick_us, next_sequence(), _TICK, node_id, _TICKED))
+            if node.paused_until > now and kind < _REACTION:
                 if kind != _TICK:
-                    self._push(node.paused_until, kind, node_id, load)
+                    self._push(node.paused_until, kind, node_id, payload)
             elif kind <= _DELIVER:
                 if node.state is not None:
-                    self.step(node, load)
+                    self.step(node, payload)
             elif kind == _END:
                 return
             else:
-                self._dispatch(kind, node, load)
+                self._dispatch(kind, node, payload)
 
-    def _dispatch(self, kind: int, node: Node, load: Any) -> None:
+    def _dispatch(self, kind: int, node: Node, payload: Any) -> None:
         """Process an event other than a tick or a delivery."""
         if kind == _WRITTEN:
-            if load == node.life and node.state is not None:
+            if payload == node.incarnation and node.state is not None:
                 self._written(node)
         elif kind == _APPLIED:
-            life, index = load
-            if life == node.life:
+            incarnation, index = payload
+            if incarnation == node.incarnation:
                 self._applied(node, index)
         elif kind == _RESTART:
-            if load == node.life:
+            if payload == node.incarnation:
                 self.start(node)
         elif kind == _POWER_CUT:
-            life, deviation = load
-            if life == node.life and self.faults:
-                self._crash(node, deviation)
+            incarnation, action = payload
+            if incarnation == node.incarnation and self.faults:
+                self._crash(node, action)
         elif self.faults:
             if kind == _ACT:
-                self._next_act()
-            self._act(load)
+                self._schedule_next_action()
+            self._perform(payload)
 
-    def _push(self, at: int, kind: int, node_id: int, load: Any) -> None:
-        heappush(self._heap, (at, self._place(), kind, node_id, load))
+    def _push(self, at: int, kind: int, node_id: int, payload: Any) -> None:
+        heappush(self._heap, (at, self._next_sequence(), kind, node_id, payload))
 
     # --- steps and effects -----------------------------------------------------------------------------
 
@@ -233,7 +233,7 @@ class World:
                 self.recorder.step(self.now, event, NO_EFFECTS, before)
             raise
         except Exception as error:  # any exception from the core is a violation
-            raise _finding(node.node_id, event, error) from error
+            raise _violation_from(node.node_id, event, error) from error
         node.state = after
         changed = (
             after.log is not before.log
@@ -242,13 +242,13 @@ class World:
             or after.role != before.role
         )
         if changed:
-            node.show(after)
+            node.update_digest(after)
         self.digest = ((self.digest ^ (self.now + node.digest_mixed)) * _MIX + node.digest_added) & _MASK
         if self.recorder is not None:
             self.recorder.step(self.now, event, effects, after)
         if effects is not NO_EFFECTS:
             self.invariants.observe(node.node_id, after, effects)
-            self._do(node, effects)
+            self._run_effects(node, effects)
         elif (
             changed
             or after.leadership is not before.leadership
@@ -256,7 +256,7 @@ class World:
         ):  # otherwise there is nothing new to check
             self.invariants.observe(node.node_id, after, effects)
 
-    def _do(self, node: Node, effects: Effects) -> None:
+    def _run_effects(self, node: Node, effects: Effects) -> None:
         if effects.send:
             self._send(node.node_id, effects.send)
         if effects.send_after_persist or effects.hard_state is not None or effects.install is not None:
@@ -271,8 +271,8 @@ class World:
         if effects.soft_state is not None and effects.soft_state.role == Role.LEADER:
             self._leader = node.node_id
             if self.faults:
-                for answer in self.choices.elected(self.now, node.node_id):
-                    heappush(self._heap, (answer.at, 0, _ANSWER, 0, answer))
+                for reaction in self.choices.elected(self.now, node.node_id):
+                    heappush(self._heap, (reaction.at, 0, _REACTION, 0, reaction))
 
     def _begin_write(self, node: Node) -> None:
         state = node.state
@@ -281,15 +281,15 @@ class World:
             return
         latency = self.settings.write_us
         if self.faults:
-            deviation = self.choices.write(node.node_id, self.now)
-            if deviation is not None:
-                self.note(deviation)
-                if deviation.act == ActionKind.CRASH_WRITE:
+            action = self.choices.write(node.node_id, self.now)
+            if action is not None:
+                self.note(action)
+                if action.act == ActionKind.CRASH_WRITE:
                     half = latency // 4 * 2
-                    self._push(self.now + half, _POWER_CUT, node.node_id, (node.life, deviation))
+                    self._push(self.now + half, _POWER_CUT, node.node_id, (node.incarnation, action))
                 else:
-                    latency = deviation.amount
-        self._push(self.now + latency, _WRITTEN, node.node_id, node.life)
+                    latency = action.amount
+        self._push(self.now + latency, _WRITTEN, node.node_id, node.incarnation)
 
     def _written(self, node: Node) -> None:
         batch = node.disk.complete()
@@ -301,7 +301,7 @@ class World:
                 self.step(node, SnapshotInstalled(install.index))
                 break
             if entries:
-                self.step(node, Persisted(entries[-1].index, entries[-1].term, batch.under))
+                self.step(node, Persisted(entries[-1].index, entries[-1].term, batch.term))
                 break
 
     def _apply(self, node: Node, last: Entry) -> None:
@@ -310,12 +310,12 @@ class World:
         latency = self.settings.apply_us
         if self.faults:
             nth = self.links.begin(node.node_id * 16, self.now)
-            deviation = self.choices.apply(node.node_id, self.now, nth)
-            if deviation is not None:
-                self.note(deviation)
-                latency = deviation.amount
+            action = self.choices.apply(node.node_id, self.now, nth)
+            if action is not None:
+                self.note(action)
+                latency = action.amount
         node.apply_end = max(node.apply_end, self.now) + latency
-        self._push(node.apply_end, _APPLIED, node.node_id, (node.life, last.index))
+        self._push(node.apply_end, _APPLIED, node.node_id, (node.incarnation, last.index))
 
     def _applied(self, node: Node, index: int) -> None:
         """Report an applied index, and periodically take a snapshot and compact the log."""
@@ -343,15 +343,15 @@ class World:
         lost = False
         if self.faults:
             nth = self.links.begin(link, self.now)
-            if self.choices.calm:
-                self.choices.calm -= 1
-                deviation = None
+            if self.choices.fault_free_messages:
+                self.choices.fault_free_messages -= 1
+                action = None
             else:
-                deviation = self.choices.message(link, self.now, nth)
-            if deviation is not None:
-                self.note(deviation)
-                lost = deviation.act == ActionKind.DROP
-                took += deviation.amount
+                action = self.choices.message(link, self.now, nth)
+            if action is not None:
+                self.note(action)
+                lost = action.act == ActionKind.DROP
+                took += action.amount
             lost = lost or self.links.cut_until[link] > self.now + took // 2
         at = self.now + took
         to = self.nodes[message.to]
@@ -365,9 +365,9 @@ class World:
     def _send(self, node_id: int, messages: Sequence[Message]) -> None:
         now, links, choices = self.now, self.links, self.choices
         arrival = now + self.settings.latency_us
-        cut_until, slower = links.cut_until, links.slower
+        cut_until, slower = links.cut_until, links.extra_delay
         faults, begun = self.faults, links.begun(now)
-        heap, place = self._heap, self._place
+        heap, next_sequence = self._heap, self._next_sequence
         for message in messages:
             to = message.to
             if type(message) in _SPECIAL:
@@ -379,23 +379,23 @@ class World:
             link = node_id * 16 + to
             if faults:
                 begun.append(link)
-                if choices.calm:
-                    choices.calm -= 1
-                    deviation = None
+                if choices.fault_free_messages:
+                    choices.fault_free_messages -= 1
+                    action = None
                 else:
-                    deviation = choices.message(link, now, begun.count(link) - 1)
+                    action = choices.message(link, now, begun.count(link) - 1)
                 if cut_until[link] > now:
                     continue
-                if deviation is not None:
-                    self.note(deviation)
-                    if deviation.act == ActionKind.DROP:
+                if action is not None:
+                    self.note(action)
+                    if action.act == ActionKind.DROP:
                         continue
-                    self._push(now + deviation.amount, _DELIVER, to, Receive(message))
-                    if deviation.act == ActionKind.DELAY:
+                    self._push(now + action.amount, _DELIVER, to, Receive(message))
+                    if action.act == ActionKind.DELAY:
                         continue
             elif self.bridged and cut_until[link] > now:
                 continue
-            heappush(heap, (arrival + slower[to], place(), _DELIVER, to, Receive(message)))
+            heappush(heap, (arrival + slower[to], next_sequence(), _DELIVER, to, Receive(message)))
 
     def _check_promise(self, node: Node, message: Message) -> None:
         """Check that an outgoing vote or acknowledgment is backed by durable state."""
@@ -416,82 +416,84 @@ class World:
             if isinstance(message, AppendReply):
                 what = f"entries up to {message.match_index}"
             held = f"term {durable.current_term}, vote {durable.voted_for} and a log up to {disk.last_index}"
-            told = f"node {message.sender} confirmed {what} to node {message.to} in term {message.term}"
-            raise Violation("promise before disk", f"{told}, but has {held} on disk")
+            claim = f"node {message.sender} confirmed {what} to node {message.to} in term {message.term}"
+            raise Violation("promise before disk", f"{claim}, but has {held} on disk")
 
     # --- actions ---------------------------------------------------------------------------------------
 
-    def _next_act(self) -> None:
-        deviation = self.choices.next_act(self.now, self._leader)
-        if deviation is not None:
-            heappush(self._heap, (deviation.at, 0, _ACT, 0, deviation))
+    def _schedule_next_action(self) -> None:
+        action = self.choices.next_action(self.now, self._leader)
+        if action is not None:
+            heappush(self._heap, (action.at, 0, _ACT, 0, action))
 
-    def _act(self, deviation: Action) -> None:
-        self.note(deviation)
-        act = deviation.act
+    def _perform(self, action: Action) -> None:
+        self.note(action)
+        act = action.act
         if act == ActionKind.PARTITION:
-            self.links.cut(deviation, self.now, len(self.nodes))
+            self.links.cut(action, self.now, len(self.nodes))
             return
-        node = self.nodes[deviation.node]
+        node = self.nodes[action.node]
         if act == ActionKind.PRIORITY:
-            self.links.slower[deviation.node] = deviation.amount
+            self.links.extra_delay[action.node] = action.amount
         elif act == ActionKind.STALL:
-            node.apply_end = max(node.apply_end, self.now - 1 + deviation.amount)
+            node.apply_end = max(node.apply_end, self.now - 1 + action.amount)
         elif act == ActionKind.WIPE:
-            self._wipe(node, deviation)
+            self._wipe(node, action)
         elif act == ActionKind.PAUSE:
-            node.paused_until = max(node.paused_until, self.now - 1 + deviation.amount)
+            node.paused_until = max(node.paused_until, self.now - 1 + action.amount)
         elif act == ActionKind.CRASH:
-            self._crash(node, deviation)
+            self._crash(node, action)
         elif node.state is None or node.paused_until > self.now:
             return
         elif act == ActionKind.PROPOSE:
-            first, count = self._proposals + 1, max(1, deviation.amount)
+            first, count = self._proposals + 1, max(1, action.amount)
             self._proposals += count
             self.step(node, Propose(tuple([b"%d" % number for number in range(first, first + count)])))
         elif act == ActionKind.CHANGE:
-            change = ConfChange(unpack_changes(deviation.amount), TransitionKind(deviation.extra))
+            change = ConfChange(unpack_changes(action.amount), TransitionKind(action.extra))
             self.step(node, ProposeConfChange(change))
         elif act == ActionKind.TRANSFER:
-            self.step(node, TransferLeader(deviation.amount))
+            self.step(node, TransferLeader(action.amount))
         elif act == ActionKind.READ:
             self._read(node)
         elif act == ActionKind.HURRY:
-            self._hurry(node, deviation.amount)
-            other = self.nodes[deviation.extra]
+            self._jump_clock(node, action.amount)
+            other = self.nodes[action.extra]
             if other is not node and other.state is not None and other.paused_until <= self.now:
-                self._hurry(other, deviation.amount)
+                self._jump_clock(other, action.amount)
 
-    def note(self, deviation: Action) -> None:
+    def note(self, action: Action) -> None:
         """Notify the recorder that an action takes effect."""
         if self.recorder is not None:
-            self.recorder.note(self.now, deviation)
+            self.recorder.note(self.now, action)
 
-    def _hurry(self, node: Node, ticks: int) -> None:
+    def _jump_clock(self, node: Node, ticks: int) -> None:
         for _ in range(ticks):
             self.step(node, _TICKED)
 
     def _read(self, node: Node) -> None:
         self._reads += 1
-        self.invariants.read_asked(node.node_id, self._reads)
+        self.invariants.read_requested(node.node_id, self._reads)
         self.step(node, ReadIndex(self._reads))
 
-    def _crash(self, node: Node, deviation: Action) -> None:
+    def _crash(self, node: Node, action: Action) -> None:
         if node.state is not None:
-            self.stop(node, deviation.extra)
-            self._push((self.now | 1) - 1 + deviation.amount, _RESTART, node.node_id, node.life)
+            self.stop(node, action.extra)
+            self._push((self.now | 1) - 1 + action.amount, _RESTART, node.node_id, node.incarnation)
 
-    def _wipe(self, node: Node, deviation: Action) -> None:
+    def _wipe(self, node: Node, action: Action) -> None:
         """Wipe a node's disk, unless it is a member, was ever a voter, or a leader still tracks it."""
         node_id = node.node_id
-        if self.configurations.has_voted(node_id) or self.configurations.is_member(node_id):
+        if self.configurations.was_voter(node_id) or self.configurations.is_member(node_id):
             return
-        if any(other.state is not None and node_id in _counted_by(other.state) for other in self.nodes[1:]):
+        if any(
+            other.state is not None and node_id in _tracked_members(other.state) for other in self.nodes[1:]
+        ):
             return
         self.stop(node, 0)
         node.disk = Disk()
         node.applied = 0
-        self._push((self.now | 1) - 1 + deviation.amount, _RESTART, node.node_id, node.life)
+        self._push((self.now | 1) - 1 + action.amount, _RESTART, node.node_id, node.incarnation)
 
     def stop(self, node: Node, extra: int) -> None:
         """Crash ``node``. ``extra`` is as for CRASH."""
@@ -505,7 +507,7 @@ class World:
                         Unreachable(node.node_id),
                     )
         node.state = None
-        node.life += 1
+        node.incarnation += 1
         node.disk.crash(extra % 3)
         if extra < 3:  # the state machine was in memory; otherwise it is as durable as the log
             node.applied = 0 if node.disk.snapshot is None else node.disk.snapshot.index
@@ -539,7 +541,7 @@ class World:
         except ValueError as error:
             raise Violation("lost on disk", f"node {node.node_id} cannot start: {error}") from error
         node.apply_end = self.now
-        node.show(node.state)
+        node.update_digest(node.state)
         self.invariants.restarted(node.node_id, node.state)
         if self.recorder is not None:
             self.recorder.step(self.now, None, NO_EFFECTS, node.state)
@@ -553,11 +555,11 @@ def _is_durable(node: Node, reply: AppendReply) -> bool:
     return index <= disk.base_index or disk.term_at(index) == state.log.term_at(index)
 
 
-def _counted_by(state: RaftState) -> tuple[int, ...]:
+def _tracked_members(state: RaftState) -> tuple[int, ...]:
     """Return the members that a node tracks as leader, or () if it is not a leader."""
     return state.configuration.members if state.leadership is not None else ()
 
 
-def _finding(node_id: int, event: Event, error: Exception) -> Violation:
+def _violation_from(node_id: int, event: Event, error: Exception) -> Violation:
     rule = "corruption" if isinstance(error, Corruption) else "core failed"
     return Violation(rule, f"node {node_id} at {event}: {type(error).__name__}: {error}")

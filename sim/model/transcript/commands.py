@@ -65,16 +65,16 @@ from tercet.core.raft import (
     snapshot_meta,
     state_digest,
 )
-from tercet.core.suggest import no_such
+from tercet.core.suggest import unknown_name_message
 
 from .env import InteractionEnv, Peer
 from .errors import BadCommand
-from .format import change_of, configuration_text, entry_text, message_text
+from .format import configuration_text, entry_text, message_text, parse_change
 
 __all__ = ["Transcript", "Without", "no_such_rule", "run_file"]
 
 #: Limit on the steps of a single command, so that a typo cannot run forever.
-MOST_STEPS = 10_000
+MAX_STEPS = 10_000
 
 
 #: Returns a context manager that disables the named rule in the core, or raises ``BadCommand``.
@@ -96,12 +96,12 @@ class Transcript:
 
     def __init__(
         self,
-        room: InteractionEnv | None = None,
+        env: InteractionEnv | None = None,
         without: Without = no_such_rule,
     ) -> None:
-        self.room = room or InteractionEnv()
+        self.env = env or InteractionEnv()
         self.settings: dict[str, bool | int] = {}
-        self.lacks: dict[str, None] = {}
+        self.disabled_rules: dict[str, None] = {}
         self._without = without
         self._commands: dict[str, Callable[[list[str]], None]] = {
             name.removeprefix("_do_"): getattr(self, name) for name in dir(self) if name.startswith("_do_")
@@ -114,7 +114,7 @@ class Transcript:
             BadCommand: A command failed. Earlier commands remain in effect.
         """
         lines: list[str] = []
-        self.room.lines = lines
+        self.env.lines = lines
         for command in commands:
             word, *rest = command.split()
             printed = len(lines)
@@ -129,36 +129,36 @@ class Transcript:
     def context(self) -> Iterator[None]:
         """Disable, for the duration of the body, the rules that this transcript has removed."""
         with ExitStack() as stack:
-            for rule in self.lacks:
+            for rule in self.disabled_rules:
                 stack.enter_context(self._without(rule))
             yield
 
     def _run(self, command: str, word: str, rest: list[str]) -> None:
         if word not in self._commands:
-            raise BadCommand(no_such("command", word, sorted(self._commands)))
+            raise BadCommand(unknown_name_message("command", word, sorted(self._commands)))
         with self.context():
             try:
                 self._commands[word](rest)
-            except BadCommand as problem:
-                raise BadCommand(f"{command!r}: {problem}") from None
-            except (ValueError, IndexError, msgspec.MsgspecError) as problem:
-                raise BadCommand(f"cannot parse {command!r}: {problem}") from None
+            except BadCommand as error:
+                raise BadCommand(f"{command!r}: {error}") from None
+            except (ValueError, IndexError, msgspec.MsgspecError) as error:
+                raise BadCommand(f"cannot parse {command!r}: {error}") from None
 
-    def _way(self, word: str) -> tuple[int, int]:
+    def _link(self, word: str) -> tuple[int, int]:
         sender, arrow, to = word.partition("->")
         if not arrow:
             raise BadCommand(f"{word!r} is not a link; write it as 1->2")
-        return self.room.node(sender), self.room.node(to)
+        return self.env.node(sender), self.env.node(to)
 
     def _take(self, word: str) -> Message:
-        way, _, place = word.partition("#")
-        return self.room.take(*self._way(way), int(place or 1))
+        link, _, position = word.partition("#")
+        return self.env.take(*self._link(link), int(position or 1))
 
     # --- nodes ----------------------------------------------------------------------------------------
 
-    def _do_cluster(self, words: list[str]) -> None:
-        voters = tuple(int(word) for word in words if "=" not in word)
-        given = dict(word.split("=") for word in words if "=" in word)
+    def _do_cluster(self, args: list[str]) -> None:
+        voters = tuple(int(word) for word in args if "=" not in word)
+        given = dict(word.split("=") for word in args if "=" in word)
         learners = tuple(int(word) for word in given.pop("learners", "").split(",") if word)
         bootstrap: tuple[Entry, ...] = ()
         if given.pop("bootstrap", "no") == "yes":
@@ -166,14 +166,14 @@ class Transcript:
             bootstrap = (Entry(1, 1, encode_conf_change(change), EntryKind.CONF_CHANGE),)
         for name, value in given.items():
             if name not in Config.__struct_fields__:
-                raise BadCommand(no_such("setting", name, Config.__struct_fields__))
+                raise BadCommand(unknown_name_message("setting", name, Config.__struct_fields__))
             if value not in ("yes", "no") and not value.isdecimal():
                 raise BadCommand(f"{name}={value}: need yes, no or a number")
         self.settings = {
             name: value == "yes" if value in ("yes", "no") else int(value) for name, value in given.items()
         }
-        self.room.clear()
-        self.lacks.clear()
+        self.env.clear()
+        self.disabled_rules.clear()
         for node_id in voters + learners:
             self._add(node_id, voters, learners, bootstrap)
 
@@ -187,208 +187,208 @@ class Transcript:
         config = msgspec.convert(
             {"node_id": node_id, "voters": voters, "learners": learners, **self.settings}, Config
         )
-        self.room.peers[node_id] = Peer(config, bootstrap)
-        self.room.begin(node_id)
+        self.env.peers[node_id] = Peer(config, bootstrap)
+        self.env.begin(node_id)
 
-    def _do_join(self, words: list[str]) -> None:
-        for word in words:
+    def _do_join(self, args: list[str]) -> None:
+        for word in args:
             self._add(int(word))
 
-    def _do_holds(self, words: list[str]) -> None:
-        node_id = self.room.node(words[0])
-        peer = self.room.peers[node_id]
-        terms = [int(word) for word in words[1:] if "=" not in word]
+    def _do_holds(self, args: list[str]) -> None:
+        node_id = self.env.node(args[0])
+        peer = self.env.peers[node_id]
+        terms = [int(word) for word in args[1:] if "=" not in word]
         peer.entries = [Entry(term, index) for index, term in enumerate(terms, 1)]
-        now = words[-1].removeprefix("in=") if "=" in words[-1] else terms[-1]
+        now = args[-1].removeprefix("in=") if "=" in args[-1] else terms[-1]
         peer.hard_state = HardState(current_term=int(now))
         peer.state = restart(peer.config, peer.hard_state, tuple(peer.entries))
-        self.room.begin(node_id)
+        self.env.begin(node_id)
 
-    def _do_crash(self, words: list[str]) -> None:
-        node_id = self.room.node(words[0])
-        peer = self.room.peers[node_id]
-        self.room.note("crash", f"{self.room.name(node_id)} crashes", node_id)
+    def _do_crash(self, args: list[str]) -> None:
+        node_id = self.env.node(args[0])
+        peer = self.env.peers[node_id]
+        self.env.note("crash", f"{self.env.name(node_id)} crashes", node_id)
         peer.state = None
         peer.held = peer.held_applied = peer.held_install = None
 
-    def _do_restart(self, words: list[str]) -> None:
-        node_id = self.room.node(words[0])
-        peer = self.room.peers[node_id]
+    def _do_restart(self, args: list[str]) -> None:
+        node_id = self.env.node(args[0])
+        peer = self.env.peers[node_id]
         peer.state = restart(
             peer.config, peer.hard_state, tuple(peer.entries), snapshot=peer.snapshot, base_term=peer.base[1]
         )
-        self.room.begin(node_id)
+        self.env.begin(node_id)
 
-    def _do_wipe(self, words: list[str]) -> None:
-        for word in words:
-            node_id = self.room.node(word)
-            self.room.note("crash", f"{self.room.name(node_id)} loses its disk", node_id)
+    def _do_wipe(self, args: list[str]) -> None:
+        for word in args:
+            node_id = self.env.node(word)
+            self.env.note("crash", f"{self.env.name(node_id)} loses its disk", node_id)
             self._add(node_id)
 
     # --- client requests, ticks and administration --------------------------------------------------------
 
-    def _do_tick(self, words: list[str]) -> None:
-        node_id = self.room.node(words[0])
-        for _ in range(_times(words[1]) if len(words) > 1 else 1):
-            self.room.step(node_id, Tick())
+    def _do_tick(self, args: list[str]) -> None:
+        node_id = self.env.node(args[0])
+        for _ in range(_times(args[1]) if len(args) > 1 else 1):
+            self.env.step(node_id, Tick())
 
-    def _do_campaign(self, words: list[str]) -> None:
-        state = self.room.running(self.room.node(words[0]))
-        self._do_tick([words[0], str(state.election_timeout - state.election_elapsed)])
+    def _do_campaign(self, args: list[str]) -> None:
+        state = self.env.running(self.env.node(args[0]))
+        self._do_tick([args[0], str(state.election_timeout - state.election_elapsed)])
 
-    def _do_propose(self, words: list[str]) -> None:
-        self.room.step(self.room.node(words[0]), Propose(tuple(word.encode() for word in words[1:])))
+    def _do_propose(self, args: list[str]) -> None:
+        self.env.step(self.env.node(args[0]), Propose(tuple(word.encode() for word in args[1:])))
 
-    def _do_read(self, words: list[str]) -> None:
-        self.room.step(self.room.node(words[0]), ReadIndex(int(words[1])))
+    def _do_read(self, args: list[str]) -> None:
+        self.env.step(self.env.node(args[0]), ReadIndex(int(args[1])))
 
-    def _do_change(self, words: list[str]) -> None:
-        self.room.step(self.room.node(words[0]), ProposeConfChange(change_of(words[1:])))
+    def _do_change(self, args: list[str]) -> None:
+        self.env.step(self.env.node(args[0]), ProposeConfChange(parse_change(args[1:])))
 
-    def _do_transfer(self, words: list[str]) -> None:
-        target = self.room.number(words[1])
-        self.room.step(self.room.node(words[0]), TransferLeader(target))
+    def _do_transfer(self, args: list[str]) -> None:
+        target = self.env.number(args[1])
+        self.env.step(self.env.node(args[0]), TransferLeader(target))
 
-    def _do_compact(self, words: list[str]) -> None:
-        node_id = self.room.node(words[0])
-        peer = self.room.peers[node_id]
-        peer.snapshot = meta = snapshot_meta(self.room.running(node_id))
-        release = max(meta.index - (int(words[1]) if len(words) > 1 else 0), 0)
-        self.room.step(node_id, SnapshotReady(meta, release))
-        log = self.room.running(node_id).log
+    def _do_compact(self, args: list[str]) -> None:
+        node_id = self.env.node(args[0])
+        peer = self.env.peers[node_id]
+        peer.snapshot = meta = snapshot_meta(self.env.running(node_id))
+        release = max(meta.index - (int(args[1]) if len(args) > 1 else 0), 0)
+        self.env.step(node_id, SnapshotReady(meta, release))
+        log = self.env.running(node_id).log
         peer.base = log.base_index, log.base_term
         peer.entries = [entry for entry in peer.entries if entry.index > log.base_index]
 
-    def _do_report(self, words: list[str]) -> None:
-        sender, to = self._way(words[0])
-        self.room.step(sender, SnapshotSent(to, words[1] == "ok"))
+    def _do_report(self, args: list[str]) -> None:
+        sender, to = self._link(args[0])
+        self.env.step(sender, SnapshotSent(to, args[1] == "ok"))
 
-    def _do_unreachable(self, words: list[str]) -> None:
-        self.room.step(self.room.node(words[0]), Unreachable(self.room.node(words[1])))
+    def _do_unreachable(self, args: list[str]) -> None:
+        self.env.step(self.env.node(args[0]), Unreachable(self.env.node(args[1])))
 
     # --- messages -------------------------------------------------------------------------------------
 
-    def _do_deliver(self, words: list[str]) -> None:
-        if not words and not self.room.bag:
+    def _do_deliver(self, args: list[str]) -> None:
+        if not args and not self.env.in_flight:
             raise BadCommand("no message is in flight")
-        self.room.give(self._take(words[0]) if words else self.room.bag.pop(0))
+        self.env.deliver(self._take(args[0]) if args else self.env.in_flight.pop(0))
 
-    def _do_settle(self, words: list[str]) -> None:
+    def _do_settle(self, args: list[str]) -> None:
         for _ in range(1000):
-            if not self.room.bag:
+            if not self.env.in_flight:
                 return
-            self.room.give(self.room.bag.pop(0))
+            self.env.deliver(self.env.in_flight.pop(0))
         raise BadCommand("messages are still in flight after 1000 deliveries")
 
-    def _do_go(self, words: list[str]) -> None:
-        for _ in range(_times(words[0]) if words else 1):
-            if self.room.bag:
-                self.room.give(self.room.bag.pop(0))
+    def _do_go(self, args: list[str]) -> None:
+        for _ in range(_times(args[0]) if args else 1):
+            if self.env.in_flight:
+                self.env.deliver(self.env.in_flight.pop(0))
             else:
                 self._wait()
 
     def _wait(self) -> None:
         """Tick all running nodes until one sends a message, for at most 50 ticks."""
         for _ in range(50):
-            for node_id, peer in self.room.peers.items():
+            for node_id, peer in self.env.peers.items():
                 if peer.state is not None:
-                    self.room.step(node_id, Tick())
-            if self.room.bag:
+                    self.env.step(node_id, Tick())
+            if self.env.in_flight:
                 return
 
-    def _do_drop(self, words: list[str]) -> None:
-        message = self._take(words[0])
-        self.room.lose([message])
-        self.room.lines.append(f"   {message_text(message)} is lost")
+    def _do_drop(self, args: list[str]) -> None:
+        message = self._take(args[0])
+        self.env.lose([message])
+        self.env.lines.append(f"   {message_text(message)} is lost")
 
-    def _do_lose(self, words: list[str]) -> None:
-        self.room.lines.append(f"   {len(self.room.bag)} messages are lost")
-        self.room.lose(self.room.bag)
-        self.room.bag.clear()
+    def _do_lose(self, args: list[str]) -> None:
+        self.env.lines.append(f"   {len(self.env.in_flight)} messages are lost")
+        self.env.lose(self.env.in_flight)
+        self.env.in_flight.clear()
 
-    def _do_duplicate(self, words: list[str]) -> None:
-        message = self._take(words[0])
-        self.room.bag[:0] = [message, message]
+    def _do_duplicate(self, args: list[str]) -> None:
+        message = self._take(args[0])
+        self.env.in_flight[:0] = [message, message]
 
-    def _do_late(self, words: list[str]) -> None:
-        self.room.bag.append(self._take(words[0]))
+    def _do_late(self, args: list[str]) -> None:
+        self.env.in_flight.append(self._take(args[0]))
 
-    def _do_cut(self, words: list[str]) -> None:
-        sides = " ".join(words).split("|")
-        named = [tuple(self.room.node(word) for word in side.split()) for side in sides]
-        self.room.cut, self.room.sides = ((), tuple(named)) if len(named) > 1 else (named[0], ())
-        text = " | ".join(", ".join(map(self.room.name, side)) for side in named)
-        self.room.note("fault", f"{'parted' if len(named) > 1 else 'cut off'}: {text}")
+    def _do_cut(self, args: list[str]) -> None:
+        sides = " ".join(args).split("|")
+        named = [tuple(self.env.node(word) for word in side.split()) for side in sides]
+        self.env.cut, self.env.sides = ((), tuple(named)) if len(named) > 1 else (named[0], ())
+        text = " | ".join(", ".join(map(self.env.name, side)) for side in named)
+        self.env.note("fault", f"{'parted' if len(named) > 1 else 'cut off'}: {text}")
 
-    def _do_heal(self, words: list[str]) -> None:
-        self.room.cut = self.room.sides = ()
-        self.room.note("heal", "all links work")
+    def _do_heal(self, args: list[str]) -> None:
+        self.env.cut = self.env.sides = ()
+        self.env.note("heal", "all links work")
 
     # --- disks, state machines, rules ---------------------------------------------------------------------
 
-    def _do_disk(self, words: list[str]) -> None:
-        node_id = self.room.node(words[1])
-        peer = self.room.peers[node_id]
-        if words[0] == "hold":
+    def _do_disk(self, args: list[str]) -> None:
+        node_id = self.env.node(args[1])
+        peer = self.env.peers[node_id]
+        if args[0] == "hold":
             peer.held = []
             return
         held, peer.held = peer.held or [], None
         for effects, term in held:
-            self.room.write(node_id, effects, term)
+            self.env.write(node_id, effects, term)
 
-    def _do_apply(self, words: list[str]) -> None:
-        if words[0] == "refuse":
-            self.room.machine_refuses += (int(words[1]),)
+    def _do_apply(self, args: list[str]) -> None:
+        if args[0] == "refuse":
+            self.env.rejected_changes += (int(args[1]),)
             return
-        node_id = self.room.node(words[1])
-        peer = self.room.peers[node_id]
-        held, peer.held_applied = peer.held_applied, 0 if words[0] == "hold" else None
+        node_id = self.env.node(args[1])
+        peer = self.env.peers[node_id]
+        held, peer.held_applied = peer.held_applied, 0 if args[0] == "hold" else None
         if held:
-            self.room.step(node_id, Applied(held, self.room.machine_refuses))
+            self.env.step(node_id, Applied(held, self.env.rejected_changes))
 
-    def _do_install(self, words: list[str]) -> None:
-        node_id = self.room.node(words[1])
-        peer = self.room.peers[node_id]
-        held, peer.held_install = peer.held_install, 0 if words[0] == "hold" else None
+    def _do_install(self, args: list[str]) -> None:
+        node_id = self.env.node(args[1])
+        peer = self.env.peers[node_id]
+        held, peer.held_install = peer.held_install, 0 if args[0] == "hold" else None
         if held:
-            self.room.installed(node_id)
+            self.env.installed(node_id)
 
-    def _do_without(self, words: list[str]) -> None:
-        rule = " ".join(words)
+    def _do_without(self, args: list[str]) -> None:
+        rule = " ".join(args)
         with self._without(rule):
-            self.lacks[rule] = None
-        self.room.note("rule", f"from now on without: {rule}")
+            self.disabled_rules[rule] = None
+        self.env.note("rule", f"from now on without: {rule}")
 
     # --- inspection -------------------------------------------------------------------------------------
 
-    def _do_log(self, words: list[str]) -> None:
-        for node_id, peer in self.room.peers.items():
+    def _do_log(self, args: list[str]) -> None:
+        for node_id, peer in self.env.peers.items():
             log = None if peer.state is None else peer.state.log
             entries = peer.entries if log is None else log.entries(log.base_index + 1, log.last_index)
             base = peer.base if log is None else (log.base_index, log.base_term)
             shown = [f"snapshot {base[0]}/{base[1]}"] if base[0] else []
             shown += [entry_text(entry) for entry in entries]
-            self.room.lines.append(f"{node_id}: " + (" ".join(shown) or "empty"))
+            self.env.lines.append(f"{node_id}: " + (" ".join(shown) or "empty"))
 
-    def _do_state(self, words: list[str]) -> None:
-        for node_id, peer in self.room.peers.items():
+    def _do_state(self, args: list[str]) -> None:
+        for node_id, peer in self.env.peers.items():
             state = peer.state
             if state is None:
-                self.room.lines.append(f"{node_id}: down")
+                self.env.lines.append(f"{node_id}: down")
                 continue
-            self.room.lines.append(
+            self.env.lines.append(
                 f"{node_id}: {Role(state.role).name.lower()} term={state.current_term} "
                 f"vote={state.voted_for} leader={state.leader_id} "
                 f"last={state.log.last_index} commit={state.commit_index}"
             )
 
-    def _do_members(self, words: list[str]) -> None:
-        for node_id, peer in self.room.peers.items():
+    def _do_members(self, args: list[str]) -> None:
+        for node_id, peer in self.env.peers.items():
             text = "down" if peer.state is None else configuration_text(snapshot_meta(peer.state))
-            self.room.lines.append(f"{node_id}: {text}")
+            self.env.lines.append(f"{node_id}: {text}")
 
-    def _do_progress(self, words: list[str]) -> None:
-        state = self.room.running(self.room.node(words[0]))
+    def _do_progress(self, args: list[str]) -> None:
+        state = self.env.running(self.env.node(args[0]))
         if state.leadership is None:
             raise BadCommand("only a leader tracks progress")
         for peer in state.leadership.progress:
@@ -398,15 +398,15 @@ class Transcript:
             line += f" next={peer.next_index}"
             line += f" in flight={len(peer.inflight)}" if peer.inflight else ""
             line += " waits" if peer.probe_wait else ""
-            self.room.lines.append(line + ("" if peer.active else " silent"))
+            self.env.lines.append(line + ("" if peer.active else " silent"))
 
-    def _do_digest(self, words: list[str]) -> None:
-        self.room.lines.append(state_digest(self.room.running(self.room.node(words[0]))).hex())
+    def _do_digest(self, args: list[str]) -> None:
+        self.env.lines.append(state_digest(self.env.running(self.env.node(args[0]))).hex())
 
 
 def _times(word: str) -> int:
-    if not 0 <= int(word) <= MOST_STEPS:
-        raise BadCommand(f"need 0 to {MOST_STEPS} times, got {word}")
+    if not 0 <= int(word) <= MAX_STEPS:
+        raise BadCommand(f"need 0 to {MAX_STEPS} times, got {word}")
     return int(word)
 
 

@@ -38,7 +38,7 @@ from .format import effect_lines, message_text
 __all__ = ["InteractionEnv", "Peer"]
 
 #: Virtual time between two records, in nanoseconds.
-_MOMENT = 1_000_000
+_RECORD_INTERVAL_NS = 1_000_000
 
 
 class Peer:
@@ -87,10 +87,10 @@ class InteractionEnv:
     def clear(self) -> None:
         """Remove all nodes, messages and faults. The records are preserved."""
         self.peers: dict[int, Peer] = {}
-        self.bag: list[Message] = []
+        self.in_flight: list[Message] = []
         self.cut: tuple[int, ...] = ()  # isolated nodes
         self.sides: tuple[tuple[int, ...], ...] = ()  # the sides of a partition
-        self.machine_refuses: tuple[int, ...] = ()
+        self.rejected_changes: tuple[int, ...] = ()
         self.broken = ""  # description of the first violation
         self._invariants = Invariants() if self._watch else None
 
@@ -124,44 +124,44 @@ class InteractionEnv:
         peer = self.peers[node_id]
         state = self.running(node_id)
         peer.sequence = 0
-        self.records.append(start_of(state, self.moment()))
-        self._watched(lambda seen: seen.restarted(node_id, state))
+        self.records.append(start_of(state, self.next_timestamp()))
+        self._check(lambda seen: seen.restarted(node_id, state))
 
     def resume(self, node_id: int, state: RaftState, sequence: int) -> None:
         """Resume a node from ``state``, which is ``sequence`` steps into its incarnation."""
         self.peers[node_id] = Peer.of(state, sequence)
-        self._watched(lambda seen: seen.restarted(node_id, state))
+        self._check(lambda seen: seen.restarted(node_id, state))
 
     def note(self, kind: str, text: str, node_id: int = 0) -> None:
         """Record an event that is not a node's step."""
-        self.records.append(Note(node_id, self.moment(), kind, text))
+        self.records.append(Note(node_id, self.next_timestamp(), kind, text))
 
-    def moment(self) -> int:
+    def next_timestamp(self) -> int:
         """Advance the clock and return the timestamp for the next record."""
-        self.now_ns += _MOMENT
+        self.now_ns += _RECORD_INTERVAL_NS
         return self.now_ns
 
     # --- messages -------------------------------------------------------------------------------------
 
-    def take(self, sender: int, to: int, place: int = 1) -> Message:
-        """Remove and return the oldest in-flight message on a link, or the ``place``-th oldest."""
-        on_the_way = [at for at, each in enumerate(self.bag) if (each.sender, each.to) == (sender, to)]
-        if 0 < place <= len(on_the_way):
-            return self.bag.pop(on_the_way[place - 1])
-        ways = dict.fromkeys(f"{self.name(each.sender)}->{self.name(each.to)}" for each in self.bag)
-        there = f"; links with messages: {' '.join(ways)}" if ways else "; all links are empty"
+    def take(self, sender: int, to: int, position: int = 1) -> Message:
+        """Remove and return the oldest in-flight message on a link, or the ``position``-th oldest."""
+        on_link = [at for at, each in enumerate(self.in_flight) if (each.sender, each.to) == (sender, to)]
+        if 0 < position <= len(on_link):
+            return self.in_flight.pop(on_link[position - 1])
+        links = dict.fromkeys(f"{self.name(each.sender)}->{self.name(each.to)}" for each in self.in_flight)
+        there = f"; links with messages: {' '.join(links)}" if links else "; all links are empty"
         raise BadCommand(f"no message {self.name(sender)}->{self.name(to)} is in flight{there}")
 
-    def give(self, message: Message) -> None:
+    def deliver(self, message: Message) -> None:
         """Deliver a message. It is lost if the receiver is down or the link is cut."""
         gone = message.to not in self.peers or self.peers[message.to].state is None
-        if gone or self.parted(message.sender, message.to):
+        if gone or self.is_partitioned(message.sender, message.to):
             self.lose([message])
             self.lines.append(f"   {message_text(message)} is lost")
             return
         self.step(message.to, Receive(message))
 
-    def parted(self, one: int, other: int) -> bool:
+    def is_partitioned(self, one: int, other: int) -> bool:
         """Return whether the link between two nodes is cut."""
         here = {node: at for at, side in enumerate(self.sides) for node in side}
         apart = one in here and other in here and here[one] != here[other]
@@ -179,24 +179,24 @@ class InteractionEnv:
         """Apply an event to a node and execute the effects."""
         peer, state = self.peers[node_id], self.running(node_id)
         if isinstance(event, Receive):
-            self.lines.append(f"{event.message.sender}->{node_id} {_without_way(event.message)}")
+            self.lines.append(f"{event.message.sender}->{node_id} {_without_link(event.message)}")
         try:
             peer.state, effects = step(state, event)
-        except Corruption as proof:
-            self.lines.append(f"   {node_id}: stops: {proof}")
-            self.note("crash", f"{self.name(node_id)} stops: {proof}", node_id)
+        except Corruption as error:
+            self.lines.append(f"   {node_id}: stops: {error}")
+            self.note("crash", f"{self.name(node_id)} stops: {error}", node_id)
             peer.state = None
             return
         self._record(peer, event, effects)
         self.lines += effect_lines(node_id, effects)
-        self.bag += effects.send
+        self.in_flight += effects.send
         if peer.held is not None:
             peer.held.append((effects, peer.state.current_term))
         else:
             self.write(node_id, effects, peer.state.current_term)
         if effects.committed:
             if peer.held_applied is None:
-                self.step(node_id, Applied(effects.committed[-1].index, self.machine_refuses))
+                self.step(node_id, Applied(effects.committed[-1].index, self.rejected_changes))
             else:
                 peer.held_applied = effects.committed[-1].index
         if effects.install is not None:
@@ -213,7 +213,7 @@ class InteractionEnv:
         if effects.entries:
             del peer.entries[effects.entries[0].index - 1 - peer.base[0] :]
             peer.entries += effects.entries
-        self.bag += effects.send_after_persist
+        self.in_flight += effects.send_after_persist
         if effects.entries:
             last = effects.entries[-1]
             self.step(node_id, Persisted(last.index, last.term, term))
@@ -230,27 +230,29 @@ class InteractionEnv:
         state, node_id = peer.state, peer.config.node_id
         assert state is not None
         peer.sequence += 1
-        self.records.append(Step(node_id, peer.sequence, self.moment(), event, effects, state_digest(state)))
-        self._watched(lambda seen: seen.observe(node_id, state, effects))
+        self.records.append(
+            Step(node_id, peer.sequence, self.next_timestamp(), event, effects, state_digest(state))
+        )
+        self._check(lambda seen: seen.observe(node_id, state, effects))
         if isinstance(event, ReadIndex):
-            self._watched(lambda seen: seen.read_asked(node_id, event.context))
+            self._check(lambda seen: seen.read_requested(node_id, event.context))
         for read in effects.reads:
-            self._watched(partial(_confirmed, node_id, read))
+            self._check(partial(_confirmed, node_id, read))
 
-    def _watched(self, look: Callable[[Invariants], None]) -> None:
+    def _check(self, check: Callable[[Invariants], None]) -> None:
         if self._invariants is None:
             return
         try:
-            look(self._invariants)
+            check(self._invariants)
         except Violation as violation:
             self._invariants = None  # later violations would be consequences of this one
             self.broken = str(violation)
             self.note("broken", self.broken)
 
 
-def _confirmed(node_id: int, read: ReadState, seen: Invariants) -> None:
-    seen.read_confirmed(node_id, read.context, read.read_index)
+def _confirmed(node_id: int, read: ReadState, invariants: Invariants) -> None:
+    invariants.read_confirmed(node_id, read.context, read.read_index)
 
 
-def _without_way(message: Message) -> str:
+def _without_link(message: Message) -> str:
     return message_text(message).split(" ", 1)[1]

@@ -58,37 +58,39 @@ def fork(
     """
     if not 0 <= at < len(trace.records):
         raise BadCommand(f"the trace has {len(trace.records)} records; there is no record {at}")
-    past = _Past()
+    replay = _Replay()
     with ExitStack() as context:
         for record in trace.records[: at + 1]:
             if isinstance(record, Note) and record.kind == "rule":
                 rule = record.text.partition(": ")[2]
                 context.enter_context(without(rule))
-                past.lacks[rule] = None
-            past.add(record, trace)
-    room = InteractionEnv(watch=watch)
-    room.names = {trace.name_of(node): node for node in trace.nodes}
-    room.now_ns = past.now_ns
-    for node, life in past.lives.items():
-        room.resume(node, life.state, life.sequence)
+                replay.disabled_rules[rule] = None
+            replay.add(record, trace)
+    env = InteractionEnv(watch=watch)
+    env.names = {trace.name_of(node): node for node in trace.nodes}
+    env.now_ns = replay.now_ns
+    for node, incarnation in replay.incarnations.items():
+        env.resume(node, incarnation.state, incarnation.sequence)
         if node in down:
-            room.peers[node].state = None
+            env.peers[node].state = None
     complete = trace.header.world == TRANSCRIPT_WORLD
-    room.bag = past.under_way.still(None if complete else trace.records[at + 1 :])
-    transcript = Transcript(room, without)
-    transcript.lacks = past.lacks
+    env.in_flight = replay.in_flight.remaining(None if complete else trace.records[at + 1 :])
+    transcript = Transcript(env, without)
+    transcript.disabled_rules = replay.disabled_rules
     with transcript.context():
-        _finish(room, {node: life for node, life in past.lives.items() if node not in down})
+        _finish(
+            env, {node: incarnation for node, incarnation in replay.incarnations.items() if node not in down}
+        )
     return transcript
 
 
-class _Life:
+class _Incarnation:
     """One incarnation of a node during replay."""
 
     def __init__(self, start: Start) -> None:
         self.state: RaftState = start.state()
         self.sequence = 0
-        self.owed: list[tuple[Effects, int]] = []  # effects not yet known to be persisted
+        self.pending: list[tuple[Effects, int]] = []  # effects not yet known to be persisted
 
     def step(self, record: Step) -> list[Message]:
         """Replay one step and return the messages sent."""
@@ -98,32 +100,32 @@ class _Life:
         self.sequence = record.sequence
         leaving = list(effects.send)
         if isinstance(record.event, Persisted):
-            leaving += [message for owed, _ in self.owed for message in owed.send_after_persist]
-            self.owed.clear()
-        if effects.entries or self.owed:
-            self.owed.append((effects, self.state.current_term))
+            leaving += [message for pending, _ in self.pending for message in pending.send_after_persist]
+            self.pending.clear()
+        if effects.entries or self.pending:
+            self.pending.append((effects, self.state.current_term))
         else:
             leaving += effects.send_after_persist
         return leaving
 
 
-class _UnderWay:
+class _InFlight:
     """The in-flight messages, in send order."""
 
     def __init__(self) -> None:
-        self._places: dict[bytes, deque[int]] = {}
+        self._positions: dict[bytes, deque[int]] = {}
         self._messages: dict[int, Message] = {}
         self._count = 0
 
     def send(self, message: Message) -> None:
         self._count += 1
         self._messages[self._count] = message
-        self._places.setdefault(_encode(message), deque()).append(self._count)
+        self._positions.setdefault(_encode(message), deque()).append(self._count)
 
     def arrive(self, message: Message) -> None:
-        places = self._places.get(_encode(message))
-        if places:
-            del self._messages[places.popleft()]
+        positions = self._positions.get(_encode(message))
+        if positions:
+            del self._messages[positions.popleft()]
 
     def lose(self, sender: int, to: int) -> None:
         for message in self._messages.values():
@@ -131,7 +133,7 @@ class _UnderWay:
                 self.arrive(message)
                 return
 
-    def still(self, future: tuple[Record, ...] | None) -> list[Message]:
+    def remaining(self, future: tuple[Record, ...] | None) -> list[Message]:
         """Return the in-flight messages. If ``future`` is given, return only those that arrive in it."""
         if future is None:
             return list(self._messages.values())
@@ -149,22 +151,22 @@ def _taken(counts: dict[bytes, int], key: bytes) -> bool:
     return left > 0
 
 
-class _Past:
+class _Replay:
     """The state replayed up to the fork point."""
 
     def __init__(self) -> None:
-        self.lives: dict[int, _Life] = {}
-        self.under_way = _UnderWay()
+        self.incarnations: dict[int, _Incarnation] = {}
+        self.in_flight = _InFlight()
         self.now_ns = 0
-        self.lacks: dict[str, None] = {}
+        self.disabled_rules: dict[str, None] = {}
 
     def add(self, record: Record, trace: Trace) -> None:
         self.now_ns = max(self.now_ns, record.time_ns)
         if isinstance(record, Start):
-            self.lives[record.node] = _Life(record)
+            self.incarnations[record.node] = _Incarnation(record)
         elif isinstance(record, Note):
             self._note(record, trace)
-        elif record.node not in self.lives:
+        elif record.node not in self.incarnations:
             name = trace.name_of(record.node)
             raise BadCommand(
                 f"this trace does not include the start of {name}, which a replay requires; "
@@ -172,25 +174,25 @@ class _Past:
             )
         else:
             if isinstance(record.event, Receive):
-                self.under_way.arrive(record.event.message)
-            for message in self.lives[record.node].step(record):
-                self.under_way.send(message)
+                self.in_flight.arrive(record.event.message)
+            for message in self.incarnations[record.node].step(record):
+                self.in_flight.send(message)
 
     def _note(self, note: Note, trace: Trace) -> None:
-        way = re.match(r"lost: (\S+)->(\S+) ", note.text) if note.kind == "lost" else None
-        if way:
+        link = re.match(r"lost: (\S+)->(\S+) ", note.text) if note.kind == "lost" else None
+        if link:
             names = {trace.name_of(node): node for node in trace.nodes}
-            self.under_way.lose(names[way[1]], names[way[2]])
+            self.in_flight.lose(names[link[1]], names[link[2]])
 
 
-def _finish(room: InteractionEnv, lives: dict[int, _Life]) -> None:
+def _finish(env: InteractionEnv, incarnations: dict[int, _Incarnation]) -> None:
     """Complete all pending writes, snapshot installations and applies."""
-    for node, life in lives.items():
-        for effects, term in life.owed:
-            room.write(node, effects, term)
-        state = room.running(node)
+    for node, incarnation in incarnations.items():
+        for effects, term in incarnation.pending:
+            env.write(node, effects, term)
+        state = env.running(node)
         if state.installing is not None:
-            room.installed(node)
-        state = room.running(node)
+            env.installed(node)
+        state = env.running(node)
         if state.applied_index < state.released_index:
-            room.step(node, Applied(state.released_index))
+            env.step(node, Applied(state.released_index))

@@ -17,7 +17,7 @@ from tercet.core.raft import (
     decode_conf_change,
 )
 
-__all__ = ["change_of", "change_text", "configuration_text", "effect_lines", "entry_text", "message_text"]
+__all__ = ["change_text", "configuration_text", "effect_lines", "entry_text", "message_text", "parse_change"]
 
 
 def effect_lines(node_id: int, effects: Effects) -> list[str]:
@@ -59,16 +59,16 @@ def entry_text(entry: Entry) -> str:
 _SIGNS = {"+": ChangeKind.ADD_VOTER, "-": ChangeKind.REMOVE, "~": ChangeKind.ADD_LEARNER}
 
 
-def change_of(words: list[str]) -> ConfChange:
+def parse_change(args: list[str]) -> ConfChange:
     """Parse ``+4 ~5 -1`` with an optional leading transition kind, or ``leave`` for the empty change."""
     names = {kind.name.lower(): kind for kind in TransitionKind}
-    transition = names.get(words[0], TransitionKind.AUTO)
-    changes = tuple(Change(_SIGNS[word[0]], int(word[1:])) for word in words if word[0] in _SIGNS)
+    transition = names.get(args[0], TransitionKind.AUTO)
+    changes = tuple(Change(_SIGNS[word[0]], int(word[1:])) for word in args if word[0] in _SIGNS)
     return ConfChange(changes, transition)
 
 
 def change_text(change: ConfChange) -> str:
-    """Format a change in the syntax of ``change_of``."""
+    """Format a change in the syntax of ``parse_change``."""
     signs = {kind: sign for sign, kind in _SIGNS.items()}
     text = " ".join(f"{signs[each.kind]}{each.node_id}" for each in change.changes) or "leave"
     return text if change.transition == TransitionKind.AUTO else f"{change.transition.name.lower()} {text}"
@@ -89,8 +89,8 @@ def message_text(message: Message) -> str:
     for name, value in values.items():
         if name in ("sender", "to"):
             continue
-        asked = name == "prev_log_index" and isinstance(message, AppendRequest)  # shown even if 0
-        if value in (0, "", False, ()) and name != "term" and not asked:
+        always_shown = name == "prev_log_index" and isinstance(message, AppendRequest)  # shown even if 0
+        if value in (0, "", False, ()) and name != "term" and not always_shown:
             continue
         if name == "entries":
             value = ",".join(entry_text(each) if isinstance(each, Entry) else _text(each) for each in value)

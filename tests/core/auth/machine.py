@@ -56,8 +56,8 @@ class AuthMachine:
         """
         payload = request.SerializeToString()
         if user:
-            who = Identity(user, self.machine.auth.revision if revision is None else revision)
-            kind, payload = Command.AS_USER, wrap(who, kind, payload)
+            identity = Identity(user, self.machine.auth.revision if revision is None else revision)
+            kind, payload = Command.AS_USER, wrap(identity, kind, payload)
         data = encode_command(kind, 1, 1, payload)  # type: ignore[arg-type]
         return self.machine.apply(Entry(1, self.machine.applied_index + 1, data))
 

@@ -8,7 +8,7 @@ from google.protobuf.message import Message
 from tercet.core import rpc_errors
 from tercet.core.auth.authorize import check_range, check_txn
 from tercet.core.auth.commands import AUTH_COMMANDS, encode_authenticate, unwrap, wrap
-from tercet.core.auth.values import NOBODY, Identity
+from tercet.core.auth.values import ANONYMOUS, Identity
 from tercet.core.machine import Command, Machine, encode_command
 from tercet.core.raft.types import Entry
 from tercet.core.rpc_errors import RpcError
@@ -112,11 +112,11 @@ _FREE = (Command.LEASE_GRANT, Command.COMPACTION, Command.ALARM)
 @pytest.mark.parametrize(("kind", "request_", "allowed"), [row for row in _WRITES if row[1].ByteSize()])
 def test_anonymous_and_roleless_users_are_denied(kind: int, request_: Message, allowed: bool) -> None:
     world = AuthMachine()
-    nobody, bob, unknown = (world.apply(kind, request_, user).error for user in ("", "bob", "mallory"))
+    anonymous, bob, unknown = (world.apply(kind, request_, user).error for user in ("", "bob", "mallory"))
     if kind in _FREE:
-        assert nobody is None
+        assert anonymous is None
     else:
-        assert nobody == rpc_errors.USER_EMPTY
+        assert anonymous == rpc_errors.USER_EMPTY
         assert bob == unknown == _DENIED
 
 
@@ -206,8 +206,8 @@ def test_users_can_read_their_own_user_and_roles() -> None:
     world = AuthMachine()
     user = world.auth("UserGet", rpc.AuthUserGetRequest(name="alice"), "alice")
     assert list(rpc.AuthUserGetResponse.FromString(user.body).roles) == ["r"]
-    nobodys = world.apply(AUTH_COMMANDS["UserGet"], rpc.AuthUserGetRequest(name=""))
-    assert nobodys.error == rpc_errors.USER_EMPTY
+    anonymous_result = world.apply(AUTH_COMMANDS["UserGet"], rpc.AuthUserGetRequest(name=""))
+    assert anonymous_result.error == rpc_errors.USER_EMPTY
     role = world.auth("RoleGet", rpc.AuthRoleGetRequest(role="r"), "alice")
     assert len(rpc.AuthRoleGetResponse.FromString(role.body).perm) == 4
 
@@ -226,7 +226,7 @@ def test_reads_are_checked_like_writes(key: bytes, end: bytes, error: RpcError |
     assert check_range(auth, Identity("alice", auth.revision), request) == error
     assert check_range(auth, Identity("root", auth.revision), request) is None
     assert check_range(auth, Identity("bob", auth.revision), request) == _DENIED
-    assert check_range(auth, NOBODY, request) == rpc_errors.USER_EMPTY
+    assert check_range(auth, ANONYMOUS, request) == rpc_errors.USER_EMPTY
     read_only = _txn(_range(key, end))
     assert check_txn(auth, Identity("alice", auth.revision), read_only, machine.lessor) == error
 
@@ -274,10 +274,10 @@ def test_restored_machine_enforces_auth_identically() -> None:
 def test_authenticate_returns_the_index_but_not_the_secret() -> None:
     world = AuthMachine()
     machine = world.machine
-    machine.auth.take_notices()
+    machine.auth.take_token_events()
     payload = encode_authenticate("alice", machine.auth.revision, b"D" * 32)
     data = encode_command(AUTH_COMMANDS["Authenticate"], 1, 1, payload)  # type: ignore[arg-type]
     outcome = machine.apply(Entry(1, machine.applied_index + 1, data))
     assert outcome.error is None
     assert rpc.AuthenticateResponse.FromString(outcome.body).token == str(machine.applied_index)
-    assert [notice.index for notice in machine.auth.take_notices()] == [machine.applied_index]
+    assert [notice.index for notice in machine.auth.take_token_events()] == [machine.applied_index]

@@ -25,7 +25,7 @@ def _with_root() -> AuthStore:
     auth.grant_role("alice", "r")
     auth.add_user("certified", b"", no_password=True)
     auth.add_role("root")
-    auth.take_notices()
+    auth.take_token_events()
     return auth
 
 
@@ -101,13 +101,13 @@ def test_rejected_change_leaves_the_state_unchanged(
 ) -> None:
     auth = _with_root()
     auth.enable()
-    auth.take_notices()
+    auth.take_token_events()
     before = (auth.rows(), auth.revision)
     with pytest.raises(RpcError) as caught:
         change(auth)
     assert caught.value == error
     assert (auth.rows(), auth.revision) == before
-    assert not auth.has_notices
+    assert not auth.has_token_events
 
 
 def test_root_is_unprotected_while_auth_is_disabled() -> None:
@@ -125,16 +125,16 @@ def test_root_is_unprotected_while_auth_is_disabled() -> None:
 def test_enable_and_disable_are_idempotent() -> None:
     auth = _with_root()
     auth.disable()
-    assert not auth.has_notices
+    assert not auth.has_token_events
     auth.enable()
-    noted = (auth.rows(), auth.revision)
+    recorded = (auth.rows(), auth.revision)
     auth.enable()
-    assert (auth.rows(), auth.revision) == noted
+    assert (auth.rows(), auth.revision) == recorded
     auth.disable()
-    noted = (auth.rows(), auth.revision)
+    recorded = (auth.rows(), auth.revision)
     auth.disable()
-    assert (auth.rows(), auth.revision) == noted
-    assert auth.take_notices() == [CLEAR]
+    assert (auth.rows(), auth.revision) == recorded
+    assert auth.take_token_events() == [CLEAR]
 
 
 def test_no_password_user_never_gets_a_password() -> None:
@@ -151,28 +151,28 @@ def test_signed_token_produces_no_token_event() -> None:
     auth = _with_root()
     auth.enable()
     auth.authenticate("alice", auth.revision, b"", 7)
-    assert not auth.has_notices
+    assert not auth.has_token_events
 
 
 def test_token_event_overflow_invalidates_all_tokens() -> None:
     auth = _with_root()
     auth.enable()
-    for index in range(store._MAX_NOTICES):
+    for index in range(store._MAX_TOKEN_EVENTS):
         auth.authenticate("alice", auth.revision, b"digest", index)
     auth.change_password("alice", b"new")
-    assert auth.take_notices() == [CLEAR, TokenEvent("alice")]
+    assert auth.take_token_events() == [CLEAR, TokenEvent("alice")]
 
 
 def test_deleting_a_role_rewrites_only_its_users() -> None:
-    noted: list[tuple[str, bytes]] = []
-    auth = AuthStore(lambda bucket, key, value: noted.append((bucket, key)))
+    recorded: list[tuple[str, bytes]] = []
+    auth = AuthStore(lambda bucket, key, value: recorded.append((bucket, key)))
     for name in ("has", "has-not"):
         auth.add_user(name, b"h", no_password=False)
     auth.add_role("r")
     auth.grant_role("has", "r")
-    noted.clear()
+    recorded.clear()
     auth.delete_role("r")
-    assert [row for row in noted if row[0] == USERS] == [(USERS, b"has")]
+    assert [row for row in recorded if row[0] == USERS] == [(USERS, b"has")]
 
 
 def test_authenticate_fails_while_auth_is_disabled() -> None:
@@ -215,7 +215,7 @@ def test_password_change_user_deletion_and_disable_invalidate_tokens() -> None:
     auth.change_password("alice", b"new")
     auth.delete_user("alice")
     auth.disable()
-    assert auth.take_notices() == [
+    assert auth.take_token_events() == [
         TokenEvent("alice", b"digest", 7),
         TokenEvent("alice"),
         TokenEvent("alice"),
@@ -224,12 +224,12 @@ def test_password_change_user_deletion_and_disable_invalidate_tokens() -> None:
 
 
 def test_new_store_invalidates_all_tokens() -> None:
-    assert AuthStore().take_notices() == [CLEAR]
+    assert AuthStore().take_token_events() == [CLEAR]
 
 
 def test_store_round_trips_through_its_recorded_rows() -> None:
-    noted: dict[tuple[str, bytes], bytes | None] = {}
-    auth = AuthStore(lambda bucket, key, value: noted.__setitem__((bucket, key), value))
+    recorded: dict[tuple[str, bytes], bytes | None] = {}
+    auth = AuthStore(lambda bucket, key, value: recorded.__setitem__((bucket, key), value))
     auth.add_user("root", b"hash", no_password=False)
     auth.grant_role("root", "root")
     auth.add_user("gone", b"", no_password=True)
@@ -241,22 +241,22 @@ def test_store_round_trips_through_its_recorded_rows() -> None:
     auth.grant_permission("r", Permission(READWRITE, b"\0", b"\0"))
     auth.grant_role("ü" * 300, "r")
     auth.enable()
-    assert {key for bucket, key in noted if bucket == ROLES} == {b"old", b"r"}
-    assert all(1 <= len(key) <= 511 for _, key in noted)
-    again = _loaded(noted)
+    assert {key for bucket, key in recorded if bucket == ROLES} == {b"old", b"r"}
+    assert all(1 <= len(key) <= 511 for _, key in recorded)
+    again = _loaded(recorded)
     assert again.rows() == auth.rows()
     assert (again.users, again.roles) == (auth.users, auth.roles)
     assert (again.enabled, again.revision) == (True, auth.revision)
     assert again.role("r") == Role("r", (Permission(READWRITE, b"\0", b"\0"),))
     assert again.user("ü" * 300) == User("ü" * 300, b"x", ("r",))
     auth.disable()
-    assert not _loaded(noted).enabled
+    assert not _loaded(recorded).enabled
 
 
-def _loaded(noted: dict[tuple[str, bytes], bytes | None]) -> AuthStore:
+def _loaded(recorded: dict[tuple[str, bytes], bytes | None]) -> AuthStore:
     again = AuthStore()
     loaders = again.loaders()
-    for (bucket, key), value in noted.items():
+    for (bucket, key), value in recorded.items():
         if value is not None:
             loaders[bucket](key, value)
     return again

@@ -82,7 +82,7 @@ def test_writer_buffers_one_page_per_level() -> None:
         bucket.add(n.to_bytes(8, "big"), b"x" * 100)
     assert len(bucket._elements) < 60
     assert [len(level.elements) for level in bucket._levels] < [200] * 3
-    assert writer.waiting == 0
+    assert writer.pending_bytes == 0
 
 
 def test_second_pass_must_match_first() -> None:
@@ -141,8 +141,8 @@ def test_page_cycle_is_detected() -> None:
     data = bytearray(write({b"key": {b"%06d" % n: b"v" * 50 for n in range(500)}}))
     root = Database(reading(bytes(data)), len(data))
     branch = next(number for number in range(4, root.meta.page_count) if data[number * PAGE_BYTES + 8] == 1)
-    place = branch * PAGE_BYTES + 16 + 8
-    data[place : place + 8] = branch.to_bytes(8, "little")
+    offset = branch * PAGE_BYTES + 16 + 8
+    data[offset : offset + 8] = branch.to_bytes(8, "little")
     with pytest.raises(DamagedDatabase):
         read(bytes(data))
 
@@ -161,8 +161,8 @@ flips = st.lists(st.tuples(st.integers(0, len(whole) - 1), st.integers(1, 255)),
 @settings(max_examples=300, deadline=None)
 def test_corrupt_file_is_read_within_bounds_or_rejected(changes: list[tuple[int, int]], size: int) -> None:
     data = bytearray(whole)
-    for place, bits in changes:
-        data[place] ^= bits
+    for offset, bits in changes:
+        data[offset] ^= bits
     try:
         found = read(bytes(data[:size]))
     except DamagedDatabase:

@@ -69,7 +69,7 @@ def machine_in(table: Table) -> Machine:
                 return data
         raise AssertionError((mod_revision, sub))
 
-    store.resident.fetch = fetch
+    store.value_cache.fetch = fetch
     return loaded.machine
 
 

@@ -21,7 +21,7 @@ from tercet.core.etcd.schema import (
     StoredMember,
     decode_record,
     decode_state,
-    encode_place,
+    encode_revision,
     encode_state,
     key_entries,
 )
@@ -133,12 +133,12 @@ def test_database_hash_excludes_applied_index() -> None:
     ("name", "value"),
     [
         (b"short", b""),
-        (encode_place(5, 0) + b"x", b""),
-        (encode_place(5, 0), b"\xff"),
-        (encode_place(5, 0), kv_pb2.KeyValue(key=b"k", mod_revision=4, version=1).SerializeToString()),
-        (encode_place(5, 0), kv_pb2.KeyValue(key=b"k", mod_revision=5).SerializeToString()),
-        (encode_place(-1, 0) + b"t", kv_pb2.KeyValue(key=b"k").SerializeToString()),
-        (encode_place(5, 0) + b"t", b""),
+        (encode_revision(5, 0) + b"x", b""),
+        (encode_revision(5, 0), b"\xff"),
+        (encode_revision(5, 0), kv_pb2.KeyValue(key=b"k", mod_revision=4, version=1).SerializeToString()),
+        (encode_revision(5, 0), kv_pb2.KeyValue(key=b"k", mod_revision=5).SerializeToString()),
+        (encode_revision(-1, 0) + b"t", kv_pb2.KeyValue(key=b"k").SerializeToString()),
+        (encode_revision(5, 0) + b"t", b""),
     ],
 )
 def test_decode_record_rejects_invalid_record(name: bytes, value: bytes) -> None:
@@ -205,7 +205,7 @@ def test_etcdctl_reads_and_restores_exported_snapshot(tmp_path: Path, count: int
     assert plain(state.auth) == plain(FULL.auth)
 
 
-def etcdctl(*words: str) -> bytes:
-    done = subprocess.run(["etcdctl", *words], capture_output=True, timeout=30, env={"ETCDCTL_API": "3"})
+def etcdctl(*args: str) -> bytes:
+    done = subprocess.run(["etcdctl", *args], capture_output=True, timeout=30, env={"ETCDCTL_API": "3"})
     assert done.returncode == 0, done.stderr
     return done.stdout

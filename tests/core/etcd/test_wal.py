@@ -60,7 +60,7 @@ def entry(index: int, term: int = 2, data: bytes = b"", kind: int = 0) -> tuple[
     return ENTRY, stored.RaftEntry(type=kind, term=term, index=index, data=data).SerializeToString()
 
 
-def asking(**fields: bytes) -> bytes:
+def raft_request(**fields: bytes) -> bytes:
     return stored.RaftRequest(ID=5, **fields).SerializeToString()  # type: ignore[arg-type]
 
 
@@ -69,13 +69,24 @@ ADDED = stored.ConfChange(
     type=0, member_id=7, context=msgspec.json.encode(StoredMember(id=7, peer_urls=("http://a:1",), name="a"))
 ).SerializeToString()
 STATE_RECORD = (STATE, stored.RaftHardState(term=2, vote=7, commit=4).SerializeToString())
-WHO = (METADATA, stored.WalMetadata(member_id=7, cluster_id=9).SerializeToString())
+METADATA_RECORD = (METADATA, stored.WalMetadata(member_id=7, cluster_id=9).SerializeToString())
 
 
 def example() -> Writer:
     writer = Writer()
-    writer.file(WHO, (SNAPSHOT, b""), entry(1, 1, ADDED, 1), entry(2), entry(3, data=asking(put=PUT)))
-    writer.file(WHO, STATE_RECORD, entry(4, data=asking(v2=b"PUT")), entry(5, data=asking(delete_range=PUT)))
+    writer.file(
+        METADATA_RECORD,
+        (SNAPSHOT, b""),
+        entry(1, 1, ADDED, 1),
+        entry(2),
+        entry(3, data=raft_request(put=PUT)),
+    )
+    writer.file(
+        METADATA_RECORD,
+        STATE_RECORD,
+        entry(4, data=raft_request(v2=b"PUT")),
+        entry(5, data=raft_request(delete_range=PUT)),
+    )
     return writer
 
 
@@ -104,7 +115,7 @@ def test_unapplied_entries_are_converted() -> None:
 
 def test_overwritten_entry_truncates_later_entries() -> None:
     writer = Writer()
-    writer.file(WHO, entry(1), entry(2), entry(3), entry(2, 4))
+    writer.file(METADATA_RECORD, entry(1), entry(2), entry(3), entry(2, 4))
     log = read_log(writer.files)
     assert (sorted(log.entries), log.term_at(2)) == ([1, 2], 4)
 
@@ -121,7 +132,7 @@ def test_overwritten_entry_truncates_later_entries() -> None:
 )  # fmt: skip
 def test_convert_rejects_auth_entries(data: bytes, kind: int, words: str) -> None:
     writer = Writer()
-    writer.file(WHO, entry(1), entry(2, 2, data, kind))
+    writer.file(METADATA_RECORD, entry(1), entry(2, 2, data, kind))
     with pytest.raises(MigrationError, match=words):
         convert(read_log(writer.files), 1)
     assert convert(read_log(writer.files), 2) == ()
@@ -130,7 +141,7 @@ def test_convert_rejects_auth_entries(data: bytes, kind: int, words: str) -> Non
 def test_members_come_from_log_if_it_starts_at_index_1() -> None:
     removed = stored.ConfChange(type=1, member_id=7).SerializeToString()
     writer = Writer()
-    writer.file(WHO, entry(1, 1, ADDED, 1), entry(2, 1, removed, 1))
+    writer.file(METADATA_RECORD, entry(1, 1, ADDED, 1), entry(2, 1, removed, 1))
     log = read_log(writer.files)
     known = [StoredMember(id=3, peer_urls=("http://b:1",), client_urls=None, is_learner=True)]
     assert [(member.id, member.name) for member in members_at(log, 1, known)] == [(7, "a")]
@@ -139,7 +150,7 @@ def test_members_come_from_log_if_it_starts_at_index_1() -> None:
     assert [(member.id, member.is_learner) for member in members_at(later, 8, known)] == [(3, True)]
 
 
-def changed(kind: int, member: StoredMember, *, promoted: bool = False) -> bytes:
+def conf_change(kind: int, member: StoredMember, *, promoted: bool = False) -> bytes:
     """Encode a configuration change as etcd does."""
     context = msgspec.json.decode(msgspec.json.encode(member)) | ({"isPromote": True} if promoted else {})
     change = stored.ConfChange(type=kind, member_id=member.id, context=msgspec.json.encode(context))
@@ -150,11 +161,11 @@ def test_unapplied_conf_changes_are_converted() -> None:
     new = StoredMember(id=8, peer_urls=("http://b:1",), is_learner=True)
     writer = Writer()
     writer.file(
-        WHO,
+        METADATA_RECORD,
         entry(1, 1, ADDED, 1),
-        entry(2, 2, changed(3, new), 1),
-        entry(3, 2, changed(0, StoredMember(id=8), promoted=True), 1),
-        entry(4, 2, changed(2, StoredMember(id=8, peer_urls=("http://c:1",))), 1),
+        entry(2, 2, conf_change(3, new), 1),
+        entry(3, 2, conf_change(0, StoredMember(id=8), promoted=True), 1),
+        entry(4, 2, conf_change(2, StoredMember(id=8, peer_urls=("http://c:1",))), 1),
         entry(5, 2, stored.ConfChange(type=1, member_id=7).SerializeToString(), 1),
     )
     log = read_log(writer.files)
@@ -163,8 +174,8 @@ def test_unapplied_conf_changes_are_converted() -> None:
     for one in convert(log, 0):
         assert machine.apply(one).error is None
         seen.append([(m.id, m.peer_urls, m.is_learner) for m in machine.members.all()])
-        told = [(m.id, m.peer_urls, m.is_learner) for m in members_at(log, one.index, ())]
-        assert told == seen[-1]
+        from_log = [(m.id, m.peer_urls, m.is_learner) for m in members_at(log, one.index, ())]
+        assert from_log == seen[-1]
     first = (7, ("http://a:1",), False)
     assert seen == [
         [first],
@@ -178,8 +189,8 @@ def test_unapplied_conf_changes_are_converted() -> None:
 
 def test_segment_with_wrong_initial_checksum_is_rejected() -> None:
     first, second = example(), Writer()
-    second.file(WHO, entry(9))
-    second.file(WHO, entry(10))
+    second.file(METADATA_RECORD, entry(9))
+    second.file(METADATA_RECORD, entry(10))
     with pytest.raises(Corruption, match="does not continue"):
         read_log([first.files[0], second.files[1]])
 

@@ -15,9 +15,8 @@ from tercet.core.mvcc.chunks import (
     INDEX_BUCKET,
     Chunk,
     ChunkMap,
-    Place,
+    RecordPosition,
     chunk_key,
-    cut_chunks,
     data_in,
     decode_gone,
     decode_index,
@@ -25,13 +24,14 @@ from tercet.core.mvcc.chunks import (
     encode_gone,
     encode_index,
     find_all,
-    place_of,
-    place_of_key,
+    position_of,
+    position_of_key,
+    split_into_chunks,
     stored_records,
 )
 from tercet.core.mvcc.record import Record
 
-from ..memory_rows import Memory
+from ..memory_rows import MemoryRows
 
 
 def record(revision: int, sub: int = 0, data: bytes = b"data") -> Record:
@@ -43,7 +43,7 @@ def sized(*sizes: int) -> list[Record]:
 
 
 def lengths(records: list[Record]) -> list[int]:
-    return [len(chunk) for chunk in cut_chunks(records)]
+    return [len(chunk) for chunk in split_into_chunks(records)]
 
 
 @st.composite
@@ -58,15 +58,15 @@ def chunks(draw: st.DrawFn) -> Chunk:
 
 @given(st.lists(st.tuples(st.integers(0, 2**63 - 1), st.integers(0, 2**32 - 1)), min_size=2, max_size=2))
 def test_chunk_keys_sort_by_position(pairs: list[tuple[int, int]]) -> None:
-    one, other = (place_of(record(*pair)) for pair in pairs)
+    one, other = (position_of(record(*pair)) for pair in pairs)
     assert (one < other) == (pairs[0] < pairs[1]) == (chunk_key(one) < chunk_key(other))
-    assert place_of_key(chunk_key(one)) == one
+    assert position_of_key(chunk_key(one)) == one
 
 
 @pytest.mark.parametrize("length", [0, 11, 13])
 def test_chunk_key_of_the_wrong_length_is_corruption(length: int) -> None:
     with pytest.raises(Corruption, match=f"a key of {length} bytes"):
-        place_of_key(bytes(length))
+        position_of_key(bytes(length))
 
 
 def test_chunks_respect_the_byte_and_record_limits() -> None:
@@ -97,9 +97,9 @@ def test_lookup_finds_exactly_the_records_of_a_chunk(chunk: Chunk) -> None:
 
 @given(chunks(), st.data())
 def test_find_all_matches_individual_lookups(chunk: Chunk, data: st.DataObject) -> None:
-    wanted = data.draw(st.lists(st.sampled_from(chunk), unique_by=place_of, min_size=1).map(by_age))
+    wanted = data.draw(st.lists(st.sampled_from(chunk), unique_by=position_of, min_size=1).map(by_age))
     found = [b"before"]
-    find_all(encode_data(chunk), [place_of(one) for one in wanted], found)
+    find_all(encode_data(chunk), [position_of(one) for one in wanted], found)
     assert found == [b"before", *(one.data for one in wanted)]
 
 
@@ -107,7 +107,7 @@ def test_find_all_matches_individual_lookups(chunk: Chunk, data: st.DataObject) 
 def test_find_all_skips_unrequested_records(step: int) -> None:
     chunk = sized(*range(60))
     found: list[bytes] = []
-    find_all(encode_data(chunk), [place_of(one) for one in chunk[step - 1 :: step]], found)
+    find_all(encode_data(chunk), [position_of(one) for one in chunk[step - 1 :: step]], found)
     assert found == [one.data for one in chunk[step - 1 :: step]]
 
 
@@ -115,25 +115,25 @@ def test_find_all_skips_unrequested_records(step: int) -> None:
 def test_find_all_raises_corruption_for_a_missing_record(count: int) -> None:
     chunk = sized(*range(count))
     row = encode_data(chunk)
-    for place in (place_of(chunk[0]) - 1, place_of(chunk[-1]) + 1):
+    for place in (position_of(chunk[0]) - 1, position_of(chunk[-1]) + 1):
         with pytest.raises(Corruption, match="lacks the value of revision"):
-            find_all(row, sorted([*map(place_of, chunk), place]), [])
+            find_all(row, sorted([*map(position_of, chunk), place]), [])
 
 
 def by_age(chunk: Chunk) -> Chunk:
-    return sorted(chunk, key=place_of)
+    return sorted(chunk, key=position_of)
 
 
 @given(chunks(), chunks(), st.data())
 def test_stored_records_round_trip_except_gone_ones(one: Chunk, other: Chunk, data: st.DataObject) -> None:
     last = one[-1].mod_revision
     other = [Record(r.key, 0, r.mod_revision + last, r.sub, 0, 0, r.data) for r in other]
-    memory = Memory()
-    gone = data.draw(st.lists(st.sampled_from(other), unique_by=place_of))
+    memory = MemoryRows()
+    gone = data.draw(st.lists(st.sampled_from(other), unique_by=position_of))
     memory.store(one)
     key = memory.store(other)
     if gone:
-        memory.rows[GONE_BUCKET, key] = encode_gone(map(place_of, gone))
+        memory.rows[GONE_BUCKET, key] = encode_gone(map(position_of, gone))
     every = [*one, *other]
     bare = [Record(r.key, r.create_revision, r.mod_revision, r.sub, r.version, r.lease) for r in every]
     assert [decode_index(row) for _, row in memory.scan(INDEX_BUCKET)] == [bare[: len(one)], bare[len(one) :]]
@@ -145,12 +145,12 @@ def test_mismatched_index_and_value_rows_are_corruption() -> None:
     chunk = sized(1, 2, 3)
     others = ([chunk[0], record(3, 1), chunk[2]], [*chunk[:2], record(5)])
     for wrong in (chunk[:2], [*chunk, record(9)], *others):
-        memory = Memory()
+        memory = MemoryRows()
         key = memory.store(chunk)
         memory.rows[INDEX_BUCKET, key] = encode_index(wrong)
         with pytest.raises(Corruption, match="lacks the value of revision"):
             list(stored_records(memory))
-    memory = Memory()
+    memory = MemoryRows()
     key = memory.store(chunk)
     del memory.rows[INDEX_BUCKET, key]
     with pytest.raises(Corruption, match=r"revision 2\.0"):
@@ -164,7 +164,7 @@ def test_mismatched_index_and_value_rows_are_corruption() -> None:
 
 
 @given(st.sets(st.integers(0, 2**95 - 1), max_size=9))
-def test_gone_positions_round_trip(places: set[Place]) -> None:
+def test_gone_positions_round_trip(places: set[RecordPosition]) -> None:
     assert decode_gone(encode_gone(sorted(places))) == places
 
 
@@ -173,8 +173,8 @@ def test_gone_row_of_the_wrong_length_is_corruption() -> None:
         decode_gone(bytes(13))
 
 
-def at(revision: int) -> Place:
-    return place_of(record(revision))
+def at(revision: int) -> RecordPosition:
+    return position_of(record(revision))
 
 
 def mapped(*counts: int) -> ChunkMap:

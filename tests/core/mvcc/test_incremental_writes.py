@@ -16,7 +16,7 @@ from tercet.core.mvcc import compare, evaluate, incremental, pagination, write_t
 from tercet.core.mvcc import store as stores
 from tercet.core.mvcc.hashing import hash_history
 from tercet.core.mvcc.incremental import finish
-from tercet.core.mvcc.ranges import answer_range
+from tercet.core.mvcc.ranges import serve_range
 from tercet.core.raft.types import Entry
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
@@ -35,76 +35,76 @@ def small_pages() -> Iterator[None]:
         yield
 
 
-def key_range(draw: random.Random) -> tuple[bytes, bytes]:
-    start, end = sorted(draw.sample(range(KEYS + 1), 2))
-    return b"k%02d" % start, draw.choice((b"k%02d" % end, b"\0", b""))
+def key_range(rng: random.Random) -> tuple[bytes, bytes]:
+    start, end = sorted(rng.sample(range(KEYS + 1), 2))
+    return b"k%02d" % start, rng.choice((b"k%02d" % end, b"\0", b""))
 
 
-def comparison(draw: random.Random) -> rpc.Compare:
-    key, end = key_range(draw)
-    made = rpc.Compare(key=key, range_end=end, result=draw.randrange(4))  # type: ignore[arg-type]
-    match draw.randrange(3):
+def comparison(rng: random.Random) -> rpc.Compare:
+    key, end = key_range(rng)
+    made = rpc.Compare(key=key, range_end=end, result=rng.randrange(4))  # type: ignore[arg-type]
+    match rng.randrange(3):
         case 0:
-            made.target, made.version = rpc.Compare.VERSION, draw.randint(0, 3)
+            made.target, made.version = rpc.Compare.VERSION, rng.randint(0, 3)
         case 1:
-            made.target, made.mod_revision = rpc.Compare.MOD, draw.randint(1, 60)
+            made.target, made.mod_revision = rpc.Compare.MOD, rng.randint(1, 60)
         case _:
-            made.target, made.value = rpc.Compare.VALUE, b"v" * draw.randint(0, 20)
+            made.target, made.value = rpc.Compare.VALUE, b"v" * rng.randint(0, 20)
     return made
 
 
-def operation(draw: random.Random, taken: set[bytes], depth: int = 0) -> rpc.RequestOp:
-    key, end = key_range(draw)
-    match draw.randrange(5 if depth else 4):
+def operation(rng: random.Random, taken: set[bytes], depth: int = 0) -> rpc.RequestOp:
+    key, end = key_range(rng)
+    match rng.randrange(5 if depth else 4):
         case 0:
             ranged = rpc.RangeRequest(
-                key=key, range_end=end, limit=draw.choice((0, 0, 5)), count_only=draw.random() < 0.2,
-                sort_order=draw.randrange(3), sort_target=draw.randrange(5),  # type: ignore[arg-type]
+                key=key, range_end=end, limit=rng.choice((0, 0, 5)), count_only=rng.random() < 0.2,
+                sort_order=rng.randrange(3), sort_target=rng.randrange(5),  # type: ignore[arg-type]
             )  # fmt: skip
             return rpc.RequestOp(request_range=ranged)
         case 1:
-            deleted = rpc.DeleteRangeRequest(key=key, range_end=end, prev_kv=draw.random() < 0.5)
+            deleted = rpc.DeleteRangeRequest(key=key, range_end=end, prev_kv=rng.random() < 0.5)
             return rpc.RequestOp(request_delete_range=deleted)
         case 2 if depth < 2:
-            return rpc.RequestOp(request_txn=transaction(draw, taken, depth + 1))
-    name = b"k%02d" % draw.randrange(KEYS + 8)
+            return rpc.RequestOp(request_txn=transaction(rng, taken, depth + 1))
+    name = b"k%02d" % rng.randrange(KEYS + 8)
     while name in taken:
         name += b"x"
     taken.add(name)
-    return rpc.RequestOp(request_put=rpc.PutRequest(key=name, value=b"v" * draw.randint(0, 20), prev_kv=True))
+    return rpc.RequestOp(request_put=rpc.PutRequest(key=name, value=b"v" * rng.randint(0, 20), prev_kv=True))
 
 
-def transaction(draw: random.Random, taken: set[bytes], depth: int = 0) -> rpc.TxnRequest:
+def transaction(rng: random.Random, taken: set[bytes], depth: int = 0) -> rpc.TxnRequest:
     return rpc.TxnRequest(
-        compare=[comparison(draw) for _ in range(draw.randrange(3))],
-        success=[operation(draw, taken, depth) for _ in range(draw.randint(1, 6))],
-        failure=[operation(draw, taken, depth) for _ in range(draw.randint(1, 6))],
+        compare=[comparison(rng) for _ in range(rng.randrange(3))],
+        success=[operation(rng, taken, depth) for _ in range(rng.randint(1, 6))],
+        failure=[operation(rng, taken, depth) for _ in range(rng.randint(1, 6))],
     )
 
 
-def entries(draw: random.Random, count: int = 25) -> list[Entry]:
+def entries(rng: random.Random, count: int = 25) -> list[Entry]:
     """Generate a log with a lease that has many keys, transactions, deletions, and a revocation."""
     requests: list[tuple[Command, Message]] = [(Command.LEASE_GRANT, rpc.LeaseGrantRequest(ID=7, TTL=60))]
     for number in range(KEYS):
-        lease = draw.choice((0, 7))
+        lease = rng.choice((0, 7))
         requests.append((Command.PUT, rpc.PutRequest(key=b"k%02d" % number, value=b"v" * 9, lease=lease)))
     for _ in range(count):
-        key, end = key_range(draw)
-        if draw.random() < 0.6:
-            requests.append((Command.TXN, transaction(draw, set())))
-        elif draw.random() < 0.5:
+        key, end = key_range(rng)
+        if rng.random() < 0.6:
+            requests.append((Command.TXN, transaction(rng, set())))
+        elif rng.random() < 0.5:
             deletion = rpc.DeleteRangeRequest(key=key, range_end=end, prev_kv=True)
             requests.append((Command.DELETE_RANGE, deletion))
         else:
-            requests.append((Command.PUT, rpc.PutRequest(key=key, value=b"new", lease=draw.choice((0, 7)))))
-    requests.insert(draw.randint(KEYS, len(requests)), (Command.LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=7)))
+            requests.append((Command.PUT, rpc.PutRequest(key=key, value=b"new", lease=rng.choice((0, 7)))))
+    requests.insert(rng.randint(KEYS, len(requests)), (Command.LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=7)))
     return [
         Entry(1, index, encode_command(kind, 1, index, request.SerializeToString()))
         for index, (kind, request) in enumerate(requests, 1)
     ]
 
 
-class Seen(NamedTuple):
+class Observation(NamedTuple):
     """The observable state of a machine, including its pending backend changes."""
 
     applied: int
@@ -119,7 +119,7 @@ class Seen(NamedTuple):
     changes: int
 
     @classmethod
-    def of(cls, machine: Machine) -> Seen:
+    def of(cls, machine: Machine) -> Observation:
         store = machine.store
         events, after = store.events_since(2, b"", None, 10_000)
         return cls(
@@ -142,10 +142,10 @@ def body_of(outcome: ApplyResult) -> bytes:
 
 def applied(machine: Machine, entry: Entry) -> ApplyResult:
     """Apply an entry in steps, asserting before each step that nothing is visible yet."""
-    before = Seen.of(machine)
+    before = Observation.of(machine)
     result = machine.begin(entry)
     while not isinstance(result, ApplyResult):
-        assert Seen.of(machine) == before
+        assert Observation.of(machine) == before
         try:
             next(result)
         except StopIteration as end:
@@ -156,8 +156,8 @@ def applied(machine: Machine, entry: Entry) -> ApplyResult:
 @pytest.mark.parametrize("seed", range(12))
 def test_incremental_apply_is_equivalent_and_atomic(seed: int) -> None:
     log = entries(random.Random(seed))
-    twin = Machine()
-    expected = [(twin.apply(entry), twin.digest()) for entry in log]
+    reference = Machine()
+    expected = [(reference.apply(entry), reference.digest()) for entry in log]
     machine = Machine()
     with small_pages():
         for entry, (outcome, digest) in zip(log, expected, strict=True):
@@ -170,14 +170,14 @@ def test_incremental_apply_is_equivalent_and_atomic(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(12))
 def test_incremental_read_only_txn_reads_one_revision(seed: int) -> None:
-    draw = random.Random(seed)
+    rng = random.Random(seed)
     machine = Machine()
-    log = entries(draw)
+    log = entries(rng)
     for entry in log[:-4]:
         machine.apply(entry)
-    ranges = [rpc.RangeRequest(key=key, range_end=end) for key, end in (key_range(draw) for _ in range(4))]
+    ranges = [rpc.RangeRequest(key=key, range_end=end) for key, end in (key_range(rng) for _ in range(4))]
     request = rpc.TxnRequest(
-        compare=[comparison(draw)],
+        compare=[comparison(rng)],
         success=[rpc.RequestOp(request_range=one) for one in ranges],
         failure=[rpc.RequestOp(request_range=one) for one in reversed(ranges)],
     )
@@ -218,7 +218,7 @@ def test_abandoned_incremental_apply_has_no_visible_effect() -> None:
     log = entries(random.Random(2), 0)
     for entry in log[:KEYS]:
         machine.apply(entry)
-    before = answer_range(machine.store, EVERYTHING)
+    before = serve_range(machine.store, EVERYTHING)
     with small_pages():
         delete = rpc.DeleteRangeRequest(key=b"\0", range_end=b"\0").SerializeToString()
         begun = machine.begin(Entry(1, KEYS + 1, encode_command(Command.DELETE_RANGE, 1, 99, delete)))
@@ -227,7 +227,7 @@ def test_abandoned_incremental_apply_has_no_visible_effect() -> None:
             next(begun)
         begun.close()
     assert machine.store.advancing, "the delta must be partly applied"
-    assert answer_range(machine.store, EVERYTHING) == before
+    assert serve_range(machine.store, EVERYTHING) == before
     assert machine.applied_index == KEYS
 
 
@@ -258,5 +258,5 @@ def test_compare_treats_a_multi_page_deleted_range_as_missing() -> None:
     )
     path: list[bool] = []
     with small_pages():
-        finish(compare.branches(machine.store, request, machine.tally, path))
+        finish(compare.select_branches(machine.store, request, machine.tally, path))
     assert path == [True]

@@ -15,8 +15,8 @@ from tercet.core.mvcc import store as stores
 from tercet.core.mvcc import write_txn as drafts
 from tercet.core.mvcc.hashing import hash_history, hash_in_pages
 from tercet.core.mvcc.incremental import Steps, finish
-from tercet.core.mvcc.pagination import answer_in_pages, range_is_long
-from tercet.core.mvcc.ranges import answer_range
+from tercet.core.mvcc.pagination import range_is_long, serve_range_in_pages
+from tercet.core.mvcc.ranges import serve_range
 from tercet.core.mvcc.record import Record
 from tercet.core.mvcc.store import Store
 from tercet.core.mvcc.write_txn import WriteTxn
@@ -37,27 +37,27 @@ def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pagination, "FIRST_BATCH", 3)
 
 
-def change(store: Store, draw: random.Random) -> None:
+def change(store: Store, rng: random.Random) -> None:
     """Write one revision with puts and deletions of distinct keys."""
-    draft = WriteTxn(store)
-    for number in draw.sample(range(40), draw.randint(1, 4)):
+    txn = WriteTxn(store)
+    for number in rng.sample(range(40), rng.randint(1, 4)):
         key = b"k%02d" % number
-        record = draft.latest(key)
-        if record is None or draw.random() < 0.6:
-            draft.put(key, b"v" * draw.randint(0, 30), draw.choice((0, 7)))
+        record = txn.latest(key)
+        if record is None or rng.random() < 0.6:
+            txn.put(key, b"v" * rng.randint(0, 30), rng.choice((0, 7)))
         else:
-            draft.delete(record)
-    store.advance(draft.delta())
+            txn.delete(record)
+    store.advance(txn.delta())
 
 
-def filled(draw: random.Random, revisions: int = 60) -> Store:
+def filled(rng: random.Random, revisions: int = 60) -> Store:
     store = Store()
     for _ in range(revisions):
-        change(store, draw)
+        change(store, rng)
     return store
 
 
-def disturbed(store: Store, draw: random.Random, steps: Steps[object]) -> object:
+def run_with_interference(store: Store, rng: random.Random, steps: Steps[object]) -> object:
     """Run the steps, with writes and logical and physical compaction between them."""
     while True:
         try:
@@ -65,56 +65,56 @@ def disturbed(store: Store, draw: random.Random, steps: Steps[object]) -> object
         except StopIteration as end:
             return end.value
         for _ in range(3):
-            change(store, draw)
-        store.compact(store.revision - draw.randint(0, 1))
+            change(store, rng)
+        store.compact(store.revision - rng.randint(0, 1))
         store.scrub(1000)
 
 
-def requests(draw: random.Random, store: Store) -> rpc.RangeRequest:
-    start, end = sorted(draw.sample(range(41), 2))
+def requests(rng: random.Random, store: Store) -> rpc.RangeRequest:
+    start, end = sorted(rng.sample(range(41), 2))
     return rpc.RangeRequest(
         key=b"k%02d" % start,
-        range_end=draw.choice((b"k%02d" % end, b"\0")),
-        revision=draw.choice((0, 0, draw.randint(max(1, store.compacted), store.revision))),
-        limit=draw.choice((0, 0, 3, 5, 11)),
-        sort_order=draw.choice((rpc.RangeRequest.NONE, rpc.RangeRequest.ASCEND, rpc.RangeRequest.DESCEND)),
-        sort_target=draw.randint(0, 4),  # type: ignore[arg-type]  # every target
-        keys_only=draw.random() < 0.2,
-        count_only=draw.random() < 0.2,
-        min_mod_revision=draw.choice((0, 0, 0, 20)),
-        max_create_revision=draw.choice((0, 0, 0, 40)),
+        range_end=rng.choice((b"k%02d" % end, b"\0")),
+        revision=rng.choice((0, 0, rng.randint(max(1, store.compacted), store.revision))),
+        limit=rng.choice((0, 0, 3, 5, 11)),
+        sort_order=rng.choice((rpc.RangeRequest.NONE, rpc.RangeRequest.ASCEND, rpc.RangeRequest.DESCEND)),
+        sort_target=rng.randint(0, 4),  # type: ignore[arg-type]  # every target
+        keys_only=rng.random() < 0.2,
+        count_only=rng.random() < 0.2,
+        min_mod_revision=rng.choice((0, 0, 0, 20)),
+        max_create_revision=rng.choice((0, 0, 0, 40)),
     )
 
 
 @pytest.mark.parametrize("seed", range(150))
 def test_paged_range_reflects_the_revision_of_its_first_step(seed: int) -> None:
-    draw = random.Random(seed)
-    store = filled(draw)
-    if draw.random() < 0.5:
-        store.compact(draw.randint(1, store.revision))
-    request = requests(draw, store)
-    expected = answer_range(store, request)
-    parts = disturbed(store, draw, answer_in_pages(store, request))
+    rng = random.Random(seed)
+    store = filled(rng)
+    if rng.random() < 0.5:
+        store.compact(rng.randint(1, store.revision))
+    request = requests(rng, store)
+    expected = serve_range(store, request)
+    parts = run_with_interference(store, rng, serve_range_in_pages(store, request))
     assert isinstance(parts, list)
     assert b"".join(parts) == expected, request
 
 
 @pytest.mark.parametrize("seed", range(60))
 def test_paged_hash_reflects_the_state_at_its_first_step(seed: int) -> None:
-    draw = random.Random(seed)
-    store = filled(draw)
-    if draw.random() < 0.7:
-        store.compact(draw.randint(1, store.revision))
-        store.scrub(draw.randint(1, 100))
-    revision = draw.randint(store.compacted + 1, store.revision) if store.compacted < store.revision else 0
+    rng = random.Random(seed)
+    store = filled(rng)
+    if rng.random() < 0.7:
+        store.compact(rng.randint(1, store.revision))
+        store.scrub(rng.randint(1, 100))
+    revision = rng.randint(store.compacted + 1, store.revision) if store.compacted < store.revision else 0
     expected = hash_history(store, revision or store.revision)
-    assert disturbed(store, draw, hash_in_pages(store, revision or store.revision)) == expected
+    assert run_with_interference(store, rng, hash_in_pages(store, revision or store.revision)) == expected
 
 
 def test_pin_blocks_physical_compaction_until_the_read_ends() -> None:
-    draw = random.Random(1)
-    store = filled(draw)
-    reading = answer_in_pages(store, everything(revision=30))
+    rng = random.Random(1)
+    store = filled(rng)
+    reading = serve_range_in_pages(store, everything(revision=30))
     next(reading)
     store.compact(store.revision)
     assert not store.scrub(10_000), "the reader's pin must block compaction"
@@ -126,8 +126,8 @@ def test_pin_blocks_physical_compaction_until_the_read_ends() -> None:
 
 def test_revision_stays_pinned_until_both_readers_finish() -> None:
     store = filled(random.Random(2))
-    first = answer_in_pages(store, everything())
-    second = answer_in_pages(store, everything())
+    first = serve_range_in_pages(store, everything())
+    second = serve_range_in_pages(store, everything())
     next(first)
     next(second)
     change(store, random.Random(3))
@@ -145,7 +145,7 @@ def test_compacted_or_future_revision_fails_at_the_first_step(revision: int, err
     store = filled(random.Random(4))
     store.compact(20)
     with pytest.raises(RpcError) as raised:
-        next(answer_in_pages(store, everything(revision=revision)))
+        next(serve_range_in_pages(store, everything(revision=revision)))
     assert raised.value == error
     assert store.scrub(10_000), "nothing is pinned"
 
@@ -176,10 +176,10 @@ def test_step_reads_fewer_records_when_values_are_large(monkeypatch: pytest.Monk
     monkeypatch.setattr(pagination, "PAGE_KEYS", 1_000)
     store = Store()
     for number in range(64):
-        draft = WriteTxn(store)
-        draft.put(b"%02d" % number, b"v" * 600_000, 0)
-        store.advance(draft.delta())
-    parts = finish(answer_in_pages(store, everything()))
+        txn = WriteTxn(store)
+        txn.put(b"%02d" % number, b"v" * 600_000, 0)
+        store.advance(txn.delta())
+    parts = finish(serve_range_in_pages(store, everything()))
     assert max(map(len, parts[1:])) < 1_300_000
 
 
@@ -188,9 +188,9 @@ def test_a_few_keys_with_large_values_are_a_long_range(monkeypatch: pytest.Monke
     monkeypatch.setattr(pagination, "PAGE_KEYS", 1_000)
     store = Store()
     for number in range(40):
-        draft = WriteTxn(store)
-        draft.put(b"%02d" % number, b"v" * 500_000, 0)
-        store.advance(draft.delta())
+        txn = WriteTxn(store)
+        txn.put(b"%02d" % number, b"v" * 500_000, 0)
+        store.advance(txn.delta())
     assert range_is_long(store, everything())
     for order in (rpc.RangeRequest.NONE, rpc.RangeRequest.DESCEND):
         read: list[int] = []
@@ -201,7 +201,7 @@ def test_a_few_keys_with_large_values_are_a_long_range(monkeypatch: pytest.Monke
 
         monkeypatch.setattr(Store, "data_of_all", lambda self, records, f=data_of_all: f(records))
         request = everything(sort_order=order, sort_target=rpc.RangeRequest.VALUE)
-        steps = answer_in_pages(store, request)
+        steps = serve_range_in_pages(store, request)
         most = 0
         while True:
             read.clear()
@@ -216,38 +216,38 @@ def test_a_few_keys_with_large_values_are_a_long_range(monkeypatch: pytest.Monke
 def test_evicted_values_are_fetched_in_batches() -> None:
     store = filled(random.Random(6))
     disk = {(record.mod_revision, record.sub): record.data for record in store.records()}
-    expected = answer_range(store, everything())
-    store.resident.limit = 0
-    store.settle(store.take_fresh()[0])
-    asked: list[int] = []
+    expected = serve_range(store, everything())
+    store.value_cache.limit = 0
+    store.mark_persisted(store.take_fresh()[0])
+    batch_sizes: list[int] = []
 
     def fetch_all(records: Sequence[Record]) -> list[bytes]:
-        asked.append(len(records))
+        batch_sizes.append(len(records))
         return [disk[record.mod_revision, record.sub] or b"" for record in records]
 
-    store.resident.fetch_all = fetch_all
-    assert b"".join(finish(answer_in_pages(store, everything()))) == expected
-    assert max(asked) > 1
+    store.value_cache.fetch_all = fetch_all
+    assert b"".join(finish(serve_range_in_pages(store, everything()))) == expected
+    assert max(batch_sizes) > 1
 
 
 def test_watcher_receives_large_evicted_values_in_bounded_batches() -> None:
     store = Store()
     for number in range(64):
-        draft = WriteTxn(store)
-        draft.put(b"%02d" % number, b"v" * 100_000, 0)
-        store.advance(draft.delta())
+        txn = WriteTxn(store)
+        txn.put(b"%02d" % number, b"v" * 100_000, 0)
+        store.advance(txn.delta())
     disk = {(record.mod_revision, record.sub): record.data for record in store.records()}
-    store.resident.fetch_all = lambda records: [disk[one.mod_revision, one.sub] or b"" for one in records]
-    store.resident.limit = 0
-    store.settle(store.take_fresh()[0])
-    store.resident.limit = 4_000_000
+    store.value_cache.fetch_all = lambda records: [disk[one.mod_revision, one.sub] or b"" for one in records]
+    store.value_cache.limit = 0
+    store.mark_persisted(store.take_fresh()[0])
+    store.value_cache.limit = 4_000_000
     watcher = Watcher(
         1, b"", None, 2, start_revision=2,
         no_put=False, no_delete=False, prev_kv=False, fragment=False, progress_notify=False,
     )  # fmt: skip
-    told: list[int] = []
+    delivered: list[int] = []
     while watcher.lagging:
         events, _ = watcher.take(store)
         assert len(events) < 10, "a batch must stay near 0.5 MB"
-        told += [event.record.mod_revision for event in events]
-    assert told == list(range(2, 66))
+        delivered += [event.record.mod_revision for event in events]
+    assert delivered == list(range(2, 66))

@@ -15,7 +15,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 Put, Delete, Range = rpc.PutRequest, rpc.DeleteRangeRequest, rpc.RangeRequest
 
 
-class Shop:
+class KvMachine:
     """A state machine with shorthand methods for requests."""
 
     def __init__(self, **pairs: str) -> None:
@@ -61,20 +61,20 @@ def nested(*success: rpc.RequestOp, failure: tuple[rpc.RequestOp, ...] = ()) -> 
 
 
 def test_put_after_deletion_restarts_the_version() -> None:
-    shop = Shop(foo="bar")
-    shop.put(b"foo", b"bar2")
-    shop.apply(Command.DELETE_RANGE, Delete(key=b"foo"))
-    shop.put(b"foo", b"bar3")
-    kv = shop.range(key=b"foo").kvs[0]
+    machine = KvMachine(foo="bar")
+    machine.put(b"foo", b"bar2")
+    machine.apply(Command.DELETE_RANGE, Delete(key=b"foo"))
+    machine.put(b"foo", b"bar3")
+    kv = machine.range(key=b"foo").kvs[0]
     assert (kv.create_revision, kv.mod_revision, kv.version, kv.value) == (5, 5, 1, b"bar3")
 
 
 def test_prev_kv_returns_the_replaced_value_if_any() -> None:
-    shop = Shop(foo="bar")
-    assert rpc.PutResponse.FromString(shop.put(b"foo", b"x", prev_kv=True).body).prev_kv.value == b"bar"
-    assert shop.put(b"fresh", b"x", prev_kv=True).body == b""
-    assert shop.put(b"foo", b"y").body == b"", "prev_kv was not requested"
-    asked, unasked, fresh = shop.txn(rpc.TxnRequest(success=[
+    machine = KvMachine(foo="bar")
+    assert rpc.PutResponse.FromString(machine.put(b"foo", b"x", prev_kv=True).body).prev_kv.value == b"bar"
+    assert machine.put(b"fresh", b"x", prev_kv=True).body == b""
+    assert machine.put(b"foo", b"y").body == b"", "prev_kv was not requested"
+    asked, unasked, fresh = machine.txn(rpc.TxnRequest(success=[
         put_op(b"foo", b"z", prev_kv=True), put_op(b"fresh"), put_op(b"other", prev_kv=True),
     ])).responses  # fmt: skip
     assert asked.response_put.prev_kv.value == b"y"
@@ -82,34 +82,34 @@ def test_prev_kv_returns_the_replaced_value_if_any() -> None:
 
 
 def test_ignore_value_and_ignore_lease_keep_the_existing_ones() -> None:
-    shop = Shop()
-    shop.apply(Command.LEASE_GRANT, rpc.LeaseGrantRequest(ID=5, TTL=10))
-    shop.put(b"foo", b"bar", lease=5)
-    shop.put(b"foo", ignore_value=True)
-    kv = shop.range(key=b"foo").kvs[0]
+    machine = KvMachine()
+    machine.apply(Command.LEASE_GRANT, rpc.LeaseGrantRequest(ID=5, TTL=10))
+    machine.put(b"foo", b"bar", lease=5)
+    machine.put(b"foo", ignore_value=True)
+    kv = machine.range(key=b"foo").kvs[0]
     assert (kv.value, kv.lease) == (b"bar", 0)
-    shop.put(b"foo", b"bar", lease=5)
-    shop.put(b"foo", b"new", ignore_lease=True)
-    kv = shop.range(key=b"foo").kvs[0]
+    machine.put(b"foo", b"bar", lease=5)
+    machine.put(b"foo", b"new", ignore_lease=True)
+    kv = machine.range(key=b"foo").kvs[0]
     assert (kv.value, kv.lease) == (b"new", 5)
 
 
 @pytest.mark.parametrize("option", ["ignore_value", "ignore_lease"])
 def test_ignore_options_require_an_existing_key(option: str) -> None:
-    shop = Shop()
-    assert shop.put(b"nokey", **{option: True}).error == rpc_errors.KEY_NOT_FOUND
-    assert shop.machine.revision == 1
+    machine = KvMachine()
+    assert machine.put(b"nokey", **{option: True}).error == rpc_errors.KEY_NOT_FOUND
+    assert machine.machine.revision == 1
 
 
 def test_deleting_nothing_keeps_the_revision() -> None:
-    shop = Shop(a="1")
-    outcome = shop.apply(Command.DELETE_RANGE, Delete(key=b"zz"))
+    machine = KvMachine(a="1")
+    outcome = machine.apply(Command.DELETE_RANGE, Delete(key=b"zz"))
     assert (outcome.revision, outcome.body, outcome.events) == (2, b"", ())
 
 
 def test_range_deletion_is_one_revision_and_returns_prev_kvs() -> None:
-    shop = Shop(d1="1", d2="2", e="3")
-    outcome = shop.apply(Command.DELETE_RANGE, Delete(key=b"d", range_end=b"e", prev_kv=True))
+    machine = KvMachine(d1="1", d2="2", e="3")
+    outcome = machine.apply(Command.DELETE_RANGE, Delete(key=b"d", range_end=b"e", prev_kv=True))
     response = rpc.DeleteRangeResponse.FromString(outcome.body)
     assert (outcome.revision, response.deleted) == (5, 2)
     assert [kv.value for kv in response.prev_kvs] == [b"1", b"2"]
@@ -117,121 +117,123 @@ def test_range_deletion_is_one_revision_and_returns_prev_kvs() -> None:
 
 
 def test_limit_keeps_the_full_count_and_sets_more() -> None:
-    shop = Shop(a="b", a1="1", a2="2", a3="3", b="x")
-    response = shop.range(key=b"a", range_end=b"b", limit=2)
+    machine = KvMachine(a="b", a1="1", a2="2", a3="3", b="x")
+    response = machine.range(key=b"a", range_end=b"b", limit=2)
     assert ([kv.key for kv in response.kvs], response.more, response.count) == ([b"a", b"a1"], True, 4)
 
 
 def test_maximum_limit_works_for_current_historical_and_txn_ranges() -> None:
-    shop = Shop(a="1", b="2")
+    machine = KvMachine(a="1", b="2")
     most = Range(key=b"a", range_end=b"\0", limit=2**63 - 1)
-    assert shop.keys(key=b"a", range_end=b"\0", limit=2**63 - 1) == [b"a", b"b"]
-    assert shop.keys(key=b"a", range_end=b"\0", limit=2**63 - 1, revision=2) == [b"a"]
-    both = shop.txn(rpc.TxnRequest(success=[put_op(b"c"), rpc.RequestOp(request_range=most)]))
+    assert machine.keys(key=b"a", range_end=b"\0", limit=2**63 - 1) == [b"a", b"b"]
+    assert machine.keys(key=b"a", range_end=b"\0", limit=2**63 - 1, revision=2) == [b"a"]
+    both = machine.txn(rpc.TxnRequest(success=[put_op(b"c"), rpc.RequestOp(request_range=most)]))
     assert [kv.key for kv in both.responses[1].response_range.kvs] == [b"a", b"b", b"c"]
 
 
 def test_every_sort_target_is_supported() -> None:
-    shop = Shop(a="b", a1="1", a2="v2", a3="v3")
-    shop.put(b"a1", b"zz")
+    machine = KvMachine(a="b", a1="1", a2="v2", a3="v3")
+    machine.put(b"a1", b"zz")
     span = {"key": b"a", "range_end": b"b", "sort_order": Range.DESCEND}
-    assert shop.keys(sort_target=Range.CREATE, **span) == [b"a3", b"a2", b"a1", b"a"]
-    assert shop.keys(sort_target=Range.MOD, **span) == [b"a1", b"a3", b"a2", b"a"]
-    assert shop.keys(sort_target=Range.VALUE, **span) == [b"a1", b"a3", b"a2", b"a"]
-    assert shop.keys(sort_target=Range.VERSION, **span) == [b"a1", b"a", b"a2", b"a3"]
-    assert shop.keys(sort_target=Range.KEY, **span) == [b"a3", b"a2", b"a1", b"a"]
+    assert machine.keys(sort_target=Range.CREATE, **span) == [b"a3", b"a2", b"a1", b"a"]
+    assert machine.keys(sort_target=Range.MOD, **span) == [b"a1", b"a3", b"a2", b"a"]
+    assert machine.keys(sort_target=Range.VALUE, **span) == [b"a1", b"a3", b"a2", b"a"]
+    assert machine.keys(sort_target=Range.VERSION, **span) == [b"a1", b"a", b"a2", b"a3"]
+    assert machine.keys(sort_target=Range.KEY, **span) == [b"a3", b"a2", b"a1", b"a"]
 
 
 def test_sort_target_without_order_sorts_ascending_after_the_limit() -> None:
-    shop = Shop(a="b", a1="1", a2="2")
-    shop.put(b"a", b"again")
-    assert shop.keys(key=b"a", range_end=b"b", sort_target=Range.MOD) == [b"a1", b"a2", b"a"]
-    assert shop.keys(key=b"a", range_end=b"b", sort_target=Range.MOD, limit=1) == [b"a1"]
+    machine = KvMachine(a="b", a1="1", a2="2")
+    machine.put(b"a", b"again")
+    assert machine.keys(key=b"a", range_end=b"b", sort_target=Range.MOD) == [b"a1", b"a2", b"a"]
+    assert machine.keys(key=b"a", range_end=b"b", sort_target=Range.MOD, limit=1) == [b"a1"]
 
 
 def test_revision_bounds_are_inclusive_and_do_not_change_the_count() -> None:
-    shop = Shop(a="1", b="2", c="3")
+    machine = KvMachine(a="1", b="2", c="3")
     everything = {"key": b"\x00", "range_end": b"\x00"}
-    response = shop.range(min_mod_revision=3, max_mod_revision=3, **everything)
+    response = machine.range(min_mod_revision=3, max_mod_revision=3, **everything)
     assert ([kv.key for kv in response.kvs], response.count) == ([b"b"], 3)
-    assert shop.keys(min_create_revision=3, **everything) == [b"b", b"c"]
-    assert shop.keys(max_create_revision=3, **everything) == [b"a", b"b"]
+    assert machine.keys(min_create_revision=3, **everything) == [b"b", b"c"]
+    assert machine.keys(max_create_revision=3, **everything) == [b"a", b"b"]
 
 
 def test_keys_only_omits_values_and_count_only_omits_keys() -> None:
-    shop = Shop(foo="bar")
-    kv = shop.range(key=b"foo", keys_only=True).kvs[0]
+    machine = KvMachine(foo="bar")
+    kv = machine.range(key=b"foo", keys_only=True).kvs[0]
     assert (kv.value, kv.version, kv.mod_revision) == (b"", 1, 2)
-    response = shop.range(key=b"f", range_end=b"g", count_only=True)
+    response = machine.range(key=b"f", range_end=b"g", count_only=True)
     assert (response.count, len(response.kvs)) == (1, 0)
 
 
 @pytest.mark.parametrize("end", [b"", b"c"])
 def test_every_filter_works_for_a_single_key_and_a_range(end: bytes) -> None:
     """a: created at 2, changed at 4; b: created and changed at 3."""
-    shop = Shop(a="1", b="2")
-    shop.put(b"a", b"3")
+    machine = KvMachine(a="1", b="2")
+    machine.put(b"a", b"3")
     every = [b"a", b"b"] if end else [b"a"]
 
     def shown(**options: object) -> list[bytes]:
-        answer = shop.range(key=b"a", range_end=end, **options)
-        assert (answer.count, answer.more) == (len(every), False)
-        return [kv.key for kv in answer.kvs]
+        response = machine.range(key=b"a", range_end=end, **options)
+        assert (response.count, response.more) == (len(every), False)
+        return [kv.key for kv in response.kvs]
 
     assert shown() == shown(keys_only=True) == every
-    assert [kv.value for kv in shop.range(key=b"a", range_end=end, keys_only=True).kvs] == [b""] * len(every)
+    assert [kv.value for kv in machine.range(key=b"a", range_end=end, keys_only=True).kvs] == [b""] * len(
+        every
+    )
     assert shown(count_only=True) == shown(max_mod_revision=2) == shown(min_mod_revision=5) == []
     assert shown(max_create_revision=1) == shown(min_create_revision=4) == []
     assert shown(min_mod_revision=4) == shown(max_create_revision=2) == [b"a"]
     assert shown(max_mod_revision=3) == shown(min_create_revision=3) == every[1:]
     wide = {"min_mod_revision": 2, "max_mod_revision": 4, "min_create_revision": 1, "max_create_revision": 3}
     assert shown(**wide) == every
-    past = shop.range(key=b"a", range_end=end, revision=3)
+    past = machine.range(key=b"a", range_end=end, revision=3)
     assert [kv.value for kv in past.kvs] == [b"1", b"2"][: len(every)]
-    assert shop.range(key=b"none", range_end=b"o" if end else b"").count == 0
+    assert machine.range(key=b"none", range_end=b"o" if end else b"").count == 0
 
 
 def test_an_inverted_range_is_empty() -> None:
-    shop = Shop(a1="1", a2="2")
-    assert shop.range(key=b"a3", range_end=b"a1").count == 0
+    machine = KvMachine(a1="1", a2="2")
+    assert machine.range(key=b"a3", range_end=b"a1").count == 0
 
 
 def test_old_revisions_stay_readable_during_writes() -> None:
-    shop = Shop(foo="1")
+    machine = KvMachine(foo="1")
     for number in range(2, 50):
-        shop.put(b"foo", str(number).encode())
-        shop.put(b"other%d" % number)
-    assert shop.range(key=b"foo", revision=2).kvs[0].value == b"1"
-    assert shop.range(key=b"\x00", range_end=b"\x00", revision=4).count == 2
+        machine.put(b"foo", str(number).encode())
+        machine.put(b"other%d" % number)
+    assert machine.range(key=b"foo", revision=2).kvs[0].value == b"1"
+    assert machine.range(key=b"\x00", range_end=b"\x00", revision=4).count == 2
 
 
 def test_compaction_rejects_older_reads_but_not_its_own_revision() -> None:
-    shop = Shop()
+    machine = KvMachine()
     for number in range(6):
-        shop.put(b"k", b"v%d" % number)
+        machine.put(b"k", b"v%d" % number)
     for revision in (4, 5):
         request = rpc.CompactionRequest(revision=revision)
-        assert shop.apply(Command.COMPACTION, request).error is None
-        assert shop.apply(Command.COMPACTION, request).error == rpc_errors.COMPACTED
+        assert machine.apply(Command.COMPACTION, request).error is None
+        assert machine.apply(Command.COMPACTION, request).error == rpc_errors.COMPACTED
     with pytest.raises(RpcError) as caught:
-        shop.range(key=b"k", revision=3)
+        machine.range(key=b"k", revision=3)
     assert caught.value == rpc_errors.COMPACTED
-    assert shop.range(key=b"k", revision=5).kvs[0].value == b"v3"
+    assert machine.range(key=b"k", revision=5).kvs[0].value == b"v3"
     with pytest.raises(RpcError) as caught:
-        shop.range(key=b"k", revision=100)
+        machine.range(key=b"k", revision=100)
     assert caught.value == rpc_errors.FUTURE_REVISION
 
 
 def test_txn_operations_see_earlier_writes_and_share_a_revision() -> None:
-    shop = Shop(a="1")
+    machine = KvMachine(a="1")
     operations = [range_op(b"a"), put_op(b"b"), range_op(b"b"), delete_op(b"a")]
-    response = shop.txn(rpc.TxnRequest(success=operations))
+    response = machine.txn(rpc.TxnRequest(success=operations))
     first, second, third, fourth = response.responses
     assert first.response_range.header.revision == 2
     assert second.response_put.header.revision == 3
     assert third.response_range.kvs[0].mod_revision == 3
     assert (fourth.response_delete_range.deleted, fourth.response_delete_range.header.revision) == (1, 3)
-    assert shop.machine.revision == 3
+    assert machine.machine.revision == 3
 
 
 @pytest.mark.parametrize(("key", "range_end", "now", "then"), [
@@ -243,30 +245,32 @@ def test_txn_operations_see_earlier_writes_and_share_a_revision() -> None:
 def test_txn_range_sees_pending_writes_only_within_its_bounds(
     key: bytes, range_end: bytes, now: list[bytes], then: list[bytes]
 ) -> None:
-    shop = Shop(a="1", c="1", d="1")
+    machine = KvMachine(a="1", c="1", d="1")
     writes = [put_op(b"b"), put_op(b"c"), put_op(b"e"), delete_op(b"d")]
     ranges = [
         rpc.RequestOp(request_range=Range(key=key, range_end=range_end, limit=limit, revision=revision))
         for revision in (0, 4)
         for limit in (0, 1)
     ]
-    answers = [one.response_range for one in shop.txn(rpc.TxnRequest(success=writes + ranges)).responses[4:]]
-    assert [[kv.key for kv in one.kvs] for one in answers] == [now, now[:1], then, then[:1]]
-    assert [one.count for one in answers] == [len(now), len(now), len(then), len(then)]
-    assert [one.more for one in answers] == [False, len(now) > 1, False, len(then) > 1]
+    responses = [
+        one.response_range for one in machine.txn(rpc.TxnRequest(success=writes + ranges)).responses[4:]
+    ]
+    assert [[kv.key for kv in one.kvs] for one in responses] == [now, now[:1], then, then[:1]]
+    assert [one.count for one in responses] == [len(now), len(now), len(then), len(then)]
+    assert [one.more for one in responses] == [False, len(now) > 1, False, len(then) > 1]
 
 
 def test_nested_comparisons_are_evaluated_before_any_write() -> None:
-    shop = Shop(a="1")
+    machine = KvMachine(a="1")
     inner = rpc.TxnRequest(
         compare=[rpc.Compare(key=b"b", target=rpc.Compare.VERSION, version=0)],
         success=[put_op(b"was-missing")],
         failure=[put_op(b"was-there")],
     )
     request = rpc.TxnRequest(success=[put_op(b"b"), rpc.RequestOp(request_txn=inner)])
-    response = shop.txn(request)
+    response = machine.txn(request)
     assert response.responses[1].response_txn.succeeded
-    assert shop.keys(key=b"\x00", range_end=b"\x00") == [b"a", b"b", b"was-missing"]
+    assert machine.keys(key=b"\x00", range_end=b"\x00") == [b"a", b"b", b"was-missing"]
 
 
 @pytest.mark.parametrize(
@@ -286,35 +290,35 @@ def test_nested_comparisons_are_evaluated_before_any_write() -> None:
     ],
 )
 def test_comparisons_decide_the_branch(compare: rpc.Compare, holds: bool) -> None:
-    shop = Shop(a="1", b="2")
-    assert shop.txn(rpc.TxnRequest(compare=[compare])).succeeded is holds
+    machine = KvMachine(a="1", b="2")
+    assert machine.txn(rpc.TxnRequest(compare=[compare])).succeeded is holds
 
 
 @pytest.mark.parametrize(("revision", "value"), [(0, b"4"), (3, b"1"), (4, b"3")])
 def test_txn_range_can_read_any_retained_revision(revision: int, value: bytes) -> None:
-    shop = Shop(a="1", b="2")
-    shop.put(b"a", b"3")
-    shop.apply(Command.COMPACTION, rpc.CompactionRequest(revision=3))
-    _, found = shop.txn(rpc.TxnRequest(success=[put_op(b"a", b"4"), range_op(b"a", revision)])).responses
+    machine = KvMachine(a="1", b="2")
+    machine.put(b"a", b"3")
+    machine.apply(Command.COMPACTION, rpc.CompactionRequest(revision=3))
+    _, found = machine.txn(rpc.TxnRequest(success=[put_op(b"a", b"4"), range_op(b"a", revision)])).responses
     assert found.response_range.kvs[0].value == value
 
 
 def test_txn_put_attaches_its_key_to_the_lease() -> None:
-    shop = Shop(a="1")
-    shop.apply(Command.LEASE_GRANT, rpc.LeaseGrantRequest(ID=5, TTL=10))
-    shop.txn(rpc.TxnRequest(success=[put_op(b"b", lease=5), put_op(b"a", lease=5)]))
-    shop.txn(rpc.TxnRequest(success=[
+    machine = KvMachine(a="1")
+    machine.apply(Command.LEASE_GRANT, rpc.LeaseGrantRequest(ID=5, TTL=10))
+    machine.txn(rpc.TxnRequest(success=[put_op(b"b", lease=5), put_op(b"a", lease=5)]))
+    machine.txn(rpc.TxnRequest(success=[
         put_op(b"b", b"kept", ignore_lease=True), put_op(b"a", b"", ignore_value=True),
     ]))  # fmt: skip
-    found = {kv.key: (kv.value, kv.lease) for kv in shop.range(key=b"a", range_end=b"c").kvs}
+    found = {kv.key: (kv.value, kv.lease) for kv in machine.range(key=b"a", range_end=b"c").kvs}
     assert found == {b"a": (b"v", 0), b"b": (b"kept", 5)}
-    shop.apply(Command.LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=5))
-    assert shop.keys(key=b"a", range_end=b"c") == [b"a"]
+    machine.apply(Command.LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=5))
+    assert machine.keys(key=b"a", range_end=b"c") == [b"a"]
 
 
 def test_txn_with_one_invalid_operation_has_no_effect() -> None:
-    shop = Shop(a="1")
-    shop.apply(Command.COMPACTION, rpc.CompactionRequest(revision=2))
+    machine = KvMachine(a="1")
+    machine.apply(Command.COMPACTION, rpc.CompactionRequest(revision=2))
     for bad, error in [
         (range_op(b"a", revision=1), rpc_errors.COMPACTED),
         (put_op(b"x", lease=99), rpc_errors.LEASE_NOT_FOUND),
@@ -322,13 +326,13 @@ def test_txn_with_one_invalid_operation_has_no_effect() -> None:
         (range_op(b"a", revision=3), rpc_errors.FUTURE_REVISION),
         (nested(put_op(b"x", lease=99)), rpc_errors.LEASE_NOT_FOUND),
     ]:
-        outcome = shop.apply(Command.TXN, rpc.TxnRequest(success=[put_op(b"y"), bad]))
+        outcome = machine.apply(Command.TXN, rpc.TxnRequest(success=[put_op(b"y"), bad]))
         assert (outcome.error, outcome.revision, outcome.events) == (error, 2, ())
 
 
 def test_invalid_operations_in_the_other_branch_are_ignored() -> None:
-    shop = Shop(a="1")
-    assert shop.txn(rpc.TxnRequest(failure=[put_op(b"x", lease=99)])).succeeded
+    machine = KvMachine(a="1")
+    assert machine.txn(rpc.TxnRequest(failure=[put_op(b"x", lease=99)])).succeeded
 
 
 @pytest.mark.parametrize(

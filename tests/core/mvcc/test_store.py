@@ -17,16 +17,16 @@ from tercet.core.wire.varint import encode_varint
 
 
 def put(store: Store, *keys: bytes, value: bytes = b"v") -> None:
-    draft = WriteTxn(store)
+    txn = WriteTxn(store)
     for key in keys:
-        draft.put(key, value, 0)
-    store.advance(draft.delta())
+        txn.put(key, value, 0)
+    store.advance(txn.delta())
 
 
 def delete(store: Store, key: bytes) -> None:
-    draft = WriteTxn(store)
-    finish(draft.delete_range(key, key + b"\0"))
-    store.advance(draft.delta())
+    txn = WriteTxn(store)
+    finish(txn.delete_range(key, key + b"\0"))
+    store.advance(txn.delta())
 
 
 def compact(store: Store, revision: int) -> None:
@@ -92,7 +92,7 @@ def seen(events: list[Event]) -> list[tuple[int, bytes]]:
     return [(event.record.mod_revision, event.record.key) for event in events]
 
 
-def three_and_more() -> Store:
+def sample_store() -> Store:
     """Return a store in which revision 2 changes a, b and c; 3 b; 4 a and b; 5 b; and 6 z."""
     store = Store()
     put(store, b"a", b"b", b"c")
@@ -103,7 +103,7 @@ def three_and_more() -> Store:
     return store
 
 
-PAST = [(2, b"a"), (2, b"b"), (2, b"c"), (3, b"b"), (4, b"a"), (4, b"b"), (5, b"b"), (6, b"z")]
+SAMPLE_EVENTS = [(2, b"a"), (2, b"b"), (2, b"c"), (3, b"b"), (4, b"a"), (4, b"b"), (5, b"b"), (6, b"z")]
 
 
 @pytest.mark.parametrize(("limit", "ends"), [
@@ -111,16 +111,16 @@ PAST = [(2, b"a"), (2, b"b"), (2, b"c"), (3, b"b"), (4, b"a"), (4, b"b"), (5, b"
     (8, [7]), (99, [7]),
 ])  # fmt: skip
 def test_events_since_returns_whole_revisions_up_to_the_limit(limit: int, ends: list[int]) -> None:
-    store, revision = three_and_more(), 2
+    store, revision = sample_store(), 2
     for end in ends:
         events, after = store.events_since(revision, b"", None, limit)
-        assert (seen(events), after) == ([row for row in PAST if revision <= row[0] < end], end)
+        assert (seen(events), after) == ([row for row in SAMPLE_EVENTS if revision <= row[0] < end], end)
         revision = after
     assert store.events_since(7, b"", None, limit) == ([], 7)
 
 
 def test_events_since_limit_counts_examined_events() -> None:
-    store = three_and_more()
+    store = sample_store()
     assert store.events_since(2, b"x", None, 4) == ([], 4)
     events, after = store.events_since(2, b"b", b"c", 6)
     assert (seen(events), after) == ([(2, b"b"), (3, b"b"), (4, b"b")], 5)
@@ -128,10 +128,10 @@ def test_events_since_limit_counts_examined_events() -> None:
 
 @pytest.mark.parametrize(("limit", "ends"), [(1, [3, 4, 5, 7]), (2, [4, 7]), (3, [5, 7]), (4, [7]), (9, [7])])
 def test_events_since_for_one_key_uses_its_history(limit: int, ends: list[int]) -> None:
-    store, revision = three_and_more(), 2
+    store, revision = sample_store(), 2
     for end in ends:
         events, after = store.events_since(revision, b"b", b"b\0", limit)
-        assert seen(events) == [row for row in PAST if row[1] == b"b" and revision <= row[0] < end]
+        assert seen(events) == [row for row in SAMPLE_EVENTS if row[1] == b"b" and revision <= row[0] < end]
         assert after == end
         revision = after
     assert store.events_since(2, b"none", b"none\0", limit) == ([], 7)
@@ -139,10 +139,12 @@ def test_events_since_for_one_key_uses_its_history(limit: int, ends: list[int]) 
 
 @pytest.mark.parametrize(("limit", "ends"), [(1, [3, 4, 5, 6]), (3, [3, 5, 6]), (4, [4, 6]), (99, [6])])
 def test_changes_returns_whole_revisions_up_to_last(limit: int, ends: list[int]) -> None:
-    store, revision = three_and_more(), 2
+    store, revision = sample_store(), 2
     for end in ends:
         records, after = store.changes(revision, limit, 5)
-        assert [(one.mod_revision, one.key) for one in records] == [r for r in PAST if revision <= r[0] < end]
+        assert [(one.mod_revision, one.key) for one in records] == [
+            r for r in SAMPLE_EVENTS if revision <= r[0] < end
+        ]
         assert after == end
         revision = after
     assert store.changes(6, limit, 5) == ([], 6)
@@ -263,14 +265,14 @@ def test_hash_matches_etcd_after_a_compaction() -> None:
 def test_write_txn_changes_nothing_until_its_delta_is_applied() -> None:
     store = Store()
     put(store, b"a")
-    draft = WriteTxn(store)
-    draft.put(b"b", b"1", 0)
-    finish(draft.delete_range(b"a", b"b"))
-    assert [r.key for r in draft.select(b"", None, draft.revision)] == [b"b"]
-    assert draft.count(b"", None, draft.revision) == 1
-    assert [r.key for r in draft.select(b"", None, store.revision)] == [b"a"]
+    txn = WriteTxn(store)
+    txn.put(b"b", b"1", 0)
+    finish(txn.delete_range(b"a", b"b"))
+    assert [r.key for r in txn.select(b"", None, txn.revision)] == [b"b"]
+    assert txn.count(b"", None, txn.revision) == 1
+    assert [r.key for r in txn.select(b"", None, store.revision)] == [b"a"]
     assert (store.revision, store.live_count()) == (2, 1)
-    store.advance(draft.delta())
+    store.advance(txn.delta())
     assert [r.key for r in store.select(b"", None, store.revision)] == [b"b"]
 
 

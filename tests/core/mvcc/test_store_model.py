@@ -31,7 +31,7 @@ class Row(NamedTuple):
     value: bytes
 
 
-class Twin:
+class Model:
     """The reference model. ``states[r]`` is the full contents at revision r."""
 
     def __init__(self) -> None:
@@ -81,7 +81,7 @@ class StoreAgainstTwin(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.machine = Machine()
-        self.twin = Twin()
+        self.model = Model()
 
     def apply(self, kind: Command, request: Message) -> object:
         data = encode_command(kind, 1, 1, request.SerializeToString())
@@ -90,14 +90,14 @@ class StoreAgainstTwin(RuleBasedStateMachine):
     @rule(key=KEYS, value=VALUES)
     def put(self, key: bytes, value: bytes) -> None:
         assert self.apply(Command.PUT, rpc.PutRequest(key=key, value=value)) is None
-        self.twin.write([(key, value)], [])
+        self.model.write([(key, value)], [])
 
     @rule(key=KEYS, end=ENDS)
     def delete(self, key: bytes, end: bytes) -> None:
         request = rpc.DeleteRangeRequest(key=key, range_end=end)
         data = encode_command(Command.DELETE_RANGE, 1, 1, request.SerializeToString())
         self.machine.apply(Entry(1, self.machine.applied_index + 1, data))
-        self.twin.write([], [(key, end)])
+        self.model.write([], [(key, end)])
 
     @rule(
         puts=st.lists(st.tuples(KEYS, VALUES), max_size=3, unique_by=lambda put: put[0]),
@@ -110,19 +110,19 @@ class StoreAgainstTwin(RuleBasedStateMachine):
         ]
         operations += [rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value)) for key, value in puts]
         assert self.apply(Command.TXN, rpc.TxnRequest(success=operations)) is None
-        self.twin.write(puts, deletes)
+        self.model.write(puts, deletes)
 
     @rule(back=st.integers(-1, 6), physical=st.booleans())
     def compact(self, back: int, physical: bool) -> None:
-        revision = self.twin.revision - back
+        revision = self.model.revision - back
         error = self.apply(Command.COMPACTION, rpc.CompactionRequest(revision=revision, physical=physical))
-        if revision <= self.twin.compacted:
+        if revision <= self.model.compacted:
             assert error == rpc_errors.COMPACTED
-        elif revision > self.twin.revision:
+        elif revision > self.model.revision:
             assert error == rpc_errors.FUTURE_REVISION
         else:
             assert error is None
-            self.twin.compacted = revision
+            self.model.compacted = revision
 
     @rule()
     def restore(self) -> None:
@@ -132,12 +132,12 @@ class StoreAgainstTwin(RuleBasedStateMachine):
 
     @rule(key=KEYS, end=ENDS, back=st.integers(-1, 8), limit=st.integers(0, 3), descending=st.booleans())
     def read(self, key: bytes, end: bytes, back: int, limit: int, descending: bool) -> None:
-        revision = self.twin.revision - back if back else 0
+        revision = self.model.revision - back if back else 0
         request = rpc.RangeRequest(key=key, range_end=end, revision=revision, limit=limit)
         if descending:
             request.sort_order = rpc.RangeRequest.DESCEND
         try:
-            rows = self.twin.rows(key, end, revision)
+            rows = self.model.rows(key, end, revision)
         except RpcError as expected:
             with pytest.raises(RpcError) as caught:
                 self.machine.range(request)
@@ -145,7 +145,7 @@ class StoreAgainstTwin(RuleBasedStateMachine):
             return
         header_revision, body = self.machine.range(request)
         response = rpc.RangeResponse.FromString(body)
-        assert header_revision == self.twin.revision
+        assert header_revision == self.model.revision
         assert response.count == len(rows)
         assert response.more == (0 < limit < len(rows))
         shown = rows[::-1] if descending else rows
@@ -154,32 +154,32 @@ class StoreAgainstTwin(RuleBasedStateMachine):
         ]
 
     @rule(key=KEYS, end=ENDS, back=st.integers(0, 8), limit=st.integers(1, 4))
-    def watch_the_past(self, key: bytes, end: bytes, back: int, limit: int) -> None:
-        start = max(self.twin.revision - back, self.twin.compacted, 1)
+    def read_event_history(self, key: bytes, end: bytes, back: int, limit: int) -> None:
+        start = max(self.model.revision - back, self.model.compacted, 1)
         found, revision = [], start
-        while revision <= self.twin.revision:
+        while revision <= self.model.revision:
             events, after = self.machine.store.events_since(revision, key, range_end_of(key, end), limit)
             assert after > revision
             found += [(e.record.mod_revision, e.record.key, bool(e.record.version)) for e in events]
             revision = after
         assert found == [
             (revision, changed, is_put)
-            for revision in range(start, self.twin.revision + 1)
-            for changed, is_put in self.twin.changes.get(revision, [])
+            for revision in range(start, self.model.revision + 1)
+            for changed, is_put in self.model.changes.get(revision, [])
             if inside(changed, key, end)
         ]
 
     @rule(back=st.integers(0, 5))
     def hash_survives_a_restore(self, back: int) -> None:
-        revision = max(self.twin.revision - back, self.twin.compacted, 1)
+        revision = max(self.model.revision - back, self.model.compacted, 1)
         again = Machine.restore(self.machine.snapshot())
         assert hash_history(again.store, revision) == hash_history(self.machine.store, revision)
 
     @invariant()
     def the_newest_revision_and_the_keys_agree(self) -> None:
-        assert self.machine.revision == self.twin.revision
-        assert self.machine.store.live_count() == len(self.twin.states[self.twin.revision])
+        assert self.machine.revision == self.model.revision
+        assert self.machine.store.live_count() == len(self.model.states[self.model.revision])
 
 
 StoreAgainstTwin.TestCase.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
-TestStoreAgainstTwin = StoreAgainstTwin.TestCase
+TestStoreAgainstModel = StoreAgainstTwin.TestCase

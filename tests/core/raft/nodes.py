@@ -38,7 +38,7 @@ __all__ = [
     "leader",
     "leaders",
     "progress_of",
-    "refusal",
+    "rejection",
     "sent",
     "settle",
 ]
@@ -62,7 +62,7 @@ class Node:
             self.state, self.effects = step(self.state, event)
         return self.effects
 
-    def hear(self, *messages: Message) -> Effects:
+    def receive(self, *messages: Message) -> Effects:
         return self.do(*[Receive(message) for message in messages])
 
     def tick(self, times: int) -> list[Message]:
@@ -77,7 +77,7 @@ class Node:
         """Tick until the election timeout elapses and return all messages sent."""
         return self.tick(self.state.election_timeout - self.state.election_elapsed)
 
-    def write(self) -> Effects:
+    def persist(self) -> Effects:
         """Report the whole log as durable."""
         return self.do(Persisted(self.state.log.last_index, self.state.log.last_term))
 
@@ -113,7 +113,7 @@ class Node:
             leader_commit=commit,
         )
 
-    def beat(self, term: int, *, commit: int = 0, sender: int = 2) -> HeartbeatRequest:
+    def heartbeat(self, term: int, *, commit: int = 0, sender: int = 2) -> HeartbeatRequest:
         """Build a heartbeat whose commit term matches this node's entry at ``commit``."""
         return HeartbeatRequest(
             sender=sender,
@@ -123,7 +123,7 @@ class Node:
             commit_term=max(self.state.log.term_at(commit), 0),
         )
 
-    def ask(self, term: int, last: int, last_term: int, *, sender: int = 3) -> VoteRequest:
+    def vote_request(self, term: int, last: int, last_term: int, *, sender: int = 3) -> VoteRequest:
         return VoteRequest(
             sender=sender,
             to=self.state.config.node_id,
@@ -136,7 +136,7 @@ class Node:
         node_id, term = self.state.config.node_id, self.state.current_term
         return VoteReply(sender=sender, to=node_id, term=term, vote_granted=granted)
 
-    def held(self, sender: int, match_index: int) -> AppendReply:
+    def ack(self, sender: int, match_index: int) -> AppendReply:
         node_id, term = self.state.config.node_id, self.state.current_term
         return AppendReply(sender=sender, to=node_id, term=term, success=True, match_index=match_index)
 
@@ -169,7 +169,7 @@ def leader(terms: Sequence[int] = (), **settings: object) -> Node:
     node.time_out()
     for voter in node.state.configuration.voters[1:]:
         if node.state.role != Role.LEADER:
-            node.hear(node.vote(voter))
+            node.receive(node.vote(voter))
     assert node.state.role == Role.LEADER
     return node
 
@@ -197,10 +197,10 @@ def settle(nodes: dict[int, Node], messages: Sequence[Message]) -> None:
         if message.to not in nodes:
             continue
         node = nodes[message.to]
-        effects = node.hear(message)
+        effects = node.receive(message)
         waiting += effects.send + effects.send_after_persist
         if effects.entries:
-            effects = node.write()
+            effects = node.persist()
             waiting += effects.send + effects.send_after_persist
 
 
@@ -209,7 +209,7 @@ def leaders(nodes: dict[int, Node]) -> list[int]:
     return [node_id for node_id, node in nodes.items() if node.state.role == Role.LEADER]
 
 
-def refusal(sender: int, prev: int, *, hint: int, term: int = 2) -> AppendReply:
+def rejection(sender: int, prev: int, *, hint: int, term: int = 2) -> AppendReply:
     """Build a rejection of prevLogIndex ``prev``. ``hint`` is both the hint's index and its term."""
     return AppendReply(
         sender=sender, to=1, term=term, success=False, prev_log_index=prev, hint_index=hint, hint_term=hint

@@ -23,15 +23,15 @@ from .nodes import Node, follower, leader, sent
 def test_vote_in_the_current_term_is_persisted_before_it_is_sent() -> None:
     """The term is already durable; only votedFor changes."""
     node = follower([1], term=3)
-    effects = node.hear(node.ask(3, 1, 1))
+    effects = node.receive(node.vote_request(3, 1, 1))
     assert (effects.hard_state, effects.send) == (HardState(3, 3, 0), ())
     assert [reply.vote_granted for reply in sent(effects, VoteReply)] == [True]
-    assert node.hear(node.ask(3, 1, 1)).hard_state is None  # sent again, but not persisted again
+    assert node.receive(node.vote_request(3, 1, 1)).hard_state is None  # sent again, but not persisted again
 
 
 def test_check_quorum_interval_is_independent_of_the_heartbeat_interval() -> None:
     node = leader(voters=(1, 2, 3), check_quorum=True, election_ticks=10, heartbeat_ticks=4)
-    node.hear(node.held(2, 1))
+    node.receive(node.ack(2, 1))
     node.tick(10)
     assert node.state.role == Role.LEADER
     node.tick(9)
@@ -43,7 +43,7 @@ def test_check_quorum_interval_is_independent_of_the_heartbeat_interval() -> Non
 def test_stepping_down_resets_the_timer_and_the_vote_counts() -> None:
     node = leader([1], voters=(1, 2, 3))
     node.tick(5)
-    node.hear(HeartbeatReply(sender=2, to=1, term=7))
+    node.receive(HeartbeatReply(sender=2, to=1, term=7))
     state = node.state
     assert (state.role, state.current_term, state.election_elapsed) == (Role.FOLLOWER, 7, 0)
     assert (state.granted, state.refused) == ((), ())
@@ -54,7 +54,7 @@ def test_rejected_vote_request_does_not_reset_the_election_timer() -> None:
     """The node adopts the candidate's higher term, but its timer keeps running."""
     node = follower([1, 2])
     node.tick(5)
-    node.hear(node.ask(9, 1, 1))
+    node.receive(node.vote_request(9, 1, 1))
     assert (node.state.current_term, node.state.election_elapsed) == (9, 5)
     assert node.effects.refusals[0].rule == "vote/log-not-up-to-date"
 
@@ -65,8 +65,8 @@ def test_each_pre_vote_campaign_picks_a_new_timeout() -> None:
     timeouts = []
     for _ in range(20):
         assert sent(node.do(Tick()), VoteRequest) == []
-        asked = node.time_out()
-        assert {message.pre_vote for message in asked if isinstance(message, VoteRequest)} == {True}
+        requests = node.time_out()
+        assert {message.pre_vote for message in requests if isinstance(message, VoteRequest)} == {True}
         timeouts.append(node.state.election_timeout)
     assert (node.state.current_term, len(set(timeouts)) > 5) == (1, True)
 
@@ -74,7 +74,7 @@ def test_each_pre_vote_campaign_picks_a_new_timeout() -> None:
 def test_non_voter_reports_one_rejection_per_timeout() -> None:
     node = follower([1], voters=(2, 3))
     node.time_out()
-    assert [refusal.rule for refusal in node.effects.refusals] == ["election/not-a-voter"]
+    assert [rejection.rule for rejection in node.effects.refusals] == ["election/not-a-voter"]
     assert node.state.election_elapsed == 0
     assert node.do(Tick()).refusals == ()
 
@@ -82,7 +82,7 @@ def test_non_voter_reports_one_rejection_per_timeout() -> None:
 def test_rejected_pre_vote_with_a_higher_term_updates_the_term() -> None:
     node = follower([1], pre_vote=True)
     node.time_out()
-    node.hear(VoteReply(sender=2, to=1, term=2, vote_granted=False, pre_vote=True, refusal="term/stale"))
+    node.receive(VoteReply(sender=2, to=1, term=2, vote_granted=False, pre_vote=True, refusal="term/stale"))
     assert (node.state.role, node.state.current_term) == (Role.FOLLOWER, 2)
 
 
@@ -90,10 +90,10 @@ def test_pre_vote_for_another_term_is_ignored() -> None:
     """A granted pre-vote must carry the requested term, which is currentTerm + 1."""
     node = follower([1], pre_vote=True)
     node.time_out()
-    node.hear(VoteReply(sender=2, to=1, term=9, vote_granted=True, pre_vote=True))
+    node.receive(VoteReply(sender=2, to=1, term=9, vote_granted=True, pre_vote=True))
     assert (node.state.role, node.state.current_term) == (Role.PRE_CANDIDATE, 1)
     assert node.effects.refusals[0].rule == "message/late-reply"
-    node.hear(VoteReply(sender=2, to=1, term=2, vote_granted=True, pre_vote=True))
+    node.receive(VoteReply(sender=2, to=1, term=2, vote_granted=True, pre_vote=True))
     assert (node.state.role, node.state.current_term) == (Role.CANDIDATE, 2)
 
 
@@ -103,14 +103,16 @@ def test_lease_guard_survives_a_term_change(lease: bool) -> None:
     config = Config(node_id=1, voters=(1, 2, 3), election_ticks=10, read_only_lease=lease)
     node = Node(restart(config, HardState(1)))
     node.tick(10)  # wait for the startup lease guard to expire
-    node.hear(node.beat(1), AppendReply(sender=3, to=1, term=4, success=True))
+    node.receive(node.heartbeat(1), AppendReply(sender=3, to=1, term=4, success=True))
     node.tick(9)
-    effects = node.hear(node.ask(4, 0, 0))
+    effects = node.receive(node.vote_request(4, 0, 0))
     assert [reply.vote_granted for reply in sent(effects, VoteReply)] == [not lease]
     if lease:
         assert effects.refusals[0].rule == "vote/leader-alive"
         node.tick(1)
-        assert [reply.vote_granted for reply in sent(node.hear(node.ask(4, 0, 0)), VoteReply)] == [True]
+        assert [
+            reply.vote_granted for reply in sent(node.receive(node.vote_request(4, 0, 0)), VoteReply)
+        ] == [True]
 
 
 def test_voter_that_rejected_the_pre_vote_may_grant_the_vote() -> None:
@@ -119,12 +121,14 @@ def test_voter_that_rejected_the_pre_vote_may_grant_the_vote() -> None:
     node.time_out()
     node.tick(3)
     for member, granted in ((2, False), (3, True), (4, True)):
-        answer = VoteReply(sender=member, to=1, term=2 if granted else 1, vote_granted=granted, pre_vote=True)
-        node.hear(answer)
+        response = VoteReply(
+            sender=member, to=1, term=2 if granted else 1, vote_granted=granted, pre_vote=True
+        )
+        node.receive(response)
     state = node.state
     assert (state.role, state.current_term, state.election_elapsed) == (Role.CANDIDATE, 2, 0)
     assert state.election_timeout == election_timeout(state.config, 2, state.campaigns)
-    node.hear(node.vote(3), node.vote(2))
+    node.receive(node.vote(3), node.vote(2))
     assert node.state.role == Role.LEADER
 
 
@@ -132,30 +136,30 @@ def test_voter_that_rejected_one_campaign_may_support_the_next() -> None:
     node = follower([1], pre_vote=True)
     for _ in range(2):
         node.time_out()
-        refusal = VoteReply(sender=2, to=1, term=1, vote_granted=False, pre_vote=True)
-        node.hear(refusal)
+        rejection = VoteReply(sender=2, to=1, term=1, vote_granted=False, pre_vote=True)
+        node.receive(rejection)
         assert node.state.refused == (2,)
     node.time_out()
-    node.hear(VoteReply(sender=2, to=1, term=2, vote_granted=True, pre_vote=True))
+    node.receive(VoteReply(sender=2, to=1, term=2, vote_granted=True, pre_vote=True))
     assert node.state.role == Role.CANDIDATE
 
 
 def test_pre_vote_for_the_current_term_follows_voted_for() -> None:
     """The requester is one term behind. In term 3, this node has already voted or knows the leader."""
-    question = VoteRequest(sender=2, to=1, term=3, last_log_index=1, last_log_term=1, pre_vote=True)
+    request = VoteRequest(sender=2, to=1, term=3, last_log_index=1, last_log_term=1, pre_vote=True)
     for node in (follower([1], term=3, voted_for=3), follower([1], term=3)):
         if not node.state.voted_for:
-            node.hear(node.beat(3, sender=3))
-        (reply,) = sent(node.hear(question), VoteReply)
+            node.receive(node.heartbeat(3, sender=3))
+        (reply,) = sent(node.receive(request), VoteReply)
         assert (reply.vote_granted, reply.refusal) == (False, "vote/already-voted")
-    (reply,) = sent(follower([1], term=3).hear(question), VoteReply)
+    (reply,) = sent(follower([1], term=3).receive(request), VoteReply)
     assert reply.vote_granted
 
 
 def test_vote_is_rejected_when_the_terms_leader_is_known() -> None:
     node = follower([1], term=3)
-    node.hear(node.beat(3, sender=2))
-    (reply,) = sent(node.hear(node.ask(3, 9, 3)), VoteReply)
+    node.receive(node.heartbeat(3, sender=2))
+    (reply,) = sent(node.receive(node.vote_request(3, 9, 3)), VoteReply)
     assert (reply.vote_granted, reply.refusal, node.state.voted_for) == (False, "vote/already-voted", 0)
 
 
@@ -166,20 +170,20 @@ def test_forced_vote_request_bypasses_the_lease_guard() -> None:
     config = Config(node_id=1, voters=(1, 2, 3), election_ticks=10, read_only_lease=True)
     for forced in (False, True):
         node = Node(restart(config, HardState(1)))
-        node.hear(node.beat(1, sender=3))
+        node.receive(node.heartbeat(1, sender=3))
         request = VoteRequest(sender=2, to=1, term=2, last_log_index=0, last_log_term=0, forced=forced)
-        (reply,) = sent(node.hear(request), VoteReply)
+        (reply,) = sent(node.receive(request), VoteReply)
         assert reply.vote_granted is forced
 
 
 def test_duplicate_and_unknown_voters_are_not_counted() -> None:
     node = follower([1], voters=(1, 2, 3, 4, 5))
     node.time_out()
-    node.hear(node.vote(2, granted=False))
+    node.receive(node.vote(2, granted=False))
     for message, rule in (
         (node.vote(2), "vote/counted-already"),
         (node.vote(9), "message/stranger"),
         (node.vote(9, granted=False), "message/stranger"),
     ):
-        assert node.hear(message).refusals[0].rule == rule
+        assert node.receive(message).refusals[0].rule == rule
         assert (node.state.granted, node.state.refused) == ((1,), (2,))

@@ -25,8 +25,8 @@ from .nodes import Node, leader, progress_of, sent
 def pipelining(**settings: object) -> Node:
     """Return leader 1 with entry 1 committed and follower 2 in the REPLICATE state."""
     node = leader(voters=(1, 2, 3), **settings)
-    node.write()
-    node.hear(node.held(2, 1))
+    node.persist()
+    node.receive(node.ack(2, 1))
     assert progress_of(node)[1].state == ProgressState.REPLICATE
     return node
 
@@ -56,7 +56,7 @@ def test_full_window_blocks_until_an_acknowledgment() -> None:
     node = pipelining(max_inflight_appends=2)
     sizes = [to_2(node.do(Propose((b"a",)))) for _ in range(4)]
     assert sizes == [[[2]], [[3]], [], []]
-    assert to_2(node.hear(node.held(2, 2))) == [[4, 5]]
+    assert to_2(node.receive(node.ack(2, 2))) == [[4, 5]]
 
 
 def test_byte_window_is_full_at_its_limit() -> None:
@@ -66,7 +66,7 @@ def test_byte_window_is_full_at_its_limit() -> None:
     assert to_2(node.do(Propose((b"a",)))) == [[3]]
     assert to_2(node.do(Propose((b"a",)))) == []
     assert progress_of(node)[1].inflight_bytes == (9, 1)
-    assert to_2(node.hear(node.held(2, 3))) == [[4]]
+    assert to_2(node.receive(node.ack(2, 3))) == [[4]]
     assert progress_of(node)[1].inflight_bytes == (1,)
 
 
@@ -75,9 +75,9 @@ def test_up_to_date_follower_is_probed_with_an_empty_append() -> None:
     node.do(Unreachable(2))
     assert progress_of(node)[1].state == ProgressState.PROBE
     node.tick(1)
-    effects = node.hear(HeartbeatReply(sender=2, to=1, term=1))
+    effects = node.receive(HeartbeatReply(sender=2, to=1, term=1))
     assert to_2(effects) == [[]]
-    node.hear(node.held(2, 1))
+    node.receive(node.ack(2, 1))
     assert progress_of(node)[1].state == ProgressState.REPLICATE
 
 
@@ -94,7 +94,7 @@ def test_rejection_at_or_below_match_index_is_stale() -> None:
     node.do(Propose((b"a",)))
     before = progress_of(node)[1]
     late = AppendReply(sender=2, to=1, term=1, success=False, prev_log_index=1)
-    assert node.hear(late).send == ()
+    assert node.receive(late).send == ()
     assert (node.effects.refusals[0].rule, progress_of(node)[1]) == ("append/stale-refusal", before)
 
 
@@ -102,42 +102,42 @@ def test_uncommitted_bytes_count_only_current_term_proposals() -> None:
     """Configuration changes and entries from earlier terms are neither added nor subtracted."""
     node = leader([1, 1], voters=(1, 2, 3), max_uncommitted_bytes=10)
     node.do(Propose((b"12345",)))
-    node.write()
-    node.hear(node.held(2, 4))
+    node.persist()
+    node.receive(node.ack(2, 4))
     assert (node.state.commit_index, uncommitted(node)) == (4, 0)
     node.apply()
     node.do(ProposeConfChange(ConfChange((Change(ChangeKind.ADD_LEARNER, 4),))), Propose((b"123",)))
     assert uncommitted(node) == 3
-    node.hear(node.held(2, 6))
-    node.write()
+    node.receive(node.ack(2, 6))
+    node.persist()
     assert (node.state.commit_index, uncommitted(node)) == (6, 0)
 
 
 def test_acknowledging_old_term_entries_keeps_uncommitted_bytes() -> None:
     node = leader([1, 1], voters=(1, 2, 3), max_uncommitted_bytes=10)
     node.do(Propose((b"1234567",)))
-    node.hear(node.held(2, 2))
+    node.receive(node.ack(2, 2))
     assert uncommitted(node) == 7
 
 
 def test_probe_is_resent_only_after_another_heartbeat() -> None:
     node = leader(voters=(1, 2, 3))
-    answer = HeartbeatReply(sender=2, to=1, term=1)
-    assert to_2(node.hear(answer)) == []  # the response to the first probe may be in flight
+    response = HeartbeatReply(sender=2, to=1, term=1)
+    assert to_2(node.receive(response)) == []  # the response to the first probe may be in flight
     node.tick(1)
-    assert to_2(node.hear(answer)) == [[1]]
-    assert to_2(node.hear(answer)) == []
+    assert to_2(node.receive(response)) == [[1]]
+    assert to_2(node.receive(response)) == []
 
 
 def test_any_response_marks_the_follower_active() -> None:
     """CheckQuorum (thesis 6.2) counts every response, even a stale one."""
-    refusal = AppendReply(sender=2, to=1, term=1, success=False, prev_log_index=1)
-    for answer in (HeartbeatReply(sender=2, to=1, term=1), refusal, None):
+    rejection = AppendReply(sender=2, to=1, term=1, success=False, prev_log_index=1)
+    for response in (HeartbeatReply(sender=2, to=1, term=1), rejection, None):
         node = leader(voters=(1, 2, 3), check_quorum=True, election_ticks=10)
-        node.hear(node.held(2, 1))
+        node.receive(node.ack(2, 1))
         node.tick(10)
         assert (node.state.role, progress_of(node)[1].active) == (Role.LEADER, False)
-        node.hear(node.held(2, 1) if answer is None else answer)
+        node.receive(node.ack(2, 1) if response is None else response)
         assert progress_of(node)[1].active
         node.tick(10)
         assert node.state.role == Role.LEADER
@@ -147,25 +147,25 @@ def test_any_response_marks_the_follower_active() -> None:
 
 def test_heartbeat_carries_a_round_only_while_a_read_is_pending() -> None:
     node = pipelining()
-    beats = [each for each in node.tick(1) if isinstance(each, HeartbeatRequest)]
-    assert [beat.context for beat in beats] == [0, 0]
+    heartbeats = [each for each in node.tick(1) if isinstance(each, HeartbeatRequest)]
+    assert [beat.context for beat in heartbeats] == [0, 0]
     node.do(ReadIndex(7))
-    beats = [each for each in node.tick(1) if isinstance(each, HeartbeatRequest)]
-    assert {beat.context for beat in beats} == {1}
-    node.hear(HeartbeatReply(sender=2, to=1, term=1, context=1))
-    beats = [each for each in node.tick(1) if isinstance(each, HeartbeatRequest)]
-    assert [beat.context for beat in beats] == [0, 0]
+    heartbeats = [each for each in node.tick(1) if isinstance(each, HeartbeatRequest)]
+    assert {beat.context for beat in heartbeats} == {1}
+    node.receive(HeartbeatReply(sender=2, to=1, term=1, context=1))
+    heartbeats = [each for each in node.tick(1) if isinstance(each, HeartbeatRequest)]
+    assert [beat.context for beat in heartbeats] == [0, 0]
 
 
 def test_removal_commits_entries_stored_by_the_smaller_quorum() -> None:
     """Two of four voters have entry 3. After node 4 is removed, they are a majority (section 6)."""
     node = leader(voters=(1, 2, 3, 4))
-    node.write()
+    node.persist()
     for member in (2, 3):
-        node.hear(node.held(member, 1))
+        node.receive(node.ack(member, 1))
     node.apply()
     node.do(ProposeConfChange(ConfChange((Change(ChangeKind.REMOVE, 4),))), Propose((b"a",)))
-    node.write()
-    node.hear(node.held(2, 3), node.held(3, 2))
+    node.persist()
+    node.receive(node.ack(2, 3), node.ack(3, 2))
     assert node.state.commit_index == 2
     assert [entry.index for entry in node.apply().committed] == [3]

@@ -36,28 +36,28 @@ from tercet.core.raft.leader_lease import lease_ticks, valid
 from .nodes import Node, leader
 
 IDS = (1, 2, 3)
-_TICK, _DELIVER, _CHAOS = range(3)
+_TICK, _DELIVER, _FAULT = range(3)
 
 
-class Drifting:
+class DriftingCluster:
     """Three nodes with different tick lengths, under partitions, crashes and leadership transfers."""
 
     def __init__(self, seed: int, slowest: int) -> None:
-        self.draw = Random(f"{seed}/leases")
+        self.rng = Random(f"{seed}/leases")
         self.configs = {
             node_id: Config(node_id=node_id, voters=IDS, seed=seed, read_only_lease=True) for node_id in IDS
         }
         self.states = {node_id: restart(config, HardState()) for node_id, config in self.configs.items()}
         self.disks: dict[int, tuple[HardState, list[Entry]]] = {i: (HardState(), []) for i in IDS}
-        self.length = {node_id: self.draw.choice((10, slowest)) for node_id in IDS}
+        self.length = {node_id: self.rng.choice((10, slowest)) for node_id in IDS}
         self.cut: set[tuple[int, int]] = set()
         self.now = 0
         self.heap: list[tuple[int, int, int, int, Message | None]] = []
         self.pushed = 0
         self.lease_reads = 0
         for node_id in IDS:
-            self._push(self.draw.randrange(self.length[node_id]), _TICK, node_id)
-        self._push(50, _CHAOS, 0)
+            self._push(self.rng.randrange(self.length[node_id]), _TICK, node_id)
+        self._push(50, _FAULT, 0)
 
     def _push(self, at: int, kind: int, node_id: int, message: Message | None = None) -> None:
         self.pushed += 1
@@ -75,18 +75,18 @@ class Drifting:
                 if (message.sender, message.to) not in self.cut:
                     self._step(node_id, Receive(message))
             else:
-                self._push(self.now + self.draw.randrange(20, 150), _CHAOS, 0)
-                self._chaos()
+                self._push(self.now + self.rng.randrange(20, 150), _FAULT, 0)
+                self._nemesis()
             yield from self._stale_reads()
 
-    def _chaos(self) -> None:
-        draw = self.draw.random()
-        node_id = self.draw.choice(IDS)
-        if draw < 0.5:
+    def _nemesis(self) -> None:
+        rng = self.rng.random()
+        node_id = self.rng.choice(IDS)
+        if rng < 0.5:
             self.cut = {(a, b) for a in IDS for b in IDS if a != b and node_id in (a, b)}
-        elif draw < 0.8:
+        elif rng < 0.8:
             self.cut = set()
-        elif draw < 0.95:
+        elif rng < 0.95:
             hard_state, entries = self.disks[node_id]
             self.states[node_id] = restart(self.configs[node_id], hard_state, tuple(entries))
         else:
@@ -100,7 +100,7 @@ class Drifting:
             entries += effects.entries
         self.disks[node_id] = effects.hard_state or hard_state, entries
         for message in effects.send + effects.send_after_persist:
-            self._push(self.now + self.draw.randrange(1, 8), _DELIVER, message.to, message)
+            self._push(self.now + self.rng.randrange(1, 8), _DELIVER, message.to, message)
         if effects.entries:
             last = effects.entries[-1]
             self._step(node_id, Persisted(last.index, last.term))
@@ -125,24 +125,26 @@ def test_lease_is_safe_within_the_drift_bound(block: int) -> None:
     """With election_ticks 10 and lease_ticks 5, clocks may run 9/5 times as fast as the leader's."""
     lease_reads = 0
     for seed in range(block * 25, block * 25 + 25):
-        world = Drifting(seed, slowest=18)
+        world = DriftingCluster(seed, slowest=18)
         assert list(world.run(20_000)) == [], f"seed {seed}"
         lease_reads += world.lease_reads
     assert lease_reads > 10_000
 
 
 def test_lease_is_unsafe_beyond_the_drift_bound() -> None:
-    stories = (story for seed in range(60) for story in Drifting(seed, slowest=60).run(20_000))
-    assert next(stories, None) is not None
+    violations = (
+        violation for seed in range(60) for violation in DriftingCluster(seed, slowest=60).run(20_000)
+    )
+    assert next(violations, None) is not None
 
 
 def confirmed() -> RaftState:
     """Return a leader whose lease has just started."""
     node = leader(voters=(1, 2), check_quorum=True, read_only_lease=True)
-    node.write()
-    node.hear(node.held(2, 1))
+    node.persist()
+    node.receive(node.ack(2, 1))
     (beat,) = [each for each in node.tick(1) if isinstance(each, HeartbeatRequest)]
-    node.hear(HeartbeatReply(sender=2, to=1, term=1, context=beat.context))
+    node.receive(HeartbeatReply(sender=2, to=1, term=1, context=beat.context))
     return node.state
 
 
@@ -165,18 +167,18 @@ def beat(node: Node) -> int:
     return context
 
 
-def answer(node: Node, member: int, context: int) -> bool:
+def acknowledge(node: Node, member: int, context: int) -> bool:
     """Deliver a member's response to a round and return whether the lease is valid."""
-    node.hear(HeartbeatReply(sender=member, to=1, term=node.state.current_term, context=context))
+    node.receive(HeartbeatReply(sender=member, to=1, term=node.state.current_term, context=context))
     return valid(node.state)
 
 
 def leasing(*voters: int, ticks: int = 0) -> Node:
     """Return leader 1 with its first entry applied and no heartbeat acknowledged yet."""
     node = leader(voters=voters, check_quorum=True, read_only_lease=True, lease_ticks=ticks)
-    node.write()
+    node.persist()
     for member in voters[1 : len(voters) // 2 + 1]:
-        node.hear(node.held(member, 1))
+        node.receive(node.ack(member, 1))
     node.apply()
     return node
 
@@ -184,7 +186,7 @@ def leasing(*voters: int, ticks: int = 0) -> Node:
 @pytest.mark.parametrize(("ticks", "lasts"), [(0, 5), (3, 3)])  # 0 means half of election_ticks
 def test_lease_duration_is_configurable(ticks: int, lasts: int) -> None:
     node = leasing(1, 2, ticks=ticks)
-    assert answer(node, 2, beat(node))
+    assert acknowledge(node, 2, beat(node))
     node.tick(lasts - 1)
     assert valid(node.state)
     node.tick(1)
@@ -194,39 +196,39 @@ def test_lease_duration_is_configurable(ticks: int, lasts: int) -> None:
 def test_lease_needs_a_quorum() -> None:
     node = leasing(1, 2, 3, 4, 5)
     context = beat(node)
-    assert [answer(node, member, context) for member in (2, 2, 4)] == [False, False, True]
+    assert [acknowledge(node, member, context) for member in (2, 2, 4)] == [False, False, True]
 
 
 def test_lease_starts_when_the_newest_acknowledged_round_was_sent() -> None:
     node = leasing(1, 2, 3)
     rounds = [beat(node) for _ in range(3)]
-    assert answer(node, 2, rounds[1])
+    assert acknowledge(node, 2, rounds[1])
     left = lease_ticks(node.state.config) - 1  # one tick has passed since that round was sent
     node.tick(left - 1)
     assert valid(node.state)
     node.tick(1)
     assert not valid(node.state)
-    assert not answer(node, 3, rounds[0])
+    assert not acknowledge(node, 3, rounds[0])
     node.tick(1)
-    assert not answer(node, 3, rounds[2])  # sent too long ago
-    assert answer(node, 3, beat(node))
+    assert not acknowledge(node, 3, rounds[2])  # sent too long ago
+    assert acknowledge(node, 3, beat(node))
 
 
 def test_voter_change_resets_the_lease_and_in_flight_rounds() -> None:
     """Acknowledgments from the old configuration no longer count."""
     node = leasing(1, 2, 3, 4)
     earlier = beat(node)
-    assert [answer(node, member, earlier) for member in (2, 3)] == [False, True]
-    under_way = beat(node)
+    assert [acknowledge(node, member, earlier) for member in (2, 3)] == [False, True]
+    in_flight = beat(node)
     node.do(ProposeConfChange(ConfChange((Change(ChangeKind.REMOVE, 4),))))
-    node.write()
+    node.persist()
     for member in (2, 3):
-        node.hear(node.held(member, 2))
+        node.receive(node.ack(member, 2))
     node.apply()
     assert node.state.configuration.voters == (1, 2, 3)
     assert not valid(node.state)
-    assert [answer(node, member, under_way) for member in (2, 3)] == [False, False]
-    assert answer(node, 2, beat(node))
+    assert [acknowledge(node, member, in_flight) for member in (2, 3)] == [False, False]
+    assert acknowledge(node, 2, beat(node))
 
 
 @pytest.mark.parametrize(

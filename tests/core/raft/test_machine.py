@@ -51,7 +51,7 @@ class RaftMachine(RuleBasedStateMachine):
         limit=st.sampled_from((1, 1024)),
     )
     def begin(self, size: int, pre_vote: bool, check_quorum: bool, limit: int) -> None:
-        self.bag: list[Message] = []
+        self.in_flight: list[Message] = []
         self.watch = Invariants()
         self.contexts = 0
         self.peers: list[Peer] = []
@@ -81,9 +81,9 @@ class RaftMachine(RuleBasedStateMachine):
         node_id = peer.config.node_id
         peer.state, effects = step(peer.state, event)
         self.watch.observe(node_id, peer.state, effects)
-        self.bag += effects.send
+        self.in_flight += effects.send
         if not peer.disk.add(effects):
-            self.bag += effects.send_after_persist
+            self.in_flight += effects.send_after_persist
         for entry in effects.committed:
             assert peer.disk.entries[entry.index - 1] == entry, "applied before it was durable"
         for read in effects.reads:
@@ -98,20 +98,20 @@ class RaftMachine(RuleBasedStateMachine):
     def deliver(self, picks: list[int]) -> None:
         """Deliver messages in any order."""
         for pick in picks:
-            if self.bag:
-                message = self.bag.pop(pick % len(self.bag))
+            if self.in_flight:
+                message = self.in_flight.pop(pick % len(self.in_flight))
                 self._step(self.peers[message.to - 1], Receive(message))
 
     @rule(pick=PICKS)
     def duplicate(self, pick: int) -> None:
-        if self.bag:
-            message = self.bag[pick % len(self.bag)]
+        if self.in_flight:
+            message = self.in_flight[pick % len(self.in_flight)]
             self._step(self.peers[message.to - 1], Receive(message))
 
     @rule(pick=PICKS)
     def lose(self, pick: int) -> None:
-        if self.bag:
-            self.bag.pop(pick % len(self.bag))
+        if self.in_flight:
+            self.in_flight.pop(pick % len(self.in_flight))
 
     @rule(pick=NODES)
     def write(self, pick: int) -> None:
@@ -127,21 +127,21 @@ class RaftMachine(RuleBasedStateMachine):
         if peer.state is None:
             return
         peer.disk.begin(peer.state.current_term)
-        if peer.disk.under_way is None:
+        if peer.disk.in_flight is None:
             return
         batch = peer.disk.complete()
-        self.bag += batch.messages
+        self.in_flight += batch.messages
         for written in reversed(batch.steps):
             entries = written[1]
             if entries:
-                self._step(peer, Persisted(entries[-1].index, entries[-1].term, batch.under))
+                self._step(peer, Persisted(entries[-1].index, entries[-1].term, batch.term))
                 break
 
     @rule()
     def settle(self) -> None:
         """Deliver all messages and complete all writes for several rounds."""
         for _ in range(12):
-            for message in [self.bag.pop(0) for _ in range(len(self.bag))]:
+            for message in [self.in_flight.pop(0) for _ in range(len(self.in_flight))]:
                 self._step(self.peers[message.to - 1], Receive(message))
             self.write_all()
 
@@ -170,7 +170,7 @@ class RaftMachine(RuleBasedStateMachine):
         peer = self._peer(pick)
         if peer.state is not None:
             self.contexts += 1
-            self.watch.read_asked(peer.config.node_id, self.contexts)
+            self.watch.read_requested(peer.config.node_id, self.contexts)
             self._step(peer, ReadIndex(self.contexts))
 
     def _states(self) -> list[RaftState]:
@@ -182,7 +182,7 @@ class RaftMachine(RuleBasedStateMachine):
         assert len(terms) == len(frozenset(terms))
 
     @invariant()
-    def logs_that_share_an_entry_agree_before_it(self) -> None:
+    def log_matching(self) -> None:
         states = self._states()
         for one, other in pairwise(states):
             for index in range(min(one.log.last_index, other.log.last_index), 0, -1):
@@ -191,7 +191,7 @@ class RaftMachine(RuleBasedStateMachine):
                     break
 
     @invariant()
-    def nobody_commits_what_another_did_not(self) -> None:
+    def committed_prefixes_match(self) -> None:
         states = self._states()
         for state in states:
             common = min(state.commit_index, states[0].commit_index)

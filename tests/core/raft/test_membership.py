@@ -20,13 +20,13 @@ from tercet.core.raft import (
 )
 from tercet.core.raft.membership import (
     ImpossibleChange,
-    changed,
+    apply_change,
+    apply_simple_change,
     configuration_in,
-    decoded,
-    entered,
-    left,
+    decode_change,
+    enter_joint,
+    leave_joint,
     meta_of,
-    simply_changed,
     voters_changed,
 )
 from tercet.core.raft.quorum import VoteResult, reached, vote_result
@@ -41,7 +41,9 @@ def subsets(ids: tuple[int, ...]) -> Iterator[tuple[int, ...]]:
 
 
 #: Every simple and joint configuration of up to five voters, without learners.
-EVERY = [configuration_of(voters, outgoing) for voters in subsets(IDS) for outgoing in subsets(IDS) if voters]
+ALL_CONFIGURATIONS = [
+    configuration_of(voters, outgoing) for voters in subsets(IDS) for outgoing in subsets(IDS) if voters
+]
 
 
 def majorities(group: tuple[int, ...]) -> list[frozenset[int]]:
@@ -57,7 +59,7 @@ def naive_wins(configuration: Configuration, granted: frozenset[int]) -> bool:
 
 def test_vote_result_is_correct_for_every_configuration_and_ballot() -> None:
     checked = 0
-    for configuration in EVERY:
+    for configuration in ALL_CONFIGURATIONS:
         members = configuration.members
         wins = {some: naive_wins(configuration, frozenset(some)) for some in subsets(members)}
         for ballots in product((None, True, False), repeat=len(members)):
@@ -96,7 +98,7 @@ def test_quorum_index_is_correct_for_every_configuration_and_ranking() -> None:
     """
     ahead = {size: [(indexes, ranks(indexes)) for indexes in orders(size)] for size in range(1, 6)}
     checked = 0
-    for configuration in EVERY:
+    for configuration in ALL_CONFIGURATIONS:
         members = configuration.members
         wins = [
             naive_wins(configuration, frozenset(m for place, m in enumerate(members) if bits >> place & 1))
@@ -112,7 +114,7 @@ def test_quorum_index_is_correct_for_every_configuration_and_ranking() -> None:
 # --- configuration changes
 
 
-def naive_made(configuration: Configuration, changes: tuple[Change, ...]) -> tuple[set[int], set[int]]:
+def naive_apply(configuration: Configuration, changes: tuple[Change, ...]) -> tuple[set[int], set[int]]:
     """Return the voters and learners after ``changes``, ignoring joint consensus."""
     voters, learners = set(configuration.voters), set(configuration.learners)
     for change in changes:
@@ -159,20 +161,20 @@ def test_every_change_of_every_configuration_matches_the_model(
 ) -> None:
     for configuration in configurations:
         for changes in every_change(ids):
-            voters, learners = naive_made(configuration, changes)
+            voters, learners = naive_apply(configuration, changes)
             change = ConfChange(changes)
             if not voters:
                 with pytest.raises(ImpossibleChange, match="conf/no-voters"):
-                    changed(configuration, change)
+                    apply_change(configuration, change)
                 continue
-            after = changed(configuration, change)
+            after = apply_change(configuration, change)
             if len(set(configuration.voters) ^ voters) <= 1:
                 assert not after.outgoing
             else:
                 assert after.outgoing == configuration.voters
                 assert after.auto_leave
                 assert set(after.voters) == voters
-                after = left(after)
+                after = leave_joint(after)
             assert after == configuration_of(voters, (), learners)
 
 
@@ -195,13 +197,13 @@ def simple_configurations(draw: st.DrawFn) -> Configuration:
 def test_change_lists_with_repeated_ids_match_the_model(
     before: Configuration, changes: list[Change], transition: TransitionKind
 ) -> None:
-    voters, learners = naive_made(before, tuple(changes))
+    voters, learners = naive_apply(before, tuple(changes))
     change = ConfChange(tuple(changes), transition)
     if not voters:
         with pytest.raises(ImpossibleChange, match="conf/no-voters"):
-            changed(before, change)
+            apply_change(before, change)
         return
-    after = changed(before, change)
+    after = apply_change(before, change)
     if transition == TransitionKind.AUTO and len(set(before.voters) ^ voters) <= 1:
         assert after == configuration_of(voters, (), learners)
         return
@@ -209,7 +211,7 @@ def test_change_lists_with_repeated_ids_match_the_model(
     assert (set(after.voters), after.outgoing) == (voters, before.voters)
     assert (set(after.learners), set(after.learners_next)) == (learners - old, learners & old)
     assert after.auto_leave == (transition != TransitionKind.EXPLICIT)
-    assert left(after) == configuration_of(voters, (), learners)
+    assert leave_joint(after) == configuration_of(voters, (), learners)
 
 
 @settings(deadline=None)
@@ -235,12 +237,12 @@ def test_changes_are_symmetric_in_node_ids(
     mine = ConfChange(tuple(changes), transition)
     theirs = ConfChange(tuple(Change(each.kind, names[each.node_id - 1]) for each in changes), transition)
     try:
-        after = renamed(changed(before, mine))
+        after = renamed(apply_change(before, mine))
     except ImpossibleChange as impossible:
         with pytest.raises(ImpossibleChange, match=impossible.rule):
-            changed(renamed(before), theirs)
+            apply_change(renamed(before), theirs)
         return
-    assert changed(renamed(before), theirs) == after
+    assert apply_change(renamed(before), theirs) == after
 
 
 def test_quorums_of_consecutive_configurations_intersect() -> None:
@@ -251,14 +253,14 @@ def test_quorums_of_consecutive_configurations_intersect() -> None:
             continue
         configuration = configuration_of(old)
         winners = majorities(old)
-        possible = (changes for changes in every_change() if naive_made(configuration, changes)[0])
-        ends = dict.fromkeys(changed(configuration, ConfChange(changes)) for changes in possible)
+        possible = (changes for changes in every_change() if naive_apply(configuration, changes)[0])
+        ends = dict.fromkeys(apply_change(configuration, ConfChange(changes)) for changes in possible)
         seen += len(ends)
         for after in ends:
             if after.outgoing:
                 joint = [some for some in map(frozenset, subsets(after.members)) if naive_wins(after, some)]
                 assert all(mine & theirs for mine in winners for theirs in joint)
-                new = majorities(left(after).voters)
+                new = majorities(leave_joint(after).voters)
                 assert all(mine & theirs for mine in joint for theirs in new)
             else:
                 assert len(set(old) ^ set(after.voters)) <= 1
@@ -267,20 +269,20 @@ def test_quorums_of_consecutive_configurations_intersect() -> None:
 
 
 def test_a_demoted_voter_stays_a_voter_until_the_joint_configuration_is_left() -> None:
-    joint = entered(configuration_of((1, 2, 3)), (Change(LEARN, 3), Change(ADD, 4)), auto_leave=False)
+    joint = enter_joint(configuration_of((1, 2, 3)), (Change(LEARN, 3), Change(ADD, 4)), auto_leave=False)
     assert (joint.voters, joint.outgoing, joint.learners) == ((1, 2, 4), (1, 2, 3), ())
     assert joint.learners_next == (3,)
     assert joint.members == (1, 2, 3, 4)
-    assert left(joint) == configuration_of((1, 2, 4), (), (3,))
+    assert leave_joint(joint) == configuration_of((1, 2, 4), (), (3,))
 
 
 def test_demote_then_promote_in_one_change_leaves_a_voter() -> None:
-    joint = entered(configuration_of((1, 2)), (Change(LEARN, 2), Change(ADD, 2)), auto_leave=False)
+    joint = enter_joint(configuration_of((1, 2)), (Change(LEARN, 2), Change(ADD, 2)), auto_leave=False)
     assert (joint.voters, joint.learners_next) == ((1, 2), ())
 
 
 def test_change_of_only_learners_is_always_simple() -> None:
-    after = changed(configuration_of((1,)), ConfChange(tuple(Change(LEARN, i) for i in range(2, 9))))
+    after = apply_change(configuration_of((1,)), ConfChange(tuple(Change(LEARN, i) for i in range(2, 9))))
     assert after == configuration_of((1,), (), range(2, 9))
 
 
@@ -288,16 +290,16 @@ def test_change_of_only_learners_is_always_simple() -> None:
     ("transition", "auto_leave"), [(TransitionKind.IMPLICIT, True), (TransitionKind.EXPLICIT, False)]
 )
 def test_proposer_can_request_joint_consensus(transition: TransitionKind, auto_leave: bool) -> None:
-    after = changed(configuration_of((1, 2)), ConfChange((Change(ADD, 3),), transition))
+    after = apply_change(configuration_of((1, 2)), ConfChange((Change(ADD, 3),), transition))
     assert after == configuration_of((1, 2, 3), (1, 2), auto_leave=auto_leave)
 
 
 def test_the_first_configuration_is_made_in_one_step() -> None:
-    nobody = configuration_of(())
-    after = changed(nobody, ConfChange(tuple(Change(ADD, i) for i in (1, 2, 3))))
+    empty = configuration_of(())
+    after = apply_change(empty, ConfChange(tuple(Change(ADD, i) for i in (1, 2, 3))))
     assert after == configuration_of((1, 2, 3))
     with pytest.raises(ImpossibleChange, match="conf/no-voters"):
-        entered(nobody, (Change(ADD, 1),), auto_leave=True)
+        enter_joint(empty, (Change(ADD, 1),), auto_leave=True)
 
 
 JOINT = configuration_of((1, 2, 3), (1, 2))
@@ -319,16 +321,16 @@ def test_an_impossible_change_names_its_rule(
     rule: str, configuration: Configuration, change: ConfChange
 ) -> None:
     with pytest.raises(ImpossibleChange) as caught:
-        changed(configuration, change)
+        apply_change(configuration, change)
     assert caught.value.rule == rule
     assert rule in RULES
 
 
 def test_malformed_change_data_is_rejected() -> None:
     with pytest.raises(ImpossibleChange, match="conf/malformed"):
-        decoded(b"\xc1")
+        decode_change(b"\xc1")
     change = ConfChange((Change(ADD, 7),), TransitionKind.EXPLICIT, b"context")
-    assert decoded(encode_conf_change(change)) == change
+    assert decode_change(encode_conf_change(change)) == change
 
 
 @st.composite
@@ -343,7 +345,7 @@ def configurations(draw: st.DrawFn) -> Configuration:
         for _ in range(draw(st.integers(1, 4)))
     )
     try:
-        return entered(simple, changes, auto_leave=draw(st.booleans()))
+        return enter_joint(simple, changes, auto_leave=draw(st.booleans()))
     except ImpossibleChange:
         return simple
 
@@ -369,6 +371,6 @@ def test_voters_and_learners_are_disjoint(configuration: Configuration) -> None:
 
 def test_voters_changed_counts_additions_and_removals() -> None:
     before = configuration_of((1, 2, 3), (), (4,))
-    after = simply_changed(before, (Change(ADD, 4), Change(LEARN, 3), Change(LEARN, 9)))
+    after = apply_simple_change(before, (Change(ADD, 4), Change(LEARN, 3), Change(LEARN, 9)))
     assert after == configuration_of((1, 2, 4), (), (3, 9))
     assert voters_changed(before, after) == 2

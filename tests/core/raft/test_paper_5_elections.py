@@ -50,7 +50,7 @@ def test_higher_term_makes_any_role_a_follower(role: Role) -> None:
     if role == Role.CANDIDATE:
         node.time_out()
     assert node.state.role == role
-    node.hear(node.beat(7))
+    node.receive(node.heartbeat(7))
     assert (node.state.role, node.state.current_term, node.state.leader_id) == (Role.FOLLOWER, 7, 2)
     assert node.state.voted_for == 0
 
@@ -58,11 +58,11 @@ def test_higher_term_makes_any_role_a_follower(role: Role) -> None:
 def test_a_request_with_a_stale_term_is_rejected() -> None:
     """5.1: "If a server receives a request with a stale term number, it rejects the request."""
     node = follower(term=5)
-    node.hear(node.append(4, 0, 0, [4]))
+    node.receive(node.append(4, 0, 0, [4]))
     assert node.terms == []
-    (refusal,) = sent(node.effects, AppendReply)
-    assert (refusal.success, refusal.term) == (False, 5)
-    node.hear(node.ask(4, 9, 4))
+    (rejection,) = sent(node.effects, AppendReply)
+    assert (rejection.success, rejection.term) == (False, 5)
+    node.receive(node.vote_request(4, 9, 4))
     (vote,) = sent(node.effects, VoteReply)
     assert (vote.vote_granted, vote.term) == (False, 5)
 
@@ -70,8 +70,8 @@ def test_a_request_with_a_stale_term_is_rejected() -> None:
 def test_current_term_never_decreases() -> None:
     """5.1: "which increases monotonically over time"."""
     node = follower(term=5)
-    for message in (node.beat(3), node.append(4, 0, 0), node.ask(2, 9, 2)):
-        node.hear(message)
+    for message in (node.heartbeat(3), node.append(4, 0, 0), node.vote_request(2, 9, 2)):
+        node.receive(message)
         assert node.state.current_term == 5
 
 
@@ -88,7 +88,7 @@ def test_follower_does_not_campaign_while_it_receives_heartbeats() -> None:
     node = follower(term=1)
     for _ in range(50):
         assert node.tick(9) == []
-        node.hear(node.beat(1))
+        node.receive(node.heartbeat(1))
     assert (node.state.role, node.state.current_term) == (Role.FOLLOWER, 1)
 
 
@@ -116,11 +116,11 @@ def test_only_a_granted_vote_resets_the_election_timer(granted: bool) -> None:
     leader or granting vote to candidate: convert to candidate"."""
     node = follower([1, 1])
     node.tick(5)
-    node.hear(node.ask(2, 2 if granted else 1, 1))
+    node.receive(node.vote_request(2, 2 if granted else 1, 1))
     (reply,) = sent(node.effects, VoteReply)
     assert reply.vote_granted is granted
-    still = node.state.election_timeout - (0 if granted else 5)
-    assert node.tick(still - 1) == []
+    remaining = node.state.election_timeout - (0 if granted else 5)
+    assert node.tick(remaining - 1) == []
     assert {type(each) for each in node.tick(1)} == {VoteRequest}
 
 
@@ -133,7 +133,7 @@ def test_a_candidate_wins_with_a_majority(size: int) -> None:
     for voter in range(2, size + 1):
         votes = voter - 1
         assert (node.state.role == Role.LEADER) == (2 * votes > size)
-        node.hear(node.vote(voter))
+        node.receive(node.vote(voter))
     assert node.state.role == Role.LEADER
 
 
@@ -143,12 +143,12 @@ def test_new_leader_immediately_sends_append_entries_to_all() -> None:
     """
     node = follower([1], voters=(1, 2, 3, 4, 5))
     node.time_out()
-    node.hear(node.vote(2))
-    effects = node.hear(node.vote(3))
+    node.receive(node.vote(2))
+    effects = node.receive(node.vote(3))
     assert [each.to for each in effects.send if type(each) is AppendRequest] == [2, 3, 4, 5]
     other = follower([1], term=2)
     other.tick(9)
-    other.hear(replace(sent(effects, AppendRequest)[0], sender=2, to=1))
+    other.receive(replace(sent(effects, AppendRequest)[0], sender=2, to=1))
     assert other.tick(9) == []
 
 
@@ -156,7 +156,7 @@ def test_votes_for_another_term_do_not_count() -> None:
     """5.2: "for the same term"."""
     node = follower()
     node.time_out()
-    node.hear(VoteReply(sender=2, to=1, term=0, vote_granted=True))
+    node.receive(VoteReply(sender=2, to=1, term=0, vote_granted=True))
     assert node.state.role == Role.CANDIDATE
 
 
@@ -164,7 +164,7 @@ def test_a_vote_is_counted_once() -> None:
     """5.2: a majority of servers, not of messages."""
     node = follower(voters=(1, 2, 3, 4, 5))
     node.time_out()
-    node.hear(node.vote(2), node.vote(2), node.vote(2))
+    node.receive(node.vote(2), node.vote(2), node.vote(2))
     assert node.state.role == Role.CANDIDATE
 
 
@@ -172,13 +172,13 @@ def test_a_server_votes_once_in_a_term_first_come_first_served() -> None:
     """5.2: "Each server will vote for at most one candidate in a given term, on a first-come-first-served
     basis"."""
     node = follower()
-    node.hear(node.ask(1, 0, 0, sender=2))
+    node.receive(node.vote_request(1, 0, 0, sender=2))
     (granted,) = sent(node.effects, VoteReply)
-    node.hear(node.ask(1, 0, 0, sender=3))
-    (refused,) = sent(node.effects, VoteReply)
-    assert (granted.vote_granted, refused.vote_granted) == (True, False)
-    assert refused.refusal == "vote/already-voted"
-    node.hear(node.ask(1, 0, 0, sender=2))
+    node.receive(node.vote_request(1, 0, 0, sender=3))
+    (rejected,) = sent(node.effects, VoteReply)
+    assert (granted.vote_granted, rejected.vote_granted) == (True, False)
+    assert rejected.refusal == "vote/already-voted"
+    node.receive(node.vote_request(1, 0, 0, sender=2))
     (again,) = sent(node.effects, VoteReply)
     assert again.vote_granted
 
@@ -186,12 +186,12 @@ def test_a_server_votes_once_in_a_term_first_come_first_served() -> None:
 def test_vote_survives_a_crash() -> None:
     """5.2 and figure 2: votedFor is persisted before the server responds to the RPC."""
     node = follower()
-    effects = node.hear(node.ask(1, 0, 0, sender=2))
+    effects = node.receive(node.vote_request(1, 0, 0, sender=2))
     assert effects.hard_state == HardState(1, 2, 0)
     assert effects.send == ()
-    reborn = follower(term=1, voted_for=2)
-    reborn.hear(reborn.ask(1, 0, 0, sender=3))
-    (reply,) = sent(reborn.effects, VoteReply)
+    restarted = follower(term=1, voted_for=2)
+    restarted.receive(restarted.vote_request(1, 0, 0, sender=3))
+    (reply,) = sent(restarted.effects, VoteReply)
     assert not reply.vote_granted
 
 
@@ -200,7 +200,7 @@ def test_candidate_steps_down_for_a_leader_of_its_term() -> None:
     recognizes the leader as legitimate and returns to follower state."""
     node = follower()
     node.time_out()
-    node.hear(node.beat(1))
+    node.receive(node.heartbeat(1))
     assert (node.state.role, node.state.leader_id) == (Role.FOLLOWER, 2)
 
 
@@ -209,7 +209,7 @@ def test_a_candidate_ignores_the_leader_of_an_older_term() -> None:
     the RPC and continues in candidate state."""
     node = follower(term=4)
     node.time_out()
-    node.hear(node.beat(4))
+    node.receive(node.heartbeat(4))
     assert node.state.role == Role.CANDIDATE
 
 
@@ -241,19 +241,19 @@ def test_after_a_split_vote_a_candidate_starts_another_election() -> None:
 def test_timeouts_are_spread_over_an_interval() -> None:
     """5.2: "election timeouts are chosen randomly from a fixed interval (e.g., 150-300 ms)"."""
     nodes = [follower(term=term, seed=seed) for seed in range(20) for term in range(20)]
-    drawn = {node.state.election_timeout for node in nodes}
-    assert drawn == set(range(10, 20))
+    timeouts = {node.state.election_timeout for node in nodes}
+    assert timeouts == set(range(10, 20))
 
 
 def test_each_election_picks_a_new_timeout() -> None:
     """5.2: "Each candidate restarts its randomized election timeout at the start of an election"."""
     node = follower()
-    drawn = []
+    timeouts = []
     for _ in range(20):
         node.time_out()
-        drawn.append(node.state.election_timeout)
+        timeouts.append(node.state.election_timeout)
         assert node.state.election_elapsed == 0
-    assert len(set(drawn)) > 5
+    assert len(set(timeouts)) > 5
 
 
 # --- 5.5 Follower and candidate crashes --------------------------------------------------------------------
@@ -268,7 +268,7 @@ def test_restarted_follower_catches_up() -> None:
     settle(nodes, nodes[1].time_out())
     for _ in range(20):
         settle(nodes, nodes[1].do(Propose((b"x",))).send)
-        settle(nodes, nodes[1].write().send)
+        settle(nodes, nodes[1].persist().send)
         settle(nodes, nodes[1].tick(1))
     nodes[3] = crashed
     for _ in range(2):
@@ -294,11 +294,11 @@ def test_request_vote_is_idempotent_across_a_crash() -> None:
     """5.5: "If a server crashes after completing an RPC but before responding, then it will receive the same
     RPC again after it restarts. Raft RPCs are idempotent, so this causes no harm"."""
     node = follower()
-    request = node.ask(1, 0, 0, sender=2)
-    durable = node.hear(request).hard_state
+    request = node.vote_request(1, 0, 0, sender=2)
+    durable = node.receive(request).hard_state
     assert durable == HardState(1, 2, 0)
-    reborn = follower(term=durable.current_term, voted_for=durable.voted_for)
-    effects = reborn.hear(request)
+    restarted = follower(term=durable.current_term, voted_for=durable.voted_for)
+    effects = restarted.receive(request)
     (reply,) = sent(effects, VoteReply)
     assert (reply.to, reply.vote_granted) == (2, True)
     assert effects.hard_state is None
@@ -308,9 +308,9 @@ def test_append_entries_is_idempotent() -> None:
     """5.5: "Raft RPCs are idempotent ... if a follower receives an AppendEntries request that includes log
     entries already present in its log, it ignores those entries"."""
     node = follower()
-    node.hear(node.append(1, 0, 0, [1, 1]))
+    node.receive(node.append(1, 0, 0, [1, 1]))
     log = node.state.log
-    effects = node.hear(node.append(1, 0, 0, [1, 1]))
+    effects = node.receive(node.append(1, 0, 0, [1, 1]))
     assert (effects.entries, node.state.log) == ((), log)
     (reply,) = sent(effects, AppendReply)
     assert reply.match_index == 2

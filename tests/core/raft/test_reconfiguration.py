@@ -83,7 +83,7 @@ class Cluster:
     """A cluster whose events are all generated from one seed. ``check`` runs after every step."""
 
     def __init__(self, seed: int) -> None:
-        self.draw = Random(f"{seed}/reconfiguration")
+        self.rng = Random(f"{seed}/reconfiguration")
         self.peers: dict[int, Peer] = {}
         for node_id in IDS:
             first = node_id in FIRST
@@ -92,15 +92,15 @@ class Cluster:
                 voters=FIRST if first else (),
                 seed=seed,
                 election_ticks=5,
-                pre_vote=self.draw.random() < 0.7,
-                check_quorum=self.draw.random() < 0.7,
-                max_append_entries=self.draw.choice((1, 2, 64)),
-                max_inflight_appends=self.draw.choice((1, 4)),
-                max_inflight_bytes=self.draw.choice((0, 20)),
-                max_uncommitted_bytes=self.draw.choice((0, 30)),
+                pre_vote=self.rng.random() < 0.7,
+                check_quorum=self.rng.random() < 0.7,
+                max_append_entries=self.rng.choice((1, 2, 64)),
+                max_inflight_appends=self.rng.choice((1, 4)),
+                max_inflight_bytes=self.rng.choice((0, 20)),
+                max_uncommitted_bytes=self.rng.choice((0, 30)),
             )
             self.peers[node_id] = Peer(config, first=first)
-        self.bag: list[Message] = []
+        self.in_flight: list[Message] = []
         self.leaders: dict[int, int] = {}
         self.committed: dict[int, Entry] = {}
         self.configurations: dict[int, object] = {}
@@ -115,70 +115,70 @@ class Cluster:
             self._move()
 
     def _move(self) -> None:
-        draw = self.draw
-        choice = draw.random()
-        node_id = draw.choice(IDS)
+        rng = self.rng
+        choice = rng.random()
+        node_id = rng.choice(IDS)
         peer = self.peers[node_id]
-        if choice < 0.62 and self.bag:
-            position = 0 if draw.random() < 0.8 else draw.randrange(len(self.bag))
-            message = self.bag.pop(position)
-            fate = draw.random()
+        if choice < 0.62 and self.in_flight:
+            position = 0 if rng.random() < 0.8 else rng.randrange(len(self.in_flight))
+            message = self.in_flight.pop(position)
+            fate = rng.random()
             if fate < 0.05 and not isinstance(message, SnapshotRequest):
-                self.bag.append(message)
+                self.in_flight.append(message)
             if fate < 0.95:
                 self._receive(message)
         elif peer.state is None:
-            if draw.random() < 0.3:
+            if rng.random() < 0.3:
                 peer.state = peer.start()
                 self.check(node_id, None, Effects())
         elif choice < 0.75:
             self._write(node_id, peer)
         elif choice < 0.82:
             if peer.released > peer.state.applied_index:
-                self.do(node_id, Applied(draw.randint(peer.state.applied_index + 1, peer.released)))
+                self.do(node_id, Applied(rng.randint(peer.state.applied_index + 1, peer.released)))
         elif choice < 0.94:
             self.do(node_id, Tick())
         else:
             self._rare(node_id, peer)
 
     def _rare(self, node_id: int, peer: Peer) -> None:
-        draw = self.draw
+        rng = self.rng
         assert peer.state is not None
-        kind = draw.randrange(8)
+        kind = rng.randrange(8)
         if kind == 0:
-            self.do(node_id, Propose((b"%d" % draw.randrange(1000),)))
+            self.do(node_id, Propose((b"%d" % rng.randrange(1000),)))
         elif kind == 1:
             self.do(node_id, ProposeConfChange(self._change()))
-        elif kind == 2 and draw.random() < 0.4:
-            self.do(node_id, TransferLeader(draw.choice((0, *IDS))))
+        elif kind == 2 and rng.random() < 0.4:
+            self.do(node_id, TransferLeader(rng.choice((0, *IDS))))
         elif kind == 3 and peer.installing is None and not peer.writes:
             self._compact(node_id, peer)
-        elif kind == 4 and draw.random() < 0.3:
+        elif kind == 4 and rng.random() < 0.3:
             peer.state = None
         elif kind == 5:
             context = len(self.reads) + 1
             self.reads[context] = max(self.committed, default=0)
             self.do(node_id, ReadIndex(context))
         elif kind == 6:
-            self.do(node_id, Unreachable(draw.choice(IDS)))
-        elif kind == 7 and draw.random() < 0.2:
-            self.bag.clear()
+            self.do(node_id, Unreachable(rng.choice(IDS)))
+        elif kind == 7 and rng.random() < 0.2:
+            self.in_flight.clear()
 
     def _change(self) -> ConfChange:
-        draw = self.draw
-        if draw.random() < 0.2:
+        rng = self.rng
+        if rng.random() < 0.2:
             return ConfChange()
         kinds = list(ChangeKind)
-        count = draw.choice((1, 1, 2, 3))
-        changes = tuple(Change(draw.choice(kinds), draw.choice(IDS)) for _ in range(count))
-        return ConfChange(changes, draw.choice(list(TransitionKind)))
+        count = rng.choice((1, 1, 2, 3))
+        changes = tuple(Change(rng.choice(kinds), rng.choice(IDS)) for _ in range(count))
+        return ConfChange(changes, rng.choice(list(TransitionKind)))
 
     def _compact(self, node_id: int, peer: Peer) -> None:
         assert peer.state is not None
         if peer.state.applied_index == 0:
             return
         peer.snapshot = meta = snapshot_meta(peer.state)
-        self.do(node_id, SnapshotReady(meta, self.draw.randint(0, meta.index)))
+        self.do(node_id, SnapshotReady(meta, self.rng.randint(0, meta.index)))
         log = peer.state.log
         peer.base_term = log.base_term
         peer.entries = [entry for entry in peer.entries if entry.index > log.base_index]
@@ -186,7 +186,7 @@ class Cluster:
 
     def _receive(self, message: Message) -> None:
         if isinstance(message, SnapshotRequest):
-            arrives = self.draw.random() < 0.7 and self.peers[message.to].state is not None
+            arrives = self.rng.random() < 0.7 and self.peers[message.to].state is not None
             if self.peers[message.sender].state is not None:
                 self.do(message.sender, SnapshotSent(message.to, arrives))
             if not arrives:
@@ -203,7 +203,7 @@ class Cluster:
             peer.installing = effects.install
         if effects.entries or effects.hard_state or effects.send_after_persist or effects.install:
             peer.writes.append((effects, peer.state.current_term))
-        self.bag += effects.send
+        self.in_flight += effects.send
         self.check(node_id, before, effects)
 
     def _write(self, node_id: int, peer: Peer) -> None:
@@ -221,7 +221,7 @@ class Cluster:
         if effects.entries:
             first = effects.entries[0].index
             peer.entries = [entry for entry in peer.entries if entry.index < first] + list(effects.entries)
-        self.bag += effects.send_after_persist
+        self.in_flight += effects.send_after_persist
         if effects.entries:
             last = effects.entries[-1]
             self.do(node_id, Persisted(last.index, last.term, under))

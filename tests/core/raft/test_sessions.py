@@ -55,11 +55,11 @@ def joiner(session: int) -> Node:
         leader_commit=0,
         session=session,
     )
-    node.hear(request)
+    node.receive(request)
     return node
 
 
-def beat(commit: int, session: int = 0, *, term: int = 3, commit_term: int = 1) -> HeartbeatRequest:
+def heartbeat(commit: int, session: int = 0, *, term: int = 3, commit_term: int = 1) -> HeartbeatRequest:
     return HeartbeatRequest(
         sender=2, to=1, term=term, leader_commit=commit, session=session, commit_term=commit_term
     )
@@ -68,67 +68,67 @@ def beat(commit: int, session: int = 0, *, term: int = 3, commit_term: int = 1) 
 def test_delayed_heartbeat_from_before_a_wipe_commits_nothing() -> None:
     """heartbeat-commit-unchecked: the node is removed, wiped and added again, then gets an old heartbeat."""
     fresh = Node(restart(Config(node_id=1, voters=()), HardState()))
-    fresh.hear(beat(20))
+    fresh.receive(heartbeat(20))
     assert (fresh.state.commit_index, fresh.state.leader_id) == (0, 2)
     assert fresh.effects.refusals[0].rule == "heartbeat/not-held"
     node = joiner(session=21)
-    assert node.hear(beat(20)).refusals[0].rule == "heartbeat/not-held"
+    assert node.receive(heartbeat(20)).refusals[0].rule == "heartbeat/not-held"
     assert node.state.commit_index == 0
-    node.hear(beat(1))  # index and term match, so the entry is committed
+    node.receive(heartbeat(1))  # index and term match, so the entry is committed
     assert node.state.commit_index == 1
 
 
 def test_heartbeat_commits_only_an_entry_with_a_matching_term() -> None:
     """After a wipe and delayed requests from two terms, the entry at leaderCommit has an older term."""
     node = Node(restart(Config(node_id=1, voters=()), HardState()))
-    node.hear(node.append(2, 0, 0, [1, 2, 2], sender=3))
-    node.hear(node.append(3, 1, 1, []))
-    (question,) = sent(node.hear(beat(3, commit_term=3)), HeartbeatReply)
-    assert (question.lacks, node.state.commit_index) == (3, 0)
+    node.receive(node.append(2, 0, 0, [1, 2, 2], sender=3))
+    node.receive(node.append(3, 1, 1, []))
+    (report,) = sent(node.receive(heartbeat(3, commit_term=3)), HeartbeatReply)
+    assert (report.lacks, node.state.commit_index) == (3, 0)
     assert node.effects.refusals[0].rule == "heartbeat/not-held"
     with pytest.raises(Corruption, match="its log has an entry of term 2 at that index"):
-        node.hear(msgspec.structs.replace(beat(3, commit_term=3), lost=True))
-    node.hear(beat(3, commit_term=2))
+        node.receive(msgspec.structs.replace(heartbeat(3, commit_term=3), lost=True))
+    node.receive(heartbeat(3, commit_term=2))
     assert node.state.commit_index == 3
 
 
 def test_heartbeat_omits_a_compacted_commit_index() -> None:
     """Without its term, the entry cannot be identified. The follower will get a snapshot instead."""
     node = leader(voters=(1, 2))
-    node.write()
-    node.hear(node.held(2, 1))
+    node.persist()
+    node.receive(node.ack(2, 1))
     node.do(Propose((b"a",)), Propose((b"b",)))
-    node.write()
+    node.persist()
     assert node.state.leadership is not None
     peer = node.state.leadership.progress[1]
     assert known_commit(node.state, peer) == 1
-    forgetful = msgspec.structs.replace(node.state, log=node.state.log.compacted(2))
-    assert known_commit(forgetful, peer) == 0
+    compacted = msgspec.structs.replace(node.state, log=node.state.log.compacted(2))
+    assert known_commit(compacted, peer) == 0
 
 
 def test_follower_reports_a_missing_acknowledged_entry() -> None:
     """The heartbeat may be a delayed one from before the member was removed, wiped and added again."""
     for node, session in ((joiner(session=21), 21), (follower([1]), 0)):
         for quiet in (False, True):
-            request = msgspec.structs.replace(beat(20, session=session), quiet=quiet)
-            (question,) = sent(node.hear(request), HeartbeatReply)
-            assert (question.lacks, question.session) == (20, session)
+            request = msgspec.structs.replace(heartbeat(20, session=session), quiet=quiet)
+            (report,) = sent(node.receive(request), HeartbeatReply)
+            assert (report.lacks, report.session) == (20, session)
             assert node.effects.refusals[0].rule == "heartbeat/not-held"
 
 
 def test_leader_confirms_a_loss_only_within_the_same_session() -> None:
     node = leader()
     node.do(Propose((b"a",)))
-    node.write()
+    node.persist()
     last = node.state.log.last_index
-    node.hear(node.held(2, last))
-    question = HeartbeatReply(sender=2, to=1, term=node.state.current_term, lacks=last)
-    (answer,) = sent(node.hear(question), HeartbeatRequest)
-    assert (answer.to, answer.leader_commit, answer.lost, answer.quiet) == (2, last, True, True)
-    late = msgspec.structs.replace(question, session=last)
-    beyond = msgspec.structs.replace(question, lacks=last + 1)
+    node.receive(node.ack(2, last))
+    report = HeartbeatReply(sender=2, to=1, term=node.state.current_term, lacks=last)
+    (response,) = sent(node.receive(report), HeartbeatRequest)
+    assert (response.to, response.leader_commit, response.lost, response.quiet) == (2, last, True, True)
+    late = msgspec.structs.replace(report, session=last)
+    beyond = msgspec.structs.replace(report, lacks=last + 1)
     for message in (late, beyond):
-        assert not sent(node.hear(message), HeartbeatRequest)
+        assert not sent(node.receive(message), HeartbeatRequest)
         assert node.effects.refusals[0].rule == "append/other-session"
 
 
@@ -136,74 +136,76 @@ def test_leader_confirms_no_loss_of_uncommitted_or_unacknowledged_entries() -> N
     """Only node 2 acknowledged entry 2, and entry 1 was committed without node 3."""
     node = leader(voters=(1, 2, 3, 4, 5))
     node.do(Propose((b"a",)))
-    node.write()
-    node.hear(node.held(2, 2), node.held(4, 1))
+    node.persist()
+    node.receive(node.ack(2, 2), node.ack(4, 1))
     assert node.state.commit_index == 1
     for member, lacks in ((2, 2), (3, 1)):
-        question = HeartbeatReply(sender=member, to=1, term=node.state.current_term, lacks=lacks)
-        assert not sent(node.hear(question), HeartbeatRequest)
+        report = HeartbeatReply(sender=member, to=1, term=node.state.current_term, lacks=lacks)
+        assert not sent(node.receive(report), HeartbeatRequest)
 
 
 def test_follower_stops_when_the_leader_confirms_a_loss() -> None:
     for node, session in ((joiner(session=21), 21), (follower([1]), 0)):
-        node.hear(beat(20, session=session))
+        node.receive(heartbeat(20, session=session))
         with pytest.raises(Corruption, match="durable entries were lost"):
-            node.hear(msgspec.structs.replace(beat(20, session=session), lost=True))
+            node.receive(msgspec.structs.replace(heartbeat(20, session=session), lost=True))
 
 
 def test_loss_in_another_session_does_not_stop_the_follower() -> None:
     """A follower accepts a loss confirmation only for the entry and session that it reported."""
     node = joiner(session=21)
-    late = msgspec.structs.replace(beat(20, session=4), lost=True, quiet=True)
-    node.hear(beat(20, session=21))
-    (question,) = sent(node.hear(late), HeartbeatReply)
-    assert (question.lacks, question.session) == (20, 4)
+    late = msgspec.structs.replace(heartbeat(20, session=4), lost=True, quiet=True)
+    node.receive(heartbeat(20, session=21))
+    (report,) = sent(node.receive(late), HeartbeatReply)
+    assert (report.lacks, report.session) == (20, 4)
     with pytest.raises(Corruption):
-        node.hear(late)
+        node.receive(late)
     other = joiner(session=21)
-    other.hear(beat(20, session=4), beat(0, term=4))
+    other.receive(heartbeat(20, session=4), heartbeat(0, term=4))
     assert other.state.asked == (0, 0)
 
 
 def test_loss_confirmation_is_ignored_once_the_entry_has_arrived() -> None:
     """The leader confirms the loss, but the follower has received the entry again in the meantime."""
     node = follower([1])
-    node.hear(beat(2, term=1))
+    node.receive(heartbeat(2, term=1))
     assert node.state.asked == (0, 2)
-    node.hear(node.append(1, 1, 1, [1]))
-    node.hear(msgspec.structs.replace(beat(2, term=1), lost=True, quiet=True))
+    node.receive(node.append(1, 1, 1, [1]))
+    node.receive(msgspec.structs.replace(heartbeat(2, term=1), lost=True, quiet=True))
     assert (node.state.commit_index, node.effects.refusals) == (2, ())
 
 
 def test_heartbeat_for_a_missing_entry_resets_the_election_timer() -> None:
     node = follower([1])
-    node.hear(beat(0, term=1))
+    node.receive(heartbeat(0, term=1))
     node.tick(5)
-    node.hear(beat(2, term=1))
+    node.receive(heartbeat(2, term=1))
     assert node.state.election_elapsed == 0
 
 
 def test_wiped_follower_is_probed_only_once_per_heartbeat() -> None:
     """It rejects at or below its matchIndex, so an immediate retry would cause a busy loop."""
     node = leader(voters=(1, 2))
-    node.write()
-    node.hear(node.held(2, 1))
+    node.persist()
+    node.receive(node.ack(2, 1))
     node.do(Unreachable(2))
-    refusal = AppendReply(sender=2, to=1, term=1, success=False, prev_log_index=1, refusal="append/no-match")
-    assert node.hear(refusal).send == ()
+    rejection = AppendReply(
+        sender=2, to=1, term=1, success=False, prev_log_index=1, refusal="append/no-match"
+    )
+    assert node.receive(rejection).send == ()
     assert node.effects.refusals[0].rule == "append/stale-refusal"
 
 
 def test_response_to_an_unsent_round_is_ignored() -> None:
     node = leader(voters=(1, 2))
     before = node.state
-    node.hear(HeartbeatReply(sender=2, to=1, term=1, context=60))
+    node.receive(HeartbeatReply(sender=2, to=1, term=1, context=60))
     assert (node.state, node.effects.refusals[0].rule) == (before, "read/no-such-round")
 
 
 def test_timeout_now_to_a_non_voter_keeps_the_known_leader() -> None:
     node = follower([1], voters=(2, 3))
-    node.hear(beat(0), TimeoutNow(sender=2, to=1, term=3))
+    node.receive(heartbeat(0), TimeoutNow(sender=2, to=1, term=3))
     assert (node.state.leader_id, node.effects.refusals[0].rule) == (2, "election/not-a-voter")
 
 
@@ -212,19 +214,19 @@ def test_response_echoes_the_session_of_a_delayed_request() -> None:
     late = AppendRequest(
         sender=2, to=1, term=3, prev_log_index=0, prev_log_term=0, entries=entries_of([1]), leader_commit=0
     )
-    (reply,) = sent(node.hear(late), AppendReply)
+    (reply,) = sent(node.receive(late), AppendReply)
     assert reply.session == 0
 
 
 def grown() -> Node:
     """Return the leader of voters 1 and 2, which has just added voter 3 with entry 2."""
     node = leader(voters=(1, 2))
-    node.write()
-    node.hear(node.held(2, 1))
+    node.persist()
+    node.receive(node.ack(2, 1))
     node.apply()
     node.do(ProposeConfChange(ConfChange((Change(ChangeKind.ADD_VOTER, 3),))))
-    node.write()
-    node.hear(node.held(2, 2))
+    node.persist()
+    node.receive(node.ack(2, 2))
     node.apply()
     return node
 
@@ -233,10 +235,10 @@ def test_acknowledgment_counts_only_in_its_own_session() -> None:
     node = grown()
     assert [each.session for each in sent(node.effects, AppendRequest)] == [2]
     node.do(Propose((b"x",)))
-    node.write()
-    assert node.hear(node.held(3, 3)).refusals[0].rule == "append/other-session"
+    node.persist()
+    assert node.receive(node.ack(3, 3)).refusals[0].rule == "append/other-session"
     assert node.state.commit_index == 2
-    node.hear(AppendReply(sender=3, to=1, term=1, success=True, match_index=3, session=2))
+    node.receive(AppendReply(sender=3, to=1, term=1, success=True, match_index=3, session=2))
     assert node.state.commit_index == 3
 
 
@@ -255,51 +257,51 @@ def forwarded(term: int, *, change: bytes = b"") -> ProposeRequest:
 
 def test_former_leader_forwards_a_proposal_from_an_older_term() -> None:
     node = follower()
-    node.hear(beat(0, term=5))
-    (message,) = sent(node.hear(forwarded(4)), ProposeRequest)
+    node.receive(heartbeat(0, term=5))
+    (message,) = sent(node.receive(forwarded(4)), ProposeRequest)
     assert (message.sender, message.to, message.term, message.entries) == (1, 2, 5, (b"x",))
 
 
 def test_follower_does_not_forward_a_proposal_from_the_same_term() -> None:
     node = follower()
-    node.hear(beat(0, term=5))
-    effects = node.hear(forwarded(5))
+    node.receive(heartbeat(0, term=5))
+    effects = node.receive(forwarded(5))
     assert (effects.send, effects.refusals[0].rule) == ((), "propose/not-leader")
 
 
 def test_leader_appends_entries_and_changes_from_one_message() -> None:
     node = leader(voters=(1, 2, 3))
-    node.write()
-    node.hear(node.held(2, 1))
+    node.persist()
+    node.receive(node.ack(2, 1))
     node.apply()
     change = encode_conf_change(ConfChange((Change(ChangeKind.ADD_VOTER, 4),)))
-    effects = node.hear(forwarded(1, change=change))
+    effects = node.receive(forwarded(1, change=change))
     assert [(entry.index, entry.kind) for entry in effects.entries] == [(2, 0), (3, 1)]
-    assert node.hear(forwarded(1, change=b"\xc1")).refusals[0].rule == "conf/malformed"
+    assert node.receive(forwarded(1, change=b"\xc1")).refusals[0].rule == "conf/malformed"
 
 
 def test_proposals_are_dropped_during_a_transfer() -> None:
     node = leader(voters=(1, 2, 3))
-    node.write()
-    node.hear(node.held(2, 1))
+    node.persist()
+    node.receive(node.ack(2, 1))
     node.apply()
     node.do(TransferLeader(3))
     change = ConfChange((Change(ChangeKind.ADD_VOTER, 4),))
-    effects = node.hear(forwarded(1, change=encode_conf_change(change)))
+    effects = node.receive(forwarded(1, change=encode_conf_change(change)))
     assert (effects.dropped, effects.dropped_conf_changes) == ((b"x",), (change,))
-    assert {refusal.rule for refusal in effects.refusals} == {"propose/transferring"}
+    assert {rejection.rule for rejection in effects.refusals} == {"propose/transferring"}
 
 
 def test_leader_leaves_the_joint_configuration_after_a_failed_transfer() -> None:
     """It appends nothing during the transfer, or the target would lack an entry (thesis 3.10)."""
     node = leader(voters=(1, 2, 3))
-    node.write()
-    node.hear(node.held(2, 1))
+    node.persist()
+    node.receive(node.ack(2, 1))
     node.apply()
     change = ConfChange((Change(ChangeKind.ADD_LEARNER, 3),), TransitionKind.IMPLICIT)
     node.do(ProposeConfChange(change))
-    node.write()
-    node.hear(node.held(2, 2))
+    node.persist()
+    node.receive(node.ack(2, 2))
     (message,) = sent(node.do(TransferLeader(2)), TimeoutNow)
     assert (message.to, node.apply().entries) == (2, ())
     assert node.state.configuration.outgoing == (1, 2, 3)
@@ -313,50 +315,50 @@ def test_misdirected_proposal_is_returned_only_if_no_leader_is_known() -> None:
     """If the receiver knows a leader, so does the sender, whose driver retries there."""
     node = follower()
     proposal = ProposeRequest(sender=3, to=1, term=1, entries=(b"a",))
-    node.hear(node.beat(1))
-    assert node.hear(proposal).dropped == ()
+    node.receive(node.heartbeat(1))
+    assert node.receive(proposal).dropped == ()
     assert node.effects.refusals[0].rule == "propose/not-leader"
     node.time_out()
     assert node.state.leader_id == 0
-    assert node.hear(proposal).dropped == (b"a",)
+    assert node.receive(proposal).dropped == (b"a",)
 
 
 def test_leave_joint_is_proposed_only_once() -> None:
     """Applying earlier entries while the leave entry is pending does not append another one (6)."""
     node = leader(voters=(1, 2, 3))
-    node.write()
-    node.hear(node.held(2, 1))
+    node.persist()
+    node.receive(node.ack(2, 1))
     node.apply()
     change = ConfChange((Change(ChangeKind.ADD_LEARNER, 3),), TransitionKind.IMPLICIT)
     node.do(ProposeConfChange(change), Propose((b"a",)))
-    node.write()
-    node.hear(node.held(2, 3))
+    node.persist()
+    node.receive(node.ack(2, 3))
     assert [entry.index for entry in node.do(Applied(2)).entries] == [4]
     assert node.do(Applied(3)).entries == ()
-    node.write()
-    node.hear(node.held(2, 4))
+    node.persist()
+    node.receive(node.ack(2, 4))
     assert node.do(Applied(4)).entries == ()
     assert node.state.configuration.outgoing == ()
 
 
 def test_commit_releases_uncommitted_bytes() -> None:
     node = leader(voters=(1, 2, 3), max_uncommitted_bytes=10)
-    node.write()
-    node.hear(node.held(2, 1))
-    for turn in range(5):
+    node.persist()
+    node.receive(node.ack(2, 1))
+    for iteration in range(5):
         assert node.do(Propose((b"12345", b"678"))).dropped == ()
         assert node.do(Propose((b"9ab",))).dropped == (b"9ab",)
         assert node.do(Propose((b"9a",))).dropped == ()
-        last = 1 + 3 * (turn + 1)
-        node.hear(node.held(2, last))
-        node.write()
+        last = 1 + 3 * (iteration + 1)
+        node.receive(node.ack(2, last))
+        node.persist()
         assert node.state.leadership is not None
         assert node.state.leadership.uncommitted_bytes == 0
 
 
 def test_unreachable_follower_is_probed_after_its_match_index() -> None:
     node = leader(voters=(1, 2))
-    node.hear(node.held(2, 1))
+    node.receive(node.ack(2, 1))
     node.do(Propose((b"a",)), Propose((b"b",)), Unreachable(2))
     assert node.state.leadership is not None
     peer = node.state.leadership.progress[1]
@@ -384,9 +386,9 @@ def test_trace_that_starts_from_a_snapshot_verifies() -> None:
     )
     encoder = TraceEncoder()
     data = encoder.begin(Header()) + encoder.record(0, None, node.effects, state)
-    reborn = Node(state)
-    for message in (beat(0, term=3), reborn.append(3, 2, 1, [3], commit=2)):
-        effects = reborn.hear(message)
-        data += encoder.record(1, Receive(message), effects, reborn.state)
+    restarted = Node(state)
+    for message in (heartbeat(0, term=3), restarted.append(3, 2, 1, [3], commit=2)):
+        effects = restarted.receive(message)
+        data += encoder.record(1, Receive(message), effects, restarted.state)
     verification = verify(read_trace(data).records)
     assert not verification.mismatches

@@ -50,7 +50,7 @@ def snapshot(index: int, term: int, *, leader_term: int = 4, session: int = 0) -
 def applied(count: int) -> Node:
     """Return a follower that has applied ``count`` entries of term 1."""
     node = follower([1] * count, commit=count)
-    node.write()
+    node.persist()
     node.tick(1)
     node.apply()
     assert node.state.applied_index == count
@@ -131,7 +131,7 @@ def test_snapshot_older_than_the_newest_is_ignored() -> None:
 
 def test_snapshot_beyond_the_applied_index_fails_an_assertion() -> None:
     node = applied(2)
-    node.hear(node.append(1, 2, 1, [1]))
+    node.receive(node.append(1, 2, 1, [1]))
     with pytest.raises(AssertionError):
         node.do(SnapshotReady(SnapshotMeta(3, 1, VOTERS), 3))
 
@@ -139,7 +139,7 @@ def test_snapshot_beyond_the_applied_index_fails_an_assertion() -> None:
 def test_append_before_the_base_is_acknowledged_at_the_commit_index() -> None:
     node = applied(5)
     node.do(SnapshotReady(snapshot_meta(node.state), 4))
-    effects = node.hear(node.append(1, 2, 1, [1, 1]))
+    effects = node.receive(node.append(1, 2, 1, [1, 1]))
     (reply,) = sent(effects, AppendReply)
     assert (reply.success, reply.match_index) == (True, 5)
     assert effects.send == ()
@@ -150,10 +150,10 @@ def test_append_before_the_base_is_acknowledged_at_the_commit_index() -> None:
 
 def test_nothing_is_acknowledged_or_released_during_installation() -> None:
     node = follower([1, 1], commit=1)
-    effects = node.hear(snapshot(5, 3))
+    effects = node.receive(snapshot(5, 3))
     assert effects.install == effects.configuration == META
     for message in (node.append(4, 5, 3, [4], commit=6), snapshot(9, 4)):
-        effects = node.hear(message)
+        effects = node.receive(message)
         assert (effects.committed, effects.entries, effects.install) == ((), (), None)
         assert not sent(effects, AppendReply)
     assert node.do(Applied(1)).committed == ()
@@ -161,13 +161,13 @@ def test_nothing_is_acknowledged_or_released_during_installation() -> None:
     effects = node.do(SnapshotInstalled(5))
     assert effects.committed == ()
     assert [reply.match_index for reply in sent(effects, AppendReply)] == [5]
-    effects = node.hear(node.append(4, 5, 3, [4], commit=6))
-    assert [entry.index for entry in node.write().committed] == [6]
+    effects = node.receive(node.append(4, 5, 3, [4], commit=6))
+    assert [entry.index for entry in node.persist().committed] == [6]
 
 
 def test_installation_is_not_acknowledged_to_a_former_leader() -> None:
     node = follower([1, 1])
-    node.hear(snapshot(5, 3), node.beat(6, sender=3))
+    node.receive(snapshot(5, 3), node.heartbeat(6, sender=3))
     effects = node.do(SnapshotInstalled(5))
     assert not sent(effects, AppendReply)
     assert node.state.applied_index == 5
@@ -175,7 +175,7 @@ def test_installation_is_not_acknowledged_to_a_former_leader() -> None:
 
 def test_log_that_has_the_snapshots_last_entry_is_retained() -> None:
     node = follower([1, 1, 3, 3, 3, 3])
-    effects = node.hear(snapshot(5, 3, session=7))
+    effects = node.receive(snapshot(5, 3, session=7))
     assert effects.install is None
     assert effects.refusals[0].rule == "snapshot/not-needed"
     assert [entry.index for entry in effects.committed] == [1, 2, 3, 4, 5]
@@ -186,7 +186,7 @@ def test_log_that_has_the_snapshots_last_entry_is_retained() -> None:
 def test_snapshot_with_an_invalid_configuration_is_rejected() -> None:
     node = follower()
     meta = SnapshotMeta(5, 3, (1, 1))
-    effects = node.hear(SnapshotRequest(sender=2, to=1, term=4, meta=meta))
+    effects = node.receive(SnapshotRequest(sender=2, to=1, term=4, meta=meta))
     assert effects.refusals[0].rule == "snapshot/malformed"
     assert node.state.installing is None
 
@@ -199,7 +199,7 @@ def test_unexpected_snapshot_installed_event_is_ignored() -> None:
 
 def test_other_snapshot_events_are_ignored_during_installation() -> None:
     node = follower([1, 1], commit=1)
-    node.hear(snapshot(5, 3))
+    node.receive(snapshot(5, 3))
     for event in (SnapshotInstalled(4), SnapshotReady(SnapshotMeta(1, 1, VOTERS), 0)):
         assert node.do(event).refusals[0].rule == "snapshot/stale"
         assert (node.state.installing, node.state.snapshot) == (snapshot(5, 3), None)
@@ -211,13 +211,13 @@ def test_other_snapshot_events_are_ignored_during_installation() -> None:
 
 def test_new_leader_can_send_a_snapshot_that_it_installed() -> None:
     node = follower([1], voters=(1, 2, 3))
-    node.hear(snapshot(5, 3))
+    node.receive(snapshot(5, 3))
     node.do(SnapshotInstalled(5))
     node.time_out()
-    node.hear(node.vote(2))
-    refusal = AppendReply(sender=3, to=1, term=5, success=False, prev_log_index=5)
-    node.hear(HeartbeatReply(sender=3, to=1, term=5))
-    (request,) = sent(node.hear(refusal), SnapshotRequest)
+    node.receive(node.vote(2))
+    rejection = AppendReply(sender=3, to=1, term=5, success=False, prev_log_index=5)
+    node.receive(HeartbeatReply(sender=3, to=1, term=5))
+    (request,) = sent(node.receive(rejection), SnapshotRequest)
     assert request.meta == META
 
 
@@ -227,13 +227,13 @@ def test_new_leader_can_send_a_snapshot_that_it_installed() -> None:
 def lagging() -> Node:
     """Return a 3-voter leader with a log up to 4 that is sending node 3 a snapshot at index 2."""
     node = leader([1])
-    node.hear(node.held(2, 2))
-    node.write()
+    node.receive(node.ack(2, 2))
+    node.persist()
     node.apply()
     node.do(SnapshotReady(snapshot_meta(node.state), 2))
-    node.hear(HeartbeatReply(sender=3, to=1, term=2))
-    refusal = AppendReply(sender=3, to=1, term=2, success=False, prev_log_index=1, hint_index=0)
-    assert sent(node.hear(refusal), SnapshotRequest)
+    node.receive(HeartbeatReply(sender=3, to=1, term=2))
+    rejection = AppendReply(sender=3, to=1, term=2, success=False, prev_log_index=1, hint_index=0)
+    assert sent(node.receive(rejection), SnapshotRequest)
     node.do(Propose((b"a",)), Propose((b"b",)))
     return node
 
@@ -248,7 +248,7 @@ def test_no_entries_are_sent_while_a_snapshot_is_in_flight() -> None:
     node = lagging()
     assert state_of(node, 3) == (ProgressState.SNAPSHOT, 0, 3)
     messages = node.do(Propose((b"c",))).send + tuple(node.tick(5))
-    node.hear(HeartbeatReply(sender=3, to=1, term=2))
+    node.receive(HeartbeatReply(sender=3, to=1, term=2))
     messages += node.effects.send
     assert not [each for each in messages if isinstance(each, AppendRequest) and each.to == 3]
 
@@ -256,25 +256,25 @@ def test_no_entries_are_sent_while_a_snapshot_is_in_flight() -> None:
 def test_inactive_follower_gets_no_snapshot_until_it_responds() -> None:
     """The follower may be down for a long time, and a snapshot is large."""
     node = leader([1], check_quorum=True, election_ticks=10, max_inflight_appends=1)
-    node.write()
-    node.hear(node.held(2, 2), node.held(3, 2))
+    node.persist()
+    node.receive(node.ack(2, 2), node.ack(3, 2))
     for index in (3, 4):  # node 3 is sent the first entry and never responds
         node.do(Propose((b"a",)))
-        node.write()
-        node.hear(node.held(2, index))
+        node.persist()
+        node.receive(node.ack(2, index))
     node.apply()
     for _ in range(2):  # quorum checks
-        node.hear(HeartbeatReply(sender=2, to=1, term=2))
+        node.receive(HeartbeatReply(sender=2, to=1, term=2))
         node.tick(10)
     node.do(SnapshotReady(snapshot_meta(node.state), 4))
     assert not [each for each in node.tick(5) if isinstance(each, SnapshotRequest)]
-    (request,) = sent(node.hear(HeartbeatReply(sender=3, to=1, term=2)), SnapshotRequest)
+    (request,) = sent(node.receive(HeartbeatReply(sender=3, to=1, term=2)), SnapshotRequest)
     assert (request.to, request.meta.index) == (3, 4)
 
 
 def test_acknowledgment_ends_the_snapshot_state_without_a_report() -> None:
     node = lagging()
-    effects = node.hear(node.held(3, 2))
+    effects = node.receive(node.ack(3, 2))
     assert [entry.index for each in sent(effects, AppendRequest) for entry in each.entries] == [3, 4]
     assert state_of(node, 3)[0] == ProgressState.REPLICATE
     before = node.state
@@ -287,31 +287,31 @@ def test_retry_after_a_snapshot_report_waits_for_a_heartbeat(ok: bool, next_inde
     node = lagging()
     assert node.do(SnapshotSent(3, ok)).send == ()
     assert state_of(node, 3) == (ProgressState.PROBE, 0, next_index)
-    assert node.hear(HeartbeatReply(sender=3, to=1, term=2)).send == ()
+    assert node.receive(HeartbeatReply(sender=3, to=1, term=2)).send == ()
     node.tick(1)
-    (message,) = node.hear(HeartbeatReply(sender=3, to=1, term=2)).send
+    (message,) = node.receive(HeartbeatReply(sender=3, to=1, term=2)).send
     assert isinstance(message, AppendRequest if ok else SnapshotRequest)
 
 
 def test_sending_a_newer_snapshot_than_requested_avoids_another() -> None:
     """The log before that snapshot may be compacted by now, and the follower may be slow to install it."""
     node = lagging()
-    node.write()
-    node.hear(node.held(2, 4))
+    node.persist()
+    node.receive(node.ack(2, 4))
     node.apply()
     node.do(SnapshotReady(snapshot_meta(node.state), 4))
     node.do(SnapshotSent(3, True, 4))
     assert state_of(node, 3) == (ProgressState.PROBE, 0, 5)
     node.tick(1)
-    (message,) = node.hear(HeartbeatReply(sender=3, to=1, term=2)).send
+    (message,) = node.receive(HeartbeatReply(sender=3, to=1, term=2)).send
     assert isinstance(message, AppendRequest) and message.prev_log_index == 4
 
 
 def test_stale_rejection_does_not_interrupt_a_snapshot() -> None:
     node = lagging()
     for prev in (1, 2):
-        refusal = AppendReply(sender=3, to=1, term=2, success=False, prev_log_index=prev)
-        assert node.hear(refusal).send == ()
+        rejection = AppendReply(sender=3, to=1, term=2, success=False, prev_log_index=prev)
+        assert node.receive(rejection).send == ()
         assert node.effects.refusals[0].rule == "append/stale-refusal"
         assert state_of(node, 3) == (ProgressState.SNAPSHOT, 0, 3)
 

@@ -25,15 +25,15 @@ from .nodes import Node
 LEARNER = (Change(ChangeKind.ADD_LEARNER, 2),)
 
 
-def alone(transition: TransitionKind) -> Node:
+def sole_voter(transition: TransitionKind) -> Node:
     """Return sole voter 1, restarted and leading term 2, with a learner added by ``transition``."""
     config = Config(node_id=1, voters=(1,))
     node = Node(restart(config, HardState()))
     node.tick(30)
-    node.write()
+    node.persist()
     node.apply()
     node.do(ProposeConfChange(ConfChange(LEARNER, transition)))
-    node.write()
+    node.persist()
     node.apply()
     log = node.state.log.entries(1, 2)
     again = Node(restart(config, HardState(1, 1, 2), log, applied=2))
@@ -49,16 +49,16 @@ def test_sole_voter_sends_nothing_until_its_vote_is_durable(transition: Transiti
 
     A delayed heartbeat from this incarnation would then stop that other leader.
     """
-    node = alone(transition)
+    node = sole_voter(transition)
     assert node.do(Propose((b"a",))).send == ()
     assert node.tick(30) == []
-    node.write()
+    node.persist()
     assert {message.to for message in node.tick(1)} == {2}
 
 
 @pytest.mark.parametrize("transition", [TransitionKind.IMPLICIT, TransitionKind.EXPLICIT])
 def test_sole_voter_is_in_both_groups_of_a_joint_configuration(transition: TransitionKind) -> None:
-    node = alone(transition)
+    node = sole_voter(transition)
     assert (node.state.configuration.voters, node.state.configuration.outgoing) == ((1,), (1,))
 
 
@@ -66,6 +66,6 @@ def test_elected_leader_sends_before_its_entries_are_durable() -> None:
     """Its vote was durable before the others voted, and thesis 10.2.1 lets its entries be written later."""
     node = Node(restart(Config(node_id=1, voters=(1, 2, 3), pre_vote=False), HardState()))
     node.time_out()
-    node.hear(node.vote(2))
+    node.receive(node.vote(2))
     assert node.state.persisted_index == 0
     assert {message.to for message in node.effects.send} == {2, 3}

@@ -181,9 +181,9 @@ def test_replacing_a_committed_entry_stops_the_node() -> None:
 
 def test_confirmed_loss_of_entries_stops_the_node() -> None:
     message = HeartbeatRequest(sender=2, to=1, term=1, leader_commit=4, commit_term=1)
-    asks = step(node(), Receive(message)).state
+    reported = step(node(), Receive(message)).state
     with pytest.raises(Corruption, match="durable entries were lost"):
-        step(asks, Receive(msgspec.structs.replace(message, lost=True)))
+        step(reported, Receive(msgspec.structs.replace(message, lost=True)))
 
 
 def test_two_leaders_in_one_term_stop_the_node() -> None:
@@ -257,9 +257,9 @@ def test_restarted_node_releases_committed_entries() -> None:
 
 
 def test_rule_ids_in_the_code_match_the_rules_table() -> None:
-    folder = Path(tercet.core.raft.__file__).parent
+    directory = Path(tercet.core.raft.__file__).parent
     named: set[str] = set()
-    for path in folder.glob("*.py"):
+    for path in directory.glob("*.py"):
         if path.name not in ("rejections.py", "types.py"):
             named |= set(re.findall(r'"([a-z]+/[a-z]+(?:-[a-z]+)*)"', path.read_text()))
     assert named == set(RULES)

@@ -23,8 +23,8 @@ from .nodes import Node, entries_of, leader, sent
 def leader_of_three(*, election_ticks: int = 10) -> Node:
     """Return the leader of term 1, with its first entry stored on nodes 1 and 2 and applied."""
     node = leader(voters=(1, 2, 3), election_ticks=election_ticks)
-    node.write()
-    node.hear(node.held(2, 1))
+    node.persist()
+    node.receive(node.ack(2, 1))
     node.apply()
     return node
 
@@ -39,7 +39,9 @@ def test_new_target_restarts_the_transfer_timeout() -> None:
     node.do(TransferLeader(2))
     node.tick(6)
     effects = node.do(TransferLeader(3))
-    assert [(refusal.rule, refusal.detail) for refusal in effects.refusals] == [("transfer/replaced", "to 2")]
+    assert [(rejection.rule, rejection.detail) for rejection in effects.refusals] == [
+        ("transfer/replaced", "to 2")
+    ]
     node.tick(9)
     assert target_of(node) == 3
     assert node.do(Tick()).refusals[0].rule == "transfer/timed-out"
@@ -51,9 +53,9 @@ def test_automatic_target_is_a_voter() -> None:
     config = Config(node_id=1, voters=(1, 2, 3), learners=(4,), pre_vote=False, check_quorum=False)
     node = Node(restart(config, HardState(1), entries_of([1])))
     node.time_out()
-    node.hear(node.vote(3))
+    node.receive(node.vote(3))
     assert node.state.role == Role.LEADER
-    node.hear(node.held(4, 2))
+    node.receive(node.ack(4, 2))
     node.do(TransferLeader(0))
     assert target_of(node) in (2, 3)
 
@@ -63,9 +65,9 @@ def test_removing_the_target_aborts_the_transfer() -> None:
     node = leader_of_three()
     node.do(ProposeConfChange(ConfChange((Change(ChangeKind.REMOVE, 3),))), TransferLeader(3))
     assert node.do(Propose((b"a",))).dropped == (b"a",)
-    node.write()
-    node.hear(node.held(2, 2))
-    assert "transfer/not-a-voter" in {refusal.rule for refusal in node.apply().refusals}
+    node.persist()
+    node.receive(node.ack(2, 2))
+    assert "transfer/not-a-voter" in {rejection.rule for rejection in node.apply().refusals}
     assert (target_of(node), node.state.configuration.voters) == (0, (1, 2))
     assert node.do(Propose((b"a",))).dropped == ()
 
@@ -74,5 +76,5 @@ def test_timeout_now_is_sent_once_the_target_is_up_to_date() -> None:
     node = leader_of_three()
     node.do(Propose((b"a",)))
     assert not sent(node.do(TransferLeader(2)), TimeoutNow)
-    (message,) = sent(node.hear(node.held(2, 2)), TimeoutNow)
+    (message,) = sent(node.receive(node.ack(2, 2)), TimeoutNow)
     assert message.to == 2

@@ -12,7 +12,16 @@ from tercet.core.statemachine.declare import StateMachine, command, query
 from tercet.core.statemachine.definition import definition_of
 from tercet.core.wire.proto import machines_pb2 as rpc
 
-__all__ = ["Account", "Bank", "BankOfVersion2", "announce", "answer", "ask", "call", "member_with"]
+__all__ = [
+    "Account",
+    "Bank",
+    "BankOfVersion2",
+    "announce",
+    "call",
+    "call_request",
+    "member_with",
+    "result_of",
+]
 
 
 class Account(msgspec.Struct):
@@ -105,19 +114,19 @@ def apply(machine: Machine, kind: Command, payload: bytes) -> ApplyResult:
 
 def announce(machine: Machine, member_id: int, versions: dict[str, int] | None = None) -> None:
     """Apply a member's announcement; None announces the local state machines."""
-    said = rpc.MachinesOfMember(
-        member_id=member_id, versions=machine.custom.having() if versions is None else versions
+    announcement = rpc.MachinesOfMember(
+        member_id=member_id, versions=machine.custom.local_support() if versions is None else versions
     )
-    assert apply(machine, Command.MACHINES_OF_MEMBER, said.SerializeToString()).error is None
+    assert apply(machine, Command.MACHINES_OF_MEMBER, announcement.SerializeToString()).error is None
 
 
-def ask(name: str, arguments: str = "") -> rpc.CallRequest:
+def call_request(name: str, arguments: str = "") -> rpc.CallRequest:
     """Build a request for ``machine.method``."""
     machine, _, method = name.partition(".")
     return rpc.CallRequest(machine=machine, method=method, arguments=arguments)
 
 
-def many(*calls: rpc.CallRequest) -> rpc.CallManyRequest:
+def batch_of(*calls: rpc.CallRequest) -> rpc.CallManyRequest:
     """Combine calls into one batch request, in order."""
     return rpc.CallManyRequest(
         calls=[
@@ -129,12 +138,12 @@ def many(*calls: rpc.CallRequest) -> rpc.CallManyRequest:
 
 def call(machine: Machine, name: str, arguments: str = "", version: int = 1) -> ApplyResult:
     """Apply a call."""
-    request = ask(name, arguments)
+    request = call_request(name, arguments)
     request.version = version
     return apply(machine, Command.MACHINE_CALL, request.SerializeToString())
 
 
-def answer(outcome: ApplyResult) -> str:
+def result_of(outcome: ApplyResult) -> str:
     """Return the JSON result of a successful call."""
     assert outcome.error is None, outcome.error
     return rpc.CallResponse.FromString(outcome.body).result

@@ -68,7 +68,7 @@ def any_number_of_arguments() -> None:
     definition_of(Open)
 
 
-def an_answer_with_pairs_as_keys() -> None:
+def a_result_with_pairs_as_keys() -> None:
     class Hall(StateMachine):
         @query
         def plan(self) -> list[dict[tuple[str, int], str]]:
@@ -114,7 +114,7 @@ def the_name_of_a_class() -> None:
     (a_name_with_a_space, "'my jobs' is not a valid state machine name"),
     (a_version_of_zero, "Odd: version must be a positive integer, got 0"),
     (a_lock_in_the_state, "Locked.lock cannot be replicated"),
-    (an_answer_with_pairs_as_keys, "Hall.plan: its result cannot be sent as JSON: .* use a list of pairs"),
+    (a_result_with_pairs_as_keys, "Hall.plan: its result cannot be sent as JSON: .* use a list of pairs"),
     (an_argument_with_pairs_as_keys, "Hall.fill: its arguments cannot be sent as JSON: dict keys must be"),
     (any_number_of_arguments, r"Open.add: the parameter \*numbers: .* is not supported: name each argument"),
     (an_init, "Begun has an __init__ .* set initial values in the class"),

@@ -16,10 +16,10 @@ from tercet.core.members import MemberView
 from tercet.core.serialize import unpack_into
 from tercet.core.statemachine.declare import StateMachine, command
 from tercet.core.statemachine.definition import definition_of
-from tercet.core.statemachine.fingerprint import codes_of
+from tercet.core.statemachine.fingerprint import fingerprints_of
 from tercet.net.startup.state_machine_loader import import_file
 
-from .ledger import Bank, BankOfVersion2, announce, answer, call, member_with
+from .ledger import Bank, BankOfVersion2, announce, call, member_with, result_of
 
 SOURCE = """
 import functools
@@ -73,13 +73,13 @@ class Shop(tercet.StateMachine):
 
 @pytest.fixture
 def codes(tmp_path: Path) -> Callable[[str], list[str]]:
-    """Return a function that computes the fingerprints of the ``Shop`` class in a source text."""
+    """Return a function that computes the fingerprints of the ``KvMachine`` class in a source text."""
     numbers = count()
 
     def read(source: str) -> list[str]:
         path = tmp_path / f"shop_{next(numbers)}_{id(tmp_path)}.py"
         path.write_text(source)
-        return codes_of(import_file(str(path)).Shop)
+        return fingerprints_of(import_file(str(path)).Shop)
 
     return read
 
@@ -133,12 +133,12 @@ def test_new_command_keeps_other_fingerprints(codes: Codes) -> None:
 
 
 def test_fingerprint_is_independent_of_process_and_module_name(codes: Codes, tmp_path: Path) -> None:
-    ask = "\nfrom tercet.core.statemachine.fingerprint import codes_of; print(*codes_of(Shop), sep='\\n')"
-    (tmp_path / "program.py").write_text(SOURCE + ask)
+    footer = "\nfrom tercet.core.statemachine.fingerprint import codes_of; print(*codes_of(Shop), sep='\\n')"
+    (tmp_path / "program.py").write_text(SOURCE + footer)
     for seed in "123":
         command, variables = [sys.executable, "program.py"], {"PYTHONHASHSEED": seed}
-        told = subprocess.run(command, env=variables, cwd=tmp_path, capture_output=True, text=True)
-        assert told.stdout.split() == codes(SOURCE), told.stderr
+        result = subprocess.run(command, env=variables, cwd=tmp_path, capture_output=True, text=True)
+        assert result.stdout.split() == codes(SOURCE), result.stderr
 
 
 def test_fingerprints_are_stable_within_a_scheme(codes: Codes) -> None:
@@ -148,10 +148,10 @@ def test_fingerprints_are_stable_within_a_scheme(codes: Codes) -> None:
         "3.12-1": ["ec2462c345d426d2", "9f3b5ebafca45d5a"],
         "3.14-1": ["0ee967737ad97d0d", "3f62c4b09221d7cb"],
     }
-    [reading] = {code[code.index("/") + 1 : code.index("=")] for code in codes(SOURCE)}
+    [scheme] = {code[code.index("/") + 1 : code.index("=")] for code in codes(SOURCE)}
     found = [code.partition("=")[2] for code in codes(SOURCE)]
-    assert reading[-2:] == "-1"
-    assert known.get(reading, found) == found
+    assert scheme[-2:] == "-1"
+    assert known.get(scheme, found) == found
 
 
 def test_densely_connected_class_is_parsed_once(codes: Codes) -> None:
@@ -164,7 +164,7 @@ def test_densely_connected_class_is_parsed_once(codes: Codes) -> None:
 def test_class_without_source_has_no_fingerprints() -> None:
     names: dict[str, type[StateMachine]] = {"__name__": "nowhere"}  # type: ignore[dict-item]
     exec(SOURCE, names)
-    assert codes_of(names["Shop"]) == []
+    assert fingerprints_of(names["Shop"]) == []
 
 
 class ChangedBank(Bank, name="bank"):
@@ -192,17 +192,17 @@ def test_changed_code_without_version_bump_fails_at_startup() -> None:
 def test_new_member_with_changed_code_stops_and_others_continue() -> None:
     ours, newcomer = member_with(Bank, members=2), Machine([definition_of(ChangedBank)])
     with pytest.raises(CannotApply, match=CHANGED):
-        announce(newcomer, 1, ours.custom.having())
-    announce(ours, 2, newcomer.custom.having())
+        announce(newcomer, 1, ours.custom.local_support())
+    announce(ours, 2, newcomer.custom.local_support())
     announce(ours, 1)
-    assert answer(call(ours, "bank.deposit", '["ann"]')) == "1"
+    assert result_of(call(ours, "bank.deposit", '["ann"]')) == "1"
 
 
 def test_new_version_replays_log_of_old_version() -> None:
     old, new = member_with(Bank), Machine([definition_of(BankOfVersion2)])
     new.members.load([MemberView(1, "n1", ())], [])
-    announce(new, 1, old.custom.having())
+    announce(new, 1, old.custom.local_support())
     for machine in (old, new):
-        assert answer(call(machine, "bank.deposit", '["ann"]')) == "1"
+        assert result_of(call(machine, "bank.deposit", '["ann"]')) == "1"
     assert old.custom.rows() == new.custom.rows()
-    assert not old.custom.is_due()
+    assert not old.custom.can_activate()

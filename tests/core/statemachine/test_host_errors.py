@@ -19,7 +19,7 @@ from tercet.core.statemachine.declare import StateMachine, command, query
 from tercet.core.statemachine.definition import definition_of
 from tercet.core.statemachine.state import State
 
-from .ledger import apply, ask, call, many, member_with
+from .ledger import apply, batch_of, call, call_request, member_with
 
 FAILURES: dict[str, Callable[[], object]] = {
     "MemoryError": lambda: bytes(1 << 60),
@@ -76,14 +76,14 @@ def test_host_error_stops_member(method: str, how: str) -> None:
 
 def test_host_error_in_batch_stops_member() -> None:
     machine = member_with(Fragile)
-    batch = machine.custom.together(many(ask("fragile.fail", '["MemoryError"]')))
+    batch = machine.custom.batch_request(batch_of(call_request("fragile.fail", '["MemoryError"]')))
     with pytest.raises(CannotApply, match="MemoryError"):
         apply(machine, Command.MACHINE_CALL, batch.SerializeToString())
 
 
 def test_host_error_in_query_only_fails_query() -> None:
     with pytest.raises(RpcError, match="MemoryError"):
-        member_with(Fragile).query_custom(ask("fragile.look", '["MemoryError"]'))
+        member_with(Fragile).query_custom(call_request("fragile.look", '["MemoryError"]'))
 
 
 def _time_out(number: int, frame: object) -> None:

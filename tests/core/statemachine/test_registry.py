@@ -18,14 +18,14 @@ from tercet.core.statemachine.depth import DEPTH_MAX
 from tercet.core.statemachine.registry import UnsupportedByMembers
 from tercet.core.wire.proto import machines_pb2 as rpc
 
-from .ledger import Bank, BankOfVersion2, announce, answer, ask, call, member_with
+from .ledger import Bank, BankOfVersion2, announce, call, call_request, member_with, result_of
 
 
 def test_call_changes_state_and_returns_result() -> None:
     machine = member_with(Bank)
-    assert answer(call(machine, "bank.deposit", '["ann", 3]')) == "3"
-    assert answer(call(machine, "bank.deposit", '{"name": "ann"}')) == "4"
-    assert answer(call(machine, "bank.close", '["ann"]')) == '{"balance":4,"notes":[]}'
+    assert result_of(call(machine, "bank.deposit", '["ann", 3]')) == "3"
+    assert result_of(call(machine, "bank.deposit", '{"name": "ann"}')) == "4"
+    assert result_of(call(machine, "bank.close", '["ann"]')) == '{"balance":4,"notes":[]}'
 
 
 @pytest.mark.parametrize(("name", "arguments", "code", "said"), [
@@ -43,7 +43,7 @@ def test_failed_call_leaves_state_unchanged(name: str, arguments: str, code: Sta
     with pytest.raises(RpcError, match=said):
         raise error
     assert machine.custom.rows() == before
-    assert answer(call(machine, "bank.deposit", '["ann", 1]')) == "6"
+    assert result_of(call(machine, "bank.deposit", '["ann", 1]')) == "6"
 
 
 class Diver(StateMachine):
@@ -94,7 +94,7 @@ def test_depth_limit_is_independent_of_interpreter_warmup() -> None:
     def deepest(times: int) -> int:
         """Return the maximum depth after ``times`` warm-up calls."""
 
-        def refused(levels: int) -> bool:
+        def is_rejected(levels: int) -> bool:
             names = {"StateMachine": StateMachine, "command": command, "__name__": __name__}
             exec(_FOLDER, names)  # code that has never run
             machine = member_with(names["Folder"])  # type: ignore[arg-type]
@@ -102,7 +102,7 @@ def test_depth_limit_is_independent_of_interpreter_warmup() -> None:
                 call(machine, "folder.fold", "[20]")
             return call(machine, "folder.fold", f"[{levels}]").error is not None
 
-        return bisect_left(range(2000), True, key=refused)
+        return bisect_left(range(2000), True, key=is_rejected)
 
     assert deepest(0) == deepest(1) == deepest(50) > 900
 
@@ -110,10 +110,10 @@ def test_depth_limit_is_independent_of_interpreter_warmup() -> None:
 def test_query_reads_state_and_cannot_write() -> None:
     machine = member_with(Bank)
     call(machine, "bank.deposit", '["ann"]')
-    assert b'["ann"]' in machine.query_custom(ask("bank.names"))
+    assert b'["ann"]' in machine.query_custom(call_request("bank.names"))
     with pytest.raises(RpcError, match="a query must not change the state: make it a command"):
-        machine.query_custom(ask("bank.steal", '["ann"]'))
-    assert answer(call(machine, "bank.deposit", '["ann"]')) == "2"
+        machine.query_custom(call_request("bank.steal", '["ann"]'))
+    assert result_of(call(machine, "bank.deposit", '["ann"]')) == "2"
 
 
 @pytest.mark.parametrize(("name", "arguments", "said"), [
@@ -130,33 +130,35 @@ def test_query_reads_state_and_cannot_write() -> None:
 ])  # fmt: skip
 def test_invalid_call_is_rejected_before_proposal(name: str, arguments: str, said: str) -> None:
     with pytest.raises(RpcError) as raised:
-        member_with(Bank).custom.version_for(ask(name, arguments))
+        member_with(Bank).custom.version_for(call_request(name, arguments))
     assert said in raised.value.message
 
 
 def test_call_requires_announcement_from_all_members() -> None:
     machine = member_with(Bank, members=2)
     with pytest.raises(UnsupportedByMembers, match=r"bank\.names cannot be called: n2 does not have it"):
-        machine.custom.version_for(ask("bank.names"))
+        machine.custom.version_for(call_request("bank.names"))
     assert call(machine, "bank.deposit", '["ann"]').error == MACHINE_CHANGED
     announce(machine, 2)
-    assert machine.custom.version_for(ask("bank.names")) == 1
+    assert machine.custom.version_for(call_request("bank.names")) == 1
     announce(machine, 2, {})
-    assert machine.custom.version_for(ask("bank.names")) == 1, "a misconfigured member must not block others"
+    assert machine.custom.version_for(call_request("bank.names")) == 1, (
+        "a misconfigured member must not block others"
+    )
 
 
 def test_version_activates_at_same_entry_on_all_members() -> None:
     old, new = member_with(Bank, members=2), member_with(BankOfVersion2, members=2)
     for machine in (old, new):
-        announce(machine, 1, old.custom.having())
-        announce(machine, 2, new.custom.having())
-        assert answer(call(machine, "bank.deposit", '["ann", 3]')) == "3"
+        announce(machine, 1, old.custom.local_support())
+        announce(machine, 2, new.custom.local_support())
+        assert result_of(call(machine, "bank.deposit", '["ann", 3]')) == "3"
     assert old.custom.rows() == new.custom.rows()
     announce(new, 1)
     assert call(new, "bank.deposit", '["ann", 3]', version=1).error == MACHINE_CHANGED
-    assert answer(call(new, "bank.deposit", '["ann", 25]', version=2)) == "325"
+    assert result_of(call(new, "bank.deposit", '["ann", 25]', version=2)) == "325"
     with pytest.raises(CannotApply, match="version 2 of the state machine bank becomes active at entry 5"):
-        announce(old, 1, new.custom.having())
+        announce(old, 1, new.custom.local_support())
 
 
 def test_failed_upgrade_keeps_old_version_active() -> None:
@@ -166,9 +168,9 @@ def test_failed_upgrade_keeps_old_version_active() -> None:
             raise LookupError("no")
 
     machine = member_with(Broken)
-    assert machine.custom.in_force["bank"] == 1
+    assert machine.custom.active_versions["bank"] == 1
     assert "LookupError: no" in machine.custom.describe()[0].problem
-    assert answer(call(machine, "bank.deposit", '["ann"]')) == "1"
+    assert result_of(call(machine, "bank.deposit", '["ann"]')) == "1"
 
 
 def test_several_upgrades_in_one_entry_keep_all_insertions() -> None:
@@ -182,7 +184,7 @@ def test_several_upgrades_in_one_entry_keep_all_insertions() -> None:
         def all(self) -> dict[str, int]:
             return self.by_name
 
-    body = member_with(Prices).query_custom(ask("prices.all"))
+    body = member_with(Prices).query_custom(call_request("prices.all"))
     assert body.endswith(b'{"of version 2":2,"of version 3":3}')
 
 
@@ -208,12 +210,12 @@ def test_dict_fields_can_be_reassigned_and_swapped() -> None:
         def all(self) -> list[dict[str, int]]:
             return [self.today, self.yesterday]
 
-    machine, alone = member_with(Days), Days()
+    machine, standalone = member_with(Days), Days()
     for step, *names in (["count", "a"], ["end"], ["count", "b"], ["swap"], ["count", "c"], ["end"]):
         call(machine, f"days.{step}", json.dumps(names))
-        getattr(alone, step)(*names)
-        body = machine.query_custom(ask("days.all"))
-        assert json.loads(rpc.CallResponse.FromString(body).result) == alone.all()
+        getattr(standalone, step)(*names)
+        body = machine.query_custom(call_request("days.all"))
+        assert json.loads(rpc.CallResponse.FromString(body).result) == standalone.all()
 
 
 def test_member_without_code_stops_with_hint() -> None:
@@ -243,7 +245,9 @@ def test_rows_fully_determine_state(steps: list[tuple[str, str, int]]) -> None:
         again.custom.loaded()
         outcome = call(machine, f"bank.{method}", arguments)
         assert call(again, f"bank.{method}", arguments) == outcome
-        assert machine.query_custom(ask("bank.names")) == again.query_custom(ask("bank.names"))
+        assert machine.query_custom(call_request("bank.names")) == again.query_custom(
+            call_request("bank.names")
+        )
         for place, row in machine.take_changes().items():
             disk.pop(place, None)
             if row is not None:

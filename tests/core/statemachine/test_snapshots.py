@@ -9,7 +9,7 @@ from tercet.core.etcd.schema import BUCKETS, VERSIONS, encode_state
 from tercet.core.etcd.snapshot import Export, Import
 from tercet.core.machine import Machine
 
-from .ledger import Bank, answer, ask, call, member_with
+from .ledger import Bank, call, call_request, member_with, result_of
 
 
 def saved(machine: Machine) -> Import:
@@ -35,8 +35,8 @@ def test_restored_cluster_keeps_state() -> None:
         if bucket in loaders and value is not None:
             loaders[bucket](key, value)
     fresh.custom.loaded()
-    assert answer(call(fresh, "bank.deposit", '["ann", 1]')) == "6"
-    assert b'["bob","ann"]' in fresh.query_custom(ask("bank.names"))
+    assert result_of(call(fresh, "bank.deposit", '["ann", 1]')) == "6"
+    assert b'["bob","ann"]' in fresh.query_custom(call_request("bank.names"))
 
 
 def test_insertions_after_restore_overwrite_nothing() -> None:
@@ -58,7 +58,7 @@ def test_insertions_after_restore_overwrite_nothing() -> None:
     for bucket, key, value in fresh.custom.rows():
         again.loaders()[bucket](key, value)
     for member in (fresh, again):
-        assert b'["bob","ann","cid","eve","dan"]' in member.query_custom(ask("bank.names"))
+        assert b'["bob","ann","cid","eve","dan"]' in member.query_custom(call_request("bank.names"))
 
 
 def test_snapshot_without_machines_has_no_bucket_for_them() -> None:

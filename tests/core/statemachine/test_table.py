@@ -43,10 +43,10 @@ def test_table_matches_dict_model(calls: list[list[tuple[str, int, int]]], resta
             rows.pop(name, None)
             if data is not None:
                 rows[name] = data
-        found.keep(index)
+        found.commit(index)
         found = table(rows) if restart else found
         assert list(found.items()) == list(model.items())
-        found.forget()
+        found.discard_changes()
 
 
 def test_discarding_changes_restores_table() -> None:
@@ -54,11 +54,11 @@ def test_discarding_changes_restores_table() -> None:
     found = table(rows)
     found.update({1: [1], 2: [2]})
     rows.update({name: data for name, data in found.changes(1).items() if data is not None})
-    found.keep(1)
+    found.commit(1)
     del found[1]
     found[2].append(3)
     found[1] = [9]
-    found.forget()
+    found.discard_changes()
     assert dict(found) == {1: [1], 2: [2]} and list(found) == [1, 2]
 
 

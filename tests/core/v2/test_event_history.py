@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from tercet.core.errors import Corruption
-from tercet.core.v2.event_history import PAST_BUCKET, ROW_SIZE, EventRows
+from tercet.core.v2.event_history import HISTORY_BUCKET, ROW_SIZE, EventRows
 from tercet.core.v2.store import EVENTS_KEPT, V2Store
 from tercet.core.v2.values import Write
 
@@ -19,20 +19,20 @@ def take(store: V2Store, rows: dict[bytes, bytes]) -> int:
     """Apply the store's changed rows to ``rows`` and return how many were written."""
     written = 0
     for bucket, key, value in store.take_rows():
-        if bucket == PAST_BUCKET and value is not None:
+        if bucket == HISTORY_BUCKET and value is not None:
             rows[key] = value
             written += 1
-        elif bucket == PAST_BUCKET:
+        elif bucket == HISTORY_BUCKET:
             del rows[key]
     return written
 
 
 def indexes(rows: dict[bytes, bytes]) -> list[int]:
     """Load the rows in reverse order and return the indexes of their events."""
-    past = EventRows()
+    history = EventRows()
     for key in reversed(rows):
-        past.loaders()[PAST_BUCKET](key, rows[key])
-    return [event.node.modified for event in past.settle()]
+        history.loaders()[HISTORY_BUCKET](key, rows[key])
+    return [event.node.modified for event in history.finish_loading()]
 
 
 def test_small_events_share_a_row_and_large_event_ends_it() -> None:
@@ -66,5 +66,5 @@ def test_long_keys_count_toward_row_size() -> None:
 
 @pytest.mark.parametrize("row", [b"", b"\x90", b"\xa1x"])
 def test_undecodable_row_raises_corruption(row: bytes) -> None:
-    with pytest.raises(Corruption, match=PAST_BUCKET):
-        V2Store().loaders()[PAST_BUCKET](bytes(8), row)
+    with pytest.raises(Corruption, match=HISTORY_BUCKET):
+        V2Store().loaders()[HISTORY_BUCKET](bytes(8), row)

@@ -13,7 +13,7 @@ from tercet.core.raft.types import Entry
 from tercet.core.v2.errors import Reason, V2Error
 from tercet.core.v2.responses import event_json
 from tercet.core.v2.store import EVENTS_KEPT
-from tercet.core.v2.timestamps import SECOND, moment_from_text, moment_text
+from tercet.core.v2.timestamps import SECOND, format_timestamp, parse_timestamp
 from tercet.core.v2.values import Expiry, Write, seconds_left
 
 NOW = 1_800_000_000 * SECOND
@@ -123,14 +123,14 @@ def test_history_covers_1000_indexes() -> None:
     (253_402_300_799 * SECOND, "9999-12-31T23:59:59Z"),
 ])  # fmt: skip
 def test_timestamps_match_go_format(moment: int, text: str) -> None:
-    assert moment_text(moment) == text
-    assert moment_from_text(text) == moment
+    assert format_timestamp(moment) == text
+    assert parse_timestamp(text) == moment
 
 
 def test_timestamp_parsing_handles_offsets_and_rejects_garbage() -> None:
-    assert moment_text(moment_from_text("2026-01-01T01:30:00.5+02:00")) == "2025-12-31T23:30:00.5Z"
+    assert format_timestamp(parse_timestamp("2026-01-01T01:30:00.5+02:00")) == "2025-12-31T23:30:00.5Z"
     with pytest.raises(ValueError, match="invalid timestamp"):
-        moment_from_text("yesterday")
+        parse_timestamp("yesterday")
 
 
 def test_remaining_ttl_rounds_up() -> None:

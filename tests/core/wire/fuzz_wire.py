@@ -78,7 +78,7 @@ def session_bytes(rng: random.Random) -> bytes:
     return _mutate(rng, _session(rng))
 
 
-def one_stream(seed: int) -> bool:
+def run_session(seed: int) -> bool:
     """Run one session and return whether the connection stayed open."""
     rng = random.Random(seed)
     kind = rng.randrange(10)
@@ -118,8 +118,8 @@ def one_stream(seed: int) -> bool:
             server.drain()
         server.expire(now)
         check_output(server.take_output())
-        check_books(server)
-    server.cut_off()
+        check_accounting(server)
+    server.connection_lost()
     assert not server.streams
     assert server.queued_bytes == 0
     return not server.reason
@@ -136,7 +136,7 @@ def check_output(data: bytes) -> None:
     assert position == len(data)
 
 
-def check_books(server: ServerConnection) -> None:
+def check_accounting(server: ServerConnection) -> None:
     """Check that the memory counters equal the sums over the streams."""
     streams = list(server.streams.values())
     assert server.queued_bytes == sum(getattr(s, "queued", 0) for s in streams)
@@ -160,7 +160,7 @@ def fuzz(seed: int, count: int) -> int:
     survived = 0
     for number in range(seed, seed + count):
         try:
-            survived += one_stream(number)
+            survived += run_session(number)
         except Exception as error:
             raise AssertionError(f"the session with seed {number} failed") from error
     return survived

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from tercet.core.wire.http2.hpack_decode import HeaderDecoder, HeaderListTooLarge, HpackError
 from tercet.core.wire.http2.hpack_encode import encode_plain
 from tercet.core.wire.http2.hpack_huffman import decode_huffman
-from tercet.core.wire.http2.hpack_static import STATIC, STATIC_PLACES
+from tercet.core.wire.http2.hpack_static import STATIC, STATIC_INDEXES
 
 _NAMES = st.sampled_from([b":path", b":method", b"grpc-timeout", b"user-agent", b"token", b"x"]) | st.binary(
     min_size=1, max_size=12
@@ -26,7 +26,7 @@ _FIELDS = st.lists(st.tuples(_NAMES, _VALUES, st.booleans()), max_size=8)
 
 def test_static_table_matches_hpack_package() -> None:
     assert STATIC == HeaderTable.STATIC_TABLE
-    assert STATIC_PLACES == HeaderTable.STATIC_TABLE_MAPPING
+    assert STATIC_INDEXES == HeaderTable.STATIC_TABLE_MAPPING
 
 
 @given(st.lists(st.tuples(_FIELDS, st.booleans(), st.sampled_from([None, 0, 64, 1000, 4096])), max_size=8))

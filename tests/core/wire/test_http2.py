@@ -52,28 +52,28 @@ def _stream(events: list[Event]) -> Stream:
     return events[0].stream
 
 
-def _told(event: Event) -> tuple[object, ...]:
+def _summarize(event: Event) -> tuple[object, ...]:
     if isinstance(event, UnaryRequest):
         return ("unary", event.stream_id, event.path, event.message, event.deadline, dict(event.metadata))
     message = event.message if isinstance(event, MessageReceived) else b""
     return (type(event).__name__, event.stream.stream_id, message)
 
 
-def _play(data: bytes, size: int) -> tuple[list[tuple[object, ...]], bytes, str]:
+def _replay(data: bytes, size: int) -> tuple[list[tuple[object, ...]], bytes, str]:
     server = ServerConnection(Http2Limits(), ROUTES, [])
-    told = []
+    seen = []
     for start in range(0, len(data), size):
-        told += [_told(event) for event in server.receive(data[start : start + size], 5.0)]
-    return told, server.take_output(), server.reason
+        seen += [_summarize(event) for event in server.receive(data[start : start + size], 5.0)]
+    return seen, server.take_output(), server.reason
 
 
 @pytest.mark.parametrize("seed", range(150))
 def test_input_splitting_does_not_affect_events_or_output(seed: int) -> None:
     rng = random.Random(seed)
     data = fuzz_wire.session_bytes(rng)
-    whole = _play(data, len(data))
-    assert _play(data, 1) == whole
-    assert _play(data, rng.randrange(2, 200)) == whole
+    whole = _replay(data, len(data))
+    assert _replay(data, 1) == whole
+    assert _replay(data, rng.randrange(2, 200)) == whole
 
 
 def test_block_cache_is_invalidated_when_dynamic_table_changes() -> None:
@@ -83,14 +83,14 @@ def test_block_cache_is_invalidated_when_dynamic_table_changes() -> None:
     block = b"\x83\x86\xbf\xbe"  # the same fields by their indices
     body = frame_message(b"")
 
-    def ask(stream_id: int, block: bytes) -> list[Event]:
+    def send_request(stream_id: int, block: bytes) -> list[Event]:
         return client.send(frame(HEADERS, 4, stream_id, block) + frame(DATA, 1, stream_id, body))
 
     for stream_id, fine in [(1, first), (3, block), (5, block)]:
-        assert _unary(ask(stream_id, fine)).path == PUT
-    assert _unary(ask(7, block + b"\x40\x01x\x01y")).metadata == {"x": "y"}
+        assert _unary(send_request(stream_id, fine)).path == PUT
+    assert _unary(send_request(7, block + b"\x40\x01x\x01y")).metadata == {"x": "y"}
     client.frames()
-    assert ask(9, block) == []  # the indices now refer to content-type and x, so :path is missing
+    assert send_request(9, block) == []  # the indices now refer to content-type and x, so :path is missing
     assert [f.code for f in client.frames() if f.kind == RST] == [ErrorCode.PROTOCOL_ERROR]
 
 
@@ -174,7 +174,7 @@ def test_large_response_is_sent_in_bursts_despite_wide_windows() -> None:
     parts = [bytes([number]) * 700_000 for number in range(5)]
     _unary(client.send(client.request(1))).reply_in_parts([*parts, b""])
     outputs = [client.frames()]
-    while client.server.holds_back:
+    while client.server.has_deferred_output:
         client.server.resume()
         outputs.append(client.frames())
     assert len(outputs) == 14
@@ -192,7 +192,7 @@ def test_deferred_response_ends_once_after_stream_window_update() -> None:
     client.send(settings_frame(((4, 1 << 20),)) + window(0, 1 << 20))
     _unary(client.send(client.request(1))).reply(bytes(300_000))
     frames = client.frames()
-    assert client.server.holds_back
+    assert client.server.has_deferred_output
     client.send(window(1, 1 << 18))
     client.server.resume()
     _, data, trailers = client.answer(frames + client.frames(), 1)
@@ -354,16 +354,16 @@ def test_invalid_request_gets_error_without_handler(
 def test_unknown_path_is_rejected_with_etcd_message(path: str, status: str, text: str) -> None:
     client = Client()
     client.send(client.headers(1, path=path))
-    told = client.answer(client.frames(), 1)[0]
-    assert (told["grpc-status"], told["grpc-message"]) == (status, text)
+    seen = client.answer(client.frames(), 1)[0]
+    assert (seen["grpc-status"], seen["grpc-message"]) == (status, text)
 
 
 def test_unary_request_without_message_fails_only_its_stream() -> None:
     client = Client()
     assert client.send(client.headers(1, end=True) + client.headers(3) + frame(DATA, 1, 3, b"\0\0")) == []
     frames = client.frames()
-    told = [client.answer([f], f.stream_id)[0] for f in frames]
-    assert [(t["grpc-status"], t["grpc-message"]) for t in told] == [("2", "EOF"), ("2", "unexpected EOF")]
+    seen = [client.answer([f], f.stream_id)[0] for f in frames]
+    assert [(t["grpc-status"], t["grpc-message"]) for t in seen] == [("2", "EOF"), ("2", "unexpected EOF")]
     _unary(client.send(client.request(5, path=PUT)))
 
 

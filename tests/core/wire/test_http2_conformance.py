@@ -124,11 +124,11 @@ CONNECTION_ERRORS: list[tuple[str, Build, ErrorCode]] = [
         lambda c: frame(HEADERS, 1, 1, _block(c)) + frame(CONTINUATION, 4, 3),
         E.PROTOCOL_ERROR,
     ),
-    ("5.1 HEADERS on a completed stream", lambda c: _answered(c) + c.headers(1), E.STREAM_CLOSED),
+    ("5.1 HEADERS on a completed stream", lambda c: _complete_request(c) + c.headers(1), E.STREAM_CLOSED),
 ]
 
 
-def _answered(client: Client) -> bytes:
+def _complete_request(client: Client) -> bytes:
     (request,) = client.send(client.request(1))
     request.reply(b"")  # type: ignore[union-attr]
     client.frames()
@@ -155,7 +155,11 @@ def test_invalid_preface_closes_connection(data: bytes) -> None:
 STREAM_ERRORS: list[tuple[str, Build, ErrorCode]] = [
     ("5.1 DATA after END_STREAM", lambda c: c.request(1) + frame(DATA, 1, 1, MESSAGE), E.STREAM_CLOSED),
     ("5.1 HEADERS after END_STREAM", lambda c: c.request(1) + c.headers(1, end=True), E.STREAM_CLOSED),
-    ("5.1 DATA on a completed stream", lambda c: _answered(c) + frame(DATA, 1, 1, MESSAGE), E.STREAM_CLOSED),
+    (
+        "5.1 DATA on a completed stream",
+        lambda c: _complete_request(c) + frame(DATA, 1, 1, MESSAGE),
+        E.STREAM_CLOSED,
+    ),
     (
         "5.3.1 HEADERS that depend on themselves",
         lambda c: frame(HEADERS, 0x25, 1, b"\0\0\0\1\0" + _block(c)),
@@ -242,8 +246,8 @@ IGNORED: list[tuple[str, Build]] = [
     ("4.1 an unknown frame type", lambda c: frame(0x16, 0xFF, 0, bytes(8))),
     ("4.1 a reserved bit", lambda c: frame(PING, 0, 2**31, bytes(8))),
     ("5.1 PRIORITY on an idle stream", lambda c: frame(PRIORITY, 0, 9, b"\0\0\0\1\7")),
-    ("5.1 RST_STREAM on a closed stream", lambda c: _answered(c) + frame(RST, 0, 1, bytes(4))),
-    ("5.1 WINDOW_UPDATE on a closed stream", lambda c: _answered(c) + window(1, 5)),
+    ("5.1 RST_STREAM on a closed stream", lambda c: _complete_request(c) + frame(RST, 0, 1, bytes(4))),
+    ("5.1 WINDOW_UPDATE on a closed stream", lambda c: _complete_request(c) + window(1, 5)),
     ("6.5.2 an unknown setting", lambda c: _setting(0xFF, 1)),
     ("6.5.3 settings that change twice", lambda c: settings_frame(((4, 100), (4, 65535)))),
     ("6.7 unsolicited PING ack", lambda c: frame(PING, 1, 0, bytes(8))),

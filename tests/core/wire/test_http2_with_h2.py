@@ -31,7 +31,7 @@ class Call:
 
     streaming: bool
     messages: list[bytes]
-    answers: list[bytes]  # the server's responses; a unary call has one
+    responses: list[bytes]  # the server's responses; a unary call has one
     code: int
     data: bytes = b""
     small_cuts: int = 4
@@ -115,8 +115,8 @@ class Harness:
                     self.server.consumed(event.stream, event.message)
                 elif isinstance(event, HalfClosed):
                     call = self.calls[event.stream.stream_id]
-                    for answer in call.answers:
-                        self.server.send_message(event.stream, answer)
+                    for respond in call.responses:
+                        self.server.send_message(event.stream, respond)
                     self.server.finish(event.stream, call.code, "failed at 50 %" if call.code else "")
                 else:
                     assert not isinstance(event, StreamReset)
@@ -129,7 +129,7 @@ class Harness:
             if call.code:
                 request.fail(call.code, "failed at 50 %")
             else:
-                request.reply(call.answers[0])
+                request.reply(call.responses[0])
 
     def to_client(self) -> None:
         data = self.server.take_output()
@@ -188,7 +188,7 @@ def test_h2_client_receives_every_handler_response(
         assert harness.got[stream_id] == call.messages
         assert call.status["grpc-status"] == str(call.code)
         assert call.status.get("grpc-message", "") == ("failed at 50 %25" if call.code else "")
-        expected = [] if call.code and not call.streaming else call.answers
+        expected = [] if call.code and not call.streaming else call.responses
         assert MessageReader(1 << 20, "").feed(call.received) == expected
     assert not harness.server.streams
     assert harness.server.queued_bytes == 0

@@ -43,7 +43,7 @@ KEYS = (
     "--endpoints http://127.0.0.1:1 mkdir k", "--endpoints http://127.0.0.1:1 cluster-health", "put k v", "user frob",
     "--nosuch get k", "get --nosuch k", "set --ttl x k v", "set --ttl", "--timeout x ls", "--version", "--help",
 )
-TOLD = (
+DEBUG_COMMANDS = (
     "mkdir --ttl 5000 /e", "set k 'b c\"ä&'", "ls --sort /", "rm --dir /e", "mk --in-order /q v", "update k w", "user add x:y",
     "role add r", "role grant r --path /foo --read", "user grant x --roles r", "role get r", "user list", "member list",
 )
@@ -60,7 +60,7 @@ def m2_keys(r):
     """Run every key command, with valid and invalid arguments."""
     for number, line in enumerate(KEYS):
         r.ctl(f"{number:02} {line}", line, api=2)
-    for line in TOLD:
+    for line in DEBUG_COMMANDS:
         r.ctl(f"debug {line}", f"--no-sync --debug {line}", api=2)
 
 

@@ -13,18 +13,18 @@ from pathlib import Path
 
 __all__ = ["until", "wait_until_quiet"]
 
-CALM_SAMPLES = 6
-BETWEEN_SECONDS = 0.03
-MOST_SECONDS = 60.0
+IDLE_SAMPLES = 6
+POLL_INTERVAL = 0.03
+TIMEOUT = 60.0
 
 
-def until(condition, seconds=MOST_SECONDS):
+def until(condition, seconds=TIMEOUT):
     """Poll until ``condition`` is true. Return False on timeout."""
     end = time.monotonic() + seconds
     while not condition():
         if time.monotonic() > end:
             return False
-        time.sleep(BETWEEN_SECONDS)
+        time.sleep(POLL_INTERVAL)
     return True
 
 
@@ -37,35 +37,35 @@ def wait_until_quiet(program, servers, at_least=0.0):
         at_least: The minimum time in seconds.
     """
     time.sleep(at_least)
-    calm, spent = 0, -1
+    idle_samples, spent = 0, -1
 
     def quiet():
-        nonlocal calm, spent
-        wants, now = _glimpse(program) if program is not None else (False, 0)
-        at_rest = not wants and now == spent and not any(_glimpse(server)[0] for server in servers)
-        calm, spent = calm + 1 if at_rest else 0, now
-        return calm >= CALM_SAMPLES
+        nonlocal idle_samples, spent
+        busy, now = _sample(program) if program is not None else (False, 0)
+        idle = not busy and now == spent and not any(_sample(server)[0] for server in servers)
+        idle_samples, spent = idle_samples + 1 if idle else 0, now
+        return idle_samples >= IDLE_SAMPLES
 
     until(quiet)
 
 
-def _glimpse(pid):
+def _sample(pid):
     """Return whether any thread in a process tree is busy, and the tree's total CPU ticks."""
-    wants, spent = False, 0
+    busy, spent = False, 0
     try:
         threads = os.listdir(f"/proc/{pid}/task")
     except OSError:  # the process has exited
         return False, 0
     for thread in threads:
-        folder = Path(f"/proc/{pid}/task/{thread}")
+        directory = Path(f"/proc/{pid}/task/{thread}")
         try:
-            fields = (folder / "stat").read_text().rpartition(")")[2].split()
-            children = (folder / "children").read_text().split()
+            fields = (directory / "stat").read_text().rpartition(")")[2].split()
+            children = (directory / "children").read_text().split()
         except OSError:
             continue
-        wants = wants or fields[0] in "RD"
+        busy = busy or fields[0] in "RD"
         spent += int(fields[11]) + int(fields[12])
         for child in children:
-            more = _glimpse(child)
-            wants, spent = wants or more[0], spent + more[1]
-    return wants, spent
+            more = _sample(child)
+            busy, spent = busy or more[0], spent + more[1]
+    return busy, spent

@@ -8,10 +8,10 @@ import trio
 import tercet
 
 
-async def put(cluster: tercet.LocalCluster, away: str) -> int:
-    """Write through every member except ``away``."""
-    near = [cluster.endpoint(member) for member in cluster.members if member != away]
-    async with tercet.connect(*near, timeout=60) as db:
+async def put(cluster: tercet.LocalCluster, excluded: str) -> int:
+    """Write through every member except ``excluded``."""
+    endpoints = [cluster.endpoint(member) for member in cluster.members if member != excluded]
+    async with tercet.connect(*endpoints, timeout=60) as db:
         return await db.put("key", "value", idempotent=True)  # the member may have just lost its leader
 
 
@@ -43,7 +43,7 @@ def test_unknown_member_name_is_rejected(tercet_cluster: tercet.LocalCluster) ->
 
 def test_heal_reports_a_member_that_exited_unexpectedly() -> None:
     with tercet.LocalCluster(members=1) as cluster:
-        process = cluster._fleet._processes["n1"]
+        process = cluster._processes._processes["n1"]
         process.terminate()
         process.wait()
         with pytest.raises(RuntimeError, match="n1 exited unexpectedly"):

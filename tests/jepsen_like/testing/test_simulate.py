@@ -16,7 +16,7 @@ import tercet
 from tercet.jepsen_like.testing.plan import TestPlan, read_plan
 from tercet.jepsen_like.testing.runs import SimulationResult
 from tercet.jepsen_like.testing.search import with_fewer_faults
-from tercet.jepsen_like.testing.simulate import make_known
+from tercet.jepsen_like.testing.simulate import register_with_hypothesis
 from tercet.sim.faults.catalog import Fault
 
 
@@ -48,12 +48,12 @@ def test_generated_data_is_shrunk_and_reported() -> None:
             await trio.sleep(pause)
         assert world.now < 7
 
-    make_known(test)
+    register_with_hypothesis(test)
     with pytest.raises(AssertionError) as caught:
         test()
-    told = "\n".join(caught.value.__notes__)
-    assert "--tercet-replay '0'" in told
-    assert "pauses=[7]" in told
+    report = "\n".join(caught.value.__notes__)
+    assert "--tercet-replay '0'" in report
+    assert "pauses=[7]" in report
 
 
 def planted(**options: object) -> str:
@@ -78,9 +78,9 @@ def planted(**options: object) -> str:
 
 @pytest.mark.parametrize("options", [{}, {"seeds": 200}])
 def test_planted_bug_is_found_and_shrunk_to_one_fault(options: dict[str, object]) -> None:
-    told = planted(faults="crash", **options)
-    assert "Fails with 1 injected fault:" in told
-    assert re.search(r"--tercet-replay '\d+,(pct,)?[\w-]+@\d+\+\d+(:c[12])?(=\d+)?'", told)
+    report = planted(faults="crash", **options)
+    assert "Fails with 1 injected fault:" in report
+    assert re.search(r"--tercet-replay '\d+,(pct,)?[\w-]+@\d+\+\d+(:c[12])?(=\d+)?'", report)
 
 
 def test_shrinking_removes_faults_that_only_affect_task_order() -> None:
@@ -146,10 +146,10 @@ def test_timeline_shows_log_messages_and_blocked_tasks() -> None:
 
     with pytest.raises(trio.TooSlowError) as caught:
         test()
-    story = caught.value.__notes__[-1].partition("Timeline,")[2].splitlines()
-    assert story[1].split() == ["0.000", "c1", "warning:", "<object", "object>", "is", "open"]
-    assert re.fullmatch(r" +2\.000  c1  waits in serve at test_simulate\.py:\d+", story[2])
-    assert story[3] == "To reproduce:"
+    timeline = caught.value.__notes__[-1].partition("Timeline,")[2].splitlines()
+    assert timeline[1].split() == ["0.000", "c1", "warning:", "<object", "object>", "is", "open"]
+    assert re.fullmatch(r" +2\.000  c1  waits in serve at test_simulate\.py:\d+", timeline[2])
+    assert timeline[3] == "To reproduce:"
 
 
 def test_timeline_names_an_error_inside_an_exception_group() -> None:

@@ -13,14 +13,14 @@ from tercet.core.wire.services import METHODS
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 
-from ..server.service_harness import Desk, FakeCall
+from ..server.service_harness import FakeCall, ServiceHarness
 
-__all__ = ["PASSWORDS", "AuthDesk", "with_auth_desk"]
+__all__ = ["PASSWORDS", "AuthHarness", "with_auth_harness"]
 
 PASSWORDS = {"root": "root's password", "alice": "alice's password", "bob": "bob's password"}
 
 
-class AuthDesk(Desk):
+class AuthHarness(ServiceHarness):
     """Auth is enabled, with users root, alice (read and write on a/) and bob (no permissions).
 
     The keys a/x (under lease 5) and z/x hold ``secret-a`` and ``secret-z``.
@@ -28,7 +28,7 @@ class AuthDesk(Desk):
 
     tokens: dict[str, str]
 
-    async def furnish(self) -> None:
+    async def populate(self) -> None:
         """Create the users, roles and keys, and log in every user."""
         for name, password in PASSWORDS.items():
             await self.wait("Auth/UserAdd", rpc.AuthUserAddRequest(name=name, password=password))
@@ -38,13 +38,13 @@ class AuthDesk(Desk):
         grant.perm.permType, grant.perm.key, grant.perm.range_end = 2, b"a/", b"a0"  # type: ignore[assignment]
         await self.wait("Auth/RoleGrantPermission", grant)
         await self.wait("Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user="alice", role="a"))
-        self.ask("Lease/LeaseGrant", rpc.LeaseGrantRequest(ID=5, TTL=100_000))
+        self.request("Lease/LeaseGrant", rpc.LeaseGrantRequest(ID=5, TTL=100_000))
         self.put(b"a/x", b"secret-a", lease=5)
         self.put(b"z/x", b"secret-z")
         await self.wait("Auth/AuthEnable", rpc.AuthEnableRequest())
         self.tokens = {name: await self.log_in(name) for name in PASSWORDS}
 
-    async def answer(self, method: str, request: Message, **metadata: str) -> FakeCall:
+    async def complete(self, method: str, request: Message, **metadata: str) -> FakeCall:
         """Make a call and wait for it to complete."""
         call = self.call(method, request, **metadata)
         while call.status is None:
@@ -53,9 +53,9 @@ class AuthDesk(Desk):
 
     async def wait(self, method: str, request: Message, **metadata: str) -> Any:
         """Make a call that must succeed, and return its response."""
-        call = await self.answer(method, request, **metadata)
+        call = await self.complete(method, request, **metadata)
         assert call.status == (0, ""), call.status
-        return METHODS[f"/etcdserverpb.{method}"].response.FromString(call.answer)
+        return METHODS[f"/etcdserverpb.{method}"].response.FromString(call.response)
 
     async def log_in(self, name: str) -> str:
         """Authenticate and return the token."""
@@ -63,8 +63,8 @@ class AuthDesk(Desk):
         return str((await self.wait("Auth/Authenticate", request)).token)
 
 
-def with_auth_desk(
-    test: Callable[[AuthDesk, trio.Nursery], Awaitable[None]],
+def with_auth_harness(
+    test: Callable[[AuthHarness, trio.Nursery], Awaitable[None]],
     *,
     seed: int = 1,
     prepare: Callable[[World], None] | None = None,
@@ -75,12 +75,12 @@ def with_auth_desk(
     async def run(world: World) -> None:
         if prepare is not None:
             prepare(world)
-        desk = AuthDesk(world, bcrypt_cost=4, **options)
+        harness = AuthHarness(world, bcrypt_cost=4, **options)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(desk.services.run)
+            nursery.start_soon(harness.services.run)
             await world.clock.sleep(0.01)
-            await desk.furnish()
-            await test(desk, nursery)
+            await harness.populate()
+            await test(harness, nursery)
             nursery.cancel_scope.cancel()
 
     run_in_world(run, seed=seed)

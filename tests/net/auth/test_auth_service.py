@@ -12,7 +12,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.tls.settings import TlsSettings
 
 from ..server.service_harness import FakeCall
-from .harness import PASSWORDS, AuthDesk, with_auth_desk
+from .harness import PASSWORDS, AuthHarness, with_auth_harness
 
 _GET = rpc.RangeRequest(key=b"a/x")
 _NOBODY = (3, "etcdserver: user name is empty")
@@ -21,16 +21,16 @@ _DENIED = (7, "etcdserver: permission denied")
 
 
 def test_correct_password_yields_token_that_authorizes_reads() -> None:
-    async def test(desk: AuthDesk, _: trio.Nursery) -> None:
-        letters, point, index = desk.tokens["alice"].partition(".")
-        assert len(letters) == 16 and letters.isalpha() and point
-        assert 0 < int(index) <= desk.member.applied_index
-        found = await desk.wait("KV/Range", _GET, token=desk.tokens["alice"])
+    async def test(harness: AuthHarness, _: trio.Nursery) -> None:
+        secret, point, index = harness.tokens["alice"].partition(".")
+        assert len(secret) == 16 and secret.isalpha() and point
+        assert 0 < int(index) <= harness.member.applied_index
+        found = await harness.wait("KV/Range", _GET, token=harness.tokens["alice"])
         assert found.kvs[0].value == b"secret-a"
-        by_gateway = await desk.wait("KV/Range", _GET, authorization=desk.tokens["alice"])
+        by_gateway = await harness.wait("KV/Range", _GET, authorization=harness.tokens["alice"])
         assert by_gateway.kvs[0].value == b"secret-a"
 
-    with_auth_desk(test)
+    with_auth_harness(test)
 
 
 @pytest.mark.parametrize(
@@ -38,58 +38,58 @@ def test_correct_password_yields_token_that_authorizes_reads() -> None:
     [("alice", "wrong"), ("alice", ""), ("nobody", ""), ("", ""), ("root", PASSWORDS["alice"])],
 )
 def test_wrong_password_and_unknown_user_get_same_error(name: str, password: str) -> None:
-    async def test(desk: AuthDesk, _: trio.Nursery) -> None:
+    async def test(harness: AuthHarness, _: trio.Nursery) -> None:
         request = rpc.AuthenticateRequest(name=name, password=password)
-        call = await desk.answer("Auth/Authenticate", request)
+        call = await harness.complete("Auth/Authenticate", request)
         assert call.status == (3, "etcdserver: authentication failed, invalid user ID or password")
-        assert call.answer == b""
+        assert call.response == b""
 
-    with_auth_desk(test)
+    with_auth_harness(test)
 
 
 def test_login_fails_while_auth_is_disabled() -> None:
-    async def test(desk: AuthDesk, _: trio.Nursery) -> None:
-        await desk.wait("Auth/AuthDisable", rpc.AuthDisableRequest(), token=desk.tokens["root"])
+    async def test(harness: AuthHarness, _: trio.Nursery) -> None:
+        await harness.wait("Auth/AuthDisable", rpc.AuthDisableRequest(), token=harness.tokens["root"])
         request = rpc.AuthenticateRequest(name="alice", password=PASSWORDS["alice"])
-        call = await desk.answer("Auth/Authenticate", request)
+        call = await harness.complete("Auth/Authenticate", request)
         assert call.status == (9, "etcdserver: authentication is not enabled")
 
-    with_auth_desk(test)
+    with_auth_harness(test)
 
 
 def test_no_password_user_cannot_log_in_with_password() -> None:
-    async def test(desk: AuthDesk, _: trio.Nursery) -> None:
+    async def test(harness: AuthHarness, _: trio.Nursery) -> None:
         request = rpc.AuthUserAddRequest(name="np", password="x")
         request.options.no_password = True
-        await desk.wait("Auth/UserAdd", request, token=desk.tokens["root"])
-        call = await desk.answer("Auth/Authenticate", rpc.AuthenticateRequest(name="np", password="x"))
+        await harness.wait("Auth/UserAdd", request, token=harness.tokens["root"])
+        call = await harness.complete("Auth/Authenticate", rpc.AuthenticateRequest(name="np", password="x"))
         assert call.status == (
             2, "auth: authentication failed, password was given for no password user"
         )  # fmt: skip
 
-    with_auth_desk(test)
+    with_auth_harness(test)
 
 
 def test_token_expires_after_idle_ttl() -> None:
-    async def test(desk: AuthDesk, _: trio.Nursery) -> None:
-        token = desk.tokens["alice"]
+    async def test(harness: AuthHarness, _: trio.Nursery) -> None:
+        token = harness.tokens["alice"]
         for _round in range(4):
-            await desk.world.clock.sleep(200)
-            assert (await desk.answer("KV/Range", _GET, token=token)).status == (0, "")
-        await desk.world.clock.sleep(301)
-        assert (await desk.answer("KV/Range", _GET, token=token)).status == _BAD_TOKEN
+            await harness.world.clock.sleep(200)
+            assert (await harness.complete("KV/Range", _GET, token=token)).status == (0, "")
+        await harness.world.clock.sleep(301)
+        assert (await harness.complete("KV/Range", _GET, token=token)).status == _BAD_TOKEN
         put = rpc.PutRequest(key=b"a/x")
-        assert (await desk.answer("KV/Put", put, token=token)).status == _BAD_TOKEN
+        assert (await harness.complete("KV/Put", put, token=token)).status == _BAD_TOKEN
 
-    with_auth_desk(test)
+    with_auth_harness(test)
 
 
 def test_token_ttl_is_configurable() -> None:
-    async def test(desk: AuthDesk, _: trio.Nursery) -> None:
-        await desk.world.clock.sleep(4)
-        assert (await desk.answer("KV/Range", _GET, token=desk.tokens["alice"])).status == _BAD_TOKEN
+    async def test(harness: AuthHarness, _: trio.Nursery) -> None:
+        await harness.world.clock.sleep(4)
+        assert (await harness.complete("KV/Range", _GET, token=harness.tokens["alice"])).status == _BAD_TOKEN
 
-    with_auth_desk(test, auth_token_ttl=3.0)
+    with_auth_harness(test, auth_token_ttl=3.0)
 
 
 @pytest.mark.parametrize(
@@ -100,38 +100,38 @@ def test_token_ttl_is_configurable() -> None:
     ],
 )
 def test_password_change_or_deletion_revokes_only_that_users_tokens(method: str, request_: Message) -> None:
-    async def test(desk: AuthDesk, _: trio.Nursery) -> None:
-        root = desk.tokens["root"]
-        await desk.wait(f"Auth/{method}", request_, token=root)
-        assert (await desk.answer("KV/Range", _GET, token=desk.tokens["alice"])).status == _BAD_TOKEN
-        assert (await desk.answer("KV/Range", _GET, token=root)).status == (0, "")
+    async def test(harness: AuthHarness, _: trio.Nursery) -> None:
+        root = harness.tokens["root"]
+        await harness.wait(f"Auth/{method}", request_, token=root)
+        assert (await harness.complete("KV/Range", _GET, token=harness.tokens["alice"])).status == _BAD_TOKEN
+        assert (await harness.complete("KV/Range", _GET, token=root)).status == (0, "")
 
-    with_auth_desk(test)
+    with_auth_harness(test)
 
 
 def test_role_revocation_applies_immediately_to_valid_token() -> None:
-    async def test(desk: AuthDesk, _: trio.Nursery) -> None:
+    async def test(harness: AuthHarness, _: trio.Nursery) -> None:
         revoke = rpc.AuthUserRevokeRoleRequest(name="alice", role="a")
-        await desk.wait("Auth/UserRevokeRole", revoke, token=desk.tokens["root"])
-        assert (await desk.answer("KV/Range", _GET, token=desk.tokens["alice"])).status == _DENIED
+        await harness.wait("Auth/UserRevokeRole", revoke, token=harness.tokens["root"])
+        assert (await harness.complete("KV/Range", _GET, token=harness.tokens["alice"])).status == _DENIED
 
-    with_auth_desk(test)
+    with_auth_harness(test)
 
 
 def test_disabling_auth_revokes_tokens_and_allows_anonymous_access() -> None:
-    async def test(desk: AuthDesk, _: trio.Nursery) -> None:
-        await desk.wait("Auth/AuthDisable", rpc.AuthDisableRequest(), token=desk.tokens["root"])
-        assert (await desk.answer("KV/Range", _GET)).status == (0, "")
-        await desk.wait("Auth/AuthEnable", rpc.AuthEnableRequest())
-        assert (await desk.answer("KV/Range", _GET, token=desk.tokens["root"])).status == _BAD_TOKEN
+    async def test(harness: AuthHarness, _: trio.Nursery) -> None:
+        await harness.wait("Auth/AuthDisable", rpc.AuthDisableRequest(), token=harness.tokens["root"])
+        assert (await harness.complete("KV/Range", _GET)).status == (0, "")
+        await harness.wait("Auth/AuthEnable", rpc.AuthEnableRequest())
+        assert (await harness.complete("KV/Range", _GET, token=harness.tokens["root"])).status == _BAD_TOKEN
 
-    with_auth_desk(test)
+    with_auth_harness(test)
 
 
 @pytest.mark.parametrize("token", ["", "x", "abc.1", "abc.99999999", ".", "a.b.c", "ü.1"])
 def test_invalid_token_is_rejected_without_proposal(token: str) -> None:
-    async def test(desk: AuthDesk, _: trio.Nursery) -> None:
-        before = desk.member.applied_index
+    async def test(harness: AuthHarness, _: trio.Nursery) -> None:
+        before = harness.member.applied_index
         for method, request in [
             ("KV/Range", _GET),
             ("KV/Put", rpc.PutRequest(key=b"a/x")),
@@ -140,17 +140,17 @@ def test_invalid_token_is_rejected_without_proposal(token: str) -> None:
             ("Lease/LeaseRevoke", rpc.LeaseRevokeRequest(ID=5)),
             ("Auth/UserList", rpc.AuthUserListRequest()),
         ]:
-            assert (await desk.answer(method, request, token=token)).status == _BAD_TOKEN
-        assert desk.member.applied_index == before
+            assert (await harness.complete(method, request, token=token)).status == _BAD_TOKEN
+        assert harness.member.applied_index == before
 
-    with_auth_desk(test)
+    with_auth_harness(test)
 
 
 @pytest.mark.parametrize("field", ["token", "authorization"])
 def test_invalid_token_is_rejected_while_auth_is_disabled(field: str) -> None:
-    async def test(desk: AuthDesk, nursery: trio.Nursery) -> None:
-        await desk.wait("Auth/AuthDisable", rpc.AuthDisableRequest(), token=desk.tokens["root"])
-        stale = {field: desk.tokens["root"]}
+    async def test(harness: AuthHarness, nursery: trio.Nursery) -> None:
+        await harness.wait("Auth/AuthDisable", rpc.AuthDisableRequest(), token=harness.tokens["root"])
+        stale = {field: harness.tokens["root"]}
         for method, request in [
             ("KV/Range", _GET),
             ("KV/Range", rpc.RangeRequest(key=b"a/x", serializable=True)),
@@ -162,105 +162,105 @@ def test_invalid_token_is_rejected_while_auth_is_disabled(field: str) -> None:
             ("Auth/UserAdd", rpc.AuthUserAddRequest(name="new")),
             ("Cluster/MemberRemove", rpc.MemberRemoveRequest(ID=5)),
         ]:
-            assert (await desk.answer(method, request, **stale)).status == _BAD_TOKEN
+            assert (await harness.complete(method, request, **stale)).status == _BAD_TOKEN
         for method, request in [
             ("Cluster/MemberList", rpc.MemberListRequest()),
             ("Maintenance/Status", rpc.StatusRequest()),
         ]:
-            await desk.wait(method, request, **stale)
-        stream = desk.open(nursery, "Watch/Watch", **stale)
+            await harness.wait(method, request, **stale)
+        stream = harness.open(nursery, "Watch/Watch", **stale)
         stream.request(rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=b"a")))
-        refused = await stream.response()
-        assert refused.canceled and refused.cancel_reason.endswith("invalid auth token")
+        rejected = await stream.response()
+        assert rejected.canceled and rejected.cancel_reason.endswith("invalid auth token")
 
-    with_auth_desk(test)
+    with_auth_harness(test)
 
 
 @pytest.mark.parametrize("word", ["Bearer ", "bearer  ", ""])
 def test_token_may_have_bearer_prefix(word: str) -> None:
-    async def test(desk: AuthDesk, _: trio.Nursery) -> None:
-        await desk.wait("KV/Range", _GET, authorization=word + desk.tokens["alice"])
+    async def test(harness: AuthHarness, _: trio.Nursery) -> None:
+        await harness.wait("KV/Range", _GET, authorization=word + harness.tokens["alice"])
 
-    with_auth_desk(test)
+    with_auth_harness(test)
 
 
 def test_login_with_invalid_token_is_rejected() -> None:
-    async def test(desk: AuthDesk, _: trio.Nursery) -> None:
+    async def test(harness: AuthHarness, _: trio.Nursery) -> None:
         right = rpc.AuthenticateRequest(name="alice", password=PASSWORDS["alice"])
-        assert (await desk.answer("Auth/Authenticate", right, token="x.1")).status == _BAD_TOKEN
-        await desk.wait("Auth/Authenticate", right, token=desk.tokens["alice"])
+        assert (await harness.complete("Auth/Authenticate", right, token="x.1")).status == _BAD_TOKEN
+        await harness.wait("Auth/Authenticate", right, token=harness.tokens["alice"])
 
-    with_auth_desk(test)
+    with_auth_harness(test)
 
 
 def test_token_ahead_of_applied_index_triggers_read_index() -> None:
-    async def test(desk: AuthDesk, _: trio.Nursery) -> None:
-        asked: list[int] = []
-        read_index = desk.member.read_index
+    async def test(harness: AuthHarness, _: trio.Nursery) -> None:
+        read_indexes: list[int] = []
+        read_index = harness.member.read_index
 
         def counting(done: object, deadline: float | None = None) -> None:
-            asked.append(desk.member.applied_index)
+            read_indexes.append(harness.member.applied_index)
             read_index(done, deadline)  # type: ignore[arg-type]
 
-        desk.member.read_index = counting  # type: ignore[method-assign]
+        harness.member.read_index = counting  # type: ignore[method-assign]
         serializable = rpc.RangeRequest(key=b"a/x", serializable=True)
-        await desk.wait("KV/Range", serializable, token=desk.tokens["alice"])
-        assert not asked
-        ahead = f"unknown.{desk.member.applied_index + 5}"
-        assert (await desk.answer("KV/Range", serializable, token=ahead)).status == _BAD_TOKEN
-        assert len(asked) == 1
+        await harness.wait("KV/Range", serializable, token=harness.tokens["alice"])
+        assert not read_indexes
+        ahead = f"unknown.{harness.member.applied_index + 5}"
+        assert (await harness.complete("KV/Range", serializable, token=ahead)).status == _BAD_TOKEN
+        assert len(read_indexes) == 1
 
-    with_auth_desk(test)
+    with_auth_harness(test)
 
 
 def test_proposals_carry_identity_only_while_auth_is_enabled() -> None:
-    async def test(desk: AuthDesk, _: trio.Nursery) -> None:
-        desk.member.proposed.clear()
-        await desk.wait("KV/Put", rpc.PutRequest(key=b"a/x"), token=desk.tokens["alice"])
-        assert desk.member.proposed == [AS_USER]
-        await desk.wait("Auth/AuthDisable", rpc.AuthDisableRequest(), token=desk.tokens["root"])
-        await desk.wait("KV/Put", rpc.PutRequest(key=b"a/x"))
-        assert desk.member.proposed == [AS_USER, AS_USER, Command.PUT]
+    async def test(harness: AuthHarness, _: trio.Nursery) -> None:
+        harness.member.proposed.clear()
+        await harness.wait("KV/Put", rpc.PutRequest(key=b"a/x"), token=harness.tokens["alice"])
+        assert harness.member.proposed == [AS_USER]
+        await harness.wait("Auth/AuthDisable", rpc.AuthDisableRequest(), token=harness.tokens["root"])
+        await harness.wait("KV/Put", rpc.PutRequest(key=b"a/x"))
+        assert harness.member.proposed == [AS_USER, AS_USER, Command.PUT]
 
-    with_auth_desk(test)
+    with_auth_harness(test)
 
 
 def test_password_change_during_login_yields_no_token() -> None:
-    async def test(desk: AuthDesk, _: trio.Nursery) -> None:
-        propose = desk.member.propose
+    async def test(harness: AuthHarness, _: trio.Nursery) -> None:
+        propose = harness.member.propose
         entered: list[int] = []
 
         def late(kind: int, payload: bytes, done: object, deadline: float | None = None) -> None:
             if kind == AUTH_COMMANDS["Authenticate"] and not entered:
                 entered.append(kind)
-                desk.member.machine.auth.change_password("alice", b"another hash")
+                harness.member.machine.auth.change_password("alice", b"another hash")
             propose(kind, payload, done, deadline)  # type: ignore[arg-type]
 
-        desk.member.propose = late  # type: ignore[method-assign]
+        harness.member.propose = late  # type: ignore[method-assign]
         request = rpc.AuthenticateRequest(name="alice", password=PASSWORDS["alice"])
-        call = await desk.answer("Auth/Authenticate", request)
+        call = await harness.complete("Auth/Authenticate", request)
         assert call.status == (3, "etcdserver: authentication failed, invalid user ID or password")
 
-    with_auth_desk(test)
+    with_auth_harness(test)
 
 
 def test_certificate_identifies_user_only_with_client_cert_auth() -> None:
-    async def test(desk: AuthDesk, _: trio.Nursery) -> None:
+    async def test(harness: AuthHarness, _: trio.Nursery) -> None:
         for name, status in (("alice", (0, "")), ("bob", _DENIED), ("stranger", _DENIED), ("", _NOBODY)):
             for method, request in (("KV/Range", _GET), ("KV/Put", rpc.PutRequest(key=b"a/x"))):
-                call = _certified(desk, method, request, name)
+                call = _certified(harness, method, request, name)
                 assert call.status == (status if wanted else _NOBODY)
-        token = desk.tokens["alice"]
-        call = _certified(desk, "KV/Range", _GET, "bob", token=token)
+        token = harness.tokens["alice"]
+        call = _certified(harness, "KV/Range", _GET, "bob", token=token)
         assert call.status == (0, "")  # a token takes precedence
 
     for wanted in (True, False):
         settings = TlsSettings(client_cert_auth=wanted)
-        with_auth_desk(test, client_tls=settings)
+        with_auth_harness(test, client_tls=settings)
 
 
-def _certified(desk: AuthDesk, method: str, request: Message, name: str, **metadata: str) -> FakeCall:
+def _certified(harness: AuthHarness, method: str, request: Message, name: str, **metadata: str) -> FakeCall:
     call = FakeCall(request.SerializeToString(), metadata)
     call.client_common_name = name
-    desk.services.unary[f"/etcdserverpb.{method}"](call)
+    harness.services.unary[f"/etcdserverpb.{method}"](call)
     return call

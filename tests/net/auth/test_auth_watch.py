@@ -7,7 +7,7 @@ import trio
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
-from .harness import AuthDesk, with_auth_desk
+from .harness import AuthHarness, with_auth_harness
 
 _PREFIX = "rpc error: code = "
 
@@ -33,89 +33,89 @@ def _create(key: bytes = b"a/", end: bytes = b"a0", **options: object) -> rpc.Wa
     ],
 )
 def test_watch_requires_read_permission(user: str, key: bytes, end: bytes, reason: str) -> None:
-    async def test(desk: AuthDesk, nursery: trio.Nursery) -> None:
-        metadata = {"token": desk.tokens.get(user, "letters.1")} if user else {}
-        stream = desk.open(nursery, "Watch/Watch", window=1000, **metadata)
+    async def test(harness: AuthHarness, nursery: trio.Nursery) -> None:
+        metadata = {"token": harness.tokens.get(user, "letters.1")} if user else {}
+        stream = harness.open(nursery, "Watch/Watch", window=1000, **metadata)
         stream.request(_create(key, end))
-        answer = await stream.response()
-        assert answer.created
-        assert answer.cancel_reason == (_PREFIX + reason if reason else "")
-        assert answer.canceled == bool(reason)
+        response = await stream.response()
+        assert response.created
+        assert response.cancel_reason == (_PREFIX + reason if reason else "")
+        assert response.canceled == bool(reason)
         if not reason:
-            await desk.wait("KV/Put", rpc.PutRequest(key=b"a/x", value=b"1"), token=desk.tokens["root"])
+            await harness.wait("KV/Put", rpc.PutRequest(key=b"a/x", value=b"1"), token=harness.tokens["root"])
             assert (await stream.response()).events[0].kv.value == b"1"
 
-    with_auth_desk(test)
+    with_auth_harness(test)
 
 
 @pytest.mark.parametrize("how", ["role", "permission", "user"])
 def test_watch_is_canceled_before_first_unauthorized_event(how: str) -> None:
-    async def test(desk: AuthDesk, nursery: trio.Nursery) -> None:
-        root = {"token": desk.tokens["root"]}
-        stream = desk.open(nursery, "Watch/Watch", token=desk.tokens["alice"])
+    async def test(harness: AuthHarness, nursery: trio.Nursery) -> None:
+        root = {"token": harness.tokens["root"]}
+        stream = harness.open(nursery, "Watch/Watch", token=harness.tokens["alice"])
         stream.request(_create())
         assert (await stream.response()).created
         put = rpc.PutRequest(key=b"a/x", value=b"seen")
-        await desk.wait("KV/Put", put, **root)
+        await harness.wait("KV/Put", put, **root)
         assert (await stream.response()).events[0].kv.value == b"seen"
         if how == "role":
             revoke = rpc.AuthUserRevokeRoleRequest(name="alice", role="a")
-            await desk.wait("Auth/UserRevokeRole", revoke, **root)
+            await harness.wait("Auth/UserRevokeRole", revoke, **root)
         elif how == "permission":
             gone = rpc.AuthRoleRevokePermissionRequest(role="a", key=b"a/", range_end=b"a0")
-            await desk.wait("Auth/RoleRevokePermission", gone, **root)
+            await harness.wait("Auth/RoleRevokePermission", gone, **root)
         else:
-            await desk.wait("Auth/UserDelete", rpc.AuthUserDeleteRequest(name="alice"), **root)
-        await desk.wait("KV/Put", rpc.PutRequest(key=b"a/x", value=b"secret"), **root)
+            await harness.wait("Auth/UserDelete", rpc.AuthUserDeleteRequest(name="alice"), **root)
+        await harness.wait("KV/Put", rpc.PutRequest(key=b"a/x", value=b"secret"), **root)
         last = await stream.response()
         assert last.canceled and not last.events
         assert last.cancel_reason == _PREFIX + "PermissionDenied desc = etcdserver: permission denied"
-        await desk.wait("KV/Put", rpc.PutRequest(key=b"a/x", value=b"secret"), **root)
-        await desk.world.clock.sleep(1)
+        await harness.wait("KV/Put", rpc.PutRequest(key=b"a/x", value=b"secret"), **root)
+        await harness.world.clock.sleep(1)
         assert stream.unread() == 0
 
-    with_auth_desk(test)
+    with_auth_harness(test)
 
 
 def test_watch_survives_token_expiry_and_unrelated_auth_changes() -> None:
-    async def test(desk: AuthDesk, nursery: trio.Nursery) -> None:
-        stream = desk.open(nursery, "Watch/Watch", token=desk.tokens["alice"])
+    async def test(harness: AuthHarness, nursery: trio.Nursery) -> None:
+        stream = harness.open(nursery, "Watch/Watch", token=harness.tokens["alice"])
         stream.request(_create())
         assert (await stream.response()).created
-        await desk.world.clock.sleep(1000)
-        root = {"token": await desk.log_in("root")}
-        await desk.wait("Auth/RoleAdd", rpc.AuthRoleAddRequest(name="other"), **root)
-        await desk.wait("KV/Put", rpc.PutRequest(key=b"a/x", value=b"1"), **root)
+        await harness.world.clock.sleep(1000)
+        root = {"token": await harness.log_in("root")}
+        await harness.wait("Auth/RoleAdd", rpc.AuthRoleAddRequest(name="other"), **root)
+        await harness.wait("KV/Put", rpc.PutRequest(key=b"a/x", value=b"1"), **root)
         assert (await stream.response()).events[0].kv.value == b"1"
 
-    with_auth_desk(test)
+    with_auth_harness(test)
 
 
 def test_enabling_auth_cancels_anonymous_watches() -> None:
-    async def test(desk: AuthDesk, nursery: trio.Nursery) -> None:
-        await desk.wait("Auth/AuthDisable", rpc.AuthDisableRequest(), token=desk.tokens["root"])
-        stream = desk.open(nursery, "Watch/Watch")
+    async def test(harness: AuthHarness, nursery: trio.Nursery) -> None:
+        await harness.wait("Auth/AuthDisable", rpc.AuthDisableRequest(), token=harness.tokens["root"])
+        stream = harness.open(nursery, "Watch/Watch")
         stream.request(_create())
         assert (await stream.response()).created
-        await desk.wait("KV/Put", rpc.PutRequest(key=b"a/x", value=b"open"))
+        await harness.wait("KV/Put", rpc.PutRequest(key=b"a/x", value=b"open"))
         assert (await stream.response()).events[0].kv.value == b"open"
-        await desk.wait("Auth/AuthEnable", rpc.AuthEnableRequest())
-        root = {"token": await desk.log_in("root")}
-        await desk.wait("KV/Put", rpc.PutRequest(key=b"a/x", value=b"secret"), **root)
+        await harness.wait("Auth/AuthEnable", rpc.AuthEnableRequest())
+        root = {"token": await harness.log_in("root")}
+        await harness.wait("KV/Put", rpc.PutRequest(key=b"a/x", value=b"secret"), **root)
         last = await stream.response()
         assert last.canceled and not last.events
         assert last.cancel_reason == _PREFIX + "InvalidArgument desc = etcdserver: user name is empty"
 
-    with_auth_desk(test)
+    with_auth_harness(test)
 
 
 def test_disabling_auth_keeps_watches() -> None:
-    async def test(desk: AuthDesk, nursery: trio.Nursery) -> None:
-        stream = desk.open(nursery, "Watch/Watch", token=desk.tokens["alice"])
+    async def test(harness: AuthHarness, nursery: trio.Nursery) -> None:
+        stream = harness.open(nursery, "Watch/Watch", token=harness.tokens["alice"])
         stream.request(_create())
         assert (await stream.response()).created
-        await desk.wait("Auth/AuthDisable", rpc.AuthDisableRequest(), token=desk.tokens["root"])
-        await desk.wait("KV/Put", rpc.PutRequest(key=b"a/x", value=b"1"))
+        await harness.wait("Auth/AuthDisable", rpc.AuthDisableRequest(), token=harness.tokens["root"])
+        await harness.wait("KV/Put", rpc.PutRequest(key=b"a/x", value=b"1"))
         assert (await stream.response()).events[0].kv.value == b"1"
 
-    with_auth_desk(test)
+    with_auth_harness(test)

@@ -18,7 +18,7 @@ from tercet.net.auth.options import parse_options
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 
-from .harness import PASSWORDS, AuthDesk, with_auth_desk
+from .harness import PASSWORDS, AuthHarness, with_auth_harness
 
 Keys = tuple[bytes, bytes]  # public, private
 
@@ -137,48 +137,48 @@ def test_malformed_options_are_rejected(text: str) -> None:
 
 
 def test_auth_change_invalidates_signed_tokens(keys: dict[str, Keys]) -> None:
-    async def test(desk: AuthDesk, nursery: trio.Nursery) -> None:
+    async def test(harness: AuthHarness, nursery: trio.Nursery) -> None:
         get = rpc.RangeRequest(key=b"a/x")
-        token = desk.tokens["alice"]
+        token = harness.tokens["alice"]
         assert token.count(".") == 2
-        assert (await desk.wait("KV/Range", get, token=token)).kvs[0].value == b"secret-a"
-        put = await desk.answer("KV/Put", rpc.PutRequest(key=b"a/x"), token=token)
+        assert (await harness.wait("KV/Range", get, token=token)).kvs[0].value == b"secret-a"
+        put = await harness.complete("KV/Put", rpc.PutRequest(key=b"a/x"), token=token)
         assert put.status == (0, "")
-        await desk.wait("Auth/RoleAdd", rpc.AuthRoleAddRequest(name="new"), token=desk.tokens["root"])
+        await harness.wait("Auth/RoleAdd", rpc.AuthRoleAddRequest(name="new"), token=harness.tokens["root"])
         old = (3, "etcdserver: revision of auth store is old")
-        assert (await desk.answer("KV/Range", get, token=token)).status == old
-        assert (await desk.answer("KV/Put", rpc.PutRequest(key=b"a/x"), token=token)).status == old
-        stream = desk.open(nursery, "KV/RangeStream", token=token)
+        assert (await harness.complete("KV/Range", get, token=token)).status == old
+        assert (await harness.complete("KV/Put", rpc.PutRequest(key=b"a/x"), token=token)).status == old
+        stream = harness.open(nursery, "KV/RangeStream", token=token)
         stream.request(get)
         await stream.finished.wait()
         assert stream.status == old
-        renewed = await desk.log_in("alice")
-        assert (await desk.answer("KV/Range", get, token=renewed)).status == (0, "")
-        await desk.world.clock.sleep(301)
-        refused = (16, "etcdserver: invalid auth token")
-        assert (await desk.answer("KV/Range", get, token=renewed)).status == refused
+        renewed = await harness.log_in("alice")
+        assert (await harness.complete("KV/Range", get, token=renewed)).status == (0, "")
+        await harness.world.clock.sleep(301)
+        rejected = (16, "etcdserver: invalid auth token")
+        assert (await harness.complete("KV/Range", get, token=renewed)).status == rejected
 
     def prepare(world: World) -> None:
         world.disk.make_dirs("/keys")
         world.disk.write_atomic("/keys/priv", keys["EdDSA"][1])
 
-    with_auth_desk(test, prepare=prepare, auth_token="jwt,sign-method=EdDSA,priv-key=/keys/priv")
+    with_auth_harness(test, prepare=prepare, auth_token="jwt,sign-method=EdDSA,priv-key=/keys/priv")
 
 
 def test_member_with_only_public_key_issues_no_tokens(keys: dict[str, Keys]) -> None:
     async def run(world: World) -> None:
         world.disk.make_dirs("/keys")
         world.disk.write_atomic("/keys/pub", keys["EdDSA"][0])
-        desk = AuthDesk(world, auth_token="jwt,sign-method=EdDSA,pub-key=/keys/pub", bcrypt_cost=4)
+        harness = AuthHarness(world, auth_token="jwt,sign-method=EdDSA,pub-key=/keys/pub", bcrypt_cost=4)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(desk.services.run)
+            nursery.start_soon(harness.services.run)
             await world.clock.sleep(0.01)
             add = rpc.AuthUserAddRequest(name="root", password=PASSWORDS["root"])
-            await desk.wait("Auth/UserAdd", add)
-            await desk.wait("Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user="root", role="root"))
-            await desk.wait("Auth/AuthEnable", rpc.AuthEnableRequest())
+            await harness.wait("Auth/UserAdd", add)
+            await harness.wait("Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user="root", role="root"))
+            await harness.wait("Auth/AuthEnable", rpc.AuthEnableRequest())
             login = rpc.AuthenticateRequest(name="root", password=PASSWORDS["root"])
-            call = await desk.answer("Auth/Authenticate", login)
+            call = await harness.complete("Auth/Authenticate", login)
             assert call.status == (2, "auth: token signing attempted with verify-only key")
             nursery.cancel_scope.cancel()
 

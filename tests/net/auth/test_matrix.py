@@ -18,7 +18,7 @@ from tercet.core.wire.services import METHODS
 from tercet.net.server.gateway.errors import GatewayFailure
 from tercet.net.server.gateway.gateway import ROUTES, Gateway
 
-from .harness import PASSWORDS, AuthDesk, with_auth_desk
+from .harness import PASSWORDS, AuthHarness, with_auth_harness
 
 _Z = rpc.RangeRequest(key=b"z/x")
 _Z_SERIALIZABLE = rpc.RangeRequest(key=b"z/x", serializable=True)
@@ -122,170 +122,172 @@ def _rows() -> Iterator[tuple[str, int]]:
             yield path, number
 
 
-async def _token(desk: AuthDesk, caller: str) -> dict[str, str]:
+async def _token(harness: AuthHarness, caller: str) -> dict[str, str]:
     if caller == "expired":
-        token = await desk.log_in("alice")
-        await desk.world.clock.sleep(301)
+        token = await harness.log_in("alice")
+        await harness.world.clock.sleep(301)
         for name in PASSWORDS:
-            desk.tokens[name] = await desk.log_in(name)
+            harness.tokens[name] = await harness.log_in(name)
         return {"token": token}
     return {"stranger": {"token": "letters.3"}, "nobody": {}}.get(caller) or (
-        {"token": desk.tokens[caller]} if caller in desk.tokens else {}
+        {"token": harness.tokens[caller]} if caller in harness.tokens else {}
     )
 
 
-async def _add_foreign_lease(desk: AuthDesk) -> None:
-    root = {"token": desk.tokens["root"]}
-    await desk.wait("Lease/LeaseGrant", rpc.LeaseGrantRequest(ID=9, TTL=600), **root)
+async def _add_foreign_lease(harness: AuthHarness) -> None:
+    root = {"token": harness.tokens["root"]}
+    await harness.wait("Lease/LeaseGrant", rpc.LeaseGrantRequest(ID=9, TTL=600), **root)
     put = rpc.PutRequest(key=b"z/x", value=b"secret-z", lease=9)
-    await desk.wait("KV/Put", put, **root)
+    await harness.wait("KV/Put", put, **root)
 
 
 def test_downgrade_validate_is_open_but_enable_and_cancel_need_root() -> None:
-    async def test(desk: AuthDesk, _: trio.Nursery) -> None:
+    async def test(harness: AuthHarness, _: trio.Nursery) -> None:
         version = internal.ClusterVersion(version="3.4.0").SerializeToString()
-        desk.member.propose(Command.CLUSTER_VERSION, version, lambda _: None)
+        harness.member.propose(Command.CLUSTER_VERSION, version, lambda _: None)
         kinds = rpc.DowngradeRequest
-        answers = []
-        for caller in ({}, {"token": desk.tokens["alice"]}, {"token": desk.tokens["root"]}):
+        statuses = []
+        for caller in ({}, {"token": harness.tokens["alice"]}, {"token": harness.tokens["root"]}):
             for action in (kinds.VALIDATE, kinds.ENABLE, kinds.CANCEL):
                 request = rpc.DowngradeRequest(action=action, version="3.3.0")
-                found = await desk.answer("Maintenance/Downgrade", request, **caller)
-                answers.append(found.status)
-        well = (0, "")
-        assert answers[:3] == [well, (2, "auth: user name is empty"), (2, "auth: user name is empty")]
-        assert answers[3:6] == [well, (2, "auth: permission denied"), (2, "auth: permission denied")]
-        assert answers[6:] == [well, well, well]
+                found = await harness.complete("Maintenance/Downgrade", request, **caller)
+                statuses.append(found.status)
+        ok = (0, "")
+        assert statuses[:3] == [ok, (2, "auth: user name is empty"), (2, "auth: user name is empty")]
+        assert statuses[3:6] == [ok, (2, "auth: permission denied"), (2, "auth: permission denied")]
+        assert statuses[6:] == [ok, ok, ok]
 
-    with_auth_desk(test)
+    with_auth_harness(test)
 
 
 def test_every_method_is_protected_or_listed_as_open() -> None:
-    async def test(desk: AuthDesk, _: trio.Nursery) -> None:
-        offered = {path[1:] for path in (*desk.services.unary, *desk.services.stream)}
+    async def test(harness: AuthHarness, _: trio.Nursery) -> None:
+        offered = {path[1:] for path in (*harness.services.unary, *harness.services.stream)}
         ours = {path for path in offered if not path.startswith("grpc.")}
         assert ours == set(_REQUESTS) | _OPEN | _MACHINES | {f"etcdserverpb.{name}" for name in _FOR_USERS}
         assert {path[1:] for path in ROUTES.values()} <= ours
 
-    with_auth_desk(test)
+    with_auth_harness(test)
 
 
 def test_some_methods_need_only_authentication() -> None:
-    async def test(desk: AuthDesk, _: trio.Nursery) -> None:
-        await _add_foreign_lease(desk)
+    async def test(harness: AuthHarness, _: trio.Nursery) -> None:
+        await _add_foreign_lease(harness)
         for method, request in _FOR_USERS.items():
-            refused = await desk.answer(method, request)
-            assert refused.status == (3, "etcdserver: user name is empty")
-            await desk.wait(method, request, token=desk.tokens["bob"])
+            rejected = await harness.complete(method, request)
+            assert rejected.status == (3, "etcdserver: user name is empty")
+            await harness.wait(method, request, token=harness.tokens["bob"])
 
-    with_auth_desk(test)
+    with_auth_harness(test)
 
 
 def test_lease_renewal_needs_write_permission_on_its_keys() -> None:
-    async def test(desk: AuthDesk, nursery: trio.Nursery) -> None:
-        await _add_foreign_lease(desk)
-        stream = desk.open(nursery, "Lease/LeaseKeepAlive", token=desk.tokens["alice"])
+    async def test(harness: AuthHarness, nursery: trio.Nursery) -> None:
+        await _add_foreign_lease(harness)
+        stream = harness.open(nursery, "Lease/LeaseKeepAlive", token=harness.tokens["alice"])
         stream.request(rpc.LeaseKeepAliveRequest(ID=5))
         assert (await stream.response()).TTL == 100_000
         stream.request(rpc.LeaseKeepAliveRequest(ID=9))
         await stream.finished.wait()
         assert stream.status == (7, "etcdserver: permission denied")
 
-    with_auth_desk(test)
+    with_auth_harness(test)
 
 
 @pytest.mark.parametrize("caller", _CALLERS)
 @pytest.mark.parametrize(("path", "number"), list(_rows()))
 def test_unauthorized_call_is_rejected_and_changes_nothing(path: str, number: int, caller: str) -> None:
-    async def test(desk: AuthDesk, nursery: trio.Nursery) -> None:
-        await _add_foreign_lease(desk)
-        metadata = await _token(desk, caller)
-        machine = desk.member.machine
+    async def test(harness: AuthHarness, nursery: trio.Nursery) -> None:
+        await _add_foreign_lease(harness)
+        metadata = await _token(harness, caller)
+        machine = harness.member.machine
         before = (machine.revision, machine.auth.rows(), len(machine.lessor))
         request = _REQUESTS[path][number]
-        if f"/{path}" in desk.services.unary:
-            call = await desk.answer(path.removeprefix("etcdserverpb."), request, **metadata)
-            code, answer, words = call.status[0] if call.status else 0, call.answer, str(call.status)
+        if f"/{path}" in harness.services.unary:
+            call = await harness.complete(path.removeprefix("etcdserverpb."), request, **metadata)
+            code, response, message = call.status[0] if call.status else 0, call.response, str(call.status)
         else:
-            stream = desk.open(nursery, f"/{path}", window=1000, **metadata)
+            stream = harness.open(nursery, f"/{path}", window=1000, **metadata)
             stream.request(request)
             if not path.endswith("/Watch"):
                 stream.half_close()
-            with desk.world.clock.timeout(5):
+            with harness.world.clock.timeout(5):
                 if path.endswith("/Watch"):
-                    refused = await stream.response()
-                    assert refused.created and refused.canceled and not refused.events
-                    code, words = 7, refused.cancel_reason
+                    rejected = await stream.response()
+                    assert rejected.created and rejected.canceled and not rejected.events
+                    code, message = 7, rejected.cancel_reason
                 else:
                     await stream.finished.wait()
                     assert stream.status is not None
-                    code, words = stream.status
-            answer = b""
+                    code, message = stream.status
+            response = b""
             assert stream.unread() == 0
-        assert code in (2, 3, 7, 16), words
-        assert not any(secret in answer + words.encode() for secret in _SECRETS)
+        assert code in (2, 3, 7, 16), message
+        assert not any(secret in response + message.encode() for secret in _SECRETS)
         assert (machine.revision, machine.auth.rows(), len(machine.lessor)) == before
 
-    with_auth_desk(test)
+    with_auth_harness(test)
 
 
 @pytest.mark.parametrize("caller", _CALLERS)
 def test_gateway_leaks_nothing_to_unauthorized_caller(caller: str) -> None:
-    async def test(desk: AuthDesk, _: trio.Nursery) -> None:
-        await _add_foreign_lease(desk)
-        token = (await _token(desk, caller)).get("token")
+    async def test(harness: AuthHarness, _: trio.Nursery) -> None:
+        await _add_foreign_lease(harness)
+        token = (await _token(harness, caller)).get("token")
         metadata = {} if token is None else {"token": token, "authorization": token}
-        gateway = Gateway(desk.services)
+        gateway = Gateway(harness.services)
         for suffix, path in ROUTES.items():
             for request in _REQUESTS.get(path[1:], []):
                 body = MessageToJson(request, preserving_proto_field_name=True).encode()
-                shown = await _ask(desk, gateway, f"/v3{suffix}", body, metadata)
-                assert not any(secret in shown for secret in (b"secret-z", b"c2VjcmV0LXo", b"ei94")), path
+                output = await _call_gateway(harness, gateway, f"/v3{suffix}", body, metadata)
+                assert not any(secret in output for secret in (b"secret-z", b"c2VjcmV0LXo", b"ei94")), path
 
-    with_auth_desk(test)
+    with_auth_harness(test)
 
 
-async def _ask(desk: AuthDesk, gateway: Gateway, path: str, body: bytes, metadata: dict[str, str]) -> bytes:
+async def _call_gateway(
+    harness: AuthHarness, gateway: Gateway, path: str, body: bytes, metadata: dict[str, str]
+) -> bytes:
     """Call the gateway, assert that it rejects the request, and return its output."""
     lines: list[bytes] = []
 
     async def write(line: bytes) -> None:
         lines.append(line)
 
-    refused = False
-    with desk.world.clock.timeout(2):
+    rejected = False
+    with harness.world.clock.timeout(2):
         try:
             if gateway.is_stream(path):
                 await gateway.stream(path, body, metadata, "c:1", write)
             else:
                 lines += await gateway.call(path, body, metadata)
         except GatewayFailure as failure:
-            refused = True
+            rejected = True
             lines.append(failure.message.encode())
-    shown = b"".join(lines)
-    assert refused or b"canceled" in shown, (path, shown)
-    return shown
+    output = b"".join(lines)
+    assert rejected or b"canceled" in output, (path, output)
+    return output
 
 
 @pytest.mark.parametrize(("path", "number"), list(_rows()))
 def test_root_is_authorized_for_everything(path: str, number: int) -> None:
-    async def test(desk: AuthDesk, nursery: trio.Nursery) -> None:
-        await _add_foreign_lease(desk)
-        metadata = {"token": desk.tokens["root"]}
+    async def test(harness: AuthHarness, nursery: trio.Nursery) -> None:
+        await _add_foreign_lease(harness)
+        metadata = {"token": harness.tokens["root"]}
         request = _REQUESTS[path][number]
-        words = ""
-        with desk.world.clock.timeout(5):
-            if f"/{path}" in desk.services.unary:
-                call = await desk.answer(path.removeprefix("etcdserverpb."), request, **metadata)
-                words = str(call.status)
+        message = ""
+        with harness.world.clock.timeout(5):
+            if f"/{path}" in harness.services.unary:
+                call = await harness.complete(path.removeprefix("etcdserverpb."), request, **metadata)
+                message = str(call.status)
             else:
-                stream = desk.open(nursery, f"/{path}", window=1000, **metadata)
+                stream = harness.open(nursery, f"/{path}", window=1000, **metadata)
                 stream.request(request)
                 await stream.finished.wait()
-                words = str(stream.status)
-        assert not any(word in words for word in ("permission denied", "user name", "token"))
+                message = str(stream.status)
+        assert not any(word in message for word in ("permission denied", "user name", "token"))
 
-    with_auth_desk(test)
+    with_auth_harness(test)
 
 
 def test_every_listed_method_exists() -> None:

@@ -33,36 +33,36 @@ def metrics_of(world: World) -> Metrics:
 
 async def _use(world: World, endpoint: str) -> list[str]:
     """Exercise passwords and tokens; return the secrets of the issued tokens."""
-    letters: list[str] = []
+    secrets: list[str] = []
     async with open_client(world, [endpoint], request_timeout=90) as client:
 
-        async def ask(method: str, request: object) -> object:
+        async def call_auth(method: str, request: object) -> object:
             path = f"/etcdserverpb.Auth/{method}"
             return await client.call(path, request, METHODS[path].response.FromString)  # type: ignore[arg-type]
 
-        await ask("UserAdd", rpc.AuthUserAddRequest(name="root", password=_PASSWORD))
-        await ask("UserGrantRole", rpc.AuthUserGrantRoleRequest(user="root", role="root"))
-        await ask("AuthEnable", rpc.AuthEnableRequest())
+        await call_auth("UserAdd", rpc.AuthUserAddRequest(name="root", password=_PASSWORD))
+        await call_auth("UserGrantRole", rpc.AuthUserGrantRoleRequest(user="root", role="root"))
+        await call_auth("AuthEnable", rpc.AuthEnableRequest())
         for number in range(3):
             client.metadata = ()  # the password change revoked the previous token
             login = rpc.AuthenticateRequest(name="root", password=_PASSWORD + "!" * number)
-            answer = await ask("Authenticate", login)
-            assert isinstance(answer, rpc.AuthenticateResponse)
-            letters.append(answer.token.partition(".")[0])
-            client.metadata = (("token", answer.token),)
+            response = await call_auth("Authenticate", login)
+            assert isinstance(response, rpc.AuthenticateResponse)
+            secrets.append(response.token.partition(".")[0])
+            client.metadata = (("token", response.token),)
             await client.put(b"key", b"value")
             await client.get(b"key")
             change = rpc.AuthUserChangePasswordRequest(name="root", password=_PASSWORD + "!" * (number + 1))
-            await ask("UserChangePassword", change)
+            await call_auth("UserChangePassword", change)
         with pytest.raises(RpcError, match="invalid user ID or password"):
-            await ask("Authenticate", rpc.AuthenticateRequest(name="root", password=_WRONG))
+            await call_auth("Authenticate", rpc.AuthenticateRequest(name="root", password=_WRONG))
         with pytest.raises(RpcError):  # the password change revoked the token
             await client.get(b"key")
-    return letters
+    return secrets
 
 
-def contents(folder: Path) -> list[bytes]:
-    return [path.read_bytes() for path in folder.rglob("*") if path.is_file()]
+def contents(directory: Path) -> list[bytes]:
+    return [path.read_bytes() for path in directory.rglob("*") if path.is_file()]
 
 
 async def test_passwords_and_tokens_are_absent_from_logs_traces_and_files(tmp_path: Path) -> None:
@@ -74,14 +74,14 @@ async def test_passwords_and_tokens_are_absent_from_logs_traces_and_files(tmp_pa
     )  # fmt: skip
     async with trio.open_nursery() as nursery:
         running: RunningMember = await nursery.start(partial(run_member, world, settings))
-        letters = await _use(real_world("client"), f"http://{running.client_addresses[0]}")
+        secrets = await _use(real_world("client"), f"http://{running.client_addresses[0]}")
         metrics = metrics_of(world).render()
         nursery.cancel_scope.cancel()
     kept = [metrics, "\n".join(lines).encode(), *contents(tmp_path)]
     assert sum(b"invalid authentication request" in data for data in kept) == 1
     assert any(b"$2a$04$" in data or b"JDJhJDA0J" in data for data in kept), "hashes must be stored"
-    assert len(set(letters)) == 3 and all(len(one) == 16 for one in letters)
-    for secret in (_PASSWORD, _WRONG, *letters):
+    assert len(set(secrets)) == 3 and all(len(one) == 16 for one in secrets)
+    for secret in (_PASSWORD, _WRONG, *secrets):
         assert not any(secret.encode() in data for data in kept)
 
 

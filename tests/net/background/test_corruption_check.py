@@ -48,13 +48,13 @@ class Member:
         self.apply(Command(kind), payload)
         return None
 
-    async def wait_read_point(self) -> None: ...
+    async def wait_read_index(self) -> None: ...
 
 
 Change = Callable[[dict[int, Member]], None]
 
 
-def checks(
+def run_check(
     change: Change, *, at_start: bool = False, compaction: bool = False, absent: int = 0,
     log: list[str] | None = None,
 ) -> tuple[Alarm, ...]:  # fmt: skip
@@ -79,9 +79,9 @@ def checks(
 
 
 def test_identical_members_pass_both_checks() -> None:
-    assert checks(lambda _: None) == ()
-    assert checks(lambda _: None, at_start=True) == ()
-    assert checks(lambda _: None, absent=3) == ()
+    assert run_check(lambda _: None) == ()
+    assert run_check(lambda _: None, at_start=True) == ()
+    assert run_check(lambda _: None, absent=3) == ()
 
 
 def wrong(*those: int) -> Change:
@@ -96,26 +96,26 @@ def wrong(*those: int) -> Change:
 
 @pytest.mark.parametrize("damaged", [1, 2, 3])
 def test_alarm_names_the_divergent_member_even_if_it_is_the_leader(damaged: int) -> None:
-    assert checks(wrong(damaged)) == (Alarm(damaged, rpc.CORRUPT),)
+    assert run_check(wrong(damaged)) == (Alarm(damaged, rpc.CORRUPT),)
 
 
 def test_key_mismatch_without_a_majority_raises_a_cluster_wide_alarm() -> None:
     lines: list[str] = []
-    assert checks(wrong(3), absent=2, log=lines) == (Alarm(0, rpc.CORRUPT),)
-    assert checks(wrong(1, 2), log=lines) == (Alarm(0, rpc.CORRUPT),)
+    assert run_check(wrong(3), absent=2, log=lines) == (Alarm(0, rpc.CORRUPT),)
+    assert run_check(wrong(1, 2), log=lines) == (Alarm(0, rpc.CORRUPT),)
     assert lines == ["found hash mismatch, and no majority agrees"] * 2
 
 
 def test_initial_check_stops_only_the_corrupt_member() -> None:
     for started in (2, 3):
-        assert checks(wrong(started), at_start=True) == ()
+        assert run_check(wrong(started), at_start=True) == ()
     with pytest.raises(Corruption, match="the majority has a different hash of keys at revision 7"):
-        checks(wrong(1), at_start=True)
-    assert checks(wrong(1), at_start=True, absent=2) == ()  # no majority to decide
+        run_check(wrong(1), at_start=True)
+    assert run_check(wrong(1), at_start=True, absent=2) == ()  # no majority to decide
 
 
 def test_member_ahead_of_the_leader_gets_the_alarm() -> None:
-    assert checks(lambda members: members[2].put(b"more")) == (Alarm(2, rpc.CORRUPT),)
+    assert run_check(lambda members: members[2].put(b"more")) == (Alarm(2, rpc.CORRUPT),)
 
 
 def test_lagging_or_differently_compacted_member_is_not_compared() -> None:
@@ -126,8 +126,8 @@ def test_lagging_or_differently_compacted_member_is_not_compared() -> None:
     def compacted(members: dict[int, Member]) -> None:
         members[1].apply(Command.COMPACTION, rpc.CompactionRequest(revision=3).SerializeToString())
 
-    assert checks(behind) == ()
-    assert checks(compacted) == ()
+    assert run_check(behind) == ()
+    assert run_check(compacted) == ()
 
 
 def test_leader_runs_the_check_periodically() -> None:
@@ -147,7 +147,7 @@ def compact(member: Member, revision: int = 4) -> None:
     member.apply(Command.COMPACTION, rpc.CompactionRequest(revision=revision).SerializeToString())
 
 
-def written_apart(*wrong: int) -> Change:
+def diverge_and_compact(*wrong: int) -> Change:
     """Return a change that gives each of these members a divergent value and compacts at revision 7."""
 
     def change(members: dict[int, Member]) -> None:
@@ -159,14 +159,14 @@ def written_apart(*wrong: int) -> Change:
 
 
 def test_compaction_check_raises_the_alarm_for_the_minority() -> None:
-    assert checks(written_apart(), compaction=True) == ()
-    assert checks(written_apart(3), compaction=True) == (Alarm(3, rpc.CORRUPT),)
-    assert checks(written_apart(1), compaction=True) == (Alarm(1, rpc.CORRUPT),)
+    assert run_check(diverge_and_compact(), compaction=True) == ()
+    assert run_check(diverge_and_compact(3), compaction=True) == (Alarm(3, rpc.CORRUPT),)
+    assert run_check(diverge_and_compact(1), compaction=True) == (Alarm(1, rpc.CORRUPT),)
 
 
 def test_compaction_mismatch_without_a_majority_is_cluster_wide() -> None:
-    assert checks(written_apart(2, 3), compaction=True) == (Alarm(0, rpc.CORRUPT),)
-    assert checks(written_apart(3), compaction=True, absent=2) == (Alarm(0, rpc.CORRUPT),)
+    assert run_check(diverge_and_compact(2, 3), compaction=True) == (Alarm(0, rpc.CORRUPT),)
+    assert run_check(diverge_and_compact(3), compaction=True, absent=2) == (Alarm(0, rpc.CORRUPT),)
 
 
 def test_compaction_check_passes_with_lagging_members() -> None:
@@ -175,7 +175,7 @@ def test_compaction_check_passes_with_lagging_members() -> None:
             compact(member)
         members[1].put(b"new")
 
-    assert checks(change, compaction=True) == ()
+    assert run_check(change, compaction=True) == ()
 
 
 def test_compaction_check_repeats_until_every_member_has_compacted() -> None:

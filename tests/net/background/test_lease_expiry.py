@@ -27,28 +27,28 @@ def test_renewal_reports_a_lease_as_gone_only_after_it_is_deleted(ends: bool, is
         propose=lambda *proposal: proposed.append(proposal),
     )  # fmt: skip
     world: Any = SimpleNamespace(clock=SimpleNamespace(monotonic=lambda: now[0]))
-    keeper = LeaseExpirer(world, node, election_timeout=1.0)
+    expirer = LeaseExpirer(world, node, election_timeout=1.0)
     now[0] = 2.5
     if is_known:
-        keeper._expire()
-    answers: list[int | TercetError] = []
+        expirer._expire()
+    results: list[int | TercetError] = []
 
     async def renew() -> None:
         try:
-            answers.append(await keeper.renew(7))
+            results.append(await expirer.renew(7))
         except TercetError as error:
-            answers.append(error)
+            results.append(error)
 
-    async def lose_office() -> None:
+    async def step_down() -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(renew)
             await wait_all_tasks_blocked()
-            assert not answers
+            assert not results
             assert len(proposed) == 1
             if ends:
                 lessor.remove(7)
             node.is_leader = False
             node.on_soft_state[0](None)
 
-    trio.run(lose_office)
-    assert answers == [0 if ends else rpc_errors.NOT_LEADER]
+    trio.run(step_down)
+    assert results == [0 if ends else rpc_errors.NOT_LEADER]

@@ -23,11 +23,11 @@ def test_follower_drops_deadlines_of_keys_deleted_with_their_directory() -> None
 
     def write(request: Write) -> None:
         store.write(msgspec.msgpack.encode(request))
-        followers[0]((store.newest,), False)
+        followers[0]((store.last_event,), False)
 
     for number in range(3000):
         write(Write("PUT", f"/{number}/session", 0, ttl=3600))
         write(Write("DELETE", f"/{number}", 0, recursive=True))
     write(Write("PUT", "/stays", 0, ttl=3600))
-    assert not expiry._counted.keys().isdisjoint(store.tree.ends)
-    assert len(expiry._counted) <= 1001
+    assert not expiry._tracked.keys().isdisjoint(store.tree.expirations)
+    assert len(expiry._tracked) <= 1001

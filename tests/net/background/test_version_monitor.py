@@ -26,10 +26,10 @@ class Member:
         self.machine.members.load([MemberView(i, "", (), (), i == 3) for i in (1, 2, 3)], [])
         self.calls: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
         self.others = dict(zip((2, 3), others, strict=True))
-        self.asked = 0
+        self.call_count = 0
 
     async def call_member(self, member_id: int, method: str, payload: bytes, timeout: float) -> bytes:
-        self.asked += 1
+        self.call_count += 1
         found = self.others[member_id]
         if found is None:
             raise rpc_errors.TIMEOUT.with_traceback(None)
@@ -42,7 +42,7 @@ class Member:
         return None
 
 
-def after(
+def run_monitor(
     ours: str, others: tuple[str | None, str | None], *, target: str = "", leads: bool = True
 ) -> tuple[str, str, int]:
     """Run the monitor from 3.4.0 and return the cluster version, downgrade target and peer call count."""
@@ -50,7 +50,7 @@ def after(
     async def body(world: World) -> tuple[str, str, int]:
         member = Member(others)
         member.is_leader = leads
-        watch = VersionMonitor(world, member, ours, 5.0)
+        monitor = VersionMonitor(world, member, ours, 5.0)
         assert await member.calls["version"](b"") == ours.encode()
         now = internal.ClusterVersion(version="3.4.0").SerializeToString()
         await member.propose_and_wait(Command.CLUSTER_VERSION, now)
@@ -58,28 +58,28 @@ def after(
             wanted = internal.Downgrade(target=target).SerializeToString()
             await member.propose_and_wait(Command.DOWNGRADE, wanted)
         with world.clock.timeout(7.0):
-            await watch.run()
-        return member.machine.cluster_version, member.machine.downgrade, member.asked
+            await monitor.run()
+        return member.machine.cluster_version, member.machine.downgrade, member.call_count
 
     return run_in_world(body)
 
 
 def test_cluster_version_rises_once_all_members_are_upgraded() -> None:
-    assert after("3.5.2", ("3.5.0", "3.5.9")) == ("3.5.0", "", 2)
-    assert after("3.6.0", ("3.5.0", "3.6.1")) == ("3.5.0", "", 2)
+    assert run_monitor("3.5.2", ("3.5.0", "3.5.9")) == ("3.5.0", "", 2)
+    assert run_monitor("3.6.0", ("3.5.0", "3.6.1")) == ("3.5.0", "", 2)
 
 
 @pytest.mark.parametrize("other", ["3.4.35", None, "nonsense"])
 def test_older_or_unresponsive_member_blocks_the_upgrade(other: str | None) -> None:
-    assert after("3.5.2", ("3.5.0", other)) == ("3.4.0", "", 2)
+    assert run_monitor("3.5.2", ("3.5.0", other)) == ("3.4.0", "", 2)
 
 
 def test_members_are_not_polled_when_no_change_is_possible() -> None:
-    assert after("3.4.35", ("3.5.0", "3.5.0")) == ("3.4.0", "", 0)
-    assert after("3.5.2", ("3.5.0", "3.5.0"), leads=False) == ("3.4.0", "", 0)
+    assert run_monitor("3.4.35", ("3.5.0", "3.5.0")) == ("3.4.0", "", 0)
+    assert run_monitor("3.5.2", ("3.5.0", "3.5.0"), leads=False) == ("3.4.0", "", 0)
 
 
 def test_downgrade_completes_once_all_members_run_the_target() -> None:
-    assert after("3.3.9", ("3.3.9", "3.3.1"), target="3.3.0") == ("3.3.0", "", 2)
-    assert after("3.3.9", ("3.3.9", "3.4.1"), target="3.3.0") == ("3.4.0", "3.3.0", 2)
-    assert after("3.4.9", ("3.3.9", "3.3.9"), target="3.3.0") == ("3.4.0", "3.3.0", 2)
+    assert run_monitor("3.3.9", ("3.3.9", "3.3.1"), target="3.3.0") == ("3.3.0", "", 2)
+    assert run_monitor("3.3.9", ("3.3.9", "3.4.1"), target="3.3.0") == ("3.4.0", "3.3.0", 2)
+    assert run_monitor("3.4.9", ("3.3.9", "3.3.9"), target="3.3.0") == ("3.4.0", "3.3.0", 2)

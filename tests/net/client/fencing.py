@@ -36,11 +36,11 @@ class Competition:
     def __init__(self, seed: int) -> None:
         self.sim = SimWorld(seed)
         self.cluster = Cluster(self.sim, 1)
-        self.draw = stream(seed, "competition")
+        self.rng = stream(seed, "competition")
         self.problems: list[str] = []
         self.holders: list[int] = []  # the fencing token of every holder
-        self.refused = 0
-        self._woken: dict[str, float] = {}
+        self.rejected = 0
+        self._resumed_at: dict[str, float] = {}
 
     def run(self) -> Competition:
         """Run the schedule. ``problems`` then lists the invariant violations."""
@@ -52,12 +52,12 @@ class Competition:
         self.cluster.start()
         for name in CLIENTS:
             self.sim.start(name, self._client)
-            distance = self.draw.choice((0, 50_000_000, 150_000_000))  # ns; more latency puts more in flight
+            latency = self.rng.choice((0, 50_000_000, 150_000_000))  # ns; more latency puts more in flight
             for link in self._links(name):
-                link.extra_latency = distance
+                link.extra_latency = latency
         async with trio.open_nursery() as nursery:
             for name in CLIENTS:
-                nursery.start_soon(self._trouble, name)
+                nursery.start_soon(self._inject_faults, name)
 
     async def _client(self, world: World) -> None:
         while True:
@@ -71,7 +71,7 @@ class Competition:
         while True:
             async with db.lock("l", ttl=TTL) as held:
                 self.holders.append(held.revision)
-                for _ in range(self.draw.randrange(80)):
+                for _ in range(self.rng.randrange(80)):
                     self._write(world.name, held.revision)
                     await world.clock.sleep(0.05)
 
@@ -79,34 +79,34 @@ class Competition:
         newest = max(self.holders)
         if token >= newest:
             return
-        self.refused += 1
-        if self.sim.now - self._woken.get(name, -1.0) > 0.001:
+        self.rejected += 1
+        if self.sim.now - self._resumed_at.get(name, -1.0) > 0.001:
             self.problems.append(f"{self.sim.now:.3f} s: {name} wrote with token {token} after {newest}")
 
-    async def _trouble(self, name: str) -> None:
+    async def _inject_faults(self, name: str) -> None:
         """Inject one fault after another into one client until the run ends."""
-        sim, draw = self.sim, self.draw
+        sim, rng = self.sim, self.rng
         while sim.now < SECONDS:
-            await sim.sleep(draw.random() * 4)
-            length = draw.random() * 2 * TTL
-            fault = draw.choice(("pause", "clock", "cut", "deaf", "mute", "clog"))
+            await sim.sleep(rng.random() * 4)
+            length = rng.random() * 2 * TTL
+            fault = rng.choice(("pause", "clock", "cut", "deaf", "mute", "clog"))
             if fault == "pause":
                 sim.pause(name)
                 await sim.sleep(length)
                 sim.resume(name)
-                self._woken[name] = sim.now
+                self._resumed_at[name] = sim.now
             elif fault == "clock":
-                sim.host(name).clock.set_rate(draw.randrange(920_000, 1_200_000))
+                sim.host(name).clock.set_rate(rng.randrange(920_000, 1_200_000))
             else:
                 both = self._links(name)
                 links = {"mute": both[:1], "deaf": both[1:]}.get(fault, both)
-                await self._hinder(links, length, hold_back=fault == "clog")
+                await self._disrupt(links, length, hold_back=fault == "clog")
 
     def _links(self, name: str) -> list[Link]:
         network = self.sim.network
         return network.links([name], ["n1"]) + network.links(["n1"], [name])
 
-    async def _hinder(self, links: list[Link], length: float, *, hold_back: bool) -> None:
+    async def _disrupt(self, links: list[Link], length: float, *, hold_back: bool) -> None:
         """Drop the traffic on ``links``, or hold it back and deliver it in one burst."""
         for link in links:
             if hold_back:
@@ -128,11 +128,11 @@ def compete(seed: int) -> Competition:
 
 if __name__ == "__main__":
     first, last = (int(argument) for argument in sys.argv[1:])
-    holders = refused = 0
+    holders = rejected = 0
     for number in range(first, last + 1):
-        played = compete(number)
-        holders += len(played.holders)
-        refused += played.refused
-        if played.problems:
-            sys.exit(f"seed {number}: {played.problems[0]}")
-    print(f"{last - first + 1} schedules, {holders} holders, {refused} stale writes rejected, no violations")
+        result = compete(number)
+        holders += len(result.holders)
+        rejected += result.rejected
+        if result.problems:
+            sys.exit(f"seed {number}: {result.problems[0]}")
+    print(f"{last - first + 1} schedules, {holders} holders, {rejected} stale writes rejected, no violations")

@@ -10,14 +10,14 @@ import pytest
 import trio
 
 import tercet
-from tercet.core.statemachine.batch import TOGETHER
+from tercet.core.statemachine.batch import BATCH
 from tercet.core.statemachine.definition import definition_of
 from tercet.core.statemachine.registry import Machines
 from tercet.core.wire.proto import auth_pb2, machines_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.sim.faults.operator import ask
+from tercet.sim.faults.operator import call_unary
 
-from .world import Setting, with_cluster
+from .world import ClusterEnv, with_cluster
 
 
 class Ledger(tercet.StateMachine):
@@ -53,15 +53,15 @@ OPTIONS = {"machines": (definition_of(Ledger),), "bcrypt_cost": 4}
 
 
 def test_concurrent_calls_share_entries_and_keep_their_own_results() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         outcomes: dict[str, int | str] = {}
 
         async def note(what: str, times: int) -> None:
             for _ in range(times):
                 try:
                     outcomes[what] = await db.call(Ledger.note, what)
-                except tercet.Rejected as refused:
-                    outcomes[what] = str(refused)
+                except tercet.Rejected as rejected:
+                    outcomes[what] = str(rejected)
 
         async with setting.connect() as db:
             await db.call(Ledger.note, "first")
@@ -96,20 +96,20 @@ def test_requests_of_several_clients_share_entries_and_keep_their_results(
     count_calls("together")  # once per request
     count_calls("_call_together")  # once per log entry
 
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         counts: list[int] = []
 
         async def use_a_client() -> None:
             async with setting.connect() as db, trio.open_nursery() as callers:
                 for _ in range(3):
                     callers.start_soon(note, db)
-                    callers.start_soon(ask_in_vain, db)
+                    callers.start_soon(note_rejected, db)
 
         async def note(db: tercet.Client) -> None:
             for _ in range(5):
                 counts.append(await db.call(Ledger.note, "it"))
 
-        async def ask_in_vain(db: tercet.Client) -> None:
+        async def note_rejected(db: tercet.Client) -> None:
             for _ in range(5):
                 with pytest.raises(tercet.Rejected, match=r"^it\? Be certain$"):
                     await db.call(Ledger.note, "it?")
@@ -135,7 +135,7 @@ def test_requests_of_several_clients_share_entries_and_keep_their_results(
 def test_calls_with_large_results_are_not_batched_into_one_entry() -> None:
     """Every member builds all results of an entry before it continues, and again after a restart."""
 
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async def repeat(times: int) -> None:
             assert len(await db.call(Ledger.repeat, "x", times)) == times
 
@@ -158,24 +158,24 @@ def test_calls_with_large_results_are_not_batched_into_one_entry() -> None:
 def test_cancelled_call_does_not_affect_the_rest_of_its_batch(leaves_after: float) -> None:
     """The first caller enforces the deadline for the whole batch, and is one of those cancelled."""
 
-    async def test(setting: Setting) -> None:
-        answered: list[str] = []
+    async def test(setting: ClusterEnv) -> None:
+        acknowledged: list[str] = []
 
         async def note(what: str) -> None:
             await db.call(Ledger.note, what)
-            answered.append(what)
+            acknowledged.append(what)
 
-        async def leave(what: str) -> None:
+        async def note_and_cancel(what: str) -> None:
             with trio.move_on_after(leaves_after):
                 await db.call(Ledger.note, what)
 
         async with setting.connect() as db:
             async with trio.open_nursery() as callers:
                 for number in range(9):
-                    callers.start_soon(note if number % 3 else leave, f"{number}")
+                    callers.start_soon(note if number % 3 else note_and_cancel, f"{number}")
             noted = await db.call(Ledger.read)
-        assert sorted(answered) == ["1", "2", "4", "5", "7", "8"]
-        assert set(answered) <= set(noted) and set(noted.values()) == {1}
+        assert sorted(acknowledged) == ["1", "2", "4", "5", "7", "8"]
+        assert set(acknowledged) <= set(noted) and set(noted.values()) == {1}
 
     with_cluster(test, options=OPTIONS)
 
@@ -184,16 +184,16 @@ def test_cancelled_call_does_not_affect_the_rest_of_its_batch(leaves_after: floa
 def test_every_call_in_a_batch_times_out_at_its_deadline(leaves_after: float) -> None:
     """The first caller of a batch is cancelled, before or after the request is sent."""
 
-    async def test(setting: Setting) -> None:
-        late: list[float] = []
+    async def test(setting: ClusterEnv) -> None:
+        durations: list[float] = []
 
         async def note(what: str) -> None:
             began = trio.current_time()
             with pytest.raises(tercet.OutcomeUnknown, match="Call timed out"):
                 await db.call(Ledger.note, what)
-            late.append(trio.current_time() - began)
+            durations.append(trio.current_time() - began)
 
-        async def leave() -> None:
+        async def note_and_cancel() -> None:
             with trio.move_on_after(leaves_after):
                 await db.call(Ledger.note, "left")
 
@@ -203,33 +203,35 @@ def test_every_call_in_a_batch_times_out_at_its_deadline(leaves_after: float) ->
             async with trio.open_nursery() as callers:
                 callers.start_soon(note, "in flight")
                 await trio.sleep(0.01)
-                callers.start_soon(leave)
+                callers.start_soon(note_and_cancel)
                 await trio.sleep(0.001)
                 for number in range(8):
                     callers.start_soon(note, f"{number}")
                 await trio.sleep(0.5)
                 callers.start_soon(note, "later")
             setting.sim.resume("n1")
-        assert len(late) == 10 and 0.9 < min(late) <= max(late) < 1.1
+        assert len(durations) == 10 and 0.9 < min(durations) <= max(durations) < 1.1
 
     with_cluster(test, options=OPTIONS)
 
 
 def test_calls_are_sent_individually_if_a_member_lacks_batching(monkeypatch: pytest.MonkeyPatch) -> None:
-    having = Machines.having
+    having = Machines.local_support
     monkeypatch.setattr(
-        Machines, "having", lambda self: {name: one for name, one in having(self).items() if name != TOGETHER}
+        Machines,
+        "local_support",
+        lambda self: {name: one for name, one in having(self).items() if name != BATCH},
     )
-    asked: list[int] = []
-    together = Machines.together
+    batch_sizes: list[int] = []
+    together = Machines.batch_request
 
-    def count_asked(self: Machines, request: machines_pb2.CallManyRequest) -> machines_pb2.CallRequest:
-        asked.append(len(request.calls))
+    def record_batch(self: Machines, request: machines_pb2.CallManyRequest) -> machines_pb2.CallRequest:
+        batch_sizes.append(len(request.calls))
         return together(self, request)
 
-    monkeypatch.setattr(Machines, Machines.together.__name__, count_asked)
+    monkeypatch.setattr(Machines, Machines.batch_request.__name__, record_batch)
 
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async def note(what: str) -> None:
             assert [await db.call(Ledger.note, what) for _ in range(5)] == [1, 2, 3, 4, 5]
 
@@ -238,22 +240,24 @@ def test_calls_are_sent_individually_if_a_member_lacks_batching(monkeypatch: pyt
                 callers.start_soon(note, f"{number}")
 
     with_cluster(test, options=OPTIONS)
-    assert len(asked) == 1, "batching is retried only after a delay"
+    assert len(batch_sizes) == 1, "batching is retried only after a delay"
 
 
 def test_permission_error_of_one_call_does_not_fail_its_batch() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
             await db.call(Ledger.note, "first")
             client = db._client
             for name, role in (("root", "root"), ("clerk", "clerks")):
-                await ask(client, "Auth/UserAdd", rpc.AuthUserAddRequest(name=name, password="r"))
-                await ask(client, "Auth/RoleAdd", rpc.AuthRoleAddRequest(name=role))
-                await ask(client, "Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user=name, role=role))
+                await call_unary(client, "Auth/UserAdd", rpc.AuthUserAddRequest(name=name, password="r"))
+                await call_unary(client, "Auth/RoleAdd", rpc.AuthRoleAddRequest(name=role))
+                await call_unary(
+                    client, "Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user=name, role=role)
+                )
             grant = rpc.AuthRoleGrantPermissionRequest(name="clerks")
             grant.perm.permType, grant.perm.key = auth_pb2.Permission.WRITE, b"machine/ledger/note"
-            await ask(client, "Auth/RoleGrantPermission", grant)
-            await ask(client, "Auth/AuthEnable", rpc.AuthEnableRequest())
+            await call_unary(client, "Auth/RoleGrantPermission", grant)
+            await call_unary(client, "Auth/AuthEnable", rpc.AuthEnableRequest())
         counts: list[int] = []
 
         async def note() -> None:
@@ -276,8 +280,8 @@ def test_permission_error_of_one_call_does_not_fail_its_batch() -> None:
 
 @tercet.simulate(members=3, clients=2, machines=[Ledger], faults="crash,reset", seeds=8)
 async def test_acknowledged_calls_apply_once_and_none_applies_twice(world: tercet.SimulatedWorld) -> None:
-    answered: list[str] = []
-    refused: list[str] = []
+    acknowledged: list[str] = []
+    rejected: list[str] = []
     numbers = count()  # a restarted program continues with new numbers
 
     async def work() -> None:
@@ -289,9 +293,9 @@ async def test_acknowledged_calls_apply_once_and_none_applies_twice(world: terce
         for number in islice(numbers, 20):
             try:
                 assert await db.call(Ledger.note, f"{number}") == 1
-                answered.append(f"{number}")
+                acknowledged.append(f"{number}")
             except tercet.Rejected:
-                refused.append(f"{number}")
+                rejected.append(f"{number}")
             except tercet.OutcomeUnknown:
                 pass
             await trio.sleep(0.1)
@@ -299,6 +303,6 @@ async def test_acknowledged_calls_apply_once_and_none_applies_twice(world: terce
     await world.run_clients(work)
     async with tercet.connect(timeout=30.0) as db:
         noted = await db.call(Ledger.read)
-    assert set(answered) <= set(noted)
-    assert not set(refused) & set(noted)
+    assert set(acknowledged) <= set(noted)
+    assert not set(rejected) & set(noted)
     assert set(noted.values()) == {1}

@@ -51,7 +51,7 @@ def member(name: str, **flags: Any) -> Any:
     )  # fmt: skip
 
 
-def alone(**flags: Any) -> Any:
+def single_member(**flags: Any) -> Any:
     """Return a single-node member."""
     return tercet.member("n1", machines=[Counter], **flags)
 
@@ -63,7 +63,7 @@ def run(test: Any, clients: int = 0, seed: int = 1) -> Any:
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_three_embedded_members_tolerate_the_crash_of_any_one(seed: int) -> None:
-    answered = dict.fromkeys(NAMES, 0)
+    acknowledged = dict.fromkeys(NAMES, 0)
     unknown = dict.fromkeys(NAMES, 0)
     is_over = trio.Event()
 
@@ -72,28 +72,28 @@ def test_three_embedded_members_tolerate_the_crash_of_any_one(seed: int) -> None
             while not is_over.is_set():
                 try:
                     await db.call(Counter.add, name)
-                    answered[name] += 1
+                    acknowledged[name] += 1
                 except tercet.OutcomeUnknown:
                     unknown[name] += 1
                 except tercet.Rejected:
                     pass
                 await trio.sleep(0.05)
 
-    async def until_all_count_on() -> None:
-        goal = {name: answered[name] + 5 for name in NAMES}
+    async def wait_for_progress() -> None:
+        goal = {name: acknowledged[name] + 5 for name in NAMES}
         while True:
             await trio.sleep(0.05)
-            if all(answered[name] >= goal[name] for name in NAMES):
+            if all(acknowledged[name] >= goal[name] for name in NAMES):
                 return
 
     async def test(world: tercet.SimulatedWorld) -> dict[str, int]:
         programs = [host.start(program, str(host)) for host in world.clients]
-        await until_all_count_on()
+        await wait_for_progress()
         for name in NAMES:
             with world.crash(name):
                 unknown[name] += 1  # a call may have been in flight
                 await trio.sleep(2)
-            await until_all_count_on()
+            await wait_for_progress()
         async with tercet.connect("c1:2379") as db:  # external clients can connect too
             counted = {name: await db.call(Counter.of, name) for name in NAMES}
         is_over.set()
@@ -103,7 +103,7 @@ def test_three_embedded_members_tolerate_the_crash_of_any_one(seed: int) -> None
 
     counted = run(test, clients=3, seed=seed)
     for name in NAMES:
-        assert answered[name] - 1 <= counted[name] <= answered[name] + unknown[name] + 1
+        assert acknowledged[name] - 1 <= counted[name] <= acknowledged[name] + unknown[name] + 1
 
 
 async def use_everything(db: tercet.Client) -> None:
@@ -134,7 +134,7 @@ async def use_everything(db: tercet.Client) -> None:
 
 def test_in_process_client_supports_the_whole_api() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
-        async with alone() as db:
+        async with single_member() as db:
             await use_everything(db)
 
     run(test)
@@ -142,40 +142,40 @@ def test_in_process_client_supports_the_whole_api() -> None:
 
 def test_concurrent_calls_each_get_their_own_result() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
-        answers: list[int] = []
+        results: list[int] = []
 
         async def call(db: tercet.Client) -> None:
             for _ in range(3):
-                answers.append(await db.call(Counter.add, "ann"))
+                results.append(await db.call(Counter.add, "ann"))
 
-        async with alone() as db, trio.open_nursery() as nursery:
+        async with single_member() as db, trio.open_nursery() as nursery:
             for _ in range(300):
                 nursery.start_soon(call, db)
-        assert sorted(answers) == list(range(1, 901))
+        assert sorted(results) == list(range(1, 901))
 
     run(test)
 
 
 def test_synchronously_rejected_calls_yield_to_other_tasks() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
-        turns = 0
+        iterations = 0
 
         async def other() -> None:
-            nonlocal turns
+            nonlocal iterations
             while True:
-                turns += 1
+                iterations += 1
                 await trio.lowlevel.checkpoint()
 
-        async with alone() as db, trio.open_nursery() as nursery:
+        async with single_member() as db, trio.open_nursery() as nursery:
             await db.call(Counter.add, "ann")
             nursery.start_soon(other)
-            refused: Any = (db.put, "", ""), (db.call, "counter.sub"), (db.call, Counter.add)
-            for call, *arguments in refused:
-                before = turns
+            rejected: Any = (db.put, "", ""), (db.call, "counter.sub"), (db.call, Counter.add)
+            for call, *arguments in rejected:
+                before = iterations
                 for _ in range(5):
                     with pytest.raises(tercet.Rejected):
                         await call(*arguments)
-                assert turns >= before + 4
+                assert iterations >= before + 4
             nursery.cancel_scope.cancel()
 
     run(test)
@@ -183,7 +183,7 @@ def test_synchronously_rejected_calls_yield_to_other_tasks() -> None:
 
 def test_unread_watch_does_not_block_writes() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
-        async with alone() as db:
+        async with single_member() as db:
             begin = await db.put("log", "")
             changes = aiter(db.watch("log", since=begin))
             for number in range(40):
@@ -195,7 +195,7 @@ def test_unread_watch_does_not_block_writes() -> None:
 
 def test_blocked_event_loop_costs_only_the_leadership() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
-        goes_on = trio.Event()
+        resumed = trio.Event()
 
         async def program(name: str) -> None:
             async with member(name) as db:
@@ -205,7 +205,7 @@ def test_blocked_event_loop_costs_only_the_leadership() -> None:
                     CURRENT_PROCESS.get().host.stall(5 * 10**9)  # like time.sleep(5)
                     with suppress(tercet.OutcomeUnknown):  # it is a stale leader now
                         await db.call(Counter.add, name)
-                    goes_on.set()
+                    resumed.set()
                     assert await db.call(Counter.of, name) in (1, 2)
                     await trio.sleep(1)
                     return
@@ -214,52 +214,52 @@ def test_blocked_event_loop_costs_only_the_leadership() -> None:
                     await trio.sleep(0.1)
                     leader = (await db._client.status()).leader
                 assert await db.call(Counter.add, name) in (2, 3)
-                assert not goes_on.is_set()
-                await goes_on.wait()
+                assert not resumed.is_set()
+                await resumed.wait()
 
         await world.run_clients(lambda: program(CURRENT_PROCESS.get().host.name))
 
     run(test, clients=3)
 
 
-async def until_refused(db: tercet.Client) -> None:
+async def put_until_error(db: tercet.Client) -> None:
     """Write until a put fails."""
     while True:
         await db.put("a", "x" * 1_000_000)
 
 
-async def several_until_refused(db: tercet.Client) -> None:
-    """Like ``until_refused``, in several tasks whose errors form a group."""
+async def put_until_error_in_tasks(db: tercet.Client) -> None:
+    """Like ``put_until_error``, in several tasks whose errors form a group."""
     async with trio.open_nursery() as nursery:
         for _ in range(3):
-            nursery.start_soon(until_refused, db)
+            nursery.start_soon(put_until_error, db)
 
 
-async def for_ever(db: tercet.Client) -> None:
+async def put_forever(db: tercet.Client) -> None:
     """Write forever and ignore errors."""
     while True:
         with suppress(tercet.TercetError):
             await db.put("a", "x" * 1_000_000)
 
 
-async def own_error(db: tercet.Client) -> None:
+async def raise_other_error(db: tercet.Client) -> None:
     """Write until a put fails, and raise a different exception."""
     try:
-        await until_refused(db)
+        await put_until_error(db)
     except tercet.TercetError as error:
         raise ZeroDivisionError from error
 
 
 BODIES = [
-    (until_refused, tercet.MemberStopped), (several_until_refused, tercet.MemberStopped),
-    (for_ever, tercet.MemberStopped), (own_error, ZeroDivisionError),
+    (put_until_error, tercet.MemberStopped), (put_until_error_in_tasks, tercet.MemberStopped),
+    (put_forever, tercet.MemberStopped), (raise_other_error, ZeroDivisionError),
 ]  # fmt: skip
 
 
 @pytest.mark.parametrize(("body", "expected"), BODIES)
 def test_full_disk_stops_the_body_with_a_recovery_hint(body: Any, expected: type[Exception]) -> None:
     async def program(world: tercet.SimulatedWorld) -> None:
-        async with alone() as db:
+        async with single_member() as db:
             await db.put("a", "1")
             world.inflict("disk-full", "c1", amount=1)
             await body(db)
@@ -298,8 +298,8 @@ def test_removed_member_raises_member_stopped(puts: bool) -> None:
                 is_over.set()
 
         await world.run_clients(lambda: program(CURRENT_PROCESS.get().host.name))
-        (said,) = ended
-        assert said.startswith("c3: c3 was removed from the cluster")
+        (message,) = ended
+        assert message.startswith("c3: c3 was removed from the cluster")
 
     run(test, clients=3)
 
@@ -307,9 +307,9 @@ def test_removed_member_raises_member_stopped(puts: bool) -> None:
 def test_body_exception_propagates_and_stops_the_member() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         with pytest.raises(ZeroDivisionError):
-            async with alone():
+            async with single_member():
                 _ = 1 // 0
-        async with alone():  # the first member released its resources
+        async with single_member():  # the first member released its resources
             pass
 
     run(test)
@@ -329,7 +329,7 @@ def test_body_exception_propagates_and_stops_the_member() -> None:
 def test_invalid_flags_are_rejected(flags: dict[str, Any], text: str) -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         with pytest.raises((ValueError, tercet.MemberStopped), match=text):
-            async with alone(**flags):
+            async with single_member(**flags):
                 pass
 
     run(test)
@@ -337,7 +337,7 @@ def test_invalid_flags_are_rejected(flags: dict[str, Any], text: str) -> None:
 
 def test_embedded_member_requires_trio() -> None:
     async def test() -> None:
-        async with alone():
+        async with single_member():
             pass
 
     with pytest.raises(RuntimeError, match="requires Trio"):
@@ -361,28 +361,28 @@ def places(tmp_path: Path) -> Iterator[dict[str, str]]:
 
 async def test_real_member_keeps_its_state_across_restarts(places: dict[str, str]) -> None:
     for times in (1, 2):
-        async with alone(**places) as db:
+        async with single_member(**places) as db:
             assert await db.call(Counter.add, "ann") == times
             async with tercet.connect(places["listen_client_urls"]) as other:
                 assert await other.call(Counter.of, "ann") == times
 
 
 async def test_gc_is_unfrozen_after_the_member_stops(places: dict[str, str]) -> None:
-    async with alone(**places):
+    async with single_member(**places):
         assert gc.get_freeze_count()
     assert not gc.get_freeze_count()
 
 
 async def test_second_member_with_the_same_ports_fails_to_start(places: dict[str, str]) -> None:
-    async with alone(**places):
+    async with single_member(**places):
         with pytest.raises(tercet.MemberStopped, match=r"in use|address already"):
-            async with alone(**places):
+            async with single_member(**places):
                 pass
 
 
 async def test_a_member_with_machines_runs_outside_the_main_thread(places: dict[str, str]) -> None:
     async def add() -> int:
-        async with alone(**places) as db:
+        async with single_member(**places) as db:
             total: int = await db.call(Counter.add, "ann")
             return total
 
@@ -393,7 +393,7 @@ async def test_write_whose_fsync_failed_is_never_visible(
     places: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Neither the writer nor a watcher in the member's own process sees an entry whose fsync failed."""
-    told: list[object] = []
+    observed: list[object] = []
 
     def fail(descriptor: int) -> None:
         raise OSError(errno.EIO, "Input/output error")
@@ -401,13 +401,13 @@ async def test_write_whose_fsync_failed_is_never_visible(
     async def watch(db: tercet.Client) -> None:
         async with db.watch("a") as events:
             async for event in events:
-                told.append(event)
+                observed.append(event)
 
     with pytest.raises((BaseExceptionGroup, tercet.TercetError)):
-        async with alone(**places, enable_v2=True) as db, trio.open_nursery() as nursery:
+        async with single_member(**places, enable_v2=True) as db, trio.open_nursery() as nursery:
             await db.put("b", "0")
             nursery.start_soon(watch, db)
             await trio.testing.wait_all_tasks_blocked()
             monkeypatch.setattr(os, "fdatasync", fail)
-            told.append(await db.put("a", "1"))
-    assert not told
+            observed.append(await db.put("a", "1"))
+    assert not observed

@@ -18,8 +18,8 @@ def test_holder_stops_before_the_next_one_starts(seed: int) -> None:
 
 
 def test_planted_client_that_does_not_cancel_its_body_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    def careless(*arguments: Any, on_lost: object, **options: Any) -> KeepAlive:
+    def without_on_lost(*arguments: Any, on_lost: object, **options: Any) -> KeepAlive:
         return KeepAlive(*arguments, **options)
 
-    monkeypatch.setattr(lease, "KeepAlive", careless)
+    monkeypatch.setattr(lease, "KeepAlive", without_on_lost)
     assert any(compete(seed).problems for seed in range(1, 16))  # more than half of the seeds detect it

@@ -11,11 +11,11 @@ import tercet
 from tercet.net.client.rpc import RpcClient
 from tercet.net.world import World
 
-from .world import Setting, with_cluster
+from .world import ClusterEnv, with_cluster
 
 
 def test_lease_keys_are_deleted_when_the_body_exits() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
             async with db.lease(ttl=3) as lease:
                 await db.put("here", "i am", lease=lease)
@@ -31,7 +31,7 @@ def test_lease_keys_are_deleted_when_the_body_exits() -> None:
 
 
 def test_body_is_cancelled_when_its_lease_is_lost() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         sim = setting.sim
         async with setting.connect() as db:
             with pytest.raises(tercet.LeaseLost, match="or not renewed within its 4 s"):
@@ -49,13 +49,13 @@ def test_body_is_cancelled_when_its_lease_is_lost() -> None:
 def test_client_paused_beyond_the_ttl_loses_its_lease_on_resume(pause_at: float) -> None:
     """A renewal response that arrived during the pause counts only from when its request was sent."""
 
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         sim = setting.sim
         for source, target in (("app", "n1"), ("n1", "app")):
             sim.network.links([source], [target])[0].extra_latency = 200_000_000
         woken: list[float] = []
 
-        async def sleep_in(_: World) -> None:
+        async def pause_app(_: World) -> None:
             await sim.sleep(pause_at)
             sim.pause("app")
             await sim.sleep(3.5)
@@ -65,7 +65,7 @@ def test_client_paused_beyond_the_ttl_loses_its_lease_on_resume(pause_at: float)
         async with setting.connect() as db:
             with pytest.raises(tercet.LeaseLost):
                 async with db.lease(ttl=3):
-                    sim.start("nurse", sleep_in)
+                    sim.start("nurse", pause_app)
                     await trio.sleep_forever()
             assert sim.now - woken[0] < 0.01
 
@@ -73,7 +73,7 @@ def test_client_paused_beyond_the_ttl_loses_its_lease_on_resume(pause_at: float)
 
 
 def test_body_exception_propagates_and_releases_the_lock() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
             with pytest.raises(KeyError, match="mine"):
                 async with db.lock("l"):
@@ -85,7 +85,7 @@ def test_body_exception_propagates_and_releases_the_lock() -> None:
 
 
 def test_lock_is_exclusive_and_fencing_tokens_increase() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         inside: list[str] = []
         tokens: list[int] = []
 
@@ -101,7 +101,7 @@ def test_lock_is_exclusive_and_fencing_tokens_increase() -> None:
         hosts = ("a", "b", "c")
         for host in hosts:
             setting.start(host, program)
-        await setting.ended(*hosts)
+        await setting.wait_exited(*hosts)
         assert len(tokens) == 15
         assert tokens == sorted(tokens)
 
@@ -109,7 +109,7 @@ def test_lock_is_exclusive_and_fencing_tokens_increase() -> None:
 
 
 def test_lock_raises_not_acquired_after_the_wait_timeout() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db, db.lock("l"):
             for wait in (0, 0.5):
                 before = setting.sim.now
@@ -122,7 +122,7 @@ def test_lock_raises_not_acquired_after_the_wait_timeout() -> None:
 
 
 def test_lock_is_released_when_its_holder_dies() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         holding = trio.Event()
 
         async def hold(db: tercet.Client) -> None:
@@ -143,7 +143,7 @@ def test_lock_is_released_when_its_holder_dies() -> None:
 def test_waiter_gets_a_new_lease_when_its_first_is_revoked(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         grant, granted = RpcClient.lease_grant, []
 
         async def grant_and_revoke(client: RpcClient, ttl: int, **options: Any) -> Any:
@@ -164,7 +164,7 @@ def test_waiter_gets_a_new_lease_when_its_first_is_revoked(
 
 
 def test_waiter_acquires_the_lock_after_its_lease_expired() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         sim, held = setting.sim, list[float]()
 
         async def wait(db: tercet.Client) -> None:
@@ -183,14 +183,14 @@ def test_waiter_acquires_the_lock_after_its_lease_expired() -> None:
                     link.cut -= 1
                 await sim.sleep(5.0)
                 released = sim.now
-            await setting.ended("w")
+            await setting.wait_exited("w")
             assert released <= held[0] < released + 0.5
 
     with_cluster(test)
 
 
 def test_unrelated_keys_under_the_name_do_not_block_a_lock() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
             await db.put("jobs/1", "an older key of the application")
             async with db.lock("jobs", wait=0), db.semaphore("jobs/", 2, wait=0):
@@ -203,7 +203,7 @@ def test_unrelated_keys_under_the_name_do_not_block_a_lock() -> None:
 
 
 def test_fenced_write_fails_after_the_lock_is_released() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
             async with db.lock("l") as held:
                 await db.put("x", "1", held=held)
@@ -221,32 +221,32 @@ def test_fenced_write_fails_after_the_lock_is_released() -> None:
 
 
 def test_semaphore_admits_exactly_size_holders() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         inside: list[str] = []
-        most = 0
+        peak = 0
 
         async def program(db: tercet.Client) -> None:
-            nonlocal most
+            nonlocal peak
             async with db.semaphore("gpu", 2):
                 inside.append("")
-                most = max(most, len(inside))
+                peak = max(peak, len(inside))
                 await setting.sim.sleep(0.3)
                 inside.pop()
 
         hosts = ("a", "b", "c", "d", "e")
         for host in hosts:
             setting.start(host, program)
-        await setting.ended(*hosts)
-        assert most == 2
+        await setting.wait_exited(*hosts)
+        assert peak == 2
 
     with_cluster(test)
 
 
 def test_observer_sees_each_leader_and_each_proclamation() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         seen: list[str | None] = []
 
-        async def look_on(db: tercet.Client) -> None:
+        async def observe(db: tercet.Client) -> None:
             async for leader in db.election("boss").leaders():
                 seen.append(None if leader is None else leader.value)
                 if leader is not None and leader.value == "b":
@@ -254,19 +254,19 @@ def test_observer_sees_each_leader_and_each_proclamation() -> None:
 
         async def lead(db: tercet.Client) -> None:
             await setting.sim.sleep(0.5)
-            async with db.election("boss").campaign("a") as office:
+            async with db.election("boss").campaign("a") as leadership:
                 setting.start("b", follow)
                 await setting.sim.sleep(1.0)
-                await office.proclaim("a, still")
+                await leadership.proclaim("a, still")
                 await setting.sim.sleep(1.0)
 
         async def follow(db: tercet.Client) -> None:
             async with db.election("boss").campaign("b"):
-                await setting.ended("onlooker")
+                await setting.wait_exited("onlooker")
 
-        setting.start("onlooker", look_on)
+        setting.start("onlooker", observe)
         setting.start("a", lead)
-        await setting.ended("onlooker", "a", "b")
+        await setting.wait_exited("onlooker", "a", "b")
         assert seen == [None, "a", "a, still", "b"]
         async with setting.connect() as db:
             assert await db.election("boss").leader() is None

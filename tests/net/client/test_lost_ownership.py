@@ -13,7 +13,7 @@ from tercet.net.client.recipes import ownership
 from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.watch import Watch
 
-from .world import Setting, with_cluster
+from .world import ClusterEnv, with_cluster
 
 #: Seconds; long, so that no expiry explains what a test observes.
 TTL = 60
@@ -57,13 +57,13 @@ async def evict(db: tercet.Client, eviction: str) -> None:
     await EVICTIONS[eviction](db._client, max(leased, key=lambda row: row.create_revision))
 
 
-def block(setting: Setting, seconds: int) -> None:
+def block(setting: ClusterEnv, seconds: int) -> None:
     """Block the test's event loop, like ``time.sleep``."""
     setting.sim.host("app").stall(seconds * 1_000_000_000)
 
 
 def assert_cancelled_within(seconds: float, scope: Scope, eviction: str) -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
             with pytest.raises(tercet.LeaseLost):
                 async with scope(db):
@@ -100,7 +100,7 @@ def test_holder_notices_a_deletion_that_its_watch_misses(monkeypatch: pytest.Mon
 def test_waiter_notices_a_release_that_its_watch_misses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Watch, "receive", receive_nothing)
 
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async def wait(db: tercet.Client) -> None:
             async with db.lock("x", ttl=TTL, wait=40):
                 pass
@@ -108,16 +108,16 @@ def test_waiter_notices_a_release_that_its_watch_misses(monkeypatch: pytest.Monk
         async with setting.connect() as db, db.lock("x"):
             setting.start("waiter", wait)
             await setting.sim.sleep(1.0)
-        await setting.ended("waiter")
+        await setting.wait_exited("waiter")
 
     with_cluster(test)
 
 
 def test_holder_survives_compaction_reconnects_and_its_own_proclamations() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         sim = setting.sim
-        async with setting.connect() as db, db.election("x").campaign("me", ttl=TTL) as office:
-            await office.proclaim("busy")
+        async with setting.connect() as db, db.election("x").campaign("me", ttl=TTL) as leadership:
+            await leadership.proclaim("busy")
             await db.put("other", "1")
             await db._client.compact(await db.put("other", "2"))
             sim.network.reset_between(sim.host("app"), sim.host("n1"))
@@ -128,7 +128,7 @@ def test_holder_survives_compaction_reconnects_and_its_own_proclamations() -> No
 
 @pytest.mark.parametrize("scope", SCOPES)
 def test_scope_raises_when_its_body_blocks_beyond_the_ttl(scope: str) -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
             async with SCOPES[scope](db):
                 block(setting, 1)
@@ -144,7 +144,7 @@ def test_scope_raises_when_its_body_blocks_beyond_the_ttl(scope: str) -> None:
     ("scope", "eviction"), [*((recipe, "delete") for recipe in RECIPES), ("lease", "revoke")]
 )
 def test_scope_raises_when_it_is_evicted_while_its_body_blocks(scope: str, eviction: str) -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
             with pytest.raises(tercet.LeaseLost):
                 async with SCOPES[scope](db):
@@ -165,7 +165,7 @@ def test_job_is_not_reported_done_when_its_claim_is_lost_just_before_completion(
 
     monkeypatch.setattr(ownership, "confirm_key", confirm_then_delete)
 
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
             with pytest.raises(tercet.LeaseLost):
                 async with take_job(db):
@@ -176,7 +176,7 @@ def test_job_is_not_reported_done_when_its_claim_is_lost_just_before_completion(
 
 
 def test_lock_raises_when_it_cannot_confirm_ownership_at_exit() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect(timeout=2) as db:
             with pytest.raises(tercet.LeaseLost, match="could not confirm"):
                 async with db.lock("x", ttl=TTL):
@@ -189,7 +189,7 @@ def test_lock_raises_when_it_cannot_confirm_ownership_at_exit() -> None:
 
 @pytest.mark.parametrize("error", [trio.Cancelled, GeneratorExit, KeyboardInterrupt])
 def test_lock_does_not_wrap_base_exceptions_in_a_group(error: type[BaseException]) -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
             with trio.CancelScope() as outer, pytest.raises(error):
                 async with db.lock("x"):
@@ -203,7 +203,7 @@ def test_lock_does_not_wrap_base_exceptions_in_a_group(error: type[BaseException
 
 @pytest.mark.parametrize("eviction", EVICTIONS)
 def test_evicted_waiter_queues_again_and_does_not_overtake_the_holder(eviction: str) -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         order: list[str] = []
 
         async def wait(db: tercet.Client) -> None:
@@ -217,7 +217,7 @@ def test_evicted_waiter_queues_again_and_does_not_overtake_the_holder(eviction: 
             await evict(db, eviction)
             await setting.sim.sleep(1.0)
             order.append("holder")
-        await setting.ended("waiter")
+        await setting.wait_exited("waiter")
         assert order == ["holder", "waiter"]
 
     with_cluster(test)
@@ -225,7 +225,7 @@ def test_evicted_waiter_queues_again_and_does_not_overtake_the_holder(eviction: 
 
 @pytest.mark.parametrize("eviction", ["delete", "revoke"])
 def test_evicted_registry_entry_is_restored(eviction: str) -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db, db.registry("x").register("web", "blue", ttl=TTL):
             await evict(db, eviction)
             await setting.sim.sleep(1.0)
@@ -235,7 +235,7 @@ def test_evicted_registry_entry_is_restored(eviction: str) -> None:
 
 
 def test_replaced_registry_entry_returns_only_after_its_replacement_leaves() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db, db.registry("x").register("web", "blue"):
             async with db.registry("x").register("web", "green"):
                 replaced = await db.entry("x/web")
@@ -249,28 +249,28 @@ def test_replaced_registry_entry_returns_only_after_its_replacement_leaves() -> 
 
 @pytest.mark.parametrize("eviction", EVICTIONS)
 def test_evicted_leader_can_neither_write_nor_proclaim(eviction: str) -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async def write(txn: tercet.Transaction) -> None:
             txn.put("data", "stale")
 
         async with setting.connect() as db:
             with pytest.raises(tercet.LeaseLost):
-                async with db.election("x").campaign("me", ttl=TTL) as office:
+                async with db.election("x").campaign("me", ttl=TTL) as leadership:
                     with trio.CancelScope(shield=True):  # like a holder whose watch is late
                         await evict(db, eviction)
                         with pytest.raises(tercet.Conflict, match="no longer held"):
-                            await db.put("data", "stale", held=office)
+                            await db.put("data", "stale", held=leadership)
                         with pytest.raises(tercet.Conflict, match="no longer held"):
-                            await db.transaction(write, held=office)
+                            await db.transaction(write, held=leadership)
                         with pytest.raises(tercet.Conflict):
-                            await office.proclaim("back")
+                            await leadership.proclaim("back")
 
     with_cluster(test)
 
 
 @pytest.mark.parametrize("eviction", EVICTIONS)
 def test_job_of_an_evicted_worker_is_delivered_again_with_a_higher_token(eviction: str) -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
             await db.queue("x").put("job")
             with pytest.raises(tercet.LeaseLost):

@@ -13,11 +13,11 @@ from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.world import World
 from tercet.sim.cluster import SIGNED_TOKENS
 
-from .world import Setting, with_cluster
+from .world import ClusterEnv, with_cluster
 
 
 def test_results_have_the_string_type_of_the_key() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
             revision = await db.put("greeting", "hello")
             assert await db.get("greeting") == "hello"
@@ -35,7 +35,7 @@ def test_results_have_the_string_type_of_the_key() -> None:
 
 
 def test_prefix_selects_all_keys_that_start_with_it() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
             for name in ("a/1", "a/2", "b/1"):
                 last = await db.put(name, name.upper())
@@ -51,7 +51,7 @@ def test_prefix_selects_all_keys_that_start_with_it() -> None:
 
 
 def test_watch_since_a_listing_has_no_gap_and_no_duplicate() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
             await db.put("jobs/1", "old")
             listing = await db.range(prefix="jobs/")
@@ -69,7 +69,7 @@ def test_watch_since_a_listing_has_no_gap_and_no_duplicate() -> None:
 
 
 def test_abandoned_watch_is_cancelled_at_the_next_change() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
             async for _ in db.watch("k", since=await db.put("k", "1") - 1):
                 break
@@ -83,7 +83,7 @@ def test_abandoned_watch_is_cancelled_at_the_next_change() -> None:
 
 
 def test_put_with_if_revision_fails_on_a_stale_revision() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
             first = await db.put("k", "1", if_revision=0)
             with pytest.raises(tercet.Conflict, match="'k' is not at revision 0"):
@@ -96,21 +96,21 @@ def test_put_with_if_revision_fails_on_a_stale_revision() -> None:
 
 
 def test_applied_conditional_put_is_never_reported_as_a_conflict() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         sim = setting.sim
-        answers = sim.network.links(["n1"], ["app"])
+        response_links = sim.network.links(["n1"], ["app"])
 
-        async def lose_the_answer(_: World) -> None:
+        async def drop_response(_: World) -> None:
             await sim.sleep(1.0)
             sim.network.reset_between(sim.host("app"), sim.host("n1"))
-            for link in answers:
+            for link in response_links:
                 link.cut -= 1
 
         async with setting.connect() as db:
             await db.get("a")
-            for link in answers:
+            for link in response_links:
                 link.cut += 1
-            sim.start("nurse", lose_the_answer)
+            sim.start("nurse", drop_response)
             with pytest.raises(tercet.OutcomeUnknown):
                 await db.put("a", "mine", if_revision=0, idempotent=True)
             assert await db.get("a") == "mine"
@@ -119,7 +119,7 @@ def test_applied_conditional_put_is_never_reported_as_a_conflict() -> None:
 
 
 def test_txn_runs_one_branch_and_rejects_invalid_arguments() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         greeting, count = tercet.Key("greeting"), tercet.Key("count")
         async with setting.connect() as db:
             await db.put("greeting", "hello")
@@ -144,7 +144,7 @@ def test_txn_runs_one_branch_and_rejects_invalid_arguments() -> None:
 
 
 def test_optimistic_transaction_retries_on_conflict() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         runs = 0
 
         async def add(txn: tercet.Transaction) -> int:
@@ -162,7 +162,7 @@ def test_optimistic_transaction_retries_on_conflict() -> None:
         hosts = ("a", "b", "c")
         for host in hosts:
             setting.start(host, program)
-        await setting.ended(*hosts)
+        await setting.wait_exited(*hosts)
         async with setting.connect() as db:
             assert await db.get("total") == "60"
         assert runs > 60
@@ -171,7 +171,7 @@ def test_optimistic_transaction_retries_on_conflict() -> None:
 
 
 def test_transaction_detects_keys_added_or_deleted_in_a_range_it_read() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
             await db.put("rows/1", "")
             await db.put("rows/2", "")
@@ -190,21 +190,21 @@ def test_transaction_detects_keys_added_or_deleted_in_a_range_it_read() -> None:
     with_cluster(test)
 
 
-async def _enable_auth(setting: Setting) -> None:
+async def _enable_auth(setting: ClusterEnv) -> None:
     """Create the user root and enable authentication."""
     client = open_client(setting.sim.world_for("app"), setting.cluster.endpoints)
     async with client:
-        for method, request, answer in (
+        for method, request, response_type in (
             ("UserAdd", rpc.AuthUserAddRequest(name="root", password="secret"), rpc.AuthUserAddResponse),
             ("UserGrantRole", rpc.AuthUserGrantRoleRequest(user="root", role="root"),
              rpc.AuthUserGrantRoleResponse),
             ("AuthEnable", rpc.AuthEnableRequest(), rpc.AuthEnableResponse),
         ):  # fmt: skip
-            await client.call(f"/etcdserverpb.Auth/{method}", request, answer.FromString)
+            await client.call(f"/etcdserverpb.Auth/{method}", request, response_type.FromString)
 
 
 def test_client_with_credentials_works_with_auth_on_and_off() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect(user="root", password="secret") as db:
             await db.put("a", "1")
         await _enable_auth(setting)
@@ -222,7 +222,7 @@ def test_client_with_credentials_works_with_auth_on_and_off() -> None:
 
 
 def test_locks_watches_and_reads_survive_token_expiry() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         await _enable_auth(setting)
         sim, seen = setting.sim, list[str | None]()
 
@@ -246,7 +246,7 @@ def test_locks_watches_and_reads_survive_token_expiry() -> None:
     with_cluster(test, options={"auth_token_ttl": 1.0})
 
 
-async def _add_user(setting: Setting, name: str) -> None:
+async def _add_user(setting: ClusterEnv, name: str) -> None:
     """Add a user, which invalidates all existing JWTs."""
     async with open_client(setting.sim.world_for("app"), setting.cluster.endpoints) as client:
         client.metadata = (("token", await _token_of_root(client)),)
@@ -262,7 +262,7 @@ async def _token_of_root(client: RpcClient) -> str:
 
 @pytest.mark.parametrize("options", [{}, {"auth_token": SIGNED_TOKENS}], ids=["simple", "signed"])
 def test_watch_resumes_after_the_auth_revision_changes(options: dict[str, str]) -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         await _enable_auth(setting)
         sim, root = setting.sim, partial(setting.connect, user="root", password="secret")
         async with root() as db, root() as other, other.watch("a") as changes:
@@ -276,7 +276,7 @@ def test_watch_resumes_after_the_auth_revision_changes(options: dict[str, str]) 
 
 
 def test_client_logs_in_when_auth_is_enabled_after_it_connects() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         root = partial(setting.connect, user="root", password="secret")
         async with root() as db, db.lock("l", ttl=2) as held, root() as other, other.watch("a") as changes:
             await db.put("a", "1", held=held)
@@ -292,7 +292,7 @@ def test_client_logs_in_when_auth_is_enabled_after_it_connects() -> None:
 
 
 def test_errors_state_the_cause_and_the_next_step() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with tercet.connect("nowhere:2379", timeout=1) as db:
             with pytest.raises(tercet.Unreachable, match="timed out connecting to nowhere:2379; check that"):
                 await db.get("a")
@@ -311,7 +311,7 @@ def test_errors_state_the_cause_and_the_next_step() -> None:
 
 
 def test_client_used_outside_async_with_raises() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         db = setting.connect()
         with pytest.raises(RuntimeError, match="async with tercet"):
             await db.put("a", "b")
@@ -320,7 +320,7 @@ def test_client_used_outside_async_with_raises() -> None:
 
 
 def test_transaction_above_max_txn_ops_is_rejected_with_a_hint() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
             for number in range(130):
                 await db.put(f"jobs/{number}", "")

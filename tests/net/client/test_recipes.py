@@ -11,11 +11,11 @@ import tercet
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc import open_client
 
-from .world import Setting, with_cluster
+from .world import ClusterEnv, with_cluster
 
 
 def test_barrier_parties_enter_and_leave_together() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         log: list[tuple[int, str]] = []
 
         async def program(number: int, db: tercet.Client) -> None:
@@ -29,7 +29,7 @@ def test_barrier_parties_enter_and_leave_together() -> None:
         hosts = [f"p{number}" for number in range(6)]
         for number, host in enumerate(hosts):
             setting.start(host, partial(program, number))
-        await setting.ended(*hosts)
+        await setting.wait_exited(*hosts)
         rounds = sorted({revision for revision, _ in log})
         assert len(rounds) == 2
         for revision in rounds:
@@ -40,7 +40,7 @@ def test_barrier_parties_enter_and_leave_together() -> None:
 
 
 def test_barrier_does_not_wait_for_a_dead_party() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async def die(db: tercet.Client) -> None:
             async with db.barrier("phase", 2, ttl=2):
                 await trio.sleep_forever()
@@ -56,7 +56,7 @@ def test_barrier_does_not_wait_for_a_dead_party() -> None:
 
 
 def test_queue_delivers_each_job_once_and_in_order_without_faults() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         done: list[str] = []
 
         async def work(db: tercet.Client) -> None:
@@ -83,7 +83,7 @@ def test_queue_delivers_each_job_once_and_in_order_without_faults() -> None:
 
 
 def test_job_is_redelivered_when_its_worker_dies_or_raises() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         taken = trio.Event()
 
         async def die(db: tercet.Client) -> None:
@@ -109,7 +109,7 @@ def test_job_is_redelivered_when_its_worker_dies_or_raises() -> None:
 
 
 def test_waiting_worker_gets_a_job_after_its_lease_expired() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         sim, done = setting.sim, list[str]()
 
         async def work(db: tercet.Client) -> None:
@@ -126,14 +126,14 @@ def test_waiting_worker_gets_a_job_after_its_lease_expired() -> None:
             link.cut -= 1
         async with setting.connect() as db:
             await db.queue("jobs").put("late")
-            await setting.ended("w")
+            await setting.wait_exited("w")
             assert done == ["late"] and await db.queue("jobs").size() == 0
 
     with_cluster(test)
 
 
 def test_instance_keeps_running_while_its_registration_is_rejected() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         sim = setting.sim
         alarm = partial(rpc.AlarmRequest, memberID=1, alarm=rpc.NOSPACE)
 
@@ -158,7 +158,7 @@ def test_instance_keeps_running_while_its_registration_is_rejected() -> None:
 
 @pytest.mark.parametrize("end", [KeyboardInterrupt, SystemExit])
 def test_register_propagates_base_exceptions_and_removes_the_entry(end: type[BaseException]) -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
             with pytest.raises(end):
                 async with db.registry("web").register("10.0.0.1:80"):
@@ -169,7 +169,7 @@ def test_register_propagates_base_exceptions_and_removes_the_entry(end: type[Bas
 
 
 def test_registry_tracks_live_instances() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async def serve(db: tercet.Client) -> None:
             async with db.registry("web").register("10.0.0.1:80", "blue", ttl=2):
                 await trio.sleep_forever()
@@ -192,7 +192,7 @@ def test_registry_tracks_live_instances() -> None:
         await setting.sim.sleep(6.0)
         setting.sim.kill("s")
         await setting.sim.sleep(6.0)
-        there = {"10.0.0.1:80": "blue"}
-        assert seen == [{}, there, {}, there, {}]
+        registered = {"10.0.0.1:80": "blue"}
+        assert seen == [{}, registered, {}, registered, {}]
 
     with_cluster(test)

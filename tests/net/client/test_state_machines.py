@@ -9,10 +9,10 @@ from tercet.core.statemachine.definition import definition_of
 from tercet.core.wire.proto import auth_pb2, machines_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.client import RpcClient
-from tercet.net.client.state_machines import _reader
-from tercet.sim.faults.operator import ask
+from tercet.net.client.state_machines import _result_decoder
+from tercet.sim.faults.operator import call_unary
 
-from .world import Setting, with_cluster
+from .world import ClusterEnv, with_cluster
 
 
 class Counter(tercet.StateMachine):
@@ -40,7 +40,7 @@ OPTIONS = {"machines": (definition_of(Counter),), "bcrypt_cost": 4}
 
 
 def test_call_accepts_methods_names_and_keyword_arguments() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
             assert await db.call(Counter.add, 3) == 3
             assert await db.call(Counter.add, 2, who="ann") == 5
@@ -62,18 +62,18 @@ class Clicks(Counter):
 
 
 def test_calls_of_inherited_methods_do_not_grow_the_decoder_cache() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
             await db.call(Clicks.add, 1)
-            before = _reader.cache_info().currsize
+            before = _result_decoder.cache_info().currsize
             assert [await db.call(Clicks.add, 1) for _ in range(3)] == [2, 3, 4]
-            assert _reader.cache_info().currsize == before
+            assert _result_decoder.cache_info().currsize == before
 
     with_cluster(test, options={"machines": (definition_of(Clicks),)})
 
 
 def test_call_requires_permission_for_its_method_when_auth_is_on() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
             await db.call(Counter.add, 1)
             await _make_users(db._client)
@@ -100,7 +100,7 @@ def test_anonymous_client_learns_nothing_about_state_machines() -> None:
         ("CallMany", unknown_method),
     ]
 
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
             await db.call(Counter.add, 1)
             await _make_users(db._client)
@@ -115,10 +115,10 @@ def test_anonymous_client_learns_nothing_about_state_machines() -> None:
 
 async def _make_users(client: RpcClient) -> None:
     for name, role in (("root", "root"), ("reader", "readers")):
-        await ask(client, "Auth/UserAdd", rpc.AuthUserAddRequest(name=name, password="r"))
-        await ask(client, "Auth/RoleAdd", rpc.AuthRoleAddRequest(name=role))
-        await ask(client, "Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user=name, role=role))
+        await call_unary(client, "Auth/UserAdd", rpc.AuthUserAddRequest(name=name, password="r"))
+        await call_unary(client, "Auth/RoleAdd", rpc.AuthRoleAddRequest(name=role))
+        await call_unary(client, "Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user=name, role=role))
     grant = rpc.AuthRoleGrantPermissionRequest(name="readers")
     grant.perm.permType, grant.perm.key = auth_pb2.Permission.READ, b"machine/counter/read"
-    await ask(client, "Auth/RoleGrantPermission", grant)
-    await ask(client, "Auth/AuthEnable", rpc.AuthEnableRequest())
+    await call_unary(client, "Auth/RoleGrantPermission", grant)
+    await call_unary(client, "Auth/AuthEnable", rpc.AuthEnableRequest())

@@ -18,14 +18,14 @@ from tercet.net.member import run_member
 from tercet.net.startup.restore import RestoreOptions, restore
 from tercet.net.world import World
 
-from .world import Setting, with_cluster
+from .world import ClusterEnv, with_cluster
 
 Item = TypeVar("Item")
 OLD_ETCD = {"reported_version": "3.4.23"}
 SAME_TOKEN = "etcd-cluster"  # a restore with it keeps the cluster ID
 
 
-async def next_within(setting: Setting, items: AsyncIterator[Item], seconds: float = 15) -> Item | None:
+async def next_within(setting: ClusterEnv, items: AsyncIterator[Item], seconds: float = 15) -> Item | None:
     with setting.sim.world_for("app").clock.timeout(seconds):
         return await anext(items)
     return None
@@ -35,7 +35,7 @@ async def write_elsewhere(db: tercet.Client, count: int) -> int:
     return [await db.put("elsewhere", "", idempotent=True) for _ in range(count)][-1]
 
 
-def disconnect(setting: Setting, member: str = "n1") -> None:
+def disconnect(setting: ClusterEnv, member: str = "n1") -> None:
     setting.sim.network.reset_between(setting.sim.host("app"), setting.sim.host(member))
 
 
@@ -48,7 +48,7 @@ async def save_snapshot(db: tercet.Client) -> bytes:
     return snapshot
 
 
-def restore_snapshot(setting: Setting, snapshot: bytes, token: str = SAME_TOKEN) -> None:
+def restore_snapshot(setting: ClusterEnv, snapshot: bytes, token: str = SAME_TOKEN) -> None:
     """Replace the only member with one that is restored from ``snapshot``."""
     config = replace(setting.cluster.config("n1"), data_dir="/restored", initial_cluster_token=token)
     options = RestoreOptions(
@@ -68,7 +68,7 @@ def restore_snapshot(setting: Setting, snapshot: bytes, token: str = SAME_TOKEN)
 # Compaction.
 
 
-async def idle_watch_survives_compaction(setting: Setting) -> None:
+async def idle_watch_survives_compaction(setting: ClusterEnv) -> None:
     async with setting.connect() as db, db.watch("a") as changes:
         await db.put("a", "1")
         assert (await anext(changes)).value == "1"
@@ -94,7 +94,7 @@ def test_planted_watch_without_progress_is_detected() -> None:
 
 
 def test_watch_requests_no_progress_from_a_server_that_may_send_it_early() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db, db.watch("a") as changes:
             before = changes._watch.next_revision
             await write_elsewhere(db, 3)
@@ -110,7 +110,7 @@ def test_requested_progress_is_trusted_only_from_fixed_versions() -> None:
 
 
 def test_watch_raises_compacted_when_an_undelivered_event_is_gone() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db, db.watch("a") as changes:
             disconnect(setting)
             await db.put("a", "1", idempotent=True)
@@ -135,7 +135,7 @@ def restored_watch(token: str, later_writes: int, evidence: str, *, delivered: b
         missed: The restored cluster changes the watched key below the watch's resume revision.
     """
 
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect(timeout=20) as db, db.watch("a") as changes:
             await db.put("a", "saved")
             assert (await anext(changes)).value == "saved"
@@ -180,7 +180,7 @@ def test_watch_raises_after_a_restore(
 
 
 def test_watch_since_a_revision_that_the_cluster_has_not_reached_raises() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
             revision = await db.put("a", "1")
             with pytest.raises(tercet.ClusterRestored):
@@ -192,7 +192,7 @@ def test_watch_since_a_revision_that_the_cluster_has_not_reached_raises() -> Non
 def restored_views(later_writes: int, *, waiting: bool) -> None:
     """Restore under a view; ``waiting``: a task waits for the next state meanwhile."""
 
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect(timeout=20) as db, trio.open_nursery() as nursery:
             await db.put("s/a", "saved")
             snapshot = await save_snapshot(db)
@@ -228,7 +228,7 @@ def test_planted_views_that_ignore_a_restore_are_detected() -> None:
 
 
 def test_watch_does_not_mistake_a_lagging_member_for_a_restore() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         sim, cluster = setting.sim, setting.cluster
         async with setting.connect() as db:
             await db.put("a", "0")
@@ -257,7 +257,7 @@ def test_watch_does_not_mistake_a_lagging_member_for_a_restore() -> None:
 
 
 def test_short_timeouts_and_reconnects_lose_no_event_and_no_view() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db, db.watch(prefix="s/") as changes:
             views, values, view = db.views(prefix="s/"), list[str | None](), None
             for number in range(20):
@@ -277,7 +277,7 @@ def test_short_timeouts_and_reconnects_lose_no_event_and_no_view() -> None:
 
 
 def test_cancelled_entry_to_a_watch_closes_its_stream() -> None:
-    async def test(setting: Setting) -> None:
+    async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
             await db.put("a", "1")
             with setting.sim.world_for("app").clock.timeout(0.0001):

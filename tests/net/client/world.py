@@ -10,10 +10,10 @@ from tercet.net.world import World
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-__all__ = ["Setting", "with_cluster"]
+__all__ = ["ClusterEnv", "with_cluster"]
 
 
-class Setting:
+class ClusterEnv:
     """A test's simulated world and cluster, with helpers to run client programs."""
 
     def __init__(self, sim: SimWorld, cluster: Cluster) -> None:
@@ -33,7 +33,7 @@ class Setting:
 
         self.sim.start(host, run)
 
-    async def ended(self, *hosts: str) -> None:
+    async def wait_exited(self, *hosts: str) -> None:
         """Wait until the programs on ``hosts`` have exited."""
         for host in hosts:
             process = self.sim.host(host).process
@@ -42,7 +42,7 @@ class Setting:
 
 
 def with_cluster(
-    test: Callable[[Setting], Awaitable[None]],
+    test: Callable[[ClusterEnv], Awaitable[None]],
     *,
     size: int = 1,
     seed: int = 3,
@@ -56,7 +56,7 @@ def with_cluster(
         cluster.start()
 
         async def program(_: World) -> None:
-            await test(Setting(sim, cluster))
+            await test(ClusterEnv(sim, cluster))
 
         await sim.start("app", program).done.wait()
 

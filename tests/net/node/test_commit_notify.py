@@ -5,7 +5,7 @@ from __future__ import annotations
 from tercet.core.machine import ApplyResult, Command
 from tercet.core.raft.types import AppendRequest, HeartbeatRequest, Message
 from tercet.core.rpc_errors import RpcError
-from tercet.net.node.commit_notify import TURNS, CommitNotifier
+from tercet.net.node.commit_notify import DELAY_ITERATIONS, CommitNotifier
 
 from ..node_bench import Bench, on_bench, put
 
@@ -21,24 +21,27 @@ def append(commit: int, *, to: int = 2) -> AppendRequest:
 
 
 def test_append_replaces_a_pending_commit_notification() -> None:
-    notices = CommitNotifier()
-    assert notices.hold([notice(5), notice(5, to=3)]) == []
-    assert notices.hold([append(5)]) == [append(5)]
-    assert [notices.turned() for _ in range(TURNS)] == [*[[]] * (TURNS - 1), [notice(5, to=3)]]
-    assert not notices
+    notifier = CommitNotifier()
+    assert notifier.hold([notice(5), notice(5, to=3)]) == []
+    assert notifier.hold([append(5)]) == [append(5)]
+    assert [notifier.end_iteration() for _ in range(DELAY_ITERATIONS)] == [
+        *[[]] * (DELAY_ITERATIONS - 1),
+        [notice(5, to=3)],
+    ]
+    assert not notifier
 
 
 def test_stale_append_leaves_the_newest_notification_pending() -> None:
-    notices = CommitNotifier()
-    assert notices.hold([notice(5), notice(6), append(5)]) == [append(5)]
-    assert [notices.turned() for _ in range(TURNS)][-1] == [notice(6)]
+    notifier = CommitNotifier()
+    assert notifier.hold([notice(5), notice(6), append(5)]) == [append(5)]
+    assert [notifier.end_iteration() for _ in range(DELAY_ITERATIONS)][-1] == [notice(6)]
 
 
 def test_regular_and_lost_heartbeats_are_not_delayed() -> None:
     beats: list[Message] = [notice(5, quiet=False), notice(5, lost=True)]
-    notices = CommitNotifier()
-    assert notices.hold(beats) == beats
-    assert not notices
+    notifier = CommitNotifier()
+    assert notifier.hold(beats) == beats
+    assert not notifier
 
 
 def test_followers_learn_of_a_commit_without_a_following_append() -> None:
@@ -49,8 +52,8 @@ def test_followers_learn_of_a_commit_without_a_following_append() -> None:
         await bench.settle()
         bench.acknowledge(2)
         await bench.settle()
-        told = [beat for beat in bench.sent.take(HeartbeatRequest) if beat.quiet]
-        assert [(beat.to, beat.leader_commit) for beat in told] == [(2, 2)]
+        notifications = [beat for beat in bench.sent.take(HeartbeatRequest) if beat.quiet]
+        assert [(beat.to, beat.leader_commit) for beat in notifications] == [(2, 2)]
 
     on_bench(test, 3)
 

@@ -16,47 +16,47 @@ from tercet.net.server.read_scheduler import ReadScheduler
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 
-from ..server.service_harness import Desk, FakeCall
+from ..server.service_harness import FakeCall, ServiceHarness
 
 KEYS = 3 * PAGE_KEYS
 EVERYTHING = rpc.RangeRequest(key=b"\0", range_end=b"\0", serializable=True)
 
 
-def with_many_keys(test: Callable[[Desk], Awaitable[None]]) -> None:
+def with_many_keys(test: Callable[[ServiceHarness], Awaitable[None]]) -> None:
     """Run ``test`` against the services of a member with more than one page of keys."""
 
     async def run(world: World) -> None:
-        desk = Desk(world)
+        desk = ServiceHarness(world)
         for first in range(0, KEYS, 100):
             puts = [
                 rpc.RequestOp(request_put=rpc.PutRequest(key=b"%06d" % number, value=b"old"))
                 for number in range(first, first + 100)
             ]
-            desk.ask("KV/Txn", rpc.TxnRequest(success=puts))
+            desk.request("KV/Txn", rpc.TxnRequest(success=puts))
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(desk.services.turns.run)
+            nursery.start_soon(desk.services.read_scheduler.run)
             await test(desk)
             nursery.cancel_scope.cancel()
 
     run_in_world(run)
 
 
-async def answered(call: FakeCall) -> None:
+async def wait_for_response(call: FakeCall) -> None:
     while not call.answered:
         await trio.lowlevel.checkpoint()
 
 
 def test_large_range_sees_one_revision_despite_concurrent_writes() -> None:
-    async def test(desk: Desk) -> None:
+    async def test(desk: ServiceHarness) -> None:
         flushed: list[bool] = []
         call = desk.call("KV/Range", EVERYTHING)
-        desk.services.turns.flush = lambda: flushed.append(call.answered)
+        desk.services.read_scheduler.flush = lambda: flushed.append(call.answered)
         assert not call.answered
         revision = desk.put(b"%06d" % (KEYS - 1), b"new").header.revision
-        desk.ask("KV/Compact", rpc.CompactionRequest(revision=revision))
+        desk.request("KV/Compact", rpc.CompactionRequest(revision=revision))
         desk.member.machine.scrub(10 * KEYS)
-        await answered(call)
-        response = rpc.RangeResponse.FromString(call.answer)
+        await wait_for_response(call)
+        response = rpc.RangeResponse.FromString(call.response)
         assert response.header.revision == revision - 1
         assert response.count == len(response.kvs) == KEYS
         assert {kv.value for kv in response.kvs} == {b"old"}
@@ -66,23 +66,23 @@ def test_large_range_sees_one_revision_despite_concurrent_writes() -> None:
 
 
 def test_small_range_of_a_large_store_is_served_inline() -> None:
-    async def test(desk: Desk) -> None:
+    async def test(desk: ServiceHarness) -> None:
         limited = rpc.RangeRequest(key=b"\0", range_end=b"\0", limit=10)
-        assert len(desk.ask("KV/Range", limited).kvs) == 10
+        assert len(desk.request("KV/Range", limited).kvs) == 10
         counted = rpc.RangeRequest(key=b"\0", range_end=b"\0", count_only=True)
-        assert desk.ask("KV/Range", counted).count == KEYS
+        assert desk.request("KV/Range", counted).count == KEYS
 
     with_many_keys(test)
 
 
 def test_hash_of_a_long_history_runs_incrementally() -> None:
-    async def test(desk: Desk) -> None:
+    async def test(desk: ServiceHarness) -> None:
         expected = hash_history(desk.member.machine.store, desk.member.machine.revision)
         call = desk.call("Maintenance/HashKV", rpc.HashKVRequest())
         assert not call.answered
         desk.put(b"meanwhile")
-        await answered(call)
-        assert rpc.HashKVResponse.FromString(call.answer).hash == expected
+        await wait_for_response(call)
+        assert rpc.HashKVResponse.FromString(call.response).hash == expected
 
     with_many_keys(test)
 
@@ -94,7 +94,7 @@ class SlowClient:
         self.is_behind = False
         self.callbacks: list[Callable[[], None]] = []
 
-    def when_read(self, callback: Callable[[], None]) -> None:
+    def when_drained(self, callback: Callable[[], None]) -> None:
         self.callbacks.append(callback)
 
     def read(self) -> None:
@@ -104,31 +104,31 @@ class SlowClient:
 
 
 def test_large_reads_of_a_slow_client_run_one_at_a_time() -> None:
-    async def test(desk: Desk) -> None:
+    async def test(desk: ServiceHarness) -> None:
         slow = SlowClient()
-        calls = [desk.call("KV/Range", EVERYTHING, asker=slow) for _ in range(3)]
-        await answered(calls[0])
+        calls = [desk.call("KV/Range", EVERYTHING, client=slow) for _ in range(3)]
+        await wait_for_response(calls[0])
         assert not calls[1].answered
         for number in (1, 2):
             slow.is_behind = True  # the previous response is unread
             await trio.testing.wait_all_tasks_blocked()
             assert [call.answered for call in calls] == [place < number for place in range(3)]
-            await answered(desk.call("KV/Range", EVERYTHING))  # other clients are not blocked
+            await wait_for_response(desk.call("KV/Range", EVERYTHING))  # other clients are not blocked
             slow.read()
-            await answered(calls[number])
+            await wait_for_response(calls[number])
 
     with_many_keys(test)
 
 
 def test_small_reads_also_wait_while_the_client_has_a_backlog() -> None:
-    async def test(desk: Desk) -> None:
+    async def test(desk: ServiceHarness) -> None:
         slow = SlowClient()
         slow.is_behind = True
-        call = desk.call("KV/Range", rpc.RangeRequest(key=b"000000"), asker=slow)
+        call = desk.call("KV/Range", rpc.RangeRequest(key=b"000000"), client=slow)
         await trio.testing.wait_all_tasks_blocked()
         assert not call.answered
         slow.read()
-        await answered(call)
+        await wait_for_response(call)
 
     with_many_keys(test)
 
@@ -136,21 +136,21 @@ def test_small_reads_also_wait_while_the_client_has_a_backlog() -> None:
 def test_simultaneous_large_responses_are_spread_over_iterations() -> None:
     """This happens when one ReadIndex round releases many reads."""
 
-    async def test(desk: Desk) -> None:
+    async def test(desk: ServiceHarness) -> None:
         desk.put(b"large", bytes(1_000_000))
         calls = [desk.call("KV/Range", rpc.RangeRequest(key=b"large")) for _ in range(30)]
         at_once = sum(call.answered for call in calls)
         assert 0 < at_once < 10
         for call in calls:
-            await answered(call)
+            await wait_for_response(call)
 
     with_many_keys(test)
 
 
 def test_abandoned_read_unpins_its_revision() -> None:
-    async def test(desk: Desk) -> None:
+    async def test(desk: ServiceHarness) -> None:
         call = desk.call("KV/Range", EVERYTHING)
-        desk.ask("KV/Compact", rpc.CompactionRequest(revision=desk.put(b"000000").header.revision))
+        desk.request("KV/Compact", rpc.CompactionRequest(revision=desk.put(b"000000").header.revision))
         store = desk.member.machine.store
         assert not store.scrub(10 * KEYS)
         call.fail(1, "gone")
@@ -171,10 +171,10 @@ def test_cancelling_the_scheduler_closes_pending_reads() -> None:
             finally:
                 closed.append(True)
 
-        turns = ReadScheduler()
+        scheduler = ReadScheduler()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(turns.run)
-            turns.start(FakeCall(b"", {}), endless(), lambda _: None)
+            nursery.start_soon(scheduler.run)
+            scheduler.start(FakeCall(b"", {}), endless(), lambda _: None)
             await world.clock.sleep(0)
             nursery.cancel_scope.cancel()
         assert closed == [True]

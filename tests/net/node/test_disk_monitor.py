@@ -10,7 +10,7 @@ import trio
 from tercet.core.errors import OutcomeUnknown
 from tercet.net.dial import Dialer
 from tercet.net.server.http.health import HealthChecks
-from tercet.net.startup.http_client import ask
+from tercet.net.startup.http_client import http_request
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
@@ -44,7 +44,7 @@ async def write_to_a_hung_disk(sim: SimWorld, cluster: Cluster, leader: str) -> 
             await client.put(b"k", b"v", timeout=0.1)
 
 
-def complaints(sim: SimWorld, name: str) -> list[str]:
+def stall_warnings(sim: SimWorld, name: str) -> list[str]:
     return [line[2] for line in sim.host(name).lines if "disk stalled" in line[2]]
 
 
@@ -57,7 +57,7 @@ def test_a_member_with_a_hung_fsync_serves_livez_and_serializable_reads(size: in
             await write_to_a_hung_disk(sim, cluster, leader)
             for _ in range(10):
                 began = sim.now
-                assert (await ask(Dialer(client.world), url, "/livez")).status == 200
+                assert (await http_request(Dialer(client.world), url, "/livez")).status == 200
                 assert (await client.get(b"k", serializable=True)).kvs[0].value == b"durable"
                 assert sim.now - began < 0.5
                 await sim.sleep(1)
@@ -92,7 +92,7 @@ def test_stalled_disk_fails_the_health_check_and_is_logged() -> None:
         await sim.sleep(8)
         reason = await checks.health(world, serializable=False, exclude=())
         assert reason == "RANGE ERROR:disk stalled: WAL write pending for 8s"
-        assert complaints(sim, leader) == [f"disk stalled: WAL write pending for {s}s" for s in (3, 6)]
+        assert stall_warnings(sim, leader) == [f"disk stalled: WAL write pending for {s}s" for s in (3, 6)]
         sim.host(leader).disk.sync_latency_ns = 1_000_000
         await sim.sleep(60)
         assert await checks.health(world, serializable=False, exclude=()) == ""
@@ -113,7 +113,7 @@ def test_busy_disk_that_completes_writes_is_not_reported_as_stalled() -> None:
             for key in (b"a", b"b", b"c", b"d"):
                 nursery.start_soon(write, key)
                 await sim.sleep(0.3)
-        assert complaints(sim, leader) == []
+        assert stall_warnings(sim, leader) == []
         assert cluster.leader() == leader
 
     in_cluster(test)
@@ -130,6 +130,6 @@ def test_paused_process_is_not_reported_as_a_stalled_disk() -> None:
         await sim.sleep(60)
         sim.resume(leader)
         await sim.sleep(5)
-        assert complaints(sim, leader) == []
+        assert stall_warnings(sim, leader) == []
 
     in_cluster(test)

@@ -27,28 +27,28 @@ class Log:
 async def _install_while_writing(world: World) -> list[str]:
     seen: list[str] = []
     persister = Persister(Log(world.clock, seen), lambda batch: None)
-    installing = SnapshotInstaller(world.clock, persister)
+    installer = SnapshotInstaller(world.clock, persister)
 
-    def owe(index: int) -> None:
-        persister.owe(None, (Entry(1, index),), 1)
+    def enqueue(index: int) -> None:
+        persister.enqueue(None, (Entry(1, index),), 1)
         persister.start()
 
     async def install(meta: SnapshotMeta) -> None:
-        assert installing.wanted
+        assert installer.pending
         seen.append(f"install {meta.index}")
-        owe(meta.index + 1)
+        enqueue(meta.index + 1)
         await world.clock.sleep(3.0)
         seen.append("installed")
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(persister.run)
-        nursery.start_soon(installing.run, install)
-        owe(1)
+        nursery.start_soon(installer.run, install)
+        enqueue(1)
         await world.clock.sleep(0.5)
-        owe(2)
-        installing.want(SnapshotMeta(index=9, term=1, voters=(1,)))
+        enqueue(2)
+        installer.schedule(SnapshotMeta(index=9, term=1, voters=(1,)))
         await world.clock.sleep(6.0)
-        assert not installing.wanted
+        assert not installer.pending
         persister.start()
         await world.clock.sleep(2.0)
         nursery.cancel_scope.cancel()

@@ -22,8 +22,8 @@ Test = Callable[[SimWorld, Cluster, str, list[str]], Awaitable[None]]
 
 VALUE = bytes(1000)
 SLOW_NS = 2_000_000_000  # an fsync takes 1 to 3 s
-USUAL_NS = 1_000_000
-REFUSED = (Status.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
+NORMAL_NS = 1_000_000
+REJECTED = (Status.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
 
 
 def in_cluster(test: Test, **options: Any) -> None:
@@ -51,7 +51,7 @@ def slow_disks(sim: SimWorld, names: Sequence[str]) -> Iterator[None]:
         sim.host(name).disk.sync_latency_ns = SLOW_NS
     yield
     for name in names:
-        sim.host(name).disk.sync_latency_ns = USUAL_NS
+        sim.host(name).disk.sync_latency_ns = NORMAL_NS
 
 
 def url(name: str) -> tuple[str]:
@@ -65,8 +65,8 @@ class Puts:
         self.sim = sim
         self.client = client
         self.done: list[int] = []
-        self.refused: dict[int, tuple[int, str]] = {}
-        self.slowest_refusal = 0.0
+        self.rejected: dict[int, tuple[int, str]] = {}
+        self.slowest_rejection = 0.0
 
     async def run(self, nursery: trio.Nursery, numbers: range) -> None:
         for number in numbers:
@@ -74,20 +74,20 @@ class Puts:
             await self.sim.sleep(0.02)
 
     async def _put(self, number: int) -> None:
-        asked = self.sim.now
+        started = self.sim.now
         try:
             await self.client.put(b"%d" % number, VALUE)
             self.done.append(number)
         except RpcError as error:
-            self.refused[number] = (error.code, error.message)
-            self.slowest_refusal = max(self.slowest_refusal, self.sim.now - asked)
+            self.rejected[number] = (error.code, error.message)
+            self.slowest_rejection = max(self.slowest_rejection, self.sim.now - started)
 
     async def check(self, took: range, total: int) -> None:
         """Check that ``took`` puts committed, and that the rest were rejected promptly with no effect."""
         assert len(self.done) in took
-        assert sorted([*self.done, *self.refused]) == list(range(total))
-        assert set(self.refused.values()) <= {REFUSED}
-        assert self.slowest_refusal < 0.1
+        assert sorted([*self.done, *self.rejected]) == list(range(total))
+        assert set(self.rejected.values()) <= {REJECTED}
+        assert self.slowest_rejection < 0.1
         for number in range(total):
             there = (await self.client.get(b"%d" % number)).kvs
             assert bool(there) == (number in self.done), number
@@ -108,7 +108,7 @@ def test_leader_rejects_writes_beyond_the_uncommitted_limit() -> None:
             async with trio.open_nursery() as nursery:
                 with slow_disks(sim, others):
                     await puts.run(nursery, range(20))
-                    assert len(puts.refused) == 16 and puts.done == []
+                    assert len(puts.rejected) == 16 and puts.done == []
                     assert 4000 < uncommitted() <= 5000
             await puts.check(range(4, 5), 20)
             assert uncommitted() == 0
@@ -162,7 +162,7 @@ def test_zero_uncommitted_limit_accepts_all_writes() -> None:
             async with trio.open_nursery() as nursery:
                 with slow_disks(sim, others):
                     await puts.run(nursery, range(20))
-            assert (sorted(puts.done), puts.refused) == (list(range(20)), {})
+            assert (sorted(puts.done), puts.rejected) == (list(range(20)), {})
 
     in_cluster(test, max_uncommitted_bytes=0)
 
@@ -208,7 +208,7 @@ def test_full_inbox_drops_only_the_excess_messages() -> None:
     loop = object.__new__(CoreLoop)
     loop.limits = Limits(max_request_bytes=1, request_timeout=1.0, inbox_messages=3)
     loop._inbox = []
-    loop._bed = SimpleNamespace(task=None)  # type: ignore[assignment]
+    loop._waker = SimpleNamespace(task=None)  # type: ignore[assignment]
     loop._world = SimpleNamespace(  # type: ignore[assignment]
         probe=SimpleNamespace(count=lambda name, number: dropped.append(number))
     )

@@ -31,49 +31,49 @@ def proposed(events: list[Event]) -> list[bytes]:
 
 
 def test_writes_are_batched_in_order_within_the_size_limit() -> None:
-    proposing, _ = waiting_for(1, 2, 3, 4, batch_bytes=180)
-    proposing.entries = [data_of(1, size=80), data_of(2, size=80), data_of(3, size=500), data_of(4)]
-    events = proposing.take()
+    queue, _ = waiting_for(1, 2, 3, 4, batch_bytes=180)
+    queue.entries = [data_of(1, size=80), data_of(2, size=80), data_of(3, size=500), data_of(4)]
+    events = queue.take()
     assert [len(event.entries) for event in events if isinstance(event, Propose)] == [1, 1, 1, 1]
-    proposing.entries = [data_of(1, size=40), data_of(2, size=40), data_of(3, size=150)]
-    events = proposing.take()
+    queue.entries = [data_of(1, size=40), data_of(2, size=40), data_of(3, size=150)]
+    events = queue.take()
     assert [len(event.entries) for event in events if isinstance(event, Propose)] == [2, 1]
     assert proposed(events) == [data_of(1, size=40), data_of(2, size=40), data_of(3, size=150)]
-    assert proposing.take() == []
+    assert queue.take() == []
 
 
 def test_dropped_proposals_are_retried_first_at_the_next_tick() -> None:
-    proposing, _ = waiting_for(1, 2, 3)
-    proposing.entries = [data_of(2)]
-    proposing.changes = [change_of(3)]
-    proposing.hold((data_of(1),), (), 0.0)
-    assert not proposing.ready
-    proposing.sweep(0.1)
-    assert proposing.ready
-    assert proposing.take() == [Propose((data_of(1), data_of(2))), ProposeConfChange(change_of(3))]
-    assert not proposing.ready
+    queue, _ = waiting_for(1, 2, 3)
+    queue.entries = [data_of(2)]
+    queue.changes = [change_of(3)]
+    queue.requeue((data_of(1),), (), 0.0)
+    assert not queue.ready
+    queue.sweep(0.1)
+    assert queue.ready
+    assert queue.take() == [Propose((data_of(1), data_of(2))), ProposeConfChange(change_of(3))]
+    assert not queue.ready
 
 
 def test_completed_proposals_are_removed_from_the_queue() -> None:
-    proposing, applier = waiting_for(1, 2, 3, 4)
-    proposing.entries = [data_of(1), data_of(2)]
-    proposing.changes = [change_of(3), change_of(4)]
+    queue, applier = waiting_for(1, 2, 3, 4)
+    queue.entries = [data_of(1), data_of(2)]
+    queue.changes = [change_of(3), change_of(4)]
     del applier.waiters[1], applier.waiters[3]
-    proposing.sweep(0.1)
-    assert proposing.take() == [Propose((data_of(2),)), ProposeConfChange(change_of(4))]
-    proposing.hold((data_of(1),), (change_of(3),), 0.2)
-    proposing.sweep(0.3)
-    assert proposing.take() == []
+    queue.sweep(0.1)
+    assert queue.take() == [Propose((data_of(2),)), ProposeConfChange(change_of(4))]
+    queue.requeue((data_of(1),), (change_of(3),), 0.2)
+    queue.sweep(0.3)
+    assert queue.take() == []
 
 
 def test_forwarded_proposals_are_retried_until_they_expire() -> None:
-    proposing, _ = waiting_for(1)
-    proposing.hold((data_of(1, member=OTHER), data_of(1)), (change_of(2, member=OTHER),), 0.0)
-    proposing.sweep(1.0)
-    assert proposing.take() == [
+    queue, _ = waiting_for(1)
+    queue.requeue((data_of(1, member=OTHER), data_of(1)), (change_of(2, member=OTHER),), 0.0)
+    queue.sweep(1.0)
+    assert queue.take() == [
         Propose((data_of(1),)), Propose((data_of(1, member=OTHER),)),
         ProposeConfChange(change_of(2, member=OTHER)),
     ]  # fmt: skip
-    proposing.hold((data_of(1, member=OTHER),), (), 1.0)
-    proposing.sweep(100.0)
-    assert proposing.take() == []
+    queue.requeue((data_of(1, member=OTHER),), (), 1.0)
+    queue.sweep(100.0)
+    assert queue.take() == []

@@ -28,12 +28,12 @@ from tercet.net.peers.server import PeerServer
 from tercet.net.real.world import real_world
 from tercet.net.world import Connection, ReceiveLoop, World
 
-__all__ = ["fuzz", "only_one"]
+__all__ = ["admit_member_1", "fuzz"]
 
 CLUSTER = 0xC1
 
 
-def only_one(sender: int, urls: tuple[str, ...]) -> HelloReject | None:
+def admit_member_1(sender: int, urls: tuple[str, ...]) -> HelloReject | None:
     """Admit only member 1."""
     return None if sender == 1 else HelloReject(f"member {sender:x} is not part of this cluster")
 
@@ -72,49 +72,49 @@ class Script(ReceiveLoop):
         self.closed = True
 
 
-def valid_session(chance: random.Random) -> bytes:
+def valid_session(rng: random.Random) -> bytes:
     """Return a valid session from a member."""
-    count = chance.randint(1, 4)
-    entries = tuple(Entry(1, i, chance.randbytes(chance.randint(0, 40))) for i in range(1, count + 1))
+    count = rng.randint(1, 4)
+    entries = tuple(Entry(1, i, rng.randbytes(rng.randint(0, 40))) for i in range(1, count + 1))
     messages: list[Message] = [
         HeartbeatRequest(sender=1, to=2, term=1, leader_commit=0),
         AppendRequest(
             sender=1, to=2, term=1, prev_log_index=0, prev_log_term=0, entries=entries, leader_commit=1
         ),
     ]
-    frames: list[Frame] = [Batch(tuple(messages)), Ping(), Call(1, "lease/renew", chance.randbytes(8))]
+    frames: list[Frame] = [Batch(tuple(messages)), Ping(), Call(1, "lease/renew", rng.randbytes(8))]
     hello = Hello(FORMAT_VERSION, CLUSTER, 1, 2)
-    return MAGIC + encode(hello) + b"".join(encode(frame) for frame in chance.choices(frames, k=4))
+    return MAGIC + encode(hello) + b"".join(encode(frame) for frame in rng.choices(frames, k=4))
 
 
-def stream(chance: random.Random) -> list[bytes]:
+def stream(rng: random.Random) -> list[bytes]:
     """Return a hostile stream, split into chunks."""
-    kind = chance.randrange(5)
+    kind = rng.randrange(5)
     if kind == 0:
-        data = chance.randbytes(chance.randint(0, 200))
+        data = rng.randbytes(rng.randint(0, 200))
     elif kind == 1:
-        data = MAGIC + chance.randbytes(chance.randint(0, 200))
+        data = MAGIC + rng.randbytes(rng.randint(0, 200))
     elif kind == 2:  # a length prefix without its payload
-        length = chance.choice([FRAME_BYTES_MAX, FRAME_BYTES_MAX + 1, 2**32 - 1, 1024, 1025])
-        data = valid_session(chance) + length.to_bytes(4, "big") + chance.randbytes(4)
+        length = rng.choice([FRAME_BYTES_MAX, FRAME_BYTES_MAX + 1, 2**32 - 1, 1024, 1025])
+        data = valid_session(rng) + length.to_bytes(4, "big") + rng.randbytes(4)
     else:
-        mutated = bytearray(valid_session(chance))
-        for _ in range(chance.randint(1, 6)):
-            spot = chance.randrange(len(mutated))
-            change = chance.randrange(3)
+        mutated = bytearray(valid_session(rng))
+        for _ in range(rng.randint(1, 6)):
+            spot = rng.randrange(len(mutated))
+            change = rng.randrange(3)
             if change == 0:
-                mutated[spot] = chance.randrange(256)
+                mutated[spot] = rng.randrange(256)
             elif change == 1:
-                del mutated[spot : spot + chance.randint(1, 9)]
+                del mutated[spot : spot + rng.randint(1, 9)]
             else:
-                mutated[spot:spot] = chance.randbytes(chance.randint(1, 9))
+                mutated[spot:spot] = rng.randbytes(rng.randint(1, 9))
         data = bytes(mutated)
-    cuts = sorted(chance.randrange(len(data) + 1) for _ in range(chance.randint(0, 3)))
+    cuts = sorted(rng.randrange(len(data) + 1) for _ in range(rng.randint(0, 3)))
     parts = [data[start:end] for start, end in zip([0, *cuts], [*cuts, len(data)], strict=True)]
     return [part for part in parts if part]
 
 
-async def _answer(method: str, payload: bytes) -> bytes:
+async def _echo(method: str, payload: bytes) -> bytes:
     return payload
 
 
@@ -124,10 +124,12 @@ async def _serve(world: World, seed: int, count: int) -> int:
     def deliver(messages: tuple[Message, ...]) -> None:
         delivered[0] += len(messages)
 
-    server = PeerServer(world, Identity(CLUSTER, 2), admit=only_one, deliver=deliver, answer=_answer)
-    chance = random.Random(seed)
+    server = PeerServer(
+        world, Identity(CLUSTER, 2), admit=admit_member_1, deliver=deliver, call_handler=_echo
+    )
+    rng = random.Random(seed)
     for number in range(count):
-        script = Script(stream(chance))
+        script = Script(stream(rng))
         connection: Connection = script
         await server.serve(connection)
         assert script.closed, f"stream {number} of seed {seed} was left open"

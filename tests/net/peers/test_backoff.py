@@ -12,27 +12,27 @@ from tercet.sim.world.world import SimWorld
 
 def test_peer_that_closes_after_the_handshake_is_redialed_with_backoff() -> None:
     """This happens with a member that rejects the messages or is in a crash loop."""
-    sim, dialled = SimWorld(1, ()), list[float]()
+    sim, dialed = SimWorld(1, ()), list[float]()
 
     async def main() -> None:
         listener = await sim.world_for("b").net.listen("b", 2380)
 
-        async def greet_and_hang_up() -> None:
+        async def accept_and_close() -> None:
             while True:
                 connection = await listener.accept()
-                dialled.append(sim.now)
+                dialed.append(sim.now)
                 await connection.receive(1000)
                 await connection.send_all(encode(HelloAck(2)))
                 connection.close()
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(greet_and_hang_up)
+            nursery.start_soon(accept_and_close)
             nursery.start_soon(Peers(sim.world_for("a"), Identity(7, 1), {2: ("http://b:2380",)}).run)
             await sim.sleep(20)
             nursery.cancel_scope.cancel()
 
     sim.run(main)
-    assert 20 <= len(dialled) <= 50
-    told = [line[2] for line in sim.host("a").lines if line[1] == "warn"]
-    assert len(told) <= 2 * len(dialled)
-    assert "cannot reach peer" in told
+    assert 20 <= len(dialed) <= 50
+    warnings = [line[2] for line in sim.host("a").lines if line[1] == "warn"]
+    assert len(warnings) <= 2 * len(dialed)
+    assert "cannot reach peer" in warnings

@@ -10,7 +10,7 @@ from tercet.net.peers.transport import Peer, Peers
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-from ..test_membership import in_cluster, leader_of, said, url
+from ..test_membership import in_cluster, leader_of, log_count, url
 
 VALUE = b"x" * 20_000
 PUTS = 60
@@ -49,7 +49,7 @@ def test_restarted_member_catches_up_at_about_the_link_rate(by: str, rate: int) 
         sim.restart(away)
         await sim.sleep(5 + 1.3 * PUTS * len(VALUE) / rate)
         assert cluster.states[away].commit_index >= written
-        assert said(sim, away, "applied snapshot") == (by == "snapshot")
+        assert log_count(sim, away, "applied snapshot") == (by == "snapshot")
 
     in_cluster(test, snapshot_count=20 if by == "snapshot" else 1000, snapshot_catchup_entries=5)
 
@@ -60,7 +60,7 @@ def test_ping_queued_behind_appends_does_not_close_the_connection() -> None:
         sim.network.links([leader], [slow])[0].bytes_per_second = 100_000
         written = await write(cluster, leader)
         await sim.sleep(15)
-        assert said(sim, leader, LOST) == 0
+        assert log_count(sim, leader, LOST) == 0
         assert cluster.states[slow].commit_index >= written
         assert 9 < peer_of(cluster, leader, slow).latency.maximum < 13, "the round-trip time must be accurate"
 
@@ -74,10 +74,10 @@ def test_partition_of_a_saturated_link_is_detected_promptly() -> None:
         link.bytes_per_second = 10_000
         await write(cluster, leader)
         await sim.sleep(10)
-        assert said(sim, leader, LOST) == 0
+        assert log_count(sim, leader, LOST) == 0
         link.cut += 1
         await sim.sleep(4.1)
-        assert said(sim, leader, LOST) == 1
+        assert log_count(sim, leader, LOST) == 1
 
     in_cluster(test, snapshot_count=1000)
 
@@ -92,7 +92,7 @@ def test_corrupt_frame_length_is_not_mistaken_for_a_slow_link() -> None:
             for _ in range(20):
                 await client.put(b"k", VALUE)
                 await sim.sleep(0.3)
-        assert said(sim, leader, LOST) == 1
+        assert log_count(sim, leader, LOST) == 1
         assert cluster.states[other].commit_index == cluster.states[leader].commit_index
 
     in_cluster(test, snapshot_count=1000)

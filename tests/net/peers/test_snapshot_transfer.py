@@ -57,7 +57,7 @@ class View:
         self.closed = True
 
 
-class Ends:
+class TransferHarness:
     """A sender on host a and a receiver on host b of a simulated world."""
 
     def __init__(self, sim: SimWorld, nursery: trio.Nursery) -> None:
@@ -68,7 +68,7 @@ class Ends:
         self.delivered: list[SnapshotRequest] = []
         self.discarded = 0
         self.connections: list[Connection] = []
-        self.dialled = 0
+        self.dialed = 0
         self.made = 0
         self.rows = 40
         self.port = 2380  # the port that the sender dials
@@ -120,7 +120,7 @@ class Ends:
             connection.close()
 
     async def open_for_snapshot(self, member_id: int) -> tuple[Connection, FrameDecoder]:
-        self.dialled += 1
+        self.dialed += 1
         if self.before_dial is not None:
             await self.before_dial(member_id)
         connection = await self.here.net.connect("b", self.port)
@@ -134,92 +134,92 @@ class Ends:
             await self.sim.sleep(0.01)
         raise AssertionError("timed out waiting for the condition")
 
-    async def take_nothing(self) -> None:
+    async def stall_receiver(self) -> None:
         """Redirect the sender to a receiver that acknowledges the offer and then stops reading."""
         self.port = 2381
         listener = await self.there.net.listen("0.0.0.0", self.port)
-        deaf = []  # keeps the connections open
+        stalled = []  # keeps the connections open
         while True:
             connection = await listener.accept()
             await read_frames(connection, FrameDecoder(FRAME_BYTES_MAX))
             await connection.send_all(encode(SnapshotAck(0, 0)))
-            deaf.append(connection)
+            stalled.append(connection)
 
     def received(self) -> dict[bytes, bytes]:
         return dict(self.receiver.take(META).scan("key"))
 
 
-def between(test: Callable[[Ends], Awaitable[None]], seed: int = 1) -> None:
+def run_transfer(test: Callable[[TransferHarness], Awaitable[None]], seed: int = 1) -> None:
     sim = SimWorld(seed, ("a", "b"))
 
     async def main() -> None:
         async with trio.open_nursery() as nursery:
-            ends = Ends(sim, nursery)
+            transfer = TransferHarness(sim, nursery)
             await sim.sleep(0.01)
-            await test(ends)
+            await test(transfer)
             nursery.cancel_scope.cancel()
 
     sim.run(main)
 
 
 def test_snapshot_arrives_complete_and_is_delivered_once() -> None:
-    async def test(ends: Ends) -> None:
-        ends.sender.send(REQUEST)
-        ends.sender.send(REQUEST)  # already in progress
-        await ends.until(lambda: bool(ends.reports))
-        assert ends.reports == [SnapshotSent(2, True, META.index)] and ends.delivered == [REQUEST]
-        assert ends.received() == dict(View(ends.rows).scan("key"))
-        assert [view.closed for view in ends.views] == [True]
-        ends.receiver.forget()
-        assert ends.discarded == 1
+    async def test(transfer: TransferHarness) -> None:
+        transfer.sender.send(REQUEST)
+        transfer.sender.send(REQUEST)  # already in progress
+        await transfer.until(lambda: bool(transfer.reports))
+        assert transfer.reports == [SnapshotSent(2, True, META.index)] and transfer.delivered == [REQUEST]
+        assert transfer.received() == dict(View(transfer.rows).scan("key"))
+        assert [view.closed for view in transfer.views] == [True]
+        transfer.receiver.forget()
+        assert transfer.discarded == 1
 
-    between(test)
+    run_transfer(test)
 
 
 @pytest.mark.parametrize("seed", range(1, 6))
 def test_transfer_resumes_after_disconnects_without_rereading_rows(seed: int) -> None:
-    async def test(ends: Ends) -> None:
-        ends.rows = 300
-        for link in ends.sim.network.links(["a"], ["b"]):
+    async def test(transfer: TransferHarness) -> None:
+        transfer.rows = 300
+        for link in transfer.sim.network.links(["a"], ["b"]):
             link.bytes_per_second = 20_000_000
-        ends.sender.send(REQUEST)
+        transfer.sender.send(REQUEST)
         for _ in range(4):
-            await ends.sim.sleep(0.15)
-            ends.connections[-1].close()
-        await ends.until(lambda: bool(ends.reports))
-        assert ends.reports == [SnapshotSent(2, True, META.index)] and len(ends.connections) > 2
-        assert ends.received() == dict(View(300).scan("key"))
-        assert ends.views[0].read == 301, "no row is read twice"
-        assert ends.made == 1
+            await transfer.sim.sleep(0.15)
+            transfer.connections[-1].close()
+        await transfer.until(lambda: bool(transfer.reports))
+        assert transfer.reports == [SnapshotSent(2, True, META.index)] and len(transfer.connections) > 2
+        assert transfer.received() == dict(View(300).scan("key"))
+        assert transfer.views[0].read == 301, "no row is read twice"
+        assert transfer.made == 1
 
-    between(test, seed)
+    run_transfer(test, seed)
 
 
 def test_stalled_receiver_limits_the_sender_to_its_window() -> None:
-    async def test(ends: Ends) -> None:
-        ends.rows = 1000
-        ends.nursery.start_soon(ends.take_nothing)
-        await ends.sim.sleep(0.1)
-        ends.sender.send(REQUEST)
-        await ends.sim.sleep(5)
-        assert 0 < ends.views[0].read <= (WINDOW_CHUNKS + 2) * (CHUNK_BYTES // 65_536)
+    async def test(transfer: TransferHarness) -> None:
+        transfer.rows = 1000
+        transfer.nursery.start_soon(transfer.stall_receiver)
+        await transfer.sim.sleep(0.1)
+        transfer.sender.send(REQUEST)
+        await transfer.sim.sleep(5)
+        assert 0 < transfer.views[0].read <= (WINDOW_CHUNKS + 2) * (CHUNK_BYTES // 65_536)
 
-    between(test)
+    run_transfer(test)
 
 
 def test_unreachable_receiver_fails_the_transfer_and_closes_the_view() -> None:
-    async def test(ends: Ends) -> None:
-        async def refuse(_: int) -> None:
+    async def test(transfer: TransferHarness) -> None:
+        async def fail(_: int) -> None:
             raise ConnectionRefusedError
 
-        ends.before_dial = refuse
-        ends.sender.send(REQUEST)
-        await ends.until(lambda: bool(ends.reports))
-        assert ends.reports == [SnapshotSent(2, False)] and ends.views[0].closed
-        ends.sender.send(REQUEST)
-        await ends.until(lambda: len(ends.reports) == 2)
+        transfer.before_dial = fail
+        transfer.sender.send(REQUEST)
+        await transfer.until(lambda: bool(transfer.reports))
+        assert transfer.reports == [SnapshotSent(2, False)] and transfer.views[0].closed
+        transfer.sender.send(REQUEST)
+        await transfer.until(lambda: len(transfer.reports) == 2)
 
-    between(test)
+    run_transfer(test)
 
 
 @pytest.mark.parametrize("way", ["there", "back", "both", "restarted"])
@@ -227,97 +227,97 @@ def test_unreachable_receiver_fails_the_transfer_and_closes_the_view() -> None:
 def test_transfer_reconnects_within_seconds_after_a_partition(way: str, read: int) -> None:
     """Neither side is notified of the partition. After 41 rows, the sender only awaits the result."""
 
-    async def test(ends: Ends) -> None:
-        network = ends.sim.network
+    async def test(transfer: TransferHarness) -> None:
+        network = transfer.sim.network
         there, back = network.links(["a"], ["b"]), network.links(["b"], ["a"])
         for link in there + back:
             link.latency = SECOND // 5
         links = {"there": there, "back": back}.get(way, there + back)
-        ends.sender.send(REQUEST)
-        await ends.until(lambda: bool(ends.views) and ends.views[0].read >= read)
+        transfer.sender.send(REQUEST)
+        await transfer.until(lambda: bool(transfer.views) and transfer.views[0].read >= read)
         for link in links:
             link.cut += 1
         if way == "restarted":
-            ends.start_receiver()
-        began = ends.here.clock.monotonic()
-        await ends.until(lambda: ends.dialled > 1)
-        assert ends.here.clock.monotonic() - began < 12
+            transfer.start_receiver()
+        began = transfer.here.clock.monotonic()
+        await transfer.until(lambda: transfer.dialed > 1)
+        assert transfer.here.clock.monotonic() - began < 12
         for link in links:
             link.cut -= 1
-        await ends.until(lambda: bool(ends.reports))
-        assert ends.reports == [SnapshotSent(2, True, META.index)]
-        assert ends.received() == dict(View(ends.rows).scan("key"))
+        await transfer.until(lambda: bool(transfer.reports))
+        assert transfer.reports == [SnapshotSent(2, True, META.index)]
+        assert transfer.received() == dict(View(transfer.rows).scan("key"))
 
-    between(test)
+    run_transfer(test)
 
 
 def test_unreachable_members_do_not_block_other_transfers() -> None:
-    async def test(ends: Ends) -> None:
+    async def test(transfer: TransferHarness) -> None:
         async def reach(member_id: int) -> None:
             if member_id != 2:
-                await ends.sim.sleep(5)
+                await transfer.sim.sleep(5)
                 raise ConnectionAbortedError("timed out")
 
-        ends.before_dial = reach
+        transfer.before_dial = reach
         for member_id in (3, 4, 5, 2):
-            ends.sender.send(SnapshotRequest(sender=1, to=member_id, term=5, meta=META))
-        await ends.until(lambda: bool(ends.reports))
-        assert ends.reports == [SnapshotSent(2, True, META.index)], (
+            transfer.sender.send(SnapshotRequest(sender=1, to=member_id, term=5, meta=META))
+        await transfer.until(lambda: bool(transfer.reports))
+        assert transfer.reports == [SnapshotSent(2, True, META.index)], (
             "the other transfers must still be retrying"
         )
-        await ends.until(lambda: len(ends.reports) == 4)
+        await transfer.until(lambda: len(transfer.reports) == 4)
 
-    between(test)
+    run_transfer(test)
 
 
 def test_sender_waits_for_a_receiver_with_a_slow_disk() -> None:
-    async def test(ends: Ends) -> None:
-        ends.before_commit = partial(ends.sim.sleep, 20)
-        ends.sender.send(REQUEST)
-        await ends.until(lambda: bool(ends.reports))
-        assert ends.reports == [SnapshotSent(2, True, META.index)] and ends.dialled == 1
+    async def test(transfer: TransferHarness) -> None:
+        transfer.before_commit = partial(transfer.sim.sleep, 20)
+        transfer.sender.send(REQUEST)
+        await transfer.until(lambda: bool(transfer.reports))
+        assert transfer.reports == [SnapshotSent(2, True, META.index)] and transfer.dialed == 1
 
-    between(test)
+    run_transfer(test)
 
 
 def test_rows_are_resent_after_a_disk_error_on_the_receiver() -> None:
-    async def test(ends: Ends) -> None:
+    async def test(transfer: TransferHarness) -> None:
         writes = count(1)
 
-        async def refuse_the_second() -> None:
+        async def fail_second_write() -> None:
             if next(writes) == 2:
                 raise OSError(errno.ENOSPC, "no space left")
 
-        ends.before_commit = refuse_the_second
-        ends.rows = 200
-        ends.sender.send(REQUEST)
-        await ends.until(lambda: bool(ends.reports))
-        assert ends.reports == [SnapshotSent(2, True, META.index)]
-        assert ends.received() == dict(View(ends.rows).scan("key"))
+        transfer.before_commit = fail_second_write
+        transfer.rows = 200
+        transfer.sender.send(REQUEST)
+        await transfer.until(lambda: bool(transfer.reports))
+        assert transfer.reports == [SnapshotSent(2, True, META.index)]
+        assert transfer.received() == dict(View(transfer.rows).scan("key"))
 
-    between(test)
+    run_transfer(test)
 
 
 def test_transfer_fails_after_repeated_disk_errors_on_the_receiver() -> None:
-    async def test(ends: Ends) -> None:
+    async def test(transfer: TransferHarness) -> None:
         writes: Counter[int] = Counter()  # by attempt
 
-        async def refuse() -> None:
-            writes[ends.made] += 1
-            if writes[ends.made] > 1 + ends.made % 2:
+        async def fail() -> None:
+            writes[transfer.made] += 1
+            if writes[transfer.made] > 1 + transfer.made % 2:
                 raise OSError(errno.ENOSPC, "no space left")
 
-        ends.before_commit = refuse
-        ends.rows = 400
-        ends.sender.send(REQUEST)
-        await ends.until(lambda: bool(ends.reports))
-        assert ends.reports == [SnapshotSent(2, False)] and ends.delivered == []
+        transfer.before_commit = fail
+        transfer.rows = 400
+        transfer.sender.send(REQUEST)
+        await transfer.until(lambda: bool(transfer.reports))
+        assert transfer.reports == [SnapshotSent(2, False)] and transfer.delivered == []
 
-    between(test)
+    run_transfer(test)
 
 
 def test_read_error_fails_the_transfer_instead_of_truncating_it() -> None:
-    async def test(ends: Ends) -> None:
+    async def test(transfer: TransferHarness) -> None:
         class Failing(View):
             def scan(self, bucket: str, *more: Any) -> Iterator[tuple[bytes, bytes]]:
                 for row in super().scan(bucket, *more):
@@ -325,103 +325,105 @@ def test_read_error_fails_the_transfer_instead_of_truncating_it() -> None:
                         raise OSError(errno.EIO, "cannot read")
                     yield row
 
-        def lend(_: int) -> Any:
-            ends.views.append(Failing(ends.rows))
-            return META, ends.views[-1]
+        def open_view(_: int) -> Any:
+            transfer.views.append(Failing(transfer.rows))
+            return META, transfer.views[-1]
 
-        ends.sender._open_view = lend
-        ends.sender.send(REQUEST)
-        await ends.until(lambda: bool(ends.reports))
-        assert ends.reports == [SnapshotSent(2, False)] and ends.delivered == []
-        assert ends.views[0].closed
+        transfer.sender._open_view = open_view
+        transfer.sender.send(REQUEST)
+        await transfer.until(lambda: bool(transfer.reports))
+        assert transfer.reports == [SnapshotSent(2, False)] and transfer.delivered == []
+        assert transfer.views[0].closed
 
-    between(test)
+    run_transfer(test)
 
 
 def test_reconnect_during_a_slow_commit_resumes_the_same_snapshot() -> None:
-    async def test(ends: Ends) -> None:
-        ends.before_commit = partial(ends.sim.sleep, 60)
-        ends.sender.send(REQUEST)
-        await ends.until(lambda: bool(ends.views) and ends.views[0].read > 35)
-        await ends.sim.sleep(2)
-        ends.connections[-1].close()
-        await ends.until(lambda: bool(ends.reports))
-        assert ends.reports == [SnapshotSent(2, True, META.index)] and ends.made == 1
-        assert ends.dialled <= 3
+    async def test(transfer: TransferHarness) -> None:
+        transfer.before_commit = partial(transfer.sim.sleep, 60)
+        transfer.sender.send(REQUEST)
+        await transfer.until(lambda: bool(transfer.views) and transfer.views[0].read > 35)
+        await transfer.sim.sleep(2)
+        transfer.connections[-1].close()
+        await transfer.until(lambda: bool(transfer.reports))
+        assert transfer.reports == [SnapshotSent(2, True, META.index)] and transfer.made == 1
+        assert transfer.dialed <= 3
 
-    between(test)
+    run_transfer(test)
 
 
 def test_transfer_to_a_stalled_receiver_eventually_fails() -> None:
-    async def test(ends: Ends) -> None:
-        ends.nursery.start_soon(ends.take_nothing)
-        await ends.sim.sleep(0.1)
-        ends.sender.send(REQUEST)
-        await ends.until(lambda: bool(ends.reports))
-        assert ends.reports == [SnapshotSent(2, False)] and ends.views[0].closed
+    async def test(transfer: TransferHarness) -> None:
+        transfer.nursery.start_soon(transfer.stall_receiver)
+        await transfer.sim.sleep(0.1)
+        transfer.sender.send(REQUEST)
+        await transfer.until(lambda: bool(transfer.reports))
+        assert transfer.reports == [SnapshotSent(2, False)] and transfer.views[0].closed
 
-    between(test)
+    run_transfer(test)
 
 
-async def talk(ends: Ends, *frames: Any) -> list[Any]:
+async def exchange(transfer: TransferHarness, *frames: Any) -> list[Any]:
     """Send frames to the receiver and return the frames that it sends within 1 second."""
-    connection = await ends.here.net.connect("b", 2380)
+    connection = await transfer.here.net.connect("b", 2380)
     await connection.send_all(b"".join(map(encode, frames)))
-    decoder, said = FrameDecoder(), list[Any]()
-    with ends.here.clock.timeout(1):
+    decoder, responses = FrameDecoder(), list[Any]()
+    with transfer.here.clock.timeout(1):
         while found := await read_frames(connection, decoder):
-            said += found
+            responses += found
     connection.close()
-    await ends.sim.sleep(0.01)
-    return said
+    await transfer.sim.sleep(0.01)
+    return responses
 
 
 ROWS = (("key", b"k", b"v"),)
 
 
 def test_snapshot_with_a_bad_checksum_is_rejected_and_discarded() -> None:
-    async def test(ends: Ends) -> None:
+    async def test(transfer: TransferHarness) -> None:
         end = SnapshotEnd(1, rows_checksum(ROWS, 0) ^ 1)
-        said = await talk(ends, SnapshotOffer(7, REQUEST), SnapshotChunk(0, ROWS), end)
-        assert said[-1] == SnapshotResult("snapshot checksum mismatch")
-        assert (ends.delivered, ends.discarded) == ([], 1)
+        responses = await exchange(transfer, SnapshotOffer(7, REQUEST), SnapshotChunk(0, ROWS), end)
+        assert responses[-1] == SnapshotResult("snapshot checksum mismatch")
+        assert (transfer.delivered, transfer.discarded) == ([], 1)
         with pytest.raises(Corruption, match="is not staged"):
-            ends.receiver.take(META)
+            transfer.receiver.take(META)
 
-    between(test)
+    run_transfer(test)
 
 
 def test_offer_is_rejected_while_a_snapshot_awaits_installation() -> None:
-    async def test(ends: Ends) -> None:
+    async def test(transfer: TransferHarness) -> None:
         whole = SnapshotChunk(0, ROWS), SnapshotEnd(1, rows_checksum(ROWS, 0))
-        assert SnapshotResult("") in await talk(ends, SnapshotOffer(7, REQUEST), *whole)
+        assert SnapshotResult("") in await exchange(transfer, SnapshotOffer(7, REQUEST), *whole)
         busy = [SnapshotResult("another snapshot is being installed")]
-        assert await talk(ends, SnapshotOffer(8, REQUEST), *whole) == busy
-        ends.receiver.forget(taken=True)
-        assert SnapshotResult("") in await talk(ends, SnapshotOffer(9, REQUEST), *whole)
+        assert await exchange(transfer, SnapshotOffer(8, REQUEST), *whole) == busy
+        transfer.receiver.forget(taken=True)
+        assert SnapshotResult("") in await exchange(transfer, SnapshotOffer(9, REQUEST), *whole)
 
-    between(test)
+    run_transfer(test)
 
 
 def test_partial_snapshot_is_replaced_unless_the_offer_has_an_older_term() -> None:
-    async def test(ends: Ends) -> None:
+    async def test(transfer: TransferHarness) -> None:
         newer = SnapshotRequest(sender=1, to=2, term=6, meta=META)
-        await talk(ends, SnapshotOffer(7, newer), SnapshotChunk(0, ROWS))
+        await exchange(transfer, SnapshotOffer(7, newer), SnapshotChunk(0, ROWS))
         older = [SnapshotResult("a snapshot of term 6 is being received")]
-        assert await talk(ends, SnapshotOffer(8, REQUEST)) == older
-        assert await talk(ends, SnapshotOffer(7, newer)) == [SnapshotAck(7, 1)], "the transfer must resume"
-        assert await talk(ends, SnapshotOffer(9, newer)) == [SnapshotAck(9, 0)]
-        assert ends.discarded == 1
+        assert await exchange(transfer, SnapshotOffer(8, REQUEST)) == older
+        assert await exchange(transfer, SnapshotOffer(7, newer)) == [SnapshotAck(7, 1)], (
+            "the transfer must resume"
+        )
+        assert await exchange(transfer, SnapshotOffer(9, newer)) == [SnapshotAck(9, 0)]
+        assert transfer.discarded == 1
 
-    between(test)
+    run_transfer(test)
 
 
 def test_chunk_gap_or_wrong_sender_closes_the_connection() -> None:
-    async def test(ends: Ends) -> None:
-        await talk(ends, SnapshotOffer(7, REQUEST), SnapshotChunk(3, ROWS))
-        assert await talk(ends, SnapshotOffer(7, REQUEST)) == [SnapshotAck(7, 0)]
-        stranger = SnapshotRequest(sender=3, to=2, term=9, meta=META)
-        assert await talk(ends, SnapshotOffer(8, stranger)) == []
-        assert ends.discarded == 0
+    async def test(transfer: TransferHarness) -> None:
+        await exchange(transfer, SnapshotOffer(7, REQUEST), SnapshotChunk(3, ROWS))
+        assert await exchange(transfer, SnapshotOffer(7, REQUEST)) == [SnapshotAck(7, 0)]
+        forged = SnapshotRequest(sender=3, to=2, term=9, meta=META)
+        assert await exchange(transfer, SnapshotOffer(8, forged)) == []
+        assert transfer.discarded == 0
 
-    between(test)
+    run_transfer(test)

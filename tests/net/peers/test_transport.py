@@ -39,11 +39,11 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.dial import Dialer
 from tercet.net.peers.channel import Channel, Identity
 from tercet.net.peers.server import MEMBER_CONNECTIONS_MAX, PeerServer
-from tercet.net.peers.transport import STRANGERS_MAX, Peers
+from tercet.net.peers.transport import UNKNOWN_PEERS_MAX, Peers
 from tercet.net.real.world import RealClock, real_world
 from tercet.net.world import Connection
 
-from .fuzz_peers import fuzz, only_one
+from .fuzz_peers import admit_member_1, fuzz
 
 CLUSTER = 0xC1
 
@@ -66,9 +66,9 @@ class Harness:
         self.server = PeerServer(
             self.world,
             Identity(CLUSTER, 2),
-            admit=only_one,
+            admit=admit_member_1,
             deliver=self.deliver,
-            answer=self.answer,
+            call_handler=self.handle_call,
             http_handler=self.serve_http,
         )
 
@@ -77,7 +77,7 @@ class Harness:
         if len(self.received) >= self.wanted:
             self.arrived.set()
 
-    async def answer(self, method: str, payload: bytes) -> bytes:
+    async def handle_call(self, method: str, payload: bytes) -> bytes:
         if method == "fail":
             raise rpc_errors.LEASE_NOT_FOUND
         if method == "unknown":
@@ -129,7 +129,7 @@ async def harness() -> Any:
 
 
 @asynccontextmanager
-async def dialled(one: Harness) -> Any:
+async def connected_peers(one: Harness) -> Any:
     peers = one.peers(Identity(CLUSTER, 1))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(peers.run)
@@ -142,7 +142,7 @@ HarnessFactory = Callable[[], AbstractAsyncContextManager[Harness]]
 
 
 async def test_messages_arrive_in_order_and_only_at_their_receiver() -> None:
-    async with harness() as one, dialled(one) as peers:
+    async with harness() as one, connected_peers(one) as peers:
         one.wanted = 100
         for commit in range(100):
             peers.send([heartbeat(1, 2, commit), heartbeat(1, 3, commit)])
@@ -151,7 +151,7 @@ async def test_messages_arrive_in_order_and_only_at_their_receiver() -> None:
 
 
 async def test_batch_larger_than_the_socket_buffers_arrives_intact() -> None:
-    async with harness() as one, dialled(one) as peers:
+    async with harness() as one, connected_peers(one) as peers:
         entries = tuple(Entry(1, index, bytes([index]) * 1_000_000) for index in range(1, 13))
         sent = [
             AppendRequest(
@@ -172,7 +172,7 @@ async def test_batch_larger_than_the_socket_buffers_arrives_intact() -> None:
 
 
 async def test_call_returns_the_payload_or_raises_the_remote_error() -> None:
-    async with harness() as one, dialled(one) as peers:
+    async with harness() as one, connected_peers(one) as peers:
         assert await peers.call(2, "echo", b"x", 90) == b"echo:x"
         with pytest.raises(RpcError) as rejected:
             await peers.call(2, "fail", b"", 90)
@@ -185,7 +185,7 @@ async def test_call_returns_the_payload_or_raises_the_remote_error() -> None:
 
 
 async def test_pending_call_fails_on_timeout_or_disconnect() -> None:
-    async with harness() as one, dialled(one) as peers:
+    async with harness() as one, connected_peers(one) as peers:
         with pytest.raises(RpcError) as error:
             await peers.call(2, "never", b"", 0.01)
         assert error.value == rpc_errors.TIMEOUT
@@ -210,7 +210,7 @@ async def test_call_to_a_disconnected_peer_fails_as_unavailable() -> None:
     assert error.value.code == Status.UNAVAILABLE
 
 
-class Hurried(RealClock):
+class InstantClock(RealClock):
     """A clock whose sleeps advance time and return immediately."""
 
     def __init__(self) -> None:
@@ -226,7 +226,7 @@ class Hurried(RealClock):
 
 async def test_missing_handshake_response_causes_backoff_and_warnings() -> None:
     """This happens when only one side uses TLS."""
-    clock, lines = Hurried(), list[str]()
+    clock, lines = InstantClock(), list[str]()
     world = replace(real_world("test", seed=1, write_log=lines.append), clock=clock)
     listener = await world.net.listen("127.0.0.1", 0)
     url = f"http://{listener.address}"
@@ -251,7 +251,7 @@ async def test_missing_handshake_response_causes_backoff_and_warnings() -> None:
 
 
 async def test_lost_connection_is_redialed() -> None:
-    async with harness() as one, dialled(one) as peers:
+    async with harness() as one, connected_peers(one) as peers:
         first = peers.peers[2].channel
         one.connections[-1].close()
         await until(lambda: peers.peers[2].channel not in (first, None))
@@ -261,7 +261,7 @@ async def test_lost_connection_is_redialed() -> None:
 
 async def test_advertised_url_is_tried_only_after_the_known_url_fails() -> None:
     """The peer was started without its advertise flag, so it advertises a wrong URL."""
-    async with harness() as one, dialled(one) as peers:
+    async with harness() as one, connected_peers(one) as peers:
         peer = peers.peers[2]
         peer.said = ("http://127.0.0.1:1",)
         for _ in range(3):
@@ -304,7 +304,7 @@ async def test_message_with_a_forged_sender_closes_the_connection() -> None:
         connection.close()
 
 
-async def speaking(one: Harness) -> Connection:
+async def active_connection(one: Harness) -> Connection:
     """Return a new connection on which member 1 has been active."""
     connection = await one.dial()
     await connection.send_all(MAGIC + encode(Hello(FORMAT_VERSION, CLUSTER, 1, 2)))
@@ -318,8 +318,8 @@ async def test_earlier_connection_still_delivers_after_a_redial() -> None:
     """Forwarded proposals are never retransmitted, and the new connection may be from an impostor."""
     proposal = ProposeRequest(sender=1, to=2, term=1, entries=(b"\1" + bytes(16),))
     async with harness() as one:
-        earlier = await speaking(one)
-        later = await speaking(one)
+        earlier = await active_connection(one)
+        later = await active_connection(one)
         await earlier.send_all(encode(Batch((proposal,))))
         await one.arrived.wait()
         assert one.received == [proposal]
@@ -327,7 +327,7 @@ async def test_earlier_connection_still_delivers_after_a_redial() -> None:
         later.close()
 
 
-async def answers(connection: Connection) -> bool:
+async def is_open(connection: Connection) -> bool:
     """Return whether the connection is still open, by sending a ping."""
     try:
         await connection.send_all(encode(Ping()))
@@ -338,19 +338,19 @@ async def answers(connection: Connection) -> bool:
 
 async def test_connection_limit_closes_the_least_recently_active_one() -> None:
     async with harness() as one:
-        connections = [await speaking(one) for _ in range(MEMBER_CONNECTIONS_MAX)]
-        assert await answers(connections[0])
-        connections.append(await speaking(one))
-        assert [await answers(each) for each in connections] == [True, False, True, True, True]
+        connections = [await active_connection(one) for _ in range(MEMBER_CONNECTIONS_MAX)]
+        assert await is_open(connections[0])
+        connections.append(await active_connection(one))
+        assert [await is_open(each) for each in connections] == [True, False, True, True, True]
         one.server.let_go(1)
-        assert not any([await answers(connection) for connection in connections])
+        assert not any([await is_open(connection) for connection in connections])
         for connection in connections:
             connection.close()
 
 
 async def test_unadmitted_connections_are_dropped_oldest_first() -> None:
     async with harness() as one:
-        member = await speaking(one)
+        member = await active_connection(one)
         strangers: list[Connection] = []
         for number in range(3):  # one at a time: connections accepted together are unordered
             strangers.append(await one.dial())
@@ -359,11 +359,11 @@ async def test_unadmitted_connections_are_dropped_oldest_first() -> None:
                 await trio.testing.wait_all_tasks_blocked()
             await trio.testing.wait_all_tasks_blocked()
         for stranger in strangers:
-            assert one.server.drop_a_stranger()
+            assert one.server.drop_unadmitted()
             with suppress(ConnectionResetError):
                 assert await stranger.receive(1) == b""
-        assert not one.server.drop_a_stranger()
-        assert await answers(member)
+        assert not one.server.drop_unadmitted()
+        assert await is_open(member)
         for connection in (member, *strangers):
             connection.close()
 
@@ -378,13 +378,13 @@ async def test_http_request_on_the_peer_port_reaches_the_http_handler() -> None:
 
 
 async def test_fuzzed_bytes_close_only_their_own_connection() -> None:
-    chance = random.Random(7)
+    rng = random.Random(7)
     valid = MAGIC + encode(Hello(FORMAT_VERSION, CLUSTER, 1, 2)) + encode(Batch((heartbeat(1, 2),)))
     async with harness() as one:
         for _ in range(200):
             data = bytearray(valid)
-            for _ in range(chance.randint(1, 8)):
-                data[chance.randrange(len(data))] = chance.randrange(256)
+            for _ in range(rng.randint(1, 8)):
+                data[rng.randrange(len(data))] = rng.randrange(256)
             connection = await one.dial()
             try:
                 await connection.send_all(bytes(data))
@@ -395,7 +395,7 @@ async def test_fuzzed_bytes_close_only_their_own_connection() -> None:
                 pass
             connection.close()
         one.received.clear()
-        async with dialled(one) as peers:
+        async with connected_peers(one) as peers:
             peers.send([heartbeat(1, 2)])
             await one.arrived.wait()
 
@@ -461,7 +461,7 @@ async def test_channel_preserves_order_and_rejects_data_beyond_its_limit() -> No
     assert channel.send(b"ghi")
     assert not channel.send(b"too much")
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(channel.write_rest)
+        nursery.start_soon(channel.write_pending)
         await trio.testing.wait_all_tasks_blocked()
         assert connection.sent == b"abcdefghi"
         connection.room = 100
@@ -479,10 +479,10 @@ async def test_added_member_is_dialed_and_removed_member_is_disconnected() -> No
             nursery.start_soon(peers.run)
             await until(lambda: peers._nursery is not None)
             assert peers.connected_since(2) is None
-            peers.follow({1: ("http://127.0.0.1:1",), 2: (f"http://{one.address}",)})
+            peers.set_members({1: ("http://127.0.0.1:1",), 2: (f"http://{one.address}",)})
             assert list(peers.peers) == [2], "a member must not dial itself"
             await until(lambda: peers.connected_since(2) is not None)
-            peers.follow({})
+            peers.set_members({})
             assert peers.peers == {} and peers.connected_since(2) is None
             await until(lambda: lost == [2])
             nursery.cancel_scope.cancel()
@@ -504,7 +504,7 @@ async def test_member_without_urls_is_dialed_once_it_has_one() -> None:
             nursery.start_soon(peers.run)
             await trio.testing.wait_all_tasks_blocked()
             assert peers.connected_since(2) is None
-            peers.follow({2: (f"http://{one.address}",)})
+            peers.set_members({2: (f"http://{one.address}",)})
             await until(lambda: peers.connected_since(2) is not None)
             nursery.cancel_scope.cancel()
 
@@ -513,14 +513,14 @@ async def test_unknown_peer_is_dialed_back_until_it_is_removed() -> None:
     async with harness() as one:
         peers = Peers(one.world, Identity(CLUSTER, 1), {})
         urls = (f"http://{one.address}",)
-        assert peers.meet(2, urls)
-        peers.follow({})
+        assert peers.add_unknown(2, urls)
+        peers.set_members({})
         assert list(peers.peers) == [2], "a later entry may add it as a member"
-        peers.follow({}, removed={2: None})
+        peers.set_members({}, removed={2: None})
         assert peers.peers == {}
-        for stranger in range(100, 100 + STRANGERS_MAX):
-            assert peers.meet(stranger, urls)
-        assert not peers.meet(99, urls)
+        for stranger in range(100, 100 + UNKNOWN_PEERS_MAX):
+            assert peers.add_unknown(stranger, urls)
+        assert not peers.add_unknown(99, urls)
 
 
 async def test_removed_member_learns_of_its_removal_in_the_handshake() -> None:

@@ -77,14 +77,14 @@ def test_namespace_rewrites_nested_transactions() -> None:
     assert (sent.failure[0].request_put.key, sent.failure[0].request_put.value) == (b"ns/p", b"v")
 
     pair = kv.KeyValue(key=b"ns/k", value=b"ns/v")
-    answer = rpc.TxnResponse(responses=[
+    response = rpc.TxnResponse(responses=[
         rpc.ResponseOp(response_range=rpc.RangeResponse(kvs=[pair])),
         rpc.ResponseOp(response_put=rpc.PutResponse(prev_kv=pair)),
         rpc.ResponseOp(response_delete_range=rpc.DeleteRangeResponse(prev_kvs=[pair])),
         rpc.ResponseOp(response_txn=rpc.TxnResponse(responses=[
             rpc.ResponseOp(response_range=rpc.RangeResponse(kvs=[pair]))])),
     ])  # fmt: skip
-    got = rpc.TxnResponse.FromString(SPACE.response(f"{KV}Txn", answer.SerializeToString())).responses
+    got = rpc.TxnResponse.FromString(SPACE.response(f"{KV}Txn", response.SerializeToString())).responses
     pairs = [got[0].response_range.kvs[0], got[1].response_put.prev_kv,
              got[2].response_delete_range.prev_kvs[0],
              got[3].response_txn.responses[0].response_range.kvs[0]]  # fmt: skip
@@ -94,11 +94,11 @@ def test_namespace_rewrites_nested_transactions() -> None:
 def test_namespace_strips_events_and_filters_lease_keys() -> None:
     event = kv.Event(kv=kv.KeyValue(key=b"ns/k"), prev_kv=kv.KeyValue(key=b"ns/k"))
     watch = rpc.WatchResponse(watch_id=3, events=[event, kv.Event(kv=kv.KeyValue(key=b"ns/m"))])
-    told = rpc.WatchResponse.FromString(
+    rewritten = rpc.WatchResponse.FromString(
         SPACE.response("/etcdserverpb.Watch/Watch", watch.SerializeToString())
     )
-    assert [one.kv.key for one in told.events] == [b"k", b"m"]
-    assert (told.events[0].prev_kv.key, told.events[1].HasField("prev_kv")) == (b"k", False)
+    assert [one.kv.key for one in rewritten.events] == [b"k", b"m"]
+    assert (rewritten.events[0].prev_kv.key, rewritten.events[1].HasField("prev_kv")) == (b"k", False)
     lease = rpc.LeaseTimeToLiveResponse(ID=5, keys=[b"ns/a", b"other", b"ns/b"])
     path = "/etcdserverpb.Lease/LeaseTimeToLive"
     shown = rpc.LeaseTimeToLiveResponse.FromString(SPACE.response(path, lease.SerializeToString()))
@@ -165,7 +165,7 @@ class _Endpoint:
 
     def pump(self, call: Call) -> None: ...
 
-    repay = cancel = pump
+    replenish_window = cancel = pump
 
 
 def test_slow_watcher_receives_all_messages() -> None:

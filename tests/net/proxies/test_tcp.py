@@ -35,21 +35,21 @@ class Member:
 
     async def _serve(self, connection: Connection) -> None:
         await connection.send_all(self.name)
-        heard = b""
+        received = b""
         while data := await connection.receive(100):
-            heard += data
+            received += data
         self.ended.set()
-        await connection.send_all(b" heard " + heard)
+        await connection.send_all(b" heard " + received)
         connection.close()
 
 
-class Scene:
+class Harness:
     """Members on ports 1, 2, ... behind a proxy on port 99."""
 
-    def __init__(self, world: World, nursery: trio.Nursery, *, most: int = 9) -> None:
+    def __init__(self, world: World, nursery: trio.Nursery, *, max_clients: int = 9) -> None:
         self.world = world
         self.nursery = nursery
-        self.most = most
+        self.max_clients = max_clients
 
     async def member(self, port: int) -> Member:
         found = Member(b"%d" % port, await self.world.net.listen("0.0.0.0", port))
@@ -58,35 +58,35 @@ class Scene:
 
     async def proxy(self, *ports: int, host: str = "localhost") -> None:
         endpoints = [read_url(f"{host}:{port}") for port in ports]
-        proxy = TcpProxy(self.world, endpoints, retry_seconds=RETRY_SECONDS, most=self.most)
+        proxy = TcpProxy(self.world, endpoints, retry_seconds=RETRY_SECONDS, max_clients=self.max_clients)
         self.nursery.start_soon(proxy.run, await self.world.net.listen("0.0.0.0", 99))
 
-    async def ask(self, words: bytes = b"hello") -> bytes:
+    async def request(self, payload: bytes = b"hello") -> bytes:
         """Send data through the proxy and return the response; b"" if the proxy closes the connection."""
         connection = await self.world.net.connect("localhost", 99)
-        said = b""
+        response = b""
         try:
-            await connection.send_all(words)
+            await connection.send_all(payload)
             connection.close_sending()
             while data := await connection.receive(100):
-                said += data
+                response += data
         except OSError:
             pass
         connection.close()
-        return said
+        return response
 
 
 def test_proxy_round_robins_and_forwards_data_and_eof() -> None:
     async def body(world: World) -> None:
         async with trio.open_nursery() as nursery:
-            scene = Scene(world, nursery)
+            harness = Harness(world, nursery)
             for port in (1, 2):
-                await scene.member(port)
-            await scene.proxy(1, 2)
+                await harness.member(port)
+            await harness.proxy(1, 2)
             large = bytes(300_000)
-            assert await scene.ask() == b"1 heard hello"
-            assert await scene.ask(large) == b"2 heard " + large
-            assert await scene.ask() == b"1 heard hello"
+            assert await harness.request() == b"1 heard hello"
+            assert await harness.request(large) == b"2 heard " + large
+            assert await harness.request() == b"1 heard hello"
             nursery.cancel_scope.cancel()
 
     run_in_world(body, seed=1)
@@ -95,16 +95,16 @@ def test_proxy_round_robins_and_forwards_data_and_eof() -> None:
 def test_failed_member_is_skipped_until_retry_succeeds() -> None:
     async def body(world: World) -> None:
         async with trio.open_nursery() as nursery:
-            scene = Scene(world, nursery)
-            await scene.member(2)
-            await scene.proxy(1, 2)
-            assert [await scene.ask() for _ in range(2)] == [b"2 heard hello"] * 2
-            late = await scene.member(1)
-            assert [await scene.ask() for _ in range(2)] == [b"2 heard hello"] * 2
+            harness = Harness(world, nursery)
+            await harness.member(2)
+            await harness.proxy(1, 2)
+            assert [await harness.request() for _ in range(2)] == [b"2 heard hello"] * 2
+            late = await harness.member(1)
+            assert [await harness.request() for _ in range(2)] == [b"2 heard hello"] * 2
             assert late.served == 0
             await world.clock.sleep(RETRY_SECONDS + 1)
             assert late.served == 1  # the periodic probe
-            assert sorted([await scene.ask() for _ in range(2)]) == [b"1 heard hello", b"2 heard hello"]
+            assert sorted([await harness.request() for _ in range(2)]) == [b"1 heard hello", b"2 heard hello"]
             nursery.cancel_scope.cancel()
 
     run_in_world(body, seed=2)
@@ -113,11 +113,11 @@ def test_failed_member_is_skipped_until_retry_succeeds() -> None:
 def test_inactive_members_are_retried_when_none_is_active() -> None:
     async def body(world: World) -> None:
         async with trio.open_nursery() as nursery:
-            scene = Scene(world, nursery)
-            await scene.proxy(1, 2)
-            assert await scene.ask() == b""
-            await scene.member(2)
-            assert [await scene.ask() for _ in range(2)] == [b"2 heard hello"] * 2
+            harness = Harness(world, nursery)
+            await harness.proxy(1, 2)
+            assert await harness.request() == b""
+            await harness.member(2)
+            assert [await harness.request() for _ in range(2)] == [b"2 heard hello"] * 2
             nursery.cancel_scope.cancel()
 
     run_in_world(body, seed=3)
@@ -128,11 +128,11 @@ def test_dial_to_unresponsive_member_times_out() -> None:
 
     async def main() -> None:
         async with trio.open_nursery() as nursery:
-            scene = Scene(sim.adopt("proxy"), nursery)
-            await scene.proxy(1, host="gone")
+            harness = Harness(sim.adopt("proxy"), nursery)
+            await harness.proxy(1, host="gone")
             sim.network.links(["proxy"], ["gone"])[0].cut += 1
             before = sim.now
-            assert await scene.ask() == b""
+            assert await harness.request() == b""
             assert DIAL_SECONDS <= sim.now - before < DIAL_SECONDS + 1
             nursery.cancel_scope.cancel()
 
@@ -142,16 +142,16 @@ def test_dial_to_unresponsive_member_times_out() -> None:
 def test_client_disconnect_reaches_member_and_frees_slot() -> None:
     async def body(world: World) -> None:
         async with trio.open_nursery() as nursery:
-            scene = Scene(world, nursery, most=1)
-            member = await scene.member(1)
-            await scene.proxy(1)
+            harness = Harness(world, nursery, max_clients=1)
+            member = await harness.member(1)
+            await harness.proxy(1)
             client = await world.net.connect("localhost", 99)
             assert await client.receive(100) == b"1"
-            assert await scene.ask() == b""  # over the connection limit
+            assert await harness.request() == b""  # over the connection limit
             client.close()
             await member.ended.wait()
             await world.clock.sleep(1)
-            assert await scene.ask() == b"1 heard hello"
+            assert await harness.request() == b"1 heard hello"
             nursery.cancel_scope.cancel()
 
     run_in_world(body, seed=4)

@@ -14,10 +14,10 @@ import trio
 from tercet.core.errors import Rejected
 from tercet.jepsen_like.workloads.clients.v2 import V2Client
 from tercet.net.config import MemberConfig, ProxyMode
-from tercet.net.connection_limits import OWN_DESCRIPTORS
+from tercet.net.connection_limits import RESERVED_DESCRIPTORS
 from tercet.net.dial import Dialer
 from tercet.net.proxies.v2.server import run_proxy, starts_as_proxy
-from tercet.net.startup.http_client import Response, ask
+from tercet.net.startup.http_client import Response, http_request
 from tercet.net.world import Connection, World
 from tercet.sim.cluster import Cluster
 from tercet.sim.contract_runner import run_in_world
@@ -32,7 +32,7 @@ CONFIG = MemberConfig(
 )
 
 
-class Scene:
+class Harness:
     """A cluster, and a separate host that runs proxies."""
 
     def __init__(self, cluster: Cluster, world: World, nursery: trio.Nursery) -> None:
@@ -43,12 +43,12 @@ class Scene:
     async def proxy(self, config: MemberConfig = CONFIG) -> None:
         await self._nursery.start(run_proxy, self.world, config)
 
-    async def ask(self, target: str, method: str = "GET", value: str = "") -> Response:
+    async def request(self, target: str, method: str = "GET", value: str = "") -> Response:
         form = f"value={value}" if value else ""
-        return await ask(Dialer(self.world), PROXY, target, method=method, form=form)
+        return await http_request(Dialer(self.world), PROXY, target, method=method, form=form)
 
 
-def before_members(test: Callable[[Scene], Awaitable[None]], size: int = 1) -> None:
+def with_cluster(test: Callable[[Harness], Awaitable[None]], size: int = 1) -> None:
     sim = SimWorld(1, ())
     cluster = Cluster(sim, size, options={"enable_v2": True})
 
@@ -57,48 +57,48 @@ def before_members(test: Callable[[Scene], Awaitable[None]], size: int = 1) -> N
         while cluster.leader() is None:
             await sim.sleep(0.05)
         async with trio.open_nursery() as nursery:
-            await test(Scene(cluster, sim.world_for("beside"), nursery))
+            await test(Harness(cluster, sim.world_for("beside"), nursery))
             nursery.cancel_scope.cancel()
 
     sim.run(main)
 
 
 def test_proxy_forwards_requests_and_responses() -> None:
-    async def test(scene: Scene) -> None:
-        await scene.proxy()
-        written = await scene.ask("/v2/keys/a", "PUT", "1")
+    async def test(harness: Harness) -> None:
+        await harness.proxy()
+        written = await harness.request("/v2/keys/a", "PUT", "1")
         assert written.status == 201
         assert int(written.headers[b"x-etcd-index"]) > 1
-        assert msgspec.json.decode((await scene.ask("/v2/keys/a")).body)["node"]["value"] == "1"
-        config = await scene.ask("/v2/config/local/proxy")
+        assert msgspec.json.decode((await harness.request("/v2/keys/a")).body)["node"]["value"] == "1"
+        config = await harness.request("/v2/config/local/proxy")
         assert config.body == b'{"endpoints":["http://n1:2379"]}\n'
-        assert (await scene.ask("/v2/config/local/proxy", "PUT")).headers[b"allow"] == b"GET"
-        assert (await scene.ask("/nix")).status == 404
+        assert (await harness.request("/v2/config/local/proxy", "PUT")).headers[b"allow"] == b"GET"
+        assert (await harness.request("/nix")).status == 404
 
-    before_members(test)
+    with_cluster(test)
 
 
 def test_watch_headers_arrive_immediately_and_events_stream() -> None:
-    async def test(scene: Scene) -> None:
-        await scene.proxy()
-        async with V2Client(scene.world, "localhost", 99) as client:
-            with scene.world.clock.timeout(1) as patience:
+    async def test(harness: Harness) -> None:
+        await harness.proxy()
+        async with V2Client(harness.world, "localhost", 99) as client:
+            with harness.world.clock.timeout(1) as timeout_scope:
                 await client.begin("GET", "/a", wait="true", stream="true")
-            assert not patience.cancelled_caught
+            assert not timeout_scope.cancelled_caught
             for value in ("1", "2"):
-                await scene.ask("/v2/keys/a", "PUT", value)
+                await harness.request("/v2/keys/a", "PUT", value)
                 event = await client.next()
                 assert event is not None
                 assert event.node["value"] == value
 
-    before_members(test)
+    with_cluster(test)
 
 
 def test_member_crash_aborts_watch_but_not_proxy() -> None:
-    async def test(scene: Scene) -> None:
-        cluster, sim = scene.cluster, scene.cluster.sim
-        await scene.proxy()
-        connection = await Dialer(scene.world).dial(PROXY)
+    async def test(harness: Harness) -> None:
+        cluster, sim = harness.cluster, harness.cluster.sim
+        await harness.proxy()
+        connection = await Dialer(harness.world).dial(PROXY)
         await connection.send_all(b"GET /v2/keys/a?wait=true HTTP/1.1\r\nHost: x\r\n\r\n")
         head = await connection.receive(4096)
         assert head.startswith(b"HTTP/1.1 200 ")
@@ -107,26 +107,26 @@ def test_member_crash_aborts_watch_but_not_proxy() -> None:
         cluster.start_one(cluster.names[0])
         while cluster.leader() is None:
             await sim.sleep(0.05)
-        assert (await scene.ask("/v2/keys/a", "PUT", "1")).status == 201
+        assert (await harness.request("/v2/keys/a", "PUT", "1")).status == 201
 
-    before_members(test)
+    with_cluster(test)
 
 
 def test_http_1_0_request_needs_no_host_header() -> None:
-    async def test(scene: Scene) -> None:
-        await scene.proxy()
-        connection = await Dialer(scene.world).dial(PROXY)
+    async def test(harness: Harness) -> None:
+        await harness.proxy()
+        connection = await Dialer(harness.world).dial(PROXY)
         await connection.send_all(b"GET /version HTTP/1.0\r\n\r\n")
         assert (await connection.receive(4096)).startswith(b"HTTP/1.1 200 ")
 
-    before_members(test)
+    with_cluster(test)
 
 
 def test_client_limit_reserves_descriptors_for_upstreams() -> None:
-    async def test(scene: Scene) -> None:
-        scene.world = replace(scene.world, descriptors=OWN_DESCRIPTORS + 16 + 8 + 4)
-        await scene.proxy()
-        clients = [await Dialer(scene.world).dial(PROXY) for _ in range(3)]
+    async def test(harness: Harness) -> None:
+        harness.world = replace(harness.world, descriptors=RESERVED_DESCRIPTORS + 16 + 8 + 4)
+        await harness.proxy()
+        clients = [await Dialer(harness.world).dial(PROXY) for _ in range(3)]
         heads = []
         for connection in clients:
             with suppress(OSError):
@@ -134,44 +134,44 @@ def test_client_limit_reserves_descriptors_for_upstreams() -> None:
                 heads.append(await connection.receive(12))
         assert [head for head in heads if head] == [b"HTTP/1.1 200"] * 2
 
-    before_members(test)
+    with_cluster(test)
 
 
 def test_readonly_proxy_allows_only_get() -> None:
-    async def test(scene: Scene) -> None:
-        await scene.proxy(replace(CONFIG, proxy=ProxyMode(mode="readonly")))
+    async def test(harness: Harness) -> None:
+        await harness.proxy(replace(CONFIG, proxy=ProxyMode(mode="readonly")))
         for method in ("PUT", "POST", "DELETE", "HEAD"):
-            assert (await scene.ask("/v2/keys/a", method)).status == 501
-        assert (await scene.ask("/v2/keys/a")).status == 404
+            assert (await harness.request("/v2/keys/a", method)).status == 501
+        assert (await harness.request("/v2/keys/a")).status == 404
 
-    before_members(test)
+    with_cluster(test)
 
 
 def test_proxy_skips_crashed_members_and_uses_them_after_restart() -> None:
-    async def test(scene: Scene) -> None:
-        cluster, sim = scene.cluster, scene.cluster.sim
-        await scene.proxy()
+    async def test(harness: Harness) -> None:
+        cluster, sim = harness.cluster, harness.cluster.sim
+        await harness.proxy()
         for dead in cluster.names[:2]:
             sim.kill(dead)
-            answer = await scene.ask("/version")
-            assert answer.status == 200
+            response = await harness.request("/version")
+            assert response.status == 200
         sim.kill(cluster.names[2])
         await sim.sleep(1)  # until the pooled connections have closed
-        answer = await scene.ask("/v2/keys/a", "PUT", "1")
-        assert answer.status == 502
-        assert answer.body == b'{"message":"httpproxy: unable to get response from 3 endpoint(s)"}'
+        response = await harness.request("/v2/keys/a", "PUT", "1")
+        assert response.status == 502
+        assert response.body == b'{"message":"httpproxy: unable to get response from 3 endpoint(s)"}'
         for name in cluster.names:
             cluster.start_one(name)
         while cluster.leader() is None:
             await sim.sleep(0.05)
-        assert (await scene.ask("/v2/keys/a", "PUT", "1")).status == 201
+        assert (await harness.request("/v2/keys/a", "PUT", "1")).status == 201
 
-    before_members(test, 3)
+    with_cluster(test, 3)
 
 
 def test_write_with_unknown_outcome_is_not_retried() -> None:
     """Both members close without responding: a read is tried on both, a write on only one."""
-    asked: list[str] = []
+    methods: list[str] = []
 
     async def serve(connection: Connection) -> None:
         http = h11.Connection(h11.SERVER)
@@ -181,7 +181,7 @@ def test_write_with_unknown_outcome_is_not_retried() -> None:
             rows = b'[{"id":1,"peerURLs":["http://localhost:1"],"clientURLs":["http://localhost:1","http://localhost:2"]}]'
             await connection.send_all(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(rows), rows))
         else:
-            asked.append(event.method.decode())
+            methods.append(event.method.decode())
         connection.close()
 
     async def member(world: World, port: int) -> None:
@@ -196,28 +196,28 @@ def test_write_with_unknown_outcome_is_not_retried() -> None:
             config = replace(CONFIG, initial_cluster={"n1": ("http://localhost:1",)})
             await nursery.start(run_proxy, world, config)
             dialer = Dialer(world)
-            assert (await ask(dialer, PROXY, "/v2/keys/a")).status == 502
-            answer = await ask(dialer, PROXY, "/v2/keys/a", method="POST", form="value=1")
-            assert answer.status == 502
-            assert b"may have been applied" in answer.body
+            assert (await http_request(dialer, PROXY, "/v2/keys/a")).status == 502
+            response = await http_request(dialer, PROXY, "/v2/keys/a", method="POST", form="value=1")
+            assert response.status == 502
+            assert b"may have been applied" in response.body
             nursery.cancel_scope.cancel()
 
     run_in_world(body)
-    assert asked == ["GET", "GET", "POST"]
+    assert methods == ["GET", "GET", "POST"]
 
 
 def test_proxy_persists_peer_urls() -> None:
-    async def test(scene: Scene) -> None:
+    async def test(harness: Harness) -> None:
         with trio.CancelScope() as first:
             async with trio.open_nursery() as nursery:
-                await nursery.start(run_proxy, scene.world, CONFIG)
+                await nursery.start(run_proxy, harness.world, CONFIG)
                 first.cancel()
-        kept = scene.world.disk.read("/data/proxy/cluster")
+        kept = harness.world.disk.read("/data/proxy/cluster")
         assert kept == b'{"PeerURLs":["http://n1:2380"]}'
-        await scene.proxy(replace(CONFIG, initial_cluster={}))
-        assert (await scene.ask("/version")).status == 200
+        await harness.proxy(replace(CONFIG, initial_cluster={}))
+        assert (await harness.request("/version")).status == 200
 
-    before_members(test)
+    with_cluster(test)
 
 
 def test_data_directory_overrides_proxy_flag() -> None:

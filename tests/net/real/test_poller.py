@@ -10,47 +10,47 @@ import pytest
 import trio
 import trio.testing
 
-from tercet.net.real.poller import AT_ONCE, TURN_SECONDS
+from tercet.net.real.poller import BATCH_SIZE, YIELD_SECONDS
 from tercet.net.real.world import RealConnection
 
 
 def test_peer_connection_is_served_despite_busy_clients() -> None:
     """A leader that reads its followers only after all of its clients would lose leadership."""
     served = [0]
-    heard: list[int] = []
-    pairs = [socket.socketpair() for _ in range(2 * AT_ONCE)]
+    served_before_peer: list[int] = []
+    pairs = [socket.socketpair() for _ in range(2 * BATCH_SIZE)]
     near_member, far_member = socket.socketpair()
 
     async def main() -> None:
         async with trio.open_nursery() as nursery:
 
             def serve(far: socket.socket) -> Callable[[bytes], bool]:
-                def take(data: bytes) -> bool:
+                def on_data(data: bytes) -> bool:
                     served[0] += 1
                     if served[0] == 10:
                         far_member.send(b"!")
-                    time.sleep(TURN_SECONDS)  # a slow request
+                    time.sleep(YIELD_SECONDS)  # a slow request
                     far.send(b"?")  # the next request
                     return True
 
-                return take
+                return on_data
 
-            def take(data: bytes) -> bool:
-                heard.append(served[0])
+            def on_data(data: bytes) -> bool:
+                served_before_peer.append(served[0])
                 nursery.cancel_scope.cancel()
                 return True
 
             for near, far in pairs:
                 far.send(b"?")
-                nursery.start_soon(RealConnection(near, "client").hear, serve(far))
-            await RealConnection(near_member, "member").hear(take, urgent=True)
+                nursery.start_soon(RealConnection(near, "client").receive_each, serve(far))
+            await RealConnection(near_member, "member").receive_each(on_data, urgent=True)
 
     try:
         trio.run(main)
     finally:
         for one in (near_member, far_member, *(end for pair in pairs for end in pair)):
             one.close()
-    assert 10 <= heard[0] < AT_ONCE / 2
+    assert 10 <= served_before_peer[0] < BATCH_SIZE / 2
 
 
 @pytest.mark.parametrize("how", ["cancelled", "closed", "finished", "failed"])
@@ -63,7 +63,7 @@ async def test_polling_continues_when_the_first_callers_leave(how: str, leaving:
     received = trio.Event()
     ended: list[type | None] = []
 
-    def take(data: bytes) -> bool:
+    def on_data(data: bytes) -> bool:
         if data == b"failed":
             raise ValueError(data)
         if data == b"request":
@@ -73,7 +73,7 @@ async def test_polling_continues_when_the_first_callers_leave(how: str, leaving:
     async def hear(number: int) -> None:
         try:
             with scopes[number]:
-                await connections[number].hear(take)
+                await connections[number].receive_each(on_data)
             ended.append(None)
         except (ValueError, trio.ClosedResourceError) as error:
             ended.append(type(error))

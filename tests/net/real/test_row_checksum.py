@@ -15,7 +15,7 @@ from tercet.net.real.thread_pool import DiskThreads
 ROWS = [("key", b"%04d" % number, bytes([number]) * size) for number, size in enumerate((3, 300, 30_000) * 8)]
 
 
-def made(path: Path) -> bytes:
+def create_database(path: Path) -> bytes:
     """Create a database with all rows and return its bytes."""
     backend = RealBackend(str(path), DiskThreads(1))
     backend.commit_now(ROWS)
@@ -32,26 +32,26 @@ def read(path: Path) -> list[tuple[str, bytes, bytes]]:
 
 
 def test_a_flipped_bit_is_never_served(tmp_path: Path) -> None:
-    whole = made(tmp_path / "whole")
-    drawn = random.Random(1)
-    told = 0
+    whole = create_database(tmp_path / "whole")
+    rng = random.Random(1)
+    detected = 0
     for number in range(60):
         data = bytearray(whole)
-        place = drawn.randrange(2 * 4096, len(data))  # skip the two redundant root pages
-        data[place] ^= 1 << drawn.randrange(8)
+        offset = rng.randrange(2 * 4096, len(data))  # skip the two redundant root pages
+        data[offset] ^= 1 << rng.randrange(8)
         path = tmp_path / str(number)
         path.write_bytes(data)
         try:
-            assert read(path) == ROWS, f"byte {place}"
+            assert read(path) == ROWS, f"byte {offset}"
         except Corruption:
-            told += 1
-    assert told > 30
+            detected += 1
+    assert detected > 30
 
 
 @pytest.mark.parametrize("share", [0.3, 0.9])
 def test_truncated_file_raises_corruption_without_crashing(tmp_path: Path, share: float) -> None:
     path = tmp_path / "cut"
-    whole = made(path)
+    whole = create_database(path)
     path.write_bytes(whole[: int(len(whole) * share)])
     with pytest.raises(Corruption, match="is damaged"):
         read(path)

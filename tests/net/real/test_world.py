@@ -147,24 +147,24 @@ async def test_poller_yields_between_slow_requests(world: World) -> None:
     listener = await world.net.listen("127.0.0.1", 0)
     clients = [await world.net.connect("127.0.0.1", port_of(listener.address)) for _ in range(20)]
     servers = [await listener.accept() for _ in clients]
-    turns = 0
-    heard_in: list[int] = []
+    iterations = 0
+    served_in: list[int] = []
 
-    def take(data: bytes) -> bool:
+    def on_data(data: bytes) -> bool:
         time.sleep(0.006)  # a slow request
-        heard_in.append(turns)
+        served_in.append(iterations)
         return False
 
     async with trio.open_nursery() as nursery:
         for server in servers:
-            nursery.start_soon(server.hear, take)
+            nursery.start_soon(server.receive_each, on_data)
         await trio.testing.wait_all_tasks_blocked()
         for client in clients:
             client.try_send(b"x")
-        while len(heard_in) < len(clients):
-            turns += 1
+        while len(served_in) < len(clients):
+            iterations += 1
             await trio.lowlevel.checkpoint()
-    assert max(Counter(heard_in).values()) <= 4  # two per iteration, and task order is random
+    assert max(Counter(served_in).values()) <= 4  # two per iteration, and task order is random
     for connection in (*clients, *servers):
         connection.close()
     listener.close()
@@ -215,7 +215,7 @@ async def test_accepting_survives_a_shortage_of_descriptors(world: World) -> Non
         thing.close()
 
 
-class _Unlucky(socket.socket):
+class _FlakyListener(socket.socket):
     """A listener whose first accept fails with ENETDOWN."""
 
     lucky = False
@@ -228,7 +228,7 @@ class _Unlucky(socket.socket):
 
 
 async def test_accept_retries_after_network_error(world: World) -> None:
-    unlucky = _Unlucky()
+    unlucky = _FlakyListener()
     unlucky.bind(("127.0.0.1", 0))
     unlucky.listen()
     listener = RealListener(unlucky)

@@ -19,7 +19,7 @@ from tercet.net.server.call import StreamCall, UnaryCall
 from tercet.net.server.handler_errors import Http1Handler
 from tercet.net.world import Connection, World
 
-__all__ = ["Client", "Machine", "Methods", "Node", "Row", "open_door"]
+__all__ = ["Client", "Machine", "Methods", "Node", "Row", "serve_http"]
 
 
 @dataclass
@@ -50,8 +50,8 @@ class Row:
 
 
 @dataclass
-class DiskWatch:
-    complaint: str = ""
+class DiskMonitor:
+    stall_message: str = ""
 
 
 @dataclass
@@ -71,10 +71,10 @@ class Node:
     leader_changes: int = 1
     slow_reads: int = 0
     failed_reads: int = 0
-    keeper: None = None
+    committer: None = None
     machine: Machine = field(default_factory=Machine)
     read_error: Exception | None = None
-    disk_watch: DiskWatch = field(default_factory=DiskWatch)
+    disk_monitor: DiskMonitor = field(default_factory=DiskMonitor)
 
     def database_size(self) -> tuple[int, int]:
         return (8192, 4096)
@@ -91,11 +91,11 @@ class Methods:
 
     def __init__(self) -> None:
         self.seen: list[Any] = []
-        self.later: list[UnaryCall] = []
+        self.deferred_check: list[UnaryCall] = []
         self.unary = {
             "/etcdserverpb.KV/Range": self._range,
-            "/etcdserverpb.KV/Put": self.later.append,
-            "/etcdserverpb.Lease/LeaseRevoke": self._refuse,
+            "/etcdserverpb.KV/Put": self.deferred_check.append,
+            "/etcdserverpb.Lease/LeaseRevoke": self._reject,
         }
         self.stream = {
             "/etcdserverpb.Watch/Watch": self._watch,
@@ -103,7 +103,7 @@ class Methods:
             "/v3lockpb.Lock/Lock": self._lock,  # unary, but blocking
         }
         self.watch_ended = trio.Event()
-        self.lock_asked = trio.Event()
+        self.lock_requested = trio.Event()
         self.lock_ended = trio.Event()
 
     def _range(self, call: UnaryCall) -> None:
@@ -111,7 +111,7 @@ class Methods:
         self.seen.append((request.key, dict(call.metadata)))
         call.reply(rpc.RangeResponse(count=len(request.key)).SerializeToString())
 
-    def _refuse(self, call: UnaryCall) -> None:
+    def _reject(self, call: UnaryCall) -> None:
         raise LEASE_NOT_FOUND.with_traceback(None)
 
     async def _watch(self, call: StreamCall) -> None:
@@ -126,7 +126,7 @@ class Methods:
     async def _lock(self, call: StreamCall) -> None:
         request = lockpb.LockRequest.FromString(await call.receive() or b"")
         try:
-            self.lock_asked.set()
+            self.lock_requested.set()
             if request.name == b"taken":
                 await trio.sleep_forever()
             elif request.name == b"refused":
@@ -170,7 +170,7 @@ class Client:
         found, _, self.buffer = self.buffer.partition(mark)
         return found
 
-    async def answer(self) -> tuple[int, dict[str, str], bytes]:
+    async def response(self) -> tuple[int, dict[str, str], bytes]:
         """Read one response, joining chunks and skipping trailers."""
         head = (await self.until(b"\r\n\r\n")).decode().split("\r\n")
         headers = dict(line.lower().split(": ", 1) for line in head[1:])
@@ -205,7 +205,7 @@ class _Secure:
 
 
 @asynccontextmanager
-async def open_door(
+async def serve_http(
     world: World, handler: Http1Handler, *, secure: bool = False
 ) -> AsyncIterator[Callable[[], Awaitable[Client]]]:
     """Serve on a free port, as if over TLS if ``secure``, and yield a connect function."""

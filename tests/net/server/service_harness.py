@@ -25,7 +25,7 @@ from tercet.net.server.loopback_call import InnerCall
 from tercet.net.server.services import Services, build_methods
 from tercet.net.world import World
 
-__all__ = ["Desk", "FakeCall", "FakeMember", "FakeStream", "Shelf"]
+__all__ = ["FakeCall", "FakeMember", "FakeStream", "FakeValueBackend", "ServiceHarness"]
 
 
 class FakeMember:
@@ -37,7 +37,7 @@ class FakeMember:
         self.machine.members.load([MemberView(101, "", ("http://localhost:2380",))], [])
         self.is_learner = False
         self.database_size = lambda: (8192, 4096)
-        self.keeper: Any = None
+        self.committer: Any = None
         self.on_installed: list[Callable[[int], None]] = []
         self.connected: dict[int, float] = {}
         self.matches: dict[int, int] = {}
@@ -49,9 +49,9 @@ class FakeMember:
         self.calls: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
         self.subscribers: list[Callable[[Sequence[Any], int], None]] = []
         self.read_error: RpcError | None = None
-        self.elsewhere: Callable[[str, bytes], Awaitable[bytes]] | None = None  # a remote leader
+        self.remote_leader: Callable[[str, bytes], Awaitable[bytes]] | None = None  # a remote leader
         self.proposed: list[int] = []
-        #: Proposals held until ``go_on``; None applies them immediately.
+        #: Proposals held until ``apply_held``; None applies them immediately.
         self.held: list[Callable[[], None]] | None = None
 
     @property
@@ -81,7 +81,7 @@ class FakeMember:
         else:
             self.held.append(partial(self._replicate, kind, payload, done))
 
-    async def go_on(self) -> None:
+    async def apply_held(self) -> None:
         """Apply the held proposals."""
         held, self.held = self.held, None
         for replicate in held or ():
@@ -130,8 +130,8 @@ class FakeMember:
         return lambda: self.subscribers.remove(subscriber)
 
     async def call_leader(self, method: str, payload: bytes) -> bytes:
-        if self.elsewhere is not None:
-            return await self.elsewhere(method, payload)
+        if self.remote_leader is not None:
+            return await self.remote_leader(method, payload)
         if not self.leader_id:
             raise rpc_errors.NO_LEADER.with_traceback(None)
         return await self.calls[method](payload)
@@ -147,7 +147,7 @@ class FakeMember:
             listener(SoftState(role, leader_id, self.term))
 
 
-class Shelf:
+class FakeValueBackend:
     """A fake backend for values evicted from memory. Like a real one, it drops compacted values.
 
     Up to ``resident_bytes`` of values also stay cached in memory.
@@ -157,9 +157,11 @@ class Shelf:
         self._store = store
         self._rows: dict[tuple[int, int], bytes] = {}
         self._closed = False
-        store.resident.limit = resident_bytes
-        store.resident.fetch = self._fetch
-        store.resident.fetch_all = lambda records: [self._fetch(one.mod_revision, one.sub) for one in records]
+        store.value_cache.limit = resident_bytes
+        store.value_cache.fetch = self._fetch
+        store.value_cache.fetch_all = lambda records: [
+            self._fetch(one.mod_revision, one.sub) for one in records
+        ]
 
     def commit(self) -> None:
         """Finish any pending compaction and persist the changes since the last commit."""
@@ -168,7 +170,7 @@ class Shelf:
         self._rows.update({(record.mod_revision, record.sub): record.data or b"" for record in fresh})
         for record in dropped:
             del self._rows[record.mod_revision, record.sub]
-        self._store.settle(fresh)
+        self._store.mark_persisted(fresh)
 
     def close(self) -> None:
         """Close the backend, as when a snapshot replaces it."""
@@ -190,13 +192,13 @@ class FakeCall:
         self.metadata = metadata
         self.client_common_name = ""
         self.deadline: float | None = None
-        self.answer = b""
+        self.response = b""
         self.client: Client = InnerCall(b"", {})
         self.status: tuple[int, str] | None = None
 
     def reply(self, message: bytes) -> None:
         assert self.status is None
-        self.answer, self.status = message, (0, "")
+        self.response, self.status = message, (0, "")
 
     @property
     def answered(self) -> bool:
@@ -255,7 +257,7 @@ class FakeStream:
         return self._out_receive.statistics().current_buffer_used
 
 
-class Desk:
+class ServiceHarness:
     """The services of one ``FakeMember``."""
 
     def __init__(self, world: World, **options: Any) -> None:
@@ -265,25 +267,25 @@ class Desk:
         self.services: Services = build_methods(self.member, world, self.config)
 
     def call(
-        self, method: str, request: Message | bytes, asker: Client | None = None, **metadata: str
+        self, method: str, request: Message | bytes, client: Client | None = None, **metadata: str
     ) -> FakeCall:
-        """Start a unary call such as ``KV/Put``, which may complete later. ``asker`` defaults to a new
+        """Start a unary call such as ``KV/Put``, which may complete later. ``client`` defaults to a new
         client.
         """
         message = request if isinstance(request, bytes) else request.SerializeToString()
         call = FakeCall(message, metadata)
-        call.client = asker or call.client
+        call.client = client or call.client
         self.services.unary[f"/etcdserverpb.{method}"](call)
         return call
 
-    def ask(self, method: str, request: Message, **metadata: str) -> Any:
+    def request(self, method: str, request: Message, **metadata: str) -> Any:
         """Make a call that must succeed immediately, and return its response."""
         call = self.call(method, request, **metadata)
         assert call.status == (0, ""), call.status
-        return METHODS[f"/etcdserverpb.{method}"].response.FromString(call.answer)
+        return METHODS[f"/etcdserverpb.{method}"].response.FromString(call.response)
 
     def put(self, key: bytes, value: bytes = b"v", lease: int = 0) -> rpc.PutResponse:
-        response: rpc.PutResponse = self.ask("KV/Put", rpc.PutRequest(key=key, value=value, lease=lease))
+        response: rpc.PutResponse = self.request("KV/Put", rpc.PutRequest(key=key, value=value, lease=lease))
         return response
 
     def open(

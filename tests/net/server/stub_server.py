@@ -43,31 +43,31 @@ async def serving(
 ) -> AsyncIterator[tuple[ClientServer, str]]:
     """Serve on a free port and yield the server and its ``host:port``."""
     world = real_world("front-test", write_log=lambda line: None)
-    front = ClientServer(world, services, http1, limits=limits)
+    server = ClientServer(world, services, http1, limits=limits)
     listener = await world.net.listen("127.0.0.1", 0)
     try:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(front.run)
-            nursery.start_soon(ConnectionLimiter(world, "client", 1000).fill, listener, front.serve)
-            yield front, listener.address
+            nursery.start_soon(server.run)
+            nursery.start_soon(ConnectionLimiter(world, "client", 1000).accept_loop, listener, server.serve)
+            yield server, listener.address
             nursery.cancel_scope.cancel()
     finally:
         listener.close()
 
 
 async def main(port: int) -> None:
-    answer = bytes.fromhex("0a1208fa86a1cfcd8aaea41c10c7f0b5dbd3e0f3b91018022002")
+    response = bytes.fromhex("0a1208fa86a1cfcd8aaea41c10c7f0b5dbd3e0f3b91018022002")
 
     def put(call: UnaryCall) -> None:
-        call.reply(answer)
+        call.reply(response)
 
     services = Services({"/etcdserverpb.KV/Put": put}, {"/etcdserverpb.Watch/Watch": echo_stream})
     world = real_world("front-bench")
-    front = ClientServer(world, services)
+    server = ClientServer(world, services)
     listener = await world.net.listen("127.0.0.1", port)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(front.run)
-        await ConnectionLimiter(world, "client", 1000).fill(listener, front.serve)
+        nursery.start_soon(server.run)
+        await ConnectionLimiter(world, "client", 1000).accept_loop(listener, server.serve)
 
 
 if __name__ == "__main__":

@@ -14,22 +14,22 @@ from tercet.sim.world.world import SimWorld
 from ..test_membership import in_cluster, leader_of
 from .http_harness import Client
 
-OWN = "X-Tercet-Console: 1"
+CONSOLE_HEADER = "X-Tercet-Console: 1"
 
 
-async def ask(sim: SimWorld, name: str, path: str) -> tuple[int, dict[str, str], bytes]:
+async def get(sim: SimWorld, name: str, path: str) -> tuple[int, dict[str, str], bytes]:
     connection = await sim.world_for("laptop").net.connect(name, 2379)
     try:
         client = Client(connection)
-        await client.send("GET", path, b"", OWN)
-        return await client.answer()
+        await client.send("GET", path, b"", CONSOLE_HEADER)
+        return await client.response()
     finally:
         connection.close()
 
 
-async def look(sim: SimWorld, name: str) -> dict[str, Any]:
+async def cluster_status(sim: SimWorld, name: str) -> dict[str, Any]:
     await sim.sleep(1)  # let the cached status expire
-    status, _, body = await ask(sim, name, "/ui/cluster")
+    status, _, body = await get(sim, name, "/ui/cluster")
     assert status == 200
     return dict(json.loads(body))
 
@@ -38,15 +38,15 @@ def test_cluster_status_lists_all_members_and_marks_unreachable_ones() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = await leader_of(sim, cluster)
         first, last = (name for name in cluster.names if name != leader)
-        view = await look(sim, first)
+        view = await cluster_status(sim, first)
         assert view["outlook"] == "Healthy: 3 of 3 voters up; tolerates 1 failure."
         assert [member["name"] for member in view["members"]] == sorted(cluster.names)
         sim.kill(last)
-        view = await look(sim, first)
+        view = await cluster_status(sim, first)
         assert view["bears"] == 0
         assert [member["name"] for member in view["members"] if member["state"] is None] == [last]
         sim.kill(leader)
-        view = await look(sim, first)
+        view = await cluster_status(sim, first)
         assert view["outlook"].startswith("Quorum lost: 1 of 3 voters up")
 
     in_cluster(test, enable_ui=True)
@@ -55,13 +55,13 @@ def test_cluster_status_lists_all_members_and_marks_unreachable_ones() -> None:
 def test_live_trace_shows_the_election_and_the_unreachable_member() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = await leader_of(sim, cluster)
-        asked = next(name for name in cluster.names if name != leader)
-        status, headers, _ = await ask(sim, asked, "/ui/raft/trace")
+        follower = next(name for name in cluster.names if name != leader)
+        status, headers, _ = await get(sim, follower, "/ui/raft/trace")
         assert status == 200
         since = headers["x-tercet-mark"]
         sim.kill(leader)
         await leader_of(sim, cluster, leader)
-        status, _, body = await ask(sim, asked, f"/ui/raft/trace?since={since}")
+        status, _, body = await get(sim, follower, f"/ui/raft/trace?since={since}")
         trace = read_trace(body)
         assert status == 200
         notes = [record.text for record in trace.records if isinstance(record, Note)]

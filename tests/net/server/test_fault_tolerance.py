@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tercet.net.server.console.fault_tolerance import outlook
+from tercet.net.server.console.fault_tolerance import fault_tolerance
 
 
 @pytest.mark.parametrize(
@@ -23,14 +23,17 @@ from tercet.net.server.console.fault_tolerance import outlook
 def test_tolerance_is_the_number_of_voters_above_quorum(
     voters: int, reachable: int, tolerated: int, summary: str
 ) -> None:
-    assert outlook(voters, reachable, has_leader=True) == (tolerated, summary)
+    assert fault_tolerance(voters, reachable, has_leader=True) == (tolerated, summary)
 
 
 def test_summary_reports_an_election_unless_quorum_is_lost() -> None:
-    assert outlook(3, 3, has_leader=False) == (1, "Election in progress: writes are waiting for a leader.")
-    assert outlook(3, 1, has_leader=False)[0] == -1
+    assert fault_tolerance(3, 3, has_leader=False) == (
+        1,
+        "Election in progress: writes are waiting for a leader.",
+    )
+    assert fault_tolerance(3, 1, has_leader=False)[0] == -1
 
 
 def test_alarm_blocks_writes_even_with_all_voters_up() -> None:
     stopped = (-1, "Writes are blocked by alarm NOSPACE: fix the cause and disarm it.")
-    assert outlook(3, 3, has_leader=True, alarms=["NOSPACE", "NOSPACE"]) == stopped
+    assert fault_tolerance(3, 3, has_leader=True, alarms=["NOSPACE", "NOSPACE"]) == stopped

@@ -16,7 +16,7 @@ from tercet.net.real.world import real_world
 from tercet.net.server.gateway.gateway import Gateway
 from tercet.net.server.http.connection import BODY_BYTES_MAX, make_http1_handler
 
-from .http_harness import Methods, Node, open_door
+from .http_harness import Methods, Node, serve_http
 
 
 def request(path: str, body: bytes = b"{}", *headers: str, method: str = "POST", host: str = "x") -> bytes:
@@ -54,15 +54,15 @@ CONVERSATIONS = {
 }
 
 
-async def said(conversation: Sequence[bytes], cut: int) -> tuple[bytes, list[object]]:
+async def exchange(conversation: Sequence[bytes], cut: int) -> tuple[bytes, list[object]]:
     """Return the server's output and the calls that it made. ``cut`` is the write size; 0 is unsplit."""
     config = MemberConfig(host_whitelist=("x", "y"), cors=("http://a",))
     methods = Methods()
     world = real_world("n1", log_level="fatal", environment={})
     data = b"".join(conversation)
-    async with open_door(world, make_http1_handler(Node(), config, methods)) as connect:
+    async with serve_http(world, make_http1_handler(Node(), config, methods)) as connect:
         connection = (await connect()).connection
-        heard = b""
+        received = b""
         with suppress(OSError):  # the server may close early
             for at in range(0, len(data), cut or len(data)):
                 await connection.send_all(data[at : at + (cut or len(data))])
@@ -71,20 +71,20 @@ async def said(conversation: Sequence[bytes], cut: int) -> tuple[bytes, list[obj
             connection.close_sending()
         with suppress(OSError):
             while more := await connection.receive(65536):
-                heard += more
-        return re.sub(rb"Date: [^\r]+", b"Date:", heard), methods.seen
+                received += more
+        return re.sub(rb"Date: [^\r]+", b"Date:", received), methods.seen
 
 
 @pytest.mark.parametrize("name", CONVERSATIONS)
 async def test_fast_path_matches_the_general_path(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     conversation = CONVERSATIONS[name]
     cuts = [0] if len(b"".join(conversation)) > 10_000 else [0, random.Random(name).randint(20, 200)]
-    short = [await said(conversation, cut) for cut in cuts]
+    fast = [await exchange(conversation, cut) for cut in cuts]
     monkeypatch.setattr(Gateway, "plain", lambda self, path: None)
-    assert short == [await said(conversation, cut) for cut in cuts]
-    assert short[0][0] or name.startswith("cut in")
+    assert fast == [await exchange(conversation, cut) for cut in cuts]
+    assert fast[0][0] or name.startswith("cut in")
 
 
 async def test_plain_requests_take_the_fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr("h11.Connection.next_event")
-    assert (await said([RANGE, RANGE], 0))[0].count(b"200 OK") == 2
+    assert (await exchange([RANGE, RANGE], 0))[0].count(b"200 OK") == 2

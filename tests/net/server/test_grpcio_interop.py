@@ -95,7 +95,7 @@ async def test_transport_errors_match_grpc_go() -> None:
 
 
 async def test_unary_method_served_by_a_task_is_cancelled_with_its_call() -> None:
-    asked, gone = trio.Event(), trio.Event()
+    started, gone = trio.Event(), trio.Event()
 
     async def lock(call: StreamCall) -> None:
         message = await call.receive()
@@ -103,7 +103,7 @@ async def test_unary_method_served_by_a_task_is_cancelled_with_its_call() -> Non
             raise rpc_errors.LEASE_NOT_FOUND.with_traceback(None)
         if message == b"wait":
             try:
-                asked.set()
+                started.set()
                 await trio.sleep_forever()
             finally:
                 gone.set()
@@ -116,7 +116,7 @@ async def test_unary_method_served_by_a_task_is_cancelled_with_its_call() -> Non
         assert await _fails(method, b"refuse") == (5, "etcdserver: requested lease not found")
         future = channel.unary_unary("/v3lockpb.Lock/Lock", _same, _same).future(b"wait")
         with trio.fail_after(90):
-            await asked.wait()
+            await started.wait()
             future.cancel()
             await gone.wait()
 
@@ -136,21 +136,21 @@ async def test_deadline_reaches_the_server_and_ends_the_call() -> None:
     def handle(call: UnaryCall) -> None:
         deadlines.append(call.deadline)
 
-    async with serving(Services({PUT: handle})) as (front, address), _channel(address) as channel:
-        now = front.world.clock.monotonic()
+    async with serving(Services({PUT: handle})) as (server, address), _channel(address) as channel:
+        now = server.world.clock.monotonic()
         future = channel.unary_unary(PUT, _same, _same).future(b"", timeout=1000)
         with trio.fail_after(90):
             while not deadlines:
-                await front.world.clock.sleep(0.01)
+                await server.world.clock.sleep(0.01)
         future.cancel()
         assert deadlines[0] is not None
-        assert now + 900 < deadlines[0] < front.world.clock.monotonic() + 1100  # gRPC rounds it
+        assert now + 900 < deadlines[0] < server.world.clock.monotonic() + 1100  # gRPC rounds it
         code, _ = await _fails(_unary(channel), b"", timeout=0.3)
         assert code == 4
 
 
 async def test_client_cancellation_ends_calls_and_streams_on_the_server() -> None:
-    kept: list[UnaryCall] = []
+    pending: list[UnaryCall] = []
     gone = trio.Event()
 
     async def watch(call: StreamCall) -> None:
@@ -160,12 +160,12 @@ async def test_client_cancellation_ends_calls_and_streams_on_the_server() -> Non
         finally:
             gone.set()
 
-    services = Services({PUT: kept.append, RANGE: echo}, {WATCH: watch})
-    async with serving(services) as (front, address), _channel(address) as channel:
+    services = Services({PUT: pending.append, RANGE: echo}, {WATCH: watch})
+    async with serving(services) as (server, address), _channel(address) as channel:
         future = channel.unary_unary(PUT, _same, _same).future(b"x")
         with trio.fail_after(90):
-            while not kept:
-                await front.world.clock.sleep(0.01)
+            while not pending:
+                await server.world.clock.sleep(0.01)
         future.cancel()
         blocker = trio.Event()
 
@@ -180,8 +180,8 @@ async def test_client_cancellation_ends_calls_and_streams_on_the_server() -> Non
         with trio.fail_after(90):
             await gone.wait()
         blocker.set()
-        kept[0].reply(b"too late")
-        front.flusher.flush()
+        pending[0].reply(b"too late")
+        server.flusher.flush()
         assert await _run(_unary(channel, RANGE), b"fine") == b"fine"
 
 
@@ -207,14 +207,14 @@ async def test_concurrent_calls_get_their_own_responses() -> None:
     def handle(call: UnaryCall) -> None:
         waiting.append(call)
         if len(waiting) == 300:
-            for kept in reversed(waiting):
-                kept.reply(b"<" + kept.message + b">")
+            for pending in reversed(waiting):
+                pending.reply(b"<" + pending.message + b">")
 
     async with serving(Services({PUT: handle})) as (_, address), _channel(address) as channel:
         put = channel.unary_unary(PUT, _same, _same)
 
-        def all_at_once() -> list[bytes]:
+        def call_concurrently() -> list[bytes]:
             futures = [put.future(b"%d" % number, timeout=90) for number in range(300)]
             return [future.result() for future in futures]
 
-        assert await trio.to_thread.run_sync(all_at_once) == [b"<%d>" % number for number in range(300)]
+        assert await trio.to_thread.run_sync(call_concurrently) == [b"<%d>" % number for number in range(300)]

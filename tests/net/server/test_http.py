@@ -18,7 +18,7 @@ from tercet.net.config import MemberConfig
 from tercet.net.real.world import real_world
 from tercet.net.server.http.connection import BODY_BYTES_MAX, make_http1_handler
 
-from .http_harness import Client, Machine, Methods, Node, open_door
+from .http_harness import Client, Machine, Methods, Node, serve_http
 
 
 @asynccontextmanager
@@ -28,26 +28,26 @@ async def serving(
     """Start a server and yield a connect function."""
     config = MemberConfig(reported_version=version, max_concurrent_streams=streams)
     world = real_world("n1", log_level="error", environment={})
-    async with open_door(world, make_http1_handler(node, config, methods)) as connect:
+    async with serve_http(world, make_http1_handler(node, config, methods)) as connect:
         yield connect
 
 
-async def ask(node: Node, method: str, path: str, body: bytes = b"", version: str = "3.4.35") -> Any:
+async def fetch(node: Node, method: str, path: str, body: bytes = b"", version: str = "3.4.35") -> Any:
     async with serving(node, Methods(), version) as connect:
         client = await connect()
         await client.send(method, path, body)
-        return await client.answer()
+        return await client.response()
 
 
 async def test_version_and_unknown_paths() -> None:
-    status, headers, body = await ask(Node(), "GET", "/version")
+    status, headers, body = await fetch(Node(), "GET", "/version")
     assert (status, body) == (200, b'{"etcdserver":"3.4.35","etcdcluster":"3.4.0"}')
     assert headers["content-type"] == "application/json"
     assert headers["access-control-allow-origin"] == "*"
-    status, headers, body = await ask(Node(), "POST", "/version", b"x")
+    status, headers, body = await fetch(Node(), "POST", "/version", b"x")
     assert (status, headers["allow"], body) == (405, "get", b"Method Not Allowed\n")
-    assert (await ask(Node(), "GET", "/nope"))[::2] == (404, b"404 page not found\n")
-    assert (await ask(Node(), "OPTIONS", "/v3/kv/range"))[::2] == (200, b"")
+    assert (await fetch(Node(), "GET", "/nope"))[::2] == (404, b"404 page not found\n")
+    assert (await fetch(Node(), "OPTIONS", "/v3/kv/range"))[::2] == (200, b"")
 
 
 @pytest.mark.parametrize(("node", "path", "status", "body"), [
@@ -67,17 +67,17 @@ async def test_version_and_unknown_paths() -> None:
     (Node(read_error=TIMEOUT), "/readyz?exclude=linearizable_read", 200, b"ok\n"),
 ])  # fmt: skip
 async def test_health(node: Node, path: str, status: int, body: bytes) -> None:
-    assert (await ask(node, "GET", path))[::2] == (status, body)
+    assert (await fetch(node, "GET", path))[::2] == (status, body)
 
 
 async def test_health_includes_the_reason_since_version_3_5() -> None:
-    assert (await ask(Node(), "GET", "/health", version="3.5.9"))[2] == b'{"health":"true","reason":""}'
-    body = (await ask(Node(leader_id=0), "GET", "/health", version="3.5.9"))[2]
+    assert (await fetch(Node(), "GET", "/health", version="3.5.9"))[2] == b'{"health":"true","reason":""}'
+    body = (await fetch(Node(leader_id=0), "GET", "/health", version="3.5.9"))[2]
     assert json.loads(body) == {"health": "false", "reason": "RAFT NO LEADER"}
 
 
 async def test_metrics_use_etcds_names() -> None:
-    status, headers, body = await ask(Node(), "GET", "/metrics")
+    status, headers, body = await fetch(Node(), "GET", "/metrics")
     assert status == 200
     assert headers["content-type"].startswith("text/plain; version=0.0.4")
     lines = body.decode().splitlines()
@@ -91,11 +91,11 @@ async def test_gateway_serves_a_unary_call() -> None:
     async with serving(Node(), methods) as connect:
         client = await connect()
         await client.send("POST", "/v3/kv/range", b'{"key":"Zm9v"}', "Authorization: secret")
-        status, headers, body = await client.answer()
+        status, headers, body = await client.response()
         assert (status, body) == (200, b'{"count":"3"}')
         assert headers["grpc-metadata-content-type"] == "application/grpc"
         await client.send("POST", "/v3beta/kv/range")  # the same connection, an empty body
-        assert (await client.answer())[2] == b"{}"
+        assert (await client.response())[2] == b"{}"
     assert [key for key, _ in methods.seen] == [b"foo", b""]
     assert methods.seen[0][1]["token"] == "secret"
     assert "token" not in methods.seen[1][1]
@@ -106,7 +106,7 @@ async def test_empty_authorization_header_is_passed_as_a_token() -> None:
     async with serving(Node(), methods) as connect:
         client = await connect()
         await client.send("POST", "/v3/kv/range", b'{"key":"Zm9v"}', "Authorization:")
-        await client.answer()
+        await client.response()
     assert methods.seen[0][1]["token"] == ""
 
 
@@ -115,10 +115,10 @@ async def test_handler_may_respond_later() -> None:
     async with serving(Node(), methods) as connect:
         client = await connect()
         await client.send("POST", "/v3/kv/put", b'{"key":"Zm9v","value":"YmFy"}')
-        while not methods.later:
+        while not methods.deferred_check:
             await trio.testing.wait_all_tasks_blocked(0.001)
-        methods.later[0].fail(8, "etcdserver: mvcc: database space exceeded")
-        status, headers, body = await client.answer()
+        methods.deferred_check[0].fail(8, "etcdserver: mvcc: database space exceeded")
+        status, headers, body = await client.response()
     assert status == 429
     assert json.loads(body) == {
         "error": "etcdserver: mvcc: database space exceeded",
@@ -140,22 +140,22 @@ async def test_handler_may_respond_later() -> None:
 async def test_gateway_rejects_invalid_requests(
     method: str, path: str, sent: bytes, status: int, part: bytes
 ) -> None:
-    found, _, body = await ask(Node(), method, path, sent)
+    found, _, body = await fetch(Node(), method, path, sent)
     assert found == status
     assert part in body
 
 
 async def test_keepalive_stream_ends_with_the_request_body() -> None:
-    status, _, body = await ask(Node(), "POST", "/v3/lease/keepalive", b'{"ID":"7"}{"ID":8}')
+    status, _, body = await fetch(Node(), "POST", "/v3/lease/keepalive", b'{"ID":"7"}{"ID":8}')
     assert status == 200
     assert body == b'{"result":{"ID":"7","TTL":"9"}}\n{"result":{"ID":"8","TTL":"9"}}\n'
 
 
 async def test_stream_error_is_the_last_line_or_else_the_http_status() -> None:
-    status, _, body = await ask(Node(), "POST", "/v3/lease/keepalive", b'{"ID":7}{"ID":666}')
+    status, _, body = await fetch(Node(), "POST", "/v3/lease/keepalive", b'{"ID":7}{"ID":666}')
     assert status == 200
     assert json.loads(body.splitlines()[1])["error"]["http_code"] == 404
-    status, _, body = await ask(Node(), "POST", "/v3/lease/keepalive", b'{"ID":666}')
+    status, _, body = await fetch(Node(), "POST", "/v3/lease/keepalive", b'{"ID":666}')
     assert (status, json.loads(body)["error"]["grpc_code"]) == (404, 5)
 
 
@@ -179,7 +179,7 @@ async def test_blocking_method_responds_like_a_plain_unary_call() -> None:
             (b"finished", (503, 14)),
         ]:  # the connection stays usable
             await client.send("POST", "/v3/lock/lock", b'{"name":"%s"}' % b64encode(name))
-            status, headers, body = await client.answer()
+            status, headers, body = await client.response()
             found = json.loads(body)
             assert (status, found if status == 200 else found["code"]) == expected
             assert headers["content-type"] == "application/json"
@@ -190,7 +190,7 @@ async def test_blocking_call_is_cancelled_on_disconnect() -> None:
     async with serving(Node(), methods) as connect:
         client = await connect()
         await client.send("POST", "/v3/lock/lock", b'{"name":"%s"}' % b64encode(b"taken"))
-        await methods.lock_asked.wait()
+        await methods.lock_requested.wait()
         assert not methods.lock_ended.is_set()
         client.connection.close()
         await methods.lock_ended.wait()
@@ -207,7 +207,7 @@ async def test_calls_over_the_stream_limit_wait_and_are_dropped_on_disconnect() 
         assert await leaver.connection.receive(100) == b""
         await stayer.send("POST", "/v3/kv/range", b'{"key":"Yg=="}')
         watcher.connection.close()
-        assert (await stayer.answer())[0] == 200
+        assert (await stayer.response())[0] == 200
         assert [key for key, _ in methods.seen] == [b"b"]
 
 
@@ -215,7 +215,7 @@ async def test_http_1_0_gets_an_unchunked_response_and_a_close() -> None:
     async with serving(Node(), Methods()) as connect:
         client = await connect()
         await client.send("POST", "/v3/lease/revoke", b"{}", version="1.0")
-        status, _, body = await client.answer()
+        status, _, body = await client.response()
         assert (status, json.loads(body)["code"]) == (404, 5)
         assert await client.ended()
 
@@ -229,7 +229,7 @@ async def test_http_1_0_gets_an_unchunked_response_and_a_close() -> None:
     ("GET", "/a//b%20c", "/a/b%20c"),
 ])  # fmt: skip
 async def test_non_canonical_path_is_redirected(method: str, path: str, target: str) -> None:
-    status, headers, body = await ask(Node(), method, path)
+    status, headers, body = await fetch(Node(), method, path)
     assert (status, headers["location"]) == (301, target)
     shown = target.replace("&", "&amp;")
     assert body == (f'<a href="{shown}">Moved Permanently</a>.\n\n'.encode() if method == "GET" else b"")
@@ -239,7 +239,7 @@ async def test_parse_error_after_the_first_stream_request_ends_the_input() -> No
     async with serving(Node(), Methods()) as connect:
         client = await connect()
         await client.send("POST", "/v3/lease/keepalive", b'{"ID":5} x')
-        assert (await client.answer())[0] == 200
+        assert (await client.response())[0] == 200
 
 
 async def test_head_has_no_body() -> None:
@@ -249,7 +249,7 @@ async def test_head_has_no_body() -> None:
         head = await client.until(b"\r\n\r\n")
         assert head.startswith(b"HTTP/1.1 200 OK")
         await client.send("GET", "/health")
-        assert (await client.answer())[0] == 200
+        assert (await client.response())[0] == 200
 
 
 async def test_expect_header_gets_100_continue() -> None:
@@ -258,7 +258,7 @@ async def test_expect_header_gets_100_continue() -> None:
         await client.send("POST", "/v3/kv/range", b"", "Content-Length: 2", "Expect: 100-continue")
         assert (await client.until(b"\r\n\r\n")).startswith(b"HTTP/1.1 100")
         await client.connection.send_all(b"{}")
-        assert (await client.answer())[0] == 200
+        assert (await client.response())[0] == 200
 
 
 async def test_oversized_body_gets_413() -> None:
@@ -296,20 +296,20 @@ async def test_disconnect_in_mid_request_does_not_affect_other_clients() -> None
             client.connection.close()
         client = await connect()
         await client.send("GET", "/version")
-        assert (await client.answer())[0] == 200
+        assert (await client.response())[0] == 200
 
 
 async def test_peer_port_serves_only_version_and_members() -> None:
     async with serving(Node(), None) as connect:
         client = await connect()
         await client.send("GET", "/members")
-        _, headers, body = await client.answer()
+        _, headers, body = await client.response()
         assert json.loads(body) == [
             {"id": 0xABC, "peerURLs": ["http://a:1"], "name": "n1", "clientURLs": ["http://a:2"]},
             {"id": 0xABD, "peerURLs": ["http://b:1"]},
         ]
         assert headers["x-etcd-cluster-id"] == "def"
         await client.send("GET", "/version")
-        assert (await client.answer())[0] == 200
+        assert (await client.response())[0] == 200
         await client.send("POST", "/v3/kv/range", b"{}")
-        assert (await client.answer())[0] == 404
+        assert (await client.response())[0] == 404

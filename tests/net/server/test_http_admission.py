@@ -13,7 +13,7 @@ from tercet.net.real.world import real_world
 from tercet.net.server.http.connection import make_http1_handler, make_metrics_handler
 from tercet.net.server.http.cors import host_name
 
-from .http_harness import Client, Methods, Node, open_door
+from .http_harness import Client, Methods, Node, serve_http
 
 
 @asynccontextmanager
@@ -24,7 +24,7 @@ async def serving(
     world = real_world("n1", log_level="warn", write_log=lines.append, environment={})
     node = Node()
     handler = make_metrics_handler(node, config) if metrics else make_http1_handler(node, config, Methods())
-    async with open_door(world, handler, secure=secure) as connect:
+    async with serve_http(world, handler, secure=secure) as connect:
         yield connect
 
 
@@ -37,7 +37,7 @@ async def test_unlisted_host_gets_421() -> None:
         client = await connect()
         for method, path, body in (("GET", "/version", b""), ("POST", "/v3/kv/range", b"{}")):
             await client.send(method, path, body)
-            status, _, text = await client.answer()
+            status, _, text = await client.response()
             assert status == 421
             assert b'e.g. etcd --host-whitelist "x"' in text
         assert json.loads(log[0])["msg"] == "rejecting HTTP request to prevent DNS rebinding attacks"
@@ -47,7 +47,7 @@ async def test_any_host_is_allowed_over_tls() -> None:
     async with serving(MemberConfig(host_whitelist=("example.com",)), secure=True) as connect:
         client = await connect()
         await client.send("GET", "/version")
-        assert (await client.answer())[0] == 200
+        assert (await client.response())[0] == 200
 
 
 @pytest.mark.parametrize(("header", "name"), [
@@ -62,7 +62,7 @@ async def test_only_listed_origins_get_cors_headers() -> None:
         client = await connect()
         for origin, allowed in (("http://a.b:80", "http://a.b:80"), ("http://c.d", None), ("", None)):
             await client.send("GET", "/version", b"", *([f"Origin: {origin}"] if origin else []))
-            status, headers, _ = await client.answer()
+            status, headers, _ = await client.response()
             assert status == 200
             assert headers.get("access-control-allow-origin") == allowed
             assert ("access-control-allow-methods" in headers) is (allowed is not None)
@@ -76,10 +76,10 @@ async def test_reject_cross_origin_executes_no_foreign_request(origin: str, acce
     config = MemberConfig(cors=("*", "http://a.b:80"), reject_cross_origin=True)
     methods = Methods()
     world = real_world("n1", log_level="fatal", environment={})
-    async with open_door(world, make_http1_handler(Node(), config, methods)) as connect:
+    async with serve_http(world, make_http1_handler(Node(), config, methods)) as connect:
         client = await connect()
         await client.send("POST", "/v3/kv/range", b"{}", *([f"Origin: {origin}"] if origin else []))
-        assert (await client.answer())[0] == (200 if accepted else 403)
+        assert (await client.response())[0] == (200 if accepted else 403)
     assert bool(methods.seen) is accepted
 
 
@@ -94,15 +94,15 @@ async def test_log_level_can_be_changed_at_runtime() -> None:
             ("PUT", b'{"x":' + b"[" * 9999, 400, b'{"message":"Invalid json body"}'),
         ):
             await client.send(method, "/config/local/log", body)
-            answer = await client.answer()
-            assert (answer[0], answer[2]) == (status, text)
+            response = await client.response()
+            assert (response[0], response[2]) == (status, text)
 
 
 async def test_debug_vars_reports_the_raft_status() -> None:
     async with serving(MemberConfig()) as connect:
         client = await connect()
         await client.send("GET", "/debug/vars")
-        status, headers, body = await client.answer()
+        status, headers, body = await client.response()
         assert (status, headers["content-type"]) == (200, "application/json; charset=utf-8")
         raft = json.loads(body)["raft.status"]
         assert (raft["id"], raft["lead"], raft["raftState"], raft["term"]) == ("abc", "abc", "StateLeader", 2)
@@ -116,14 +116,14 @@ async def test_metrics_listener_serves_health_checks_but_no_api(path: str, statu
     async with serving(MemberConfig(), metrics=True) as connect:
         client = await connect()
         await client.send("GET", path)
-        assert (await client.answer())[0] == status
+        assert (await client.response())[0] == status
 
 
 async def test_unused_metrics_are_reported_as_zero() -> None:
     async with serving(MemberConfig(), metrics=True) as connect:
         client = await connect()
         await client.send("GET", "/metrics")
-        text = (await client.answer())[2].decode()
+        text = (await client.response())[2].decode()
     for line in (
         "# TYPE etcd_server_health_failures counter", "etcd_server_health_failures 0.0",
         "# TYPE etcd_disk_backend_defrag_duration_seconds histogram", "etcd_server_slow_apply_total 0.0",
@@ -137,4 +137,4 @@ async def test_gateway_can_be_disabled() -> None:
         client = await connect()
         for path, status in (("/v3/kv/range", 404), ("/version", 405), ("/health", 405)):
             await client.send("POST", path, b"{}")
-            assert (await client.answer())[0] == status
+            assert (await client.response())[0] == status

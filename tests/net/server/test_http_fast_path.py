@@ -7,8 +7,8 @@ import re
 import trio
 
 from tercet.net.config import MemberConfig
-from tercet.net.server.http.connection import make_site_handler
-from tercet.net.server.http.fast_path import FastRequest, Keep, Reply
+from tercet.net.server.http.connection import make_router_handler
+from tercet.net.server.http.fast_path import FastRequest, Reply, SendBody
 from tercet.net.server.http.handlers import Handlers
 from tercet.net.world import Connection, World
 from tercet.sim.contract_runner import run_in_world
@@ -52,13 +52,13 @@ class Echo:
         request.reply_in_pieces(b"", _long)
 
 
-def talk(*pieces: bytes, half_close: bool = False, pause: float = 0.1) -> bytes:
+def exchange(*pieces: bytes, half_close: bool = False, pause: float = 0.1) -> bytes:
     """Send pieces with pauses and return the bytes received within 10 seconds, without Date headers."""
 
     async def run(world: World) -> bytes:
         async with trio.open_nursery() as nursery:
             pages = Handlers(Node(), MemberConfig(), Methods())
-            handler = make_site_handler(pages, Echo(world, nursery))
+            handler = make_router_handler(pages, Echo(world, nursery))
             listener = await world.net.listen("0.0.0.0", 80)
 
             async def one() -> None:
@@ -84,7 +84,7 @@ def talk(*pieces: bytes, half_close: bool = False, pause: float = 0.1) -> bytes:
     return run_in_world(run, seed=3)
 
 
-def told(status: bytes, headers: bytes, body: bytes) -> bytes:
+def response_bytes(status: bytes, headers: bytes, body: bytes) -> bytes:
     return b"HTTP/1.1 %b\r\n%bContent-Length: %d\r\n\r\n%b" % (status, headers, len(body), body)
 
 
@@ -92,47 +92,47 @@ def test_responses_are_in_order_however_requests_are_split() -> None:
     post = b"POST /echo HTTP/1.1\r\n" + HEAD + b"Content-Length: 3\r\n\r\nabc"
     late = b"GET /late HTTP/1.1\r\n" + HEAD + b"\r\n"
     wanted = (
-        told(b"200 OK", b"X-Short: yes\r\n", b"POST /echo abc")
-        + told(b"201 Created", b"", b"GET /late ")
-        + told(b"200 OK", b"X-Short: yes\r\n", b"POST /echo abc")
+        response_bytes(b"200 OK", b"X-Short: yes\r\n", b"POST /echo abc")
+        + response_bytes(b"201 Created", b"", b"GET /late ")
+        + response_bytes(b"200 OK", b"X-Short: yes\r\n", b"POST /echo abc")
     )
-    assert talk(post + late + post) == wanted
-    assert talk(post[:30], post[30:-1], post[-1:] + late[:5], late[5:], post) == wanted
+    assert exchange(post + late + post) == wanted
+    assert exchange(post[:30], post[30:-1], post[-1:] + late[:5], late[5:], post) == wanted
 
 
 def test_unusual_request_falls_back_and_the_next_uses_the_fast_path() -> None:
     echo = b"GET /echo HTTP/1.1\r\n" + HEAD + b"\r\n"
     chunked = b"POST /echo HTTP/1.1\r\n" + HEAD + b"Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n"
     version = b"GET /version HTTP/1.1\r\n" + HEAD + b"\r\n"
-    found = talk(echo + version + chunked + echo)
-    short = told(b"200 OK", b"X-Short: yes\r\n", b"GET /echo ")
+    found = exchange(echo + version + chunked + echo)
+    short = response_bytes(b"200 OK", b"X-Short: yes\r\n", b"GET /echo ")
     assert found.startswith(short) and found.endswith(short)
     assert found.count(b'{"etcdserver"') == found.count(b"404 Not Found") == 1
 
 
 def test_half_closed_client_still_gets_its_response() -> None:
     late = b"GET /late HTTP/1.1\r\n" + HEAD + b"\r\n"
-    assert talk(late, half_close=True) == told(b"201 Created", b"", b"GET /late ")
+    assert exchange(late, half_close=True) == response_bytes(b"201 Created", b"", b"GET /late ")
 
 
 def test_large_response_is_sent_as_one_chunk() -> None:
     body = b"x" * 60_000
     post = b"POST /echo HTTP/1.1\r\n" + HEAD + b"Content-Length: %d\r\n\r\n%b" % (len(body), body)
     wanted = b"POST /echo " + body
-    assert talk(post) == (
+    assert exchange(post) == (
         b"HTTP/1.1 200 OK\r\nX-Short: yes\r\nTransfer-Encoding: chunked\r\n\r\n%x\r\n%b\r\n0\r\n\r\n"
         % (len(wanted), wanted)
     )
 
 
 def test_request_without_host_is_rejected_by_the_general_path() -> None:
-    assert talk(b"GET /echo HTTP/1.1\r\n\r\n").startswith(b"HTTP/1.1 400 Bad Request")
+    assert exchange(b"GET /echo HTTP/1.1\r\n\r\n").startswith(b"HTTP/1.1 400 Bad Request")
 
 
 def test_slow_reader_may_take_minutes_for_a_large_response() -> None:
     async def run(world: World) -> tuple[int, float]:
         async with trio.open_nursery() as nursery:
-            handler = make_site_handler(Handlers(Node(), MemberConfig(), Methods()), Echo(world, nursery))
+            handler = make_router_handler(Handlers(Node(), MemberConfig(), Methods()), Echo(world, nursery))
             listener = await world.net.listen("0.0.0.0", 80)
 
             async def one() -> None:
@@ -160,7 +160,7 @@ def test_large_response_after_a_disconnect_is_dropped() -> None:
     async def run(world: World) -> bool:
         ended = trio.Event()
         async with trio.open_nursery() as nursery:
-            handler = make_site_handler(Handlers(Node(), MemberConfig(), Methods()), Echo(world, nursery))
+            handler = make_router_handler(Handlers(Node(), MemberConfig(), Methods()), Echo(world, nursery))
             listener = await world.net.listen("0.0.0.0", 80)
 
             async def one() -> None:
@@ -176,24 +176,24 @@ def test_large_response_after_a_disconnect_is_dropped() -> None:
                 await world.clock.sleep(1)
             client.close()  # unread data makes this a reset
             await world.clock.sleep(1)
-            gone_before_the_answer = ended.is_set()
-        return gone_before_the_answer
+            closed_before_response = ended.is_set()
+        return closed_before_response
 
     assert run_in_world(run, seed=3)
 
 
-class Promising:
+class DeferringHandler:
     """Defers the body of every request except /now."""
 
     def __init__(self) -> None:
-        self.keep: list[Keep] = []
+        self.keep: list[SendBody] = []
         self.left = 0
 
     def take(self, request: FastRequest, reply: Reply) -> bool:
         if request.target == b"/now":
             reply(200, b"", b"now")
         else:
-            self.keep.append(request.promise(b"", self._leave))
+            self.keep.append(request.defer_body(b"", self._leave))
         return True
 
     def _leave(self) -> None:
@@ -202,7 +202,7 @@ class Promising:
 
 def test_deferred_body_does_not_time_out_and_blocks_the_next_request() -> None:
     async def run(world: World) -> bytes:
-        pages, found = Promising(), b""
+        pages, found = DeferringHandler(), b""
         async with trio.open_nursery() as nursery:
             client = await _served(world, nursery, pages)
             wait, now = (b"GET /%b HTTP/1.1\r\n" % path + HEAD + b"\r\n" for path in (b"wait", b"now"))
@@ -226,7 +226,7 @@ def test_deferred_body_does_not_time_out_and_blocks_the_next_request() -> None:
 
 def test_disconnect_releases_a_deferred_response() -> None:
     async def run(world: World) -> int:
-        pages = Promising()
+        pages = DeferringHandler()
         async with trio.open_nursery() as nursery:
             client = await _served(world, nursery, pages)
             await client.send_all(b"GET /wait HTTP/1.1\r\n" + HEAD + b"\r\nGET /ear")
@@ -240,9 +240,9 @@ def test_disconnect_releases_a_deferred_response() -> None:
     assert run_in_world(run, seed=3) == 1
 
 
-async def _served(world: World, nursery: trio.Nursery, pages: Promising) -> Connection:
+async def _served(world: World, nursery: trio.Nursery, pages: DeferringHandler) -> Connection:
     """Serve one connection with this handler and return the client's end."""
-    handler = make_site_handler(Handlers(Node(), MemberConfig(), Methods()), pages)
+    handler = make_router_handler(Handlers(Node(), MemberConfig(), Methods()), pages)
     listener = await world.net.listen("0.0.0.0", 80)
 
     async def one() -> None:

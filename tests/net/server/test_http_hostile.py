@@ -17,7 +17,7 @@ from tercet.net.server.gateway.json_codec import InputError, documents, from_jso
 from tercet.net.server.http.connection import make_http1_handler
 
 from .http_harness import Methods, Node
-from .test_http import ask, serving
+from .test_http import fetch, serving
 
 
 @pytest.mark.parametrize(("path", "status"), [("/v3/nope", 404), ("/v3/kv/put", 405), ("/nope", 404)])
@@ -43,7 +43,7 @@ async def test_head_request_with_a_malformed_body_gets_400_without_a_body() -> N
 
 @pytest.mark.parametrize("path", ["/metrics", "/version", "/v3/kv/range", "x:1"])
 async def test_connect_is_rejected_on_every_path(path: str) -> None:
-    status, headers, body = await ask(Node(), "CONNECT", path)
+    status, headers, body = await fetch(Node(), "CONNECT", path)
     assert (status, headers["connection"], body) == (405, "close", b"Method Not Allowed\n")
 
 
@@ -55,8 +55,8 @@ async def test_connect_is_rejected_on_every_path(path: str) -> None:
     (b'{"sort_order":"\\ud800"}', 'unknown value "?" for enum etcdserverpb.RangeRequest_SortOrder'),
 ])  # fmt: skip
 async def test_body_that_exceeds_parser_limits_gets_400(body: bytes, error: str) -> None:
-    status, _, answer = await ask(Node(), "POST", "/v3/kv/range", body)
-    assert (status, json.loads(answer)) == (400, {"error": error, "message": error, "code": 3})
+    status, _, response = await fetch(Node(), "POST", "/v3/kv/range", body)
+    assert (status, json.loads(response)) == (400, {"error": error, "message": error, "code": 3})
 
 
 def test_oversized_numbers_and_nesting_raise_input_error() -> None:
@@ -66,7 +66,7 @@ def test_oversized_numbers_and_nesting_raise_input_error() -> None:
         from_json(rpc.RangeRequest, {"limit": "[" * 50_000})
 
 
-class Leaving:
+class BrokenPipeConnection:
     """A connection whose writes fail with a broken pipe."""
 
     remote = "10.0.0.9:4711"
@@ -87,7 +87,7 @@ class Leaving:
         pass
 
 
-class Nested(Methods):
+class NurseryMethods(Methods):
     """Services whose watch handler opens a nursery, as the real one does."""
 
     async def _watch(self, call: StreamCall) -> None:
@@ -96,7 +96,7 @@ class Nested(Methods):
             await super()._watch(call)
 
 
-@pytest.mark.parametrize("methods", [Methods, Nested])
+@pytest.mark.parametrize("methods", [Methods, NurseryMethods])
 async def test_disconnect_in_mid_stream_ends_only_that_connection(
     methods: Callable[[], Methods],
 ) -> None:
@@ -104,13 +104,13 @@ async def test_disconnect_in_mid_stream_ends_only_that_connection(
     handler = make_http1_handler(Node(), MemberConfig(), methods())
     body = b'{"create_request":{"key":"AA=="}}'
     request = b"POST /v3/watch HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % len(body) + body
-    connection: Any = Leaving()
+    connection: Any = BrokenPipeConnection()
     with trio.fail_after(90):
         await handler(world, connection, request)
     assert connection.writes == 1
 
 
-class Half(Leaving):
+class HalfClosingConnection(BrokenPipeConnection):
     """A connection that half-closes while the response headers are being written."""
 
     def __init__(self) -> None:
@@ -134,7 +134,7 @@ async def test_nothing_is_sent_after_an_interrupted_header_write() -> None:
     handler = make_http1_handler(Node(), MemberConfig(), Methods())
     body = b'{"create_request":{"key":"AA=="}}'
     request = b"POST /v3/watch HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % len(body) + body
-    connection: Any = Half()
+    connection: Any = HalfClosingConnection()
     with trio.fail_after(90):
         await handler(world, connection, request)
     assert connection.sent == b""

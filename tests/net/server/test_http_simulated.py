@@ -7,7 +7,7 @@ from typing import Any
 import trio
 
 from tercet.net.config import MemberConfig
-from tercet.net.server.http.connection import IDLE_SECONDS, make_http1_handler, make_site_handler
+from tercet.net.server.http.connection import IDLE_SECONDS, make_http1_handler, make_router_handler
 from tercet.net.server.http.handlers import Handlers, Request, Response
 from tercet.net.world import Connection, World
 from tercet.sim.contract_runner import run_in_world
@@ -29,7 +29,7 @@ async def _serve(world: World, nursery: trio.Nursery) -> Connection:
     return await world.net.connect("localhost", 80)
 
 
-async def _talk(world: World) -> list[Any]:
+async def _request_and_idle(world: World) -> list[Any]:
     seen: list[Any] = []
     async with trio.open_nursery() as nursery:
         client = await _serve(world, nursery)
@@ -43,14 +43,14 @@ async def _talk(world: World) -> list[Any]:
 
 
 def test_idle_client_is_disconnected_after_the_timeout() -> None:
-    answer, end, waited = run_in_world(_talk, seed=5)
+    answer, end, waited = run_in_world(_request_and_idle, seed=5)
     assert answer.endswith(b'{"etcdserver":"3.4.35","etcdcluster":"3.4.0"}')
     assert end == b""
     assert IDLE_SECONDS <= waited <= 1.5 * IDLE_SECONDS
 
 
 def test_same_seed_sends_the_same_bytes() -> None:
-    assert run_in_world(_talk, seed=6) == run_in_world(_talk, seed=6)
+    assert run_in_world(_request_and_idle, seed=6) == run_in_world(_request_and_idle, seed=6)
 
 
 async def _linger_in_a_body(world: World) -> bytes:
@@ -66,14 +66,14 @@ def test_client_with_an_incomplete_body_is_disconnected() -> None:
     assert run_in_world(_linger_in_a_body, seed=7) == b""
 
 
-class _LargePage(Handlers):
+class _LargeHandlers(Handlers):
     async def answer(self, world: World, request: Request) -> Response:
         return Response(200, [], bytes(8 << 20))
 
 
-async def _ask_and_read(world: World, seconds: float) -> int:
+async def _read_slowly(world: World, seconds: float) -> int:
     """Read a large response with a pause of ``seconds`` before each read; return the bytes received."""
-    handler = make_site_handler(_LargePage(Node(), MemberConfig(), None))
+    handler = make_router_handler(_LargeHandlers(Node(), MemberConfig(), None))
     listener = await world.net.listen("0.0.0.0", 80)
     found = 0
     async with trio.open_nursery() as nursery:
@@ -95,5 +95,5 @@ async def _ask_and_read(world: World, seconds: float) -> int:
 
 
 def test_client_that_stops_reading_is_disconnected() -> None:
-    assert run_in_world(lambda world: _ask_and_read(world, IDLE_SECONDS / 2)) > 8 << 20
-    assert run_in_world(lambda world: _ask_and_read(world, IDLE_SECONDS * 2)) < 8 << 20
+    assert run_in_world(lambda world: _read_slowly(world, IDLE_SECONDS / 2)) > 8 << 20
+    assert run_in_world(lambda world: _read_slowly(world, IDLE_SECONDS * 2)) < 8 << 20

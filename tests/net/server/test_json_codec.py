@@ -50,8 +50,8 @@ def test_from_json_raises_only_input_error(value: object) -> None:
 def test_documents_raises_only_input_error(text: str) -> None:
     try:
         list(documents(text))
-    except InputError as problem:
-        assert str(problem)
+    except InputError as error:
+        assert str(error)
 
 
 def test_snake_case_and_camel_case_names_are_equivalent() -> None:

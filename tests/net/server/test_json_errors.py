@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tercet.net.server.gateway.json_errors import json_complaint
+from tercet.net.server.gateway.json_errors import json_syntax_error
 
 
 @pytest.mark.parametrize(
@@ -34,7 +34,7 @@ from tercet.net.server.gateway.json_errors import json_complaint
     ],
 )
 def test_syntax_errors_match_go(text: str, message: str) -> None:
-    assert json_complaint(text) == message
+    assert json_syntax_error(text) == message
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ def test_syntax_errors_match_go(text: str, message: str) -> None:
     ],
 )
 def test_standalone_value_errors_match_go(text: str, message: str) -> None:
-    assert json_complaint(text, alone=True) == message
+    assert json_syntax_error(text, alone=True) == message
 
 
 VALUES = st.recursive(
@@ -59,7 +59,7 @@ VALUES = st.recursive(
 
 @given(VALUES, st.sampled_from([None, 1]), st.booleans())
 def test_valid_json_has_no_error(value: object, indent: int | None, ascii_only: bool) -> None:
-    assert json_complaint(json.dumps(value, indent=indent, ensure_ascii=ascii_only), alone=True) == ""
+    assert json_syntax_error(json.dumps(value, indent=indent, ensure_ascii=ascii_only), alone=True) == ""
 
 
 @given(st.text(alphabet='{}[]:,"\\0123456789.eE+-truefalsn u', max_size=12))
@@ -67,10 +67,10 @@ def test_errors_agree_with_pythons_decoder(text: str) -> None:
     try:
         json.loads(text)
     except ValueError:
-        assert json_complaint(text, alone=True)
+        assert json_syntax_error(text, alone=True)
     else:
-        assert json_complaint(text, alone=True) == ""
+        assert json_syntax_error(text, alone=True) == ""
 
 
 def test_deep_nesting_does_not_recurse() -> None:
-    assert json_complaint("[" * 100_000) == "unexpected EOF"
+    assert json_syntax_error("[" * 100_000) == "unexpected EOF"

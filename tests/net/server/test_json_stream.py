@@ -21,7 +21,7 @@ def keys(count: int, size: int = 40) -> list[kv_pb2.KeyValue]:
 
 HEADER = rpc.ResponseHeader(cluster_id=1, member_id=2, revision=300, raft_term=1 << 40)
 RANGE = rpc.RangeResponse(header=HEADER, kvs=keys(200), more=True, count=200)
-ANSWERS: list[Message] = [
+RESPONSES: list[Message] = [
     RANGE,
     rpc.RangeResponse(header=HEADER, kvs=keys(200)),
     rpc.RangeResponse(kvs=[kv_pb2.KeyValue(key=b"large", value=b"v" * 5_000), *keys(3)]),
@@ -43,7 +43,9 @@ ANSWERS: list[Message] = [
 
 
 @pytest.mark.parametrize("piece", [1, 50, 400, 3_000, 1 << 20])
-@pytest.mark.parametrize("answer", ANSWERS, ids=lambda answer: f"{type(answer).__name__}-{answer.ByteSize()}")
+@pytest.mark.parametrize(
+    "answer", RESPONSES, ids=lambda answer: f"{type(answer).__name__}-{answer.ByteSize()}"
+)
 def test_chunks_join_to_the_full_json(answer: Message, piece: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(json_stream, "PIECE_BYTES", piece)
     pieces = list(json_pieces(type(answer), memoryview(answer.SerializeToString())))

@@ -16,8 +16,8 @@ from tercet.net.config import MemberConfig
 from tercet.net.member import RunningMember, run_member
 from tercet.net.real.world import real_world
 from tercet.net.server.call import StreamCall, UnaryCall
-from tercet.net.server.grpc.metrics import front_samples
-from tercet.net.server.limits import ServerLimits, front_limits
+from tercet.net.server.grpc.metrics import grpc_samples
+from tercet.net.server.limits import ServerLimits, server_limits
 
 from .stub_server import Services, serving
 from .test_mux import _client
@@ -25,8 +25,8 @@ from .test_mux import _client
 MAX_CONCURRENT_STREAMS = 3
 
 
-def limits_of(*words: str) -> ServerLimits:
-    return front_limits(parse(words, {}).config)
+def limits_of(*args: str) -> ServerLimits:
+    return server_limits(parse(args, {}).config)
 
 
 def test_default_flags_give_the_default_limits() -> None:
@@ -94,7 +94,7 @@ async def test_member_advertises_max_concurrent_streams(tmp_path: Path) -> None:
 async def test_metrics_count_started_calls_by_grpc_type() -> None:
     put, watch = "/etcdserverpb.KV/Put", "/etcdserverpb.Watch/Watch"
     snapshot, own = "/etcdserverpb.Maintenance/Snapshot", "/tercet.Own/Stream"
-    kept: list[UnaryCall] = []
+    pending: list[UnaryCall] = []
 
     async def wait(call: StreamCall) -> None:
         await trio.sleep_forever()
@@ -102,30 +102,30 @@ async def test_metrics_count_started_calls_by_grpc_type() -> None:
     async def end(call: StreamCall) -> None:
         await call.receive()
 
-    services = Services({put: kept.append}, {watch: wait, snapshot: end, own: wait})
-    async with serving(services) as (front, address), _client(address) as client:
+    services = Services({put: pending.append}, {watch: wait, snapshot: end, own: wait})
+    async with serving(services) as (server, address), _client(address) as client:
         first = await client.begin(put)
         await client.begin(put)
         await client.begin(watch, end=False)
         await client.finish(await client.begin(snapshot))
-        while len(kept) < 2:
+        while len(pending) < 2:
             await trio.lowlevel.checkpoint()
-        kept[0].reply(b"")
-        front.flusher.flush()
+        pending[0].reply(b"")
+        server.flusher.flush()
         await client.finish(first)
-        told = {
+        samples = {
             (s.metric, *(value for name, value in s.labels if name in ("grpc_method", "grpc_type"))): s.value
-            for s in front_samples(front, front.calls_under_way())
+            for s in grpc_samples(server, server.calls_in_flight())
         }
-        assert told["grpc_server_started_total", "Put", "unary"] == 2
-        assert told["grpc_server_handled_total", "Put", "unary"] == 1
-        assert told["grpc_server_started_total", "Watch", "bidi_stream"] == 1
-        assert told["grpc_server_started_total", "Snapshot", "server_stream"] == 1
-        assert told["grpc_server_handled_total", "Watch", "bidi_stream"] == 0
-        assert told["grpc_server_started_total", "Stream", "bidi_stream"] == 0
-        assert told["grpc_server_msg_received_total", "Snapshot", "server_stream"] == 1
-        assert told["grpc_server_msg_received_total", "Put", "unary"] == 2
-        assert told["grpc_server_msg_sent_total", "Put", "unary"] == 1
+        assert samples["grpc_server_started_total", "Put", "unary"] == 2
+        assert samples["grpc_server_handled_total", "Put", "unary"] == 1
+        assert samples["grpc_server_started_total", "Watch", "bidi_stream"] == 1
+        assert samples["grpc_server_started_total", "Snapshot", "server_stream"] == 1
+        assert samples["grpc_server_handled_total", "Watch", "bidi_stream"] == 0
+        assert samples["grpc_server_started_total", "Stream", "bidi_stream"] == 0
+        assert samples["grpc_server_msg_received_total", "Snapshot", "server_stream"] == 1
+        assert samples["grpc_server_msg_received_total", "Put", "unary"] == 2
+        assert samples["grpc_server_msg_sent_total", "Put", "unary"] == 1
         client.transport.close()
 
 

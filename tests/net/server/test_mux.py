@@ -25,8 +25,8 @@ from tercet.net.config import MemberConfig
 from tercet.net.connection_limits import ConnectionLimiter
 from tercet.net.real.world import real_world
 from tercet.net.server.call import StreamCall, UnaryCall
-from tercet.net.server.grpc.metrics import front_samples
-from tercet.net.server.http.connection import make_site_handler, only_http
+from tercet.net.server.grpc.metrics import grpc_samples
+from tercet.net.server.http.connection import make_router_handler, only_http
 from tercet.net.server.http.fast_path import FastRequest, Reply
 from tercet.net.server.http.handlers import Handlers
 from tercet.net.server.limits import ServerLimits
@@ -129,18 +129,18 @@ async def test_unary_calls_and_streams_share_a_connection() -> None:
 
 
 async def test_handler_may_respond_later_and_only_the_first_response_counts() -> None:
-    kept: list[UnaryCall] = []
-    async with serving(Services({PUT: kept.append})) as (front, address), _client(address) as client:
+    pending: list[UnaryCall] = []
+    async with serving(Services({PUT: pending.append})) as (server, address), _client(address) as client:
         first = await client.begin(PUT)
         second = await client.begin(PUT, ("token", "abc"))
         with trio.fail_after(90):
-            while len(kept) < 2:
+            while len(pending) < 2:
                 await trio.lowlevel.checkpoint()
-        assert kept[1].metadata["token"] == "abc"
-        kept[1].reply(b"second")
-        kept[0].fail(5, "gone")
-        kept[0].reply(b"too late")
-        front.flusher.flush()
+        assert pending[1].metadata["token"] == "abc"
+        pending[1].reply(b"second")
+        pending[0].fail(5, "gone")
+        pending[0].reply(b"too late")
+        server.flusher.flush()
         assert await client.finish(second) == ("0", [b"second"])
         assert await client.finish(first) == ("5", [])
         assert client.status[first]["grpc-message"] == "gone"
@@ -174,7 +174,7 @@ async def test_expired_deadline_fails_unary_calls_and_streams() -> None:
             ended.set()
 
     services = Services({PUT: lambda call: None}, {WATCH: stream})
-    async with serving(services) as (front, address), _client(address) as client:
+    async with serving(services) as (server, address), _client(address) as client:
         short = ("grpc-timeout", "20m")
         for path in (PUT, WATCH):
             stream_id = await client.begin(path, short)
@@ -183,7 +183,7 @@ async def test_expired_deadline_fails_unary_calls_and_streams() -> None:
         assert (await client.finish(partial))[0] == "4"
         with trio.fail_after(90):
             await ended.wait()
-        assert front.open_connections == 1
+        assert server.open_connections == 1
 
 
 async def test_stream_reset_cancels_the_handler() -> None:
@@ -207,7 +207,7 @@ async def test_stream_reset_cancels_the_handler() -> None:
 
 
 async def test_disconnect_cancels_streams_and_discards_late_responses() -> None:
-    kept: list[UnaryCall] = []
+    pending: list[UnaryCall] = []
     cancelled = trio.Event()
 
     async def stream(call: StreamCall) -> None:
@@ -216,20 +216,20 @@ async def test_disconnect_cancels_streams_and_discards_late_responses() -> None:
         finally:
             cancelled.set()
 
-    async with serving(Services({PUT: kept.append}, {WATCH: stream})) as (front, address):
+    async with serving(Services({PUT: pending.append}, {WATCH: stream})) as (server, address):
         async with _client(address) as client:
             await client.begin(WATCH, end=False)
             await client.begin(PUT)
             with trio.fail_after(90):
-                while not kept:
+                while not pending:
                     await trio.lowlevel.checkpoint()
         with trio.fail_after(90):
             await cancelled.wait()
-            while front.open_connections:
+            while server.open_connections:
                 await trio.lowlevel.checkpoint()
-        kept[0].reply(b"nobody hears")
-        front.flusher.flush()
-        assert not front.flusher.dirty
+        pending[0].reply(b"nobody hears")
+        server.flusher.flush()
+        assert not server.flusher.dirty
 
 
 async def test_fragmented_http1_request_reaches_the_http1_handler() -> None:
@@ -245,11 +245,11 @@ async def test_fragmented_http1_request_reaches_the_http1_handler() -> None:
                 await client.transport.send_all(data[:cut])
                 await trio.testing.wait_all_tasks_blocked()
                 await client.transport.send_all(data[cut:])
-                answer = b""
+                response = b""
                 with trio.fail_after(90):
                     while more := await client.transport.receive(100):
-                        answer += more
-                assert answer == b"HTTP/1.1 200 OK\r\n\r\nPRINT"
+                        response += more
+                assert response == b"HTTP/1.1 200 OK\r\n\r\nPRINT"
 
 
 async def test_fragmented_preface_is_detected_as_http2() -> None:
@@ -270,14 +270,14 @@ class Faulty:
 
 @pytest.mark.parametrize("shared", [True, False], ids=["the port of gRPC", "a port of its own"])
 async def test_handler_exception_closes_the_connection_unless_it_is_fatal(shared: bool) -> None:
-    handler = make_site_handler(Handlers(Node(), MemberConfig(), Methods()), Faulty())
+    handler = make_router_handler(Handlers(Node(), MemberConfig(), Methods()), Faulty())
     log: list[str] = []
     world = real_world("front-test", write_log=log.append)
     serve = ClientServer(world, Services(), handler).serve if shared else only_http(world, handler)
     listener = await world.net.listen("127.0.0.1", 0)
     with pytest.raises(ExceptionGroup) as stopped:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(ConnectionLimiter(world, "client", 10).fill, listener, serve)
+            nursery.start_soon(ConnectionLimiter(world, "client", 10).accept_loop, listener, serve)
             for path in ("fault", "fault", "bad"):
                 async with _client(listener.address) as client:
                     await client.transport.send_all(f"GET /{path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
@@ -347,31 +347,31 @@ async def _raw_frames(transport: Connection) -> list[Frame]:
 
 
 async def test_drain_lets_accepted_calls_finish_and_then_closes() -> None:
-    kept: list[UnaryCall] = []
-    async with serving(Services({PUT: kept.append})) as (front, address), _client(address) as client:
+    pending: list[UnaryCall] = []
+    async with serving(Services({PUT: pending.append})) as (server, address), _client(address) as client:
         await _raw_request(client.transport)
         with trio.fail_after(90):
-            while not kept:
+            while not pending:
                 await trio.lowlevel.checkpoint()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(front.drain, 90.0)
+            nursery.start_soon(server.drain, 90.0)
             await trio.testing.wait_all_tasks_blocked()
-            kept[0].reply(b"done")
-            front.flusher.flush()
+            pending[0].reply(b"done")
+            server.flusher.flush()
             frames = await _raw_frames(client.transport)
             client.transport.close()
         goaways = [int.from_bytes(f.payload[:4], "big") for f in frames if f.kind == GOAWAY]
         assert goaways == [2**31 - 1, 1]
         assert [f.payload for f in frames if f.kind == DATA] == [frame_message(b"done")]
-        assert front.open_connections == 0
+        assert server.open_connections == 0
 
 
 @pytest.mark.parametrize("seconds", [0.0, 0.2])
 async def test_drain_timeout_closes_and_reports_the_last_accepted_stream(seconds: float) -> None:
-    async with serving(Services({PUT: lambda call: None})) as (front, address), _client(address) as client:
+    async with serving(Services({PUT: lambda call: None})) as (server, address), _client(address) as client:
         await _raw_request(client.transport)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(front.drain, seconds)
+            nursery.start_soon(server.drain, seconds)
             frames = await _raw_frames(client.transport)
         goaways = [int.from_bytes(f.payload[:4], "big") for f in frames if f.kind == GOAWAY]
         assert goaways == [2**31 - 1, 1]
@@ -410,7 +410,7 @@ async def test_long_stream_continues_without_window_updates() -> None:
             await call.send(bytes(300_000))
 
     async with serving(Services(stream={WATCH: stream})) as (_, address), _client(address) as client:
-        await _ask(client, WATCH, wide=True)
+        await _send_call(client, WATCH, wide=True)
         received = 0
         with trio.fail_after(90):
             while received < 40 * 300_000:
@@ -421,13 +421,13 @@ async def test_client_that_stalls_on_a_large_response_is_disconnected() -> None:
     limits = ServerLimits(stall_seconds=0.05, keepalive_seconds=0.05, keepalive_timeout=90.0)
     large = Services({PUT: lambda call: call.reply(bytes(9 << 20))})
     async with serving(large, limits=limits) as (_, address), _client(address) as client:
-        await _ask(client, PUT, wide=False)
+        await _send_call(client, PUT, wide=False)
         with trio.fail_after(90), contextlib.suppress(OSError):
             while await client.transport.receive(1 << 20):
                 pass
 
 
-async def _ask(client: Client, path: str, *, wide: bool) -> None:
+async def _send_call(client: Client, path: str, *, wide: bool) -> None:
     """Send the preface, with default or maximum windows, and one call."""
     windows = settings_frame(((4, 2**31 - 1),)) + struct.pack(">HBBBII", 0, 4, 8, 0, 0, 2**30)
     fields = [(":method", "POST"), (":scheme", "http"), (":path", path), ("content-type", "application/grpc")]
@@ -441,16 +441,16 @@ async def _ask(client: Client, path: str, *, wide: bool) -> None:
 
 @pytest.mark.parametrize("reads_later", [True, False])
 async def test_client_that_does_not_read_is_paused_and_then_disconnected(reads_later: bool) -> None:
-    answered = 0
+    responses = 0
 
     def big(call: UnaryCall) -> None:
-        nonlocal answered
-        answered += 1
+        nonlocal responses
+        responses += 1
         call.reply(bytes(1_000_000))
 
     stall = 60.0 if reads_later else 0.05
     limits = ServerLimits(pause_bytes=100_000, stall_seconds=stall, http2=Http2Limits())
-    async with serving(Services({PUT: big}), limits=limits) as (front, address), _client(address) as client:
+    async with serving(Services({PUT: big}), limits=limits) as (server, address), _client(address) as client:
         huge = settings_frame(((4, 2**31 - 1),)) + struct.pack(">HBBBII", 0, 4, 8, 0, 0, 2**30)
         encoder = client.h2.encoder
         await client.transport.send_all(PREFACE + huge)
@@ -469,11 +469,11 @@ async def test_client_that_does_not_read_is_paused_and_then_disconnected(reads_l
                     head + struct.pack(">HBBBI", 0, len(body), 0, 1, 2 * number + 1) + body
                 )
                 await trio.testing.wait_all_tasks_blocked()
-        assert 0 < answered < 40
+        assert 0 < responses < 40
         received = 0
         with trio.fail_after(90), contextlib.suppress(OSError):
             if not reads_later:
-                while front.open_connections:
+                while server.open_connections:
                     await trio.lowlevel.checkpoint()
             while received < 60_000_000 and (data := await client.transport.receive(1 << 20)):
                 received += len(data)
@@ -487,7 +487,7 @@ async def test_calls_and_bytes_are_counted_for_the_metrics() -> None:
         call.reply(call.message)
 
     services = Services({PUT: handle}, {WATCH: echo_stream})
-    async with serving(services) as (front, address), _client(address) as client:
+    async with serving(services) as (server, address), _client(address) as client:
         for message in (b"key", b"a", b"b"):
             await client.finish(await client.begin(PUT, message=message))
         watch = await client.begin(WATCH, end=False)
@@ -495,13 +495,13 @@ async def test_calls_and_bytes_are_counted_for_the_metrics() -> None:
         client.h2.reset_stream(watch, 8)
         await client.push()
         await client.finish(await client.begin(PUT))
-        told = {(s.metric, s.labels[:2]): s.value for s in front_samples(front, front.calls_under_way())}
+        samples = {(s.metric, s.labels[:2]): s.value for s in grpc_samples(server, server.calls_in_flight())}
         for code, method, count in [
             ("OK", "Put", 3),
             ("InvalidArgument", "Put", 1),
             ("Canceled", "Watch", 1),
         ]:
             key = ("grpc_server_handled_total", (("grpc_code", code), ("grpc_method", method)))
-            assert told[key] == count
-        assert told["etcd_network_client_grpc_received_bytes_total", ()] > 100
-        assert b'grpc_server_handled_total{grpc_code="Canceled"' in front.world.probe.metrics.render()  # type: ignore[attr-defined]
+            assert samples[key] == count
+        assert samples["etcd_network_client_grpc_received_bytes_total", ()] > 100
+        assert b'grpc_server_handled_total{grpc_code="Canceled"' in server.world.probe.metrics.render()  # type: ignore[attr-defined]

@@ -14,8 +14,8 @@ from tercet.net.config import MemberConfig
 from tercet.net.real.world import real_world
 from tercet.net.server.http.connection import make_http1_handler
 
-from .http_harness import Client, Methods, Node, open_door
-from .service_harness import Desk
+from .http_harness import Client, Methods, Node, serve_http
+from .service_harness import ServiceHarness
 
 
 class Browser:
@@ -39,11 +39,11 @@ class Browser:
             data = await self._connection.receive(65536)
             self._socket.receive_data(data or None)
 
-    async def ask(self, text: str) -> str:
+    async def request(self, text: str) -> str:
         await self.send(TextMessage(data=text))
-        answer = await self.next()
-        assert isinstance(answer, TextMessage)
-        return answer.data
+        response = await self.next()
+        assert isinstance(response, TextMessage)
+        return response.data
 
 
 def _handler(methods: Methods, **options: Any) -> Any:
@@ -52,12 +52,12 @@ def _handler(methods: Methods, **options: Any) -> Any:
 
 async def test_watch_accepts_further_requests_and_ends_on_close() -> None:
     methods = Methods()
-    async with open_door(real_world("n", seed=1), _handler(methods)) as connect:
+    async with serve_http(real_world("n", seed=1), _handler(methods)) as connect:
         browser = Browser(await connect())
         await browser.open()
         for number in "47":
-            answer = await browser.ask(f'{{"create_request":{{"key":"YQ==","watch_id":"{number}"}}}}')
-            assert answer == f'{{"result":{{"watch_id":"{number}","created":true}}}}'
+            response = await browser.request(f'{{"create_request":{{"key":"YQ==","watch_id":"{number}"}}}}')
+            assert response == f'{{"result":{{"watch_id":"{number}","created":true}}}}'
         await browser.send(Ping(b"there?"))
         assert await browser.next() == Pong(b"there?")
         assert not methods.watch_ended.is_set()
@@ -67,32 +67,32 @@ async def test_watch_accepts_further_requests_and_ends_on_close() -> None:
 
 
 async def test_error_is_sent_as_a_message_before_the_close() -> None:
-    async with open_door(real_world("n", seed=1), _handler(Methods())) as connect:
+    async with serve_http(real_world("n", seed=1), _handler(Methods())) as connect:
         browser = Browser(await connect())
         await browser.open("/v3/lease/keepalive")
-        assert '"TTL":"9"' in await browser.ask('{"ID":"1"}')
-        assert "requested lease not found" in await browser.ask('{"ID":"666"}')
+        assert '"TTL":"9"' in await browser.request('{"ID":"1"}')
+        assert "requested lease not found" in await browser.request('{"ID":"666"}')
         assert isinstance(await browser.next(), CloseConnection)
         browser = Browser(await connect())
         await browser.open()
-        assert '"error"' in await browser.ask("{")
+        assert '"error"' in await browser.request("{")
 
 
 @pytest.mark.parametrize(("path", "status"), [("/v3/kv/range", 405), ("/v3/nothing", 404)])
 async def test_non_streaming_paths_reject_the_upgrade(path: str, status: int) -> None:
-    async with open_door(real_world("n", seed=1), _handler(Methods())) as connect:
-        refused = await Browser(await connect()).open(path)
-        assert isinstance(refused, RejectConnection) and refused.status_code == status
+    async with serve_http(real_world("n", seed=1), _handler(Methods())) as connect:
+        rejected = await Browser(await connect()).open(path)
+        assert isinstance(rejected, RejectConnection) and rejected.status_code == status
 
 
 async def test_token_subprotocol_is_accepted_and_foreign_origin_is_rejected() -> None:
     handler = _handler(Methods(), cors=("http://ours",))
-    async with open_door(real_world("n", seed=1), handler) as connect:
+    async with serve_http(real_world("n", seed=1), handler) as connect:
         accepted = await Browser(await connect()).open(subprotocols=["Bearer", "letters.5"])
         assert getattr(accepted, "subprotocol", None) == "Bearer"
         for origin, status in ((b"http://ours", 0), (b"http://theirs", 403)):
-            answer = await Browser(await connect()).open(extra_headers=[(b"origin", origin)])
-            assert getattr(answer, "status_code", 0) == status
+            response = await Browser(await connect()).open(extra_headers=[(b"origin", origin)])
+            assert getattr(response, "status_code", 0) == status
         await trio.lowlevel.checkpoint()
 
 
@@ -102,34 +102,34 @@ _WATCH = '{"create_request":{"key":"aw=="}}'
 async def test_misbehaving_watch_client_ends_only_its_own_connection() -> None:
     """The Watch service opens a nursery, which would wrap errors in an unexpected ExceptionGroup."""
     world = real_world("n", seed=1)
-    desk = Desk(world)
-    hub = desk.services.watch.hub
-    async with open_door(world, make_http1_handler(Node(), MemberConfig(), desk.services)) as connect:
+    harness = ServiceHarness(world)
+    hub = harness.services.watch.hub
+    async with serve_http(world, make_http1_handler(Node(), MemberConfig(), harness.services)) as connect:
         unreadable = Browser(await connect())
         await unreadable.open()
-        assert '"error"' in await unreadable.ask("{")
+        assert '"error"' in await unreadable.request("{")
         assert isinstance(await unreadable.next(), CloseConnection)
 
         client = await connect()
         gone = Browser(client)
         await gone.open()
-        assert '"created":true' in await gone.ask(_WATCH)
-        desk.put(b"k")
+        assert '"created":true' in await gone.request(_WATCH)
+        harness.put(b"k")
         await trio.sleep(0.05)
         client.connection.close()  # the unread event makes this a reset
         while hub.streams:
-            desk.put(b"k")
+            harness.put(b"k")
             await trio.sleep(0.001)
 
 
 async def test_pong_is_not_interleaved_with_a_large_event() -> None:
     world = real_world("n", seed=1)
-    desk = Desk(world)
-    async with open_door(world, make_http1_handler(Node(), MemberConfig(), desk.services)) as connect:
+    harness = ServiceHarness(world)
+    async with serve_http(world, make_http1_handler(Node(), MemberConfig(), harness.services)) as connect:
         slow = Browser(await connect())
         await slow.open()
-        assert '"created":true' in await slow.ask(_WATCH)
-        desk.put(b"k", bytes(12 << 20))  # more than the socket buffers hold
+        assert '"created":true' in await slow.request(_WATCH)
+        harness.put(b"k", bytes(12 << 20))  # more than the socket buffers hold
         await trio.testing.wait_all_tasks_blocked()  # the event is partially sent
         await slow.send(Ping(b"there?"))
         size = 0
@@ -141,8 +141,8 @@ async def test_pong_is_not_interleaved_with_a_large_event() -> None:
 
 async def test_close_is_detected_on_a_server_streaming_method() -> None:
     world = real_world("n", seed=1)
-    services = Desk(world).services
-    async with open_door(world, make_http1_handler(Node(), MemberConfig(), services)) as connect:
+    services = ServiceHarness(world).services
+    async with serve_http(world, make_http1_handler(Node(), MemberConfig(), services)) as connect:
         browser = Browser(await connect())
         await browser.open("/v3/election/observe")
         await browser.send(TextMessage(data='{"name":"YQ=="}'))  # no leader, so no response

@@ -18,7 +18,7 @@ from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
 
-def beside_a_service(test: Callable[[World], Awaitable[None]]) -> None:
+def with_discovery_service(test: Callable[[World], Awaitable[None]]) -> None:
     """Run a test on a client host next to ``n1``, a member with the v2 API enabled."""
     sim = SimWorld(1, ())
     cluster = Cluster(sim, 1, options={"enable_v2": True})
@@ -37,27 +37,27 @@ def test_v3_wait_returns_after_service_compacts() -> None:
         async with open_client(world, ["http://n1:2379"]) as client:
             registry = V3Discovery(world, client, "tok")
             await client.put(b"/_etcd/registry/tok/_config/size", b"2")
-            place = await registry.look()
-            await registry.enter("1", "a=http://a:2380")
+            state = await registry.fetch()
+            await registry.register("1", "a=http://a:2380")
             await client.put(b"other", b"")
-            await client.compact((await registry.look()).at)
-            with world.clock.timeout(30) as patience:
-                await registry.wait(place)
-            assert not patience.cancelled_caught
-            assert list((await registry.look()).members) == ["1"]
+            await client.compact((await registry.fetch()).at)
+            with world.clock.timeout(30) as scope:
+                await registry.wait(state)
+            assert not scope.cancelled_caught
+            assert list((await registry.fetch()).members) == ["1"]
 
-    beside_a_service(test)
+    with_discovery_service(test)
 
 
 def test_v2_registration_error_is_reported() -> None:
     async def test(world: World) -> None:
         async with V2Client(world, "n1") as client:
-            await client.ask("PUT", "/tok", value="no directory")
+            await client.request("PUT", "/tok", value="no directory")
         directory = V2Discovery(world, "http://n1:2379/v2/keys/tok")
         with pytest.raises(DiscoveryFailed, match="104: Not a directory"):
-            await directory.enter("1", "a=http://a:2380")
+            await directory.register("1", "a=http://a:2380")
 
-    beside_a_service(test)
+    with_discovery_service(test)
 
 
 def test_v2_discovery_works_through_http_proxy() -> None:
@@ -74,21 +74,21 @@ def test_v2_discovery_works_through_http_proxy() -> None:
             else:
                 member = await world.net.connect("n1", 2379)
                 await member.send_all(data.replace(b"http://n1:2379", b"", 1))
-                while answer := await member.receive(9999):
-                    await client.send_all(answer)
+                while response := await member.receive(9999):
+                    await client.send_all(response)
             client.close()
 
     async def test(world: World) -> None:
         async with V2Client(world, "n1") as client:
-            await client.ask("PUT", "/tok/_config/size", value="3")
+            await client.request("PUT", "/tok/_config/size", value="3")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(serve, world, await world.net.listen("0.0.0.0", 8080))
-            place = await V2Discovery(world, "http://n1:2379/v2/keys/tok", "localhost:8080").look()
-            assert place.size == 3
+            state = await V2Discovery(world, "http://n1:2379/v2/keys/tok", "localhost:8080").fetch()
+            assert state.size == 3
             assert heads[0] == b"GET http://n1:2379/v2/keys/tok/_config/size HTTP/1.1"
             with pytest.raises(OSError, match="rejected a tunnel to n1:443: 403"):
                 await Dialer(world, proxy="http://localhost:8080").dial("https://n1:443")
             assert heads[-1] == b"CONNECT n1:443 HTTP/1.1"
             nursery.cancel_scope.cancel()
 
-    beside_a_service(test)
+    with_discovery_service(test)

@@ -26,7 +26,7 @@ _etcd-server._tcp.a.example. 60 IN SRV 10 9 2380 n1.a.example.
 """
 
 
-class _Answer(BaseRequestHandler):
+class _DnsHandler(BaseRequestHandler):
     def handle(self) -> None:
         data, sock = self.request
         query = dns.message.from_wire(data)
@@ -45,7 +45,7 @@ class _Answer(BaseRequestHandler):
 @pytest.fixture(scope="module")
 def name_server() -> Iterator[int]:
     """Run a local DNS server and yield its port."""
-    with ThreadingUDPServer(("127.0.0.1", 0), _Answer) as server:
+    with ThreadingUDPServer(("127.0.0.1", 0), _DnsHandler) as server:
         thread = Thread(target=server.serve_forever, args=(0.02,))
         thread.start()
         yield server.server_address[1]

@@ -22,8 +22,8 @@ def test_wait_returns_when_watch_revision_is_compacted() -> None:
 
     async def run(world: World) -> bool:
         client: Any = SimpleNamespace(watch=watch)
-        with world.clock.timeout(600) as patience:
+        with world.clock.timeout(600) as scope:
             await V3Discovery(world, client, "token").wait(DiscoveryState(3, {}, 5))
-        return patience.cancelled_caught
+        return scope.cancelled_caught
 
     assert not run_in_world(run, seed=1)

@@ -13,7 +13,7 @@ from tercet.core.members import MemberView
 from tercet.core.raft.types import SnapshotMeta
 from tercet.net.config import MemberConfig
 from tercet.net.real.disk import RealDisk
-from tercet.net.startup.recovery_hints import way_out
+from tercet.net.startup.recovery_hints import recovery_steps
 from tercet.net.storage.wal import failure
 
 
@@ -21,12 +21,12 @@ def command(program: str, *words: str) -> str:
     return " ".join((program, *words))
 
 
-def advice(folder: Path, problem: BaseException, *members: str, **config: str) -> str:
+def advice(directory: Path, problem: BaseException, *members: str, **config: str) -> str:
     """Return the recovery steps for n1, whose database lists ``members``."""
     disk = RealDisk()
     if members:
-        (folder / "member").mkdir()
-        backend = disk.open_backend(str(folder / "member" / "backend"))
+        (directory / "member").mkdir()
+        backend = disk.open_backend(str(directory / "member" / "backend"))
         views = [
             MemberView(number, name, (f"http://{name}:2380",), (f"http://{name}:2379",))
             for number, name in enumerate(members)
@@ -37,8 +37,8 @@ def advice(folder: Path, problem: BaseException, *members: str, **config: str) -
             (META_BUCKET, META_KEY, encode_meta(meta)),
         ])  # fmt: skip
         backend.close()
-    settings = MemberConfig(name="n1", data_dir=str(folder), **config)
-    return way_out(problem, disk, settings, command, ["--name", "n1"])
+    settings = MemberConfig(name="n1", data_dir=str(directory), **config)
+    return recovery_steps(problem, disk, settings, command, ["--name", "n1"])
 
 
 @pytest.mark.parametrize(("number", "said"), [

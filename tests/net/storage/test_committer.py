@@ -88,7 +88,7 @@ class FakeNode:
             configuration=configuration_of((0xA1,)), log=log, leadership=self.leadership,
         )  # fmt: skip
 
-    def happen(self, event: Event) -> None:
+    def post_event(self, event: Event) -> None:
         self.events.append(event)
 
     async def append_and_apply(self, index: int) -> None:
@@ -97,31 +97,33 @@ class FakeNode:
         self.machine.apply(entry(index))
 
 
-class Opened:
+class OpenMember:
     """An open data directory with the log replayed, as after a member's startup."""
 
-    def __init__(self, storage: Storage, keeper: Committer, node: FakeNode, log: tuple[Entry, ...]) -> None:
-        self.storage, self.keeper, self.node, self.log = storage, keeper, node, log
+    def __init__(
+        self, storage: Storage, committer: Committer, node: FakeNode, log: tuple[Entry, ...]
+    ) -> None:
+        self.storage, self.committer, self.node, self.log = storage, committer, node, log
 
     @classmethod
-    async def open(cls, world: World, limits: CommitterConfig = LIMITS) -> Opened:
+    async def open(cls, world: World, limits: CommitterConfig = LIMITS) -> OpenMember:
         storage, recovered = await Storage.open(world, "/data", ME, segment_bytes=4096)
-        keeper = Committer(world, "/data", storage, limits)
-        _, entries, _ = await match_log(storage, recovered, keeper.meta)
-        node = FakeNode(keeper.machine, storage)
+        committer = Committer(world, "/data", storage, limits)
+        _, entries, _ = await match_log(storage, recovered, committer.meta)
+        node = FakeNode(committer.machine, storage)
         for found in entries:
             if found.index > node.machine.applied_index:
                 node.machine.apply(found)
         node.persisted = node.machine.applied_index
-        keeper.attach(node)  # type: ignore[arg-type]  # as much of a state as the keeper reads
-        return cls(storage, keeper, node, entries)
+        committer.attach(node)  # type: ignore[arg-type]  # as much of a state as the keeper reads
+        return cls(storage, committer, node, entries)
 
     def close(self) -> None:
-        self.keeper.close()
+        self.committer.close()
         self.storage.close()
 
 
-class Life:
+class CrashRun:
     """A host that applies entries until its power fails."""
 
     def __init__(self, seed: int) -> None:
@@ -131,19 +133,19 @@ class Life:
         self.found_index = -1
         self.found_digest = b""
 
-    async def live(self, world: World) -> None:
-        member = await Opened.open(world)
+    async def run_workload(self, world: World) -> None:
+        member = await OpenMember.open(world)
         for index in range(member.node.machine.applied_index + 1, ENTRIES + 1):
             await member.node.append_and_apply(index)
             self.acknowledged = index
             if member.node.machine.scrubbing:
                 member.node.machine.scrub(LIMITS.scrub_records)
             if index % 3 == 0:
-                await member.keeper.commit()
+                await member.committer.commit()
         member.close()
 
-    async def look(self, world: World) -> None:
-        member = await Opened.open(world)
+    async def recover(self, world: World) -> None:
+        member = await OpenMember.open(world)
         self.found_index = member.node.machine.applied_index
         self.found_digest = member.node.machine.digest()
         member.close()
@@ -155,14 +157,14 @@ class Life:
         """
         host = self.sim.host("n")
         host.arm(operation, crash_at)
-        await self.sim.start("n", self.live).done.wait()
+        await self.sim.start("n", self.run_workload).done.wait()
         crashed = not self.finished
         self.sim.crash("n")
         if crash_again_at:
             host.arm("disk", crash_again_at)
-            await self.sim.start("n", self.look).done.wait()
+            await self.sim.start("n", self.recover).done.wait()
             self.sim.crash("n")
-        await self.sim.start("n", self.look).done.wait()
+        await self.sim.start("n", self.recover).done.wait()
         return crashed
 
     @property
@@ -174,11 +176,11 @@ class Life:
 def test_crash_at_any_step_loses_no_acknowledged_entry(operation: str, crash_again_at: int) -> None:
     crashes = 0
     for crash_at in range(1, 1000):
-        life = Life(seed=crash_at)
-        crashed = life.sim.run(life.run, operation, crash_at, crash_again_at)
-        assert life.sim.failures == []
-        assert life.acknowledged <= life.found_index <= life.acknowledged + 1
-        assert life.found_digest == DIGESTS[life.found_index]
+        trial = CrashRun(seed=crash_at)
+        crashed = trial.sim.run(trial.run, operation, crash_at, crash_again_at)
+        assert trial.sim.failures == []
+        assert trial.acknowledged <= trial.found_index <= trial.acknowledged + 1
+        assert trial.found_digest == DIGESTS[trial.found_index]
         crashes += crashed
         if not crashed:
             break
@@ -189,13 +191,13 @@ def test_crash_at_any_step_loses_no_acknowledged_entry(operation: str, crash_aga
 
 def test_log_is_truncated_behind_backend_index() -> None:
     async def body(world: World) -> tuple[Meta, list[str]]:
-        life = Life(0)
-        await life.live(world)
-        again = await Opened.open(world)
-        assert again.log[0].index == again.keeper.meta.base_index + 1
+        trial = CrashRun(0)
+        await trial.run_workload(world)
+        again = await OpenMember.open(world)
+        assert again.log[0].index == again.committer.meta.base_index + 1
         assert again.node.machine.digest() == DIGESTS[ENTRIES]
         again.close()
-        return again.keeper.meta, world.disk.list("/data/member/wal")
+        return again.committer.meta, world.disk.list("/data/member/wal")
 
     meta, segments = run_in_world(body)
     assert ENTRIES - 12 < meta.index <= ENTRIES
@@ -207,10 +209,10 @@ def test_small_snapshot_count_does_not_truncate_on_every_commit() -> None:
     limits = CommitterConfig(snapshot_count=1, catchup_entries=10)
 
     async def body(world: World) -> int:
-        member = await Opened.open(world, limits)
+        member = await OpenMember.open(world, limits)
         for index in range(1, ENTRIES + 1):
             await member.node.append_and_apply(index)
-            await member.keeper.commit()
+            await member.committer.commit()
         member.close()
         return sum(type(event) is SnapshotReady for event in member.node.events)
 
@@ -219,18 +221,18 @@ def test_small_snapshot_count_does_not_truncate_on_every_commit() -> None:
 
 def test_log_is_retained_until_snapshot_receiver_catches_up() -> None:
     async def body(world: World) -> list[int]:
-        member = await Opened.open(world)
+        member = await OpenMember.open(world)
         node, bases = member.node, []
         behind = SimpleNamespace(node_id=0xB2, match_index=0)
         node.leadership = SimpleNamespace(progress=(behind,))
         for index in range(1, ENTRIES + 1):
             await node.append_and_apply(index)
-            await member.keeper.commit()
-            bases.append(member.keeper.meta.base_index)
+            await member.committer.commit()
+            bases.append(member.committer.meta.base_index)
             if index == 12:
-                _, view = member.keeper.lend(0xB2)
+                _, view = member.committer.view_for_peer(0xB2)
             elif index == 25:  # unused: the follower loads the first one
-                member.keeper.lend(0xB2)[1].close()
+                member.committer.view_for_peer(0xB2)[1].close()
             elif index == 30:
                 view.close()
                 await world.clock.sleep(5.0)
@@ -245,18 +247,18 @@ def test_log_is_retained_until_snapshot_receiver_catches_up() -> None:
 
 
 def test_retention_ends_when_byte_limit_is_exceeded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tercet.net.storage.committer.LENT_BYTES", 3000)
+    monkeypatch.setattr("tercet.net.storage.committer.SNAPSHOT_RETENTION_BYTES", 3000)
 
     async def body(world: World) -> list[int]:
-        member = await Opened.open(world)
+        member = await OpenMember.open(world)
         node, bases = member.node, []
         node.leadership = SimpleNamespace(progress=(SimpleNamespace(node_id=0xB2, match_index=0),))
         for index in range(1, ENTRIES + 1):
             await node.append_and_apply(index)
-            await member.keeper.commit()
-            bases.append(member.keeper.meta.base_index)
+            await member.committer.commit()
+            bases.append(member.committer.meta.base_index)
             if index == 12:
-                member.keeper.lend(0xB2)
+                member.committer.view_for_peer(0xB2)
         member.close()
         return bases
 
@@ -268,31 +270,31 @@ def test_retention_ends_when_byte_limit_is_exceeded(monkeypatch: pytest.MonkeyPa
 
 def test_retention_expires_if_follower_never_catches_up() -> None:
     async def body(world: World) -> int:
-        member = await Opened.open(world)
+        member = await OpenMember.open(world)
         behind = SimpleNamespace(node_id=0xB2, match_index=0)
         member.node.leadership = SimpleNamespace(progress=(behind,))
         for index in range(1, ENTRIES + 1):
             await member.node.append_and_apply(index)
-            await member.keeper.commit()
+            await member.committer.commit()
             if index == 12:
-                member.keeper.lend(0xB2)[1].close()
+                member.committer.view_for_peer(0xB2)[1].close()
                 await world.clock.sleep(LOADING_SECONDS + 1.0)
         member.close()
-        return member.keeper.meta.base_index
+        return member.committer.meta.base_index
 
     assert run_in_world(body) > 30
 
 
 def test_raft_learns_log_base_only_after_it_is_durable() -> None:
     async def body(world: World) -> None:
-        member = await Opened.open(world)
+        member = await OpenMember.open(world)
         for index in range(1, 21):
             await member.node.append_and_apply(index)
-            await member.keeper.commit()
+            await member.committer.commit()
             for event in member.node.events:
                 assert isinstance(event, SnapshotReady)
-                assert event.release <= member.keeper.meta.base_index
-                assert event.meta.index <= member.keeper.meta.index
+                assert event.release <= member.committer.meta.base_index
+                assert event.meta.index <= member.committer.meta.index
         releases = [event.release for event in member.node.events if isinstance(event, SnapshotReady)]
         assert releases == sorted(releases) and len(releases) >= 2
         member.close()
@@ -302,14 +304,14 @@ def test_raft_learns_log_base_only_after_it_is_durable() -> None:
 
 def test_entry_is_not_committed_to_backend_before_local_wal() -> None:
     async def body(world: World) -> None:
-        member = await Opened.open(world)
+        member = await OpenMember.open(world)
         await member.node.append_and_apply(1)
         member.node.machine.apply(entry(2))  # committed by a quorum of other members
-        await member.keeper.commit()
-        assert member.keeper.meta.index == 0
+        await member.committer.commit()
+        assert member.committer.meta.index == 0
         member.node.persisted = 2
-        await member.keeper.commit()
-        assert member.keeper.meta.index == 2
+        await member.committer.commit()
+        assert member.committer.meta.index == 2
         member.close()
 
     run_in_world(body)
@@ -317,7 +319,7 @@ def test_entry_is_not_committed_to_backend_before_local_wal() -> None:
 
 def test_evicted_values_are_read_back_and_old_chunks_deleted() -> None:
     async def body(world: World) -> None:
-        member = await Opened.open(world, CommitterConfig(resident_bytes=2000))
+        member = await OpenMember.open(world, CommitterConfig(resident_bytes=2000))
         machine = member.node.machine
         for number in range(1, 400):
             request = rpc.PutRequest(key=b"key%d" % (number % 20), value=b"%d" % number * 100)
@@ -326,19 +328,19 @@ def test_evicted_values_are_read_back_and_old_chunks_deleted() -> None:
             )
             member.node.persisted = number
             if number % 50 == 0:
-                await member.keeper.commit()
-        await member.keeper.commit()
+                await member.committer.commit()
+        await member.committer.commit()
         gone = [record for record in machine.store.records() if record.data is None]
         assert len(gone) > 380
         for record in gone:
             message = machine.store.data_of(record, keep=False)
             assert b"%d" % (record.mod_revision - 1) * 100 in message
-        size = member.keeper.backend.size_in_use()
+        size = member.committer.backend.size_in_use()
         store = machine.store
         store.compact(store.revision)
         machine.scrubbing = True
-        await member.keeper.defragment()
-        assert member.keeper.backend.size_in_use() < size / 4
+        await member.committer.defragment()
+        assert member.committer.backend.size_in_use() < size / 4
         assert sum(1 for _ in store.records()) == 20
         assert all(b"0" * 0 in store.data_of(record) for record in store.records())
         digest = machine.digest()
@@ -349,32 +351,32 @@ def test_evicted_values_are_read_back_and_old_chunks_deleted() -> None:
     run_in_world(body)
 
 
-class Receiver(Life):
+class Receiver(CrashRun):
     """A member that installs a snapshot partway through."""
 
-    async def live(self, world: World) -> None:
-        giver = Giver()
-        member = await Opened.open(world)
+    async def run_workload(self, world: World) -> None:
+        source = SnapshotSource()
+        member = await OpenMember.open(world)
         node = member.node
         for index in range(node.machine.applied_index + 1, 11):
             await node.append_and_apply(index)
             self.acknowledged = index
             if index == 6:
-                await member.keeper.commit()
+                await member.committer.commit()
         self.installing = True
-        staging = await member.keeper.receive()
-        await staging.commit(giver.rows)
-        node.machine = await member.keeper.install(staging, HardState(TERM, 0xA1, ENTRIES - 8))
+        staging = await member.committer.receive()
+        await staging.commit(source.rows)
+        node.machine = await member.committer.install(staging, HardState(TERM, 0xA1, ENTRIES - 8))
         node.persisted = node.machine.applied_index
         self.acknowledged = node.machine.applied_index
         for index in range(node.machine.applied_index + 1, ENTRIES + 1):
             await node.append_and_apply(index)
             self.acknowledged = index
-            await member.keeper.commit()
+            await member.committer.commit()
         member.close()
 
 
-class Giver:
+class SnapshotSource:
     """The snapshot rows of a state after most entries, computed once."""
 
     rows: ClassVar[list[tuple[str, bytes, bytes | None]]] = []
@@ -382,11 +384,11 @@ class Giver:
     @classmethod
     def prepare(cls) -> None:
         async def body(world: World) -> None:
-            member = await Opened.open(world)
+            member = await OpenMember.open(world)
             for index in range(1, ENTRIES - 7):
                 await member.node.append_and_apply(index)
-            await member.keeper.commit()
-            meta, view = member.keeper.view()
+            await member.committer.commit()
+            meta, view = member.committer.view()
             assert meta.index == ENTRIES - 8
             cls.rows = [(name, key, value) for name in view.buckets() for key, value in view.scan(name)]
             view.close()
@@ -397,22 +399,22 @@ class Giver:
 
 @pytest.mark.parametrize(("operation", "crash_again_at"), CRASHES)
 def test_snapshot_install_is_atomic_across_crashes(operation: str, crash_again_at: int) -> None:
-    Giver.prepare()
+    SnapshotSource.prepare()
     seen: dict[int, None] = {}
     for crash_at in range(1, 1000):
-        life = Receiver(seed=crash_at)
-        crashed = life.sim.run(life.run, operation, crash_at, crash_again_at)
-        assert life.sim.failures == []
-        assert life.found_digest == DIGESTS[life.found_index]
-        installed = life.acknowledged == 10 and life.found_index == ENTRIES - 8
-        assert installed or life.acknowledged <= life.found_index <= life.acknowledged + 1
-        seen[life.found_index] = None
+        trial = Receiver(seed=crash_at)
+        crashed = trial.sim.run(trial.run, operation, crash_at, crash_again_at)
+        assert trial.sim.failures == []
+        assert trial.found_digest == DIGESTS[trial.found_index]
+        installed = trial.acknowledged == 10 and trial.found_index == ENTRIES - 8
+        assert installed or trial.acknowledged <= trial.found_index <= trial.acknowledged + 1
+        seen[trial.found_index] = None
         if not crashed:
             break
     assert 10 in seen and ENTRIES - 8 in seen and ENTRIES in seen
 
 
-async def refused(world: World, recovered: Recovered, meta: Meta) -> str:
+async def mismatch_error(world: World, recovered: Recovered, meta: Meta) -> str:
     storage, _ = await Storage.open(world, "/data", ME, segment_bytes=4096)
     with pytest.raises(Corruption) as raised:
         await match_log(storage, recovered, meta)
@@ -422,15 +424,15 @@ async def refused(world: World, recovered: Recovered, meta: Meta) -> str:
 
 def test_discarded_snapshot_is_deleted_unless_name_is_reused() -> None:
     async def body(world: World) -> None:
-        member = await Opened.open(world)
-        keeper, path = member.keeper, "/data/member/backend.new"
+        member = await OpenMember.open(world)
+        committer, path = member.committer, "/data/member/backend.new"
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(keeper.run)
-            keeper.discard(await keeper.receive())
-            second = await keeper.receive()
+            nursery.start_soon(committer.run)
+            committer.discard(await committer.receive())
+            second = await committer.receive()
             await world.clock.sleep(1)
             assert world.disk.exists(path)
-            keeper.discard(second)
+            committer.discard(second)
             await world.clock.sleep(1)
             assert not world.disk.exists(path)
             nursery.cancel_scope.cancel()
@@ -441,19 +443,19 @@ def test_discarded_snapshot_is_deleted_unless_name_is_reused() -> None:
 def test_log_inconsistent_with_backend_raises_corruption() -> None:
     configuration = SnapshotMeta(20, TERM, (0xA1,))
     meta = Meta(20, TERM, 5, -1, configuration, 10, TERM)
-    all_let_go = Meta(10, TERM, 5, -1, configuration, 10, TERM)
+    fully_truncated = Meta(10, TERM, 5, -1, configuration, 10, TERM)
     late = tuple(map(entry, range(15, 25)))
     short = tuple(map(entry, range(5, 18)))
 
     async def body(world: World) -> list[str]:
         empty = Meta(0, 0, 1, -1, SnapshotMeta(0, 0, ()))
         return [
-            await refused(world, Recovered(HardState(), late, False, 0), meta),
-            await refused(world, Recovered(HardState(), short, False, 0), meta),
-            await refused(world, Recovered(HardState(), (), False, 0), meta),
-            await refused(world, Recovered(HardState(), late, False, 0), empty),
-            await refused(world, Recovered(HardState(), (), False, 0, (25, TERM)), meta),
-            await refused(world, Recovered(HardState(), (), False, 0, next_index=14), all_let_go),
+            await mismatch_error(world, Recovered(HardState(), late, False, 0), meta),
+            await mismatch_error(world, Recovered(HardState(), short, False, 0), meta),
+            await mismatch_error(world, Recovered(HardState(), (), False, 0), meta),
+            await mismatch_error(world, Recovered(HardState(), late, False, 0), empty),
+            await mismatch_error(world, Recovered(HardState(), (), False, 0, (25, TERM)), meta),
+            await mismatch_error(world, Recovered(HardState(), (), False, 0, next_index=14), fully_truncated),
         ]
 
     gap, end, nothing, missing, void, forgotten = run_in_world(body)
@@ -468,15 +470,15 @@ def test_log_inconsistent_with_backend_raises_corruption() -> None:
 async def test_missing_segment_with_unapplied_entries_raises_corruption(tmp_path: Path) -> None:
     """The remaining segments hold no entries, and the backend predates the lost segment."""
     world = real_world("test", seed=1, log_level="error", environment={})
-    folder = str(tmp_path / "data")
-    storage, _ = await Storage.open(world, folder, ME, segment_bytes=4096)
+    data_dir = str(tmp_path / "data")
+    storage, _ = await Storage.open(world, data_dir, ME, segment_bytes=4096)
     await storage.append(HardState(TERM, 0xA1, 0), tuple(entry(index) for index in range(1, 4)))
-    logs = folder + "/member/wal"
+    logs = data_dir + "/member/wal"
     while len(names := [name for name in world.disk.list(logs) if name.endswith(".wal")]) < 2:
         await storage.append(HardState(TERM, 0xA1, 0), ())
     storage.close()
     world.disk.remove(f"{logs}/{min(names)}")
-    storage, recovered = await Storage.open(world, folder, ME, segment_bytes=4096)
+    storage, recovered = await Storage.open(world, data_dir, ME, segment_bytes=4096)
     assert recovered.entries == () and recovered.hard_state.current_term == TERM
     with pytest.raises(Corruption, match="it reached entry 3"):
         await match_log(storage, recovered, Meta(0, 0, 1, -1, SnapshotMeta(0, 0, ())))
@@ -485,7 +487,7 @@ async def test_missing_segment_with_unapplied_entries_raises_corruption(tmp_path
 
 def test_defragment_waits_for_reader_of_compacted_revisions() -> None:
     async def main(world: World) -> None:
-        opened = await Opened.open(world, CommitterConfig())
+        opened = await OpenMember.open(world, CommitterConfig())
         for index in range(1, 9):
             await opened.node.append_and_apply(index)
         store = opened.node.machine.store
@@ -493,7 +495,7 @@ def test_defragment_waits_for_reader_of_compacted_revisions() -> None:
         store.compact(store.revision)
         opened.node.machine.scrubbing = True
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(opened.keeper.defragment)
+            nursery.start_soon(opened.committer.defragment)
             await world.clock.sleep(1.0)
             assert opened.node.machine.scrubbing
             store.unpin(begin)
@@ -513,22 +515,22 @@ def test_deleted_key_stays_deleted_after_tombstone_chunk_is_dropped() -> None:
     ]
 
     async def main(world: World) -> None:
-        opened = await Opened.open(world)
-        node, keeper = opened.node, opened.keeper
+        opened = await OpenMember.open(world)
+        node, committer = opened.node, opened.committer
         for index, (command, request) in enumerate(requests, 1):
             data = encode_command(command, 0xA1, index, request.SerializeToString())
             await opened.storage.append(HardState(TERM, 0xA1, index - 1), (Entry(TERM, index, data),))
             node.persisted = index
             node.machine.apply(Entry(TERM, index, data))
             if index >= 6:
-                await keeper.commit()
+                await committer.commit()
         while node.machine.scrubbing:
             node.machine.scrub(100)
-        await keeper.commit()
-        await keeper.commit()
+        await committer.commit()
+        await committer.commit()
         kept = node.machine.digest()
         opened.close()
-        again = await Opened.open(world)
+        again = await OpenMember.open(world)
         assert again.node.machine.store.latest(b"k0") is None
         assert again.node.machine.digest() == kept
         again.close()

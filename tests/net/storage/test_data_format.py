@@ -19,7 +19,7 @@ from tercet.core.wal import format as wal_format
 from tercet.net.cli.ctl.backend_export import as_snapshot
 from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
 from tercet.net.cli.ctl.run import run_program
-from tercet.net.cli.ctl_v2.run import run_api_2
+from tercet.net.cli.ctl_v2.run import run_v2
 from tercet.net.config import MemberConfig
 from tercet.net.member import run_member
 from tercet.net.real.backend import RealBackend
@@ -30,10 +30,10 @@ NEWER = DATA_FORMAT + 1
 ANY_PORT = ("http://127.0.0.1:0",)
 
 
-def start_and_stop(folder: Path) -> None:
+def start_and_stop(directory: Path) -> None:
     """Run a member on ``folder/data`` with its WAL in ``folder/wal`` until its first backend commit."""
     config = MemberConfig(
-        data_dir=str(folder / "data"), wal_dir=str(folder / "wal"), log_level="error",
+        data_dir=str(directory / "data"), wal_dir=str(directory / "wal"), log_level="error",
         listen_client_urls=ANY_PORT, listen_peer_urls=ANY_PORT, wal_segment_bytes=1 << 16,
         max_apply_version=1,  # a newer one can only come from the data
     )  # fmt: skip
@@ -42,7 +42,7 @@ def start_and_stop(folder: Path) -> None:
         async with trio.open_nursery() as nursery:
             running = await nursery.start(run_member, member_world(config, {}), config)
             committed = trio.Event()
-            running.node.keeper.on_commit.append(committed.set)
+            running.node.committer.on_commit.append(committed.set)
             await committed.wait()
             nursery.cancel_scope.cancel()
 
@@ -52,29 +52,29 @@ def start_and_stop(folder: Path) -> None:
         raise group.exceptions[0] from None
 
 
-def contents(folder: Path) -> dict[Path, bytes | None]:
+def contents(directory: Path) -> dict[Path, bytes | None]:
     """Return every file and directory, except for LMDB's lock file, which holds no data."""
-    paths = (path for path in folder.rglob("*") if path.name != "backend-lock")
+    paths = (path for path in directory.rglob("*") if path.name != "backend-lock")
     return {path: path.read_bytes() if path.is_file() else None for path in paths}
 
 
-def newer_directory(folder: Path) -> str:
-    (folder / "data/member/format").write_text(f"{NEWER}\n")
-    return f"the data directory {folder}/data has format version {NEWER}, but this build supports only"
+def newer_directory(directory: Path) -> str:
+    (directory / "data/member/format").write_text(f"{NEWER}\n")
+    return f"the data directory {directory}/data has format version {NEWER}, but this build supports only"
 
 
-def garbled_version(folder: Path) -> str:
-    (folder / "data/member/format").write_bytes(b"two")
+def garbled_version(directory: Path) -> str:
+    (directory / "data/member/format").write_bytes(b"two")
     return "has format version 'two'"
 
 
-def unversioned_directory(folder: Path) -> str:
-    (folder / "data/member/format").unlink()
+def unversioned_directory(directory: Path) -> str:
+    (directory / "data/member/format").unlink()
     return "save a snapshot with the build that wrote it"
 
 
-def newer_wal(folder: Path) -> str:
-    [segment] = (folder / "wal").glob("*.wal")
+def newer_wal(directory: Path) -> str:
+    [segment] = (directory / "wal").glob("*.wal")
     with segment.open("r+b") as file, pytest.MonkeyPatch.context() as patch:
         header = wal_format.decode_header(segment.name, file.read(HEADER_BYTES))
         patch.setattr(wal_format, "DATA_FORMAT", NEWER)
@@ -95,7 +95,7 @@ def test_directory_of_another_format_is_rejected_and_not_modified(
     assert message in str(raised.value)
     data, target = str(tmp_path / "data"), str(tmp_path / "target")
     source = ["--data-dir", data, "--wal-dir", str(tmp_path / "wal")]
-    assert run_api_2(["backup", *source, "--backup-dir", target], {}) != 0
+    assert run_v2(["backup", *source, "--backup-dir", target], {}) != 0
     assert message in capfd.readouterr().err
     commands = [["defrag", *source]]
     if change is not newer_wal:  # the others do not use the WAL
@@ -124,14 +124,14 @@ def test_backend_of_another_format_is_rejected_wherever_it_was_copied(
     assert message in capfd.readouterr().err
 
 
-def restore(folder: Path, data_format: int, apply_version: int) -> int:
+def restore(directory: Path, data_format: int, apply_version: int) -> int:
     """Write a snapshot file with these versions and restore it; return the exit status."""
     versions = b"tercet:format=%d:apply=%d" % (data_format, apply_version)
     export = Export([*encode_state(EtcdState(), tuple)[:-1], (versions, tuple)])
     list(export.measure())
-    (folder / "snapshot.db").write_bytes(b"".join(export.chunks(1 << 20)))
-    target = ["--data-dir", str(folder / "data"), "--wal-dir", str(folder / "wal")]
-    return run_program(ETCDUTL, ["snapshot", "restore", str(folder / "snapshot.db"), *target], {})
+    (directory / "snapshot.db").write_bytes(b"".join(export.chunks(1 << 20)))
+    target = ["--data-dir", str(directory / "data"), "--wal-dir", str(directory / "wal")]
+    return run_program(ETCDUTL, ["snapshot", "restore", str(directory / "snapshot.db"), *target], {})
 
 
 @pytest.mark.parametrize(

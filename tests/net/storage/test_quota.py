@@ -12,7 +12,7 @@ from tercet.net.storage.quota import DEFAULT_QUOTA_BYTES, Quota, put_cost, txn_c
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 
-from ..server.service_harness import Desk
+from ..server.service_harness import ServiceHarness
 
 
 class Member:
@@ -35,25 +35,25 @@ class Member:
 
 def test_accounting_is_off_far_from_limit_or_without_quota() -> None:
     member = Member()
-    assert not Quota(member, 0).tight and Quota(member, 0).limit == DEFAULT_QUOTA_BYTES
-    assert not Quota(member, -1).tight
-    assert Quota(member, 100_000).tight
+    assert not Quota(member, 0).near_limit and Quota(member, 0).limit == DEFAULT_QUOTA_BYTES
+    assert not Quota(member, -1).near_limit
+    assert Quota(member, 100_000).near_limit
     member.size = DEFAULT_QUOTA_BYTES - 1_000_000
-    assert Quota(member, 0).tight
+    assert Quota(member, 0).near_limit
 
 
 def test_request_over_quota_is_rejected_and_raises_alarm_once() -> None:
-    member, answers = Member(), list[RpcError]()
+    member, errors = Member(), list[RpcError]()
     quota = Quota(member, 22_000)
-    assert not quota.refuse(1_000, answers.append)
-    assert quota.refuse(1_000, answers.append)  # admitted bytes count toward the size
+    assert not quota.reject_if_full(1_000, errors.append)
+    assert quota.reject_if_full(1_000, errors.append)  # admitted bytes count toward the size
     assert [(a.memberID, a.alarm, a.action) for a in member.proposed] == [
         (7, rpc.NOSPACE, rpc.AlarmRequest.ACTIVATE)
     ]
-    assert quota.refuse(1_000, answers.append)
-    assert len(member.proposed) == 1 and answers == [rpc_errors.NO_SPACE] * 2
+    assert quota.reject_if_full(1_000, errors.append)
+    assert len(member.proposed) == 1 and errors == [rpc_errors.NO_SPACE] * 2
     quota.refresh()  # a commit resets the admitted bytes
-    assert not quota.refuse(1_000, answers.append)
+    assert not quota.reject_if_full(1_000, errors.append)
 
 
 def test_request_costs_match_etcd() -> None:
@@ -69,7 +69,7 @@ def test_request_costs_match_etcd() -> None:
 
 def test_full_backend_rejects_growth_but_allows_deletes_and_reads() -> None:
     async def run(world: World) -> None:
-        desk = Desk(world, quota_backend_bytes=8_000)  # below the initial size
+        desk = ServiceHarness(world, quota_backend_bytes=8_000)  # below the initial size
         put = rpc.PutRequest(key=b"k", value=b"v")
         no_space = (rpc_errors.NO_SPACE.code, rpc_errors.NO_SPACE.message)
         assert desk.call("KV/Put", put).status == no_space

@@ -36,7 +36,7 @@ def after(appended: int) -> Log:
     return entries
 
 
-class Life:
+class CrashRun:
     """A host that appends to its WAL until the power fails."""
 
     def __init__(self, seed: int) -> None:
@@ -85,16 +85,16 @@ class Life:
 def test_power_loss_at_any_step_loses_no_acknowledged_record(operation: str, crash_again_at: int) -> None:
     crashes = 0
     for crash_at in range(1, 400):
-        life = Life(seed=1000 * crash_again_at + crash_at)
-        crashed = life.sim.run(life.run, operation, crash_at, crash_again_at)
-        assert life.sim.failures == []
-        assert life.recovered is not None
-        appended = life.acknowledged
+        trial = CrashRun(seed=1000 * crash_again_at + crash_at)
+        crashed = trial.sim.run(trial.run, operation, crash_at, crash_again_at)
+        assert trial.sim.failures == []
+        assert trial.recovered is not None
+        appended = trial.acknowledged
         allowed = [after(appended), after(min(appended + 1, len(SIZES)))]
-        assert life.recovered.entries in allowed
-        if life.recovered.entries:
-            number = life.recovered.entries[-1].term
-            assert life.recovered.hard_state == batch(number)[0]
+        assert trial.recovered.entries in allowed
+        if trial.recovered.entries:
+            number = trial.recovered.entries[-1].term
+            assert trial.recovered.hard_state == batch(number)[0]
         crashes += crashed
         if not crashed:
             break
@@ -107,22 +107,22 @@ def test_injected_power_losses_produce_torn_records() -> None:
     """Guard against the tests above passing vacuously."""
     torn = 0
     for seed in range(120):
-        life = Life(seed)
-        life.sim.run(life.run, "sync", 1 + seed % 12, 0)
-        assert life.recovered is not None
-        assert life.recovered.entries in (after(life.acknowledged), after(life.acknowledged + 1))
-        torn += life.recovered.torn_bytes > 0
+        trial = CrashRun(seed)
+        trial.sim.run(trial.run, "sync", 1 + seed % 12, 0)
+        assert trial.recovered is not None
+        assert trial.recovered.entries in (after(trial.acknowledged), after(trial.acknowledged + 1))
+        torn += trial.recovered.torn_bytes > 0
     assert torn >= 10
 
 
 def test_unsynced_record_of_killed_process_is_durable_after_recovery() -> None:
     """A member that acts on a recovered record must find it again after a power cut (etcd 14143)."""
-    life = Life(seed=5)
+    trial = CrashRun(seed=5)
 
     async def run() -> tuple[Recovered | None, Recovered | None]:
-        sim = life.sim
+        sim = trial.sim
         sim.host("n").disk.slow_factor = 1000  # the first fsync is still running at the kill
-        sim.start("n", life.append_all)
+        sim.start("n", trial.append_all)
         await sim.sleep(0.001)
         while not any(name.endswith(".wal") for name in sim.host("n").disk.files):
             await sim.sleep(0.01)
@@ -130,14 +130,14 @@ def test_unsynced_record_of_killed_process_is_durable_after_recovery() -> None:
             await sim.sleep(0.01)
         sim.kill("n")
         sim.host("n").disk.slow_factor = 1
-        await sim.start("n", life.open_only).done.wait()
-        seen = life.recovered
+        await sim.start("n", trial.open_only).done.wait()
+        seen = trial.recovered
         sim.crash("n", "lose")
-        await sim.start("n", life.open_only).done.wait()
-        return seen, life.recovered
+        await sim.start("n", trial.open_only).done.wait()
+        return seen, trial.recovered
 
-    seen, found = life.sim.run(run)
-    assert life.acknowledged == 0
+    seen, found = trial.sim.run(run)
+    assert trial.acknowledged == 0
     assert seen is not None and found is not None
     assert seen.entries == after(1)
     assert found.entries == seen.entries
@@ -147,50 +147,50 @@ def test_record_with_failed_fsync_is_durable_after_recovery() -> None:
     """After a failed fsync, the kernel may mark pages clean and still serve them to the next process."""
     shown = 0
     for seed in range(60):
-        life = Life(seed)
+        trial = CrashRun(seed)
 
-        async def run(life: Life = life) -> tuple[Recovered | None, Recovered | None]:
-            sim, disk = life.sim, life.sim.host("n").disk
-            await sim.start("n", life.open_only).done.wait()
+        async def run(trial: CrashRun = trial) -> tuple[Recovered | None, Recovered | None]:
+            sim, disk = trial.sim, trial.sim.host("n").disk
+            await sim.start("n", trial.open_only).done.wait()
             disk.error_rate = 0.1
-            await sim.start("n", life.append_all).done.wait()
+            await sim.start("n", trial.append_all).done.wait()
             disk.error_rate = 0.0
-            await sim.start("n", life.open_only).done.wait()
-            seen = life.recovered
+            await sim.start("n", trial.open_only).done.wait()
+            seen = trial.recovered
             sim.crash("n", "lose")
-            await sim.start("n", life.open_only).done.wait()
-            return seen, life.recovered
+            await sim.start("n", trial.open_only).done.wait()
+            return seen, trial.recovered
 
-        seen, found = life.sim.run(run)
+        seen, found = trial.sim.run(run)
         assert seen is not None and found is not None
         assert found.entries == seen.entries
-        assert seen.entries in (after(life.acknowledged), after(min(life.acknowledged + 1, len(SIZES))))
-        shown += seen.entries != after(life.acknowledged)
+        assert seen.entries in (after(trial.acknowledged), after(min(trial.acknowledged + 1, len(SIZES))))
+        shown += seen.entries != after(trial.acknowledged)
     assert shown
 
 
 def test_transient_read_error_does_not_corrupt_log() -> None:
     """Recovery rewrites the bytes it verified, not the result of a second read."""
-    refused = 0
+    failed = 0
     for wrong in range(1, 8):
-        life = Life(seed=wrong)
+        trial = CrashRun(seed=wrong)
 
-        async def run(life: Life = life, wrong: int = wrong) -> None:
-            sim, disk = life.sim, life.sim.host("n").disk
-            await sim.start("n", life.append_all).done.wait()
+        async def run(trial: CrashRun = trial, wrong: int = wrong) -> None:
+            sim, disk = trial.sim, trial.sim.host("n").disk
+            await sim.start("n", trial.append_all).done.wait()
             reads, misread = count(1), disk.misread
             with pytest.MonkeyPatch.context() as patch:
                 patch.setattr(disk, "misreads", 1 << 20)
                 patch.setattr(disk, "misread", lambda data: misread(data) if next(reads) == wrong else data)
-                await sim.start("n", life.open_only).done.wait()
-            life.recovered = None
-            await sim.start("n", life.open_only).done.wait()
+                await sim.start("n", trial.open_only).done.wait()
+            trial.recovered = None
+            await sim.start("n", trial.open_only).done.wait()
 
-        life.sim.run(run)
-        assert life.recovered is not None, life.sim.failures
-        assert life.recovered.entries == after(len(SIZES))
-        refused += bool(life.sim.failures)
-    assert refused
+        trial.sim.run(run)
+        assert trial.recovered is not None, trial.sim.failures
+        assert trial.recovered.entries == after(len(SIZES))
+        failed += bool(trial.sim.failures)
+    assert failed
 
 
 @pytest.mark.parametrize("seed", range(8))
@@ -230,12 +230,12 @@ def test_failed_truncation_of_torn_record_is_repeated_on_next_start(seed: int) -
 
 def test_unsynced_segment_rename_is_durable_after_recovery() -> None:
     """The next process appends to that segment and acknowledges, and then the power fails."""
-    life = Life(seed=5)
-    sim, host = life.sim, life.sim.host("n")
+    trial = CrashRun(seed=5)
+    sim, host = trial.sim, trial.sim.host("n")
 
     async def append_one(world: World) -> None:
         storage, _ = await Storage.open(world, "/data", ME, segment_bytes=SEGMENT)
-        await storage.append(*batch(life.acknowledged + 1))
+        await storage.append(*batch(trial.acknowledged + 1))
         storage.close()
 
     def kill(*_: object) -> None:
@@ -244,25 +244,25 @@ def test_unsynced_segment_rename_is_durable_after_recovery() -> None:
     async def run() -> None:
         host.on_crash_point = kill  # instead of a power cut
         host.arm("wal.rotate.renamed", 2)
-        for program in (life.append_all, append_one):
+        for program in (trial.append_all, append_one):
             await sim.start("n", program).done.wait()
         sim.crash("n", "lose")
-        await sim.start("n", life.open_only).done.wait()
+        await sim.start("n", trial.open_only).done.wait()
 
     sim.run(run)
-    assert 0 < life.acknowledged < len(SIZES)
-    assert life.recovered is not None
-    assert life.recovered.entries == after(life.acknowledged + 1)
+    assert 0 < trial.acknowledged < len(SIZES)
+    assert trial.recovered is not None
+    assert trial.recovered.entries == after(trial.acknowledged + 1)
 
 
 def test_vote_survives_release_of_old_segments() -> None:
     """The process dies after creating an empty segment, and the next start releases the old ones."""
-    life = Life(seed=5)
-    sim, host = life.sim, life.sim.host("n")
+    trial = CrashRun(seed=5)
+    sim, host = trial.sim, trial.sim.host("n")
 
-    async def let_go(world: World) -> None:
+    async def release_all(world: World) -> None:
         storage, found = await Storage.open(world, "/data", ME, segment_bytes=SEGMENT)
-        life.recovered = found
+        trial.recovered = found
         await storage.release(found.entries[-1].index)
         storage.close()
 
@@ -272,13 +272,13 @@ def test_vote_survives_release_of_old_segments() -> None:
     async def run() -> Recovered | None:
         host.on_crash_point = kill
         host.arm("wal.rotate.renamed", 2)
-        await sim.start("n", life.append_all).done.wait()
-        await sim.start("n", let_go).done.wait()
-        before = life.recovered
-        await sim.start("n", life.open_only).done.wait()
+        await sim.start("n", trial.append_all).done.wait()
+        await sim.start("n", release_all).done.wait()
+        before = trial.recovered
+        await sim.start("n", trial.open_only).done.wait()
         return before
 
     before = sim.run(run)
-    assert before is not None and life.recovered is not None
-    assert before.hard_state == batch(life.acknowledged)[0]
-    assert life.recovered.hard_state == before.hard_state
+    assert before is not None and trial.recovered is not None
+    assert before.hard_state == batch(trial.acknowledged)[0]
+    assert trial.recovered.hard_state == before.hard_state

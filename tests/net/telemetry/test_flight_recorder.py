@@ -11,7 +11,7 @@ from tercet.core.trace import Replay, Start, Step, Trace, read_trace
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.real.world import real_world
 from tercet.net.telemetry import flight_recorder as recording
-from tercet.net.telemetry.flight_recorder import FlightRecorder, is_beat
+from tercet.net.telemetry.flight_recorder import FlightRecorder, is_heartbeat
 
 from ...core.traced_cluster import small_history
 
@@ -89,10 +89,10 @@ def test_large_values_are_truncated_and_keep_their_key(lives: dict[int, list[Row
 def test_sender_and_receiver_record_identical_messages(lives: dict[int, list[Row]]) -> None:
     steps = [step for rows in lives.values() for step in record(rows).steps()]
     sent = [one for step in steps for one in (*step.effects.send, *step.effects.send_after_persist)]
-    heard = [
+    received = [
         step.event.message
         for step in steps
         # only the last few are kept
-        if isinstance(step.event, Receive) and not is_beat(step.event, step.effects)
+        if isinstance(step.event, Receive) and not is_heartbeat(step.event, step.effects)
     ]
-    assert heard and [message for message in heard if message not in sent] == []
+    assert received and [message for message in received if message not in sent] == []

@@ -36,8 +36,8 @@ def fill(path: Path, rotation: Rotation, mebibytes: float) -> None:
     file.close()
 
 
-def names(folder: Path) -> list[str]:
-    return sorted(path.name for path in folder.iterdir())
+def names(directory: Path) -> list[str]:
+    return sorted(path.name for path in directory.iterdir())
 
 
 def test_file_is_rotated_before_exceeding_max_size(tmp_path: Path) -> None:
@@ -70,10 +70,10 @@ def test_backups_older_than_max_age_are_deleted(tmp_path: Path) -> None:
 
 
 def test_failed_rotation_lets_file_grow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(*_: object) -> None:
+    def fail(*_: object) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(os, "rename", refuse)
+    monkeypatch.setattr(os, "rename", fail)
     fill(tmp_path / "etcd.log", Rotation(maxsize=1), 1.5)
     assert (tmp_path / "etcd.log").stat().st_size == 3 << 19
 

@@ -113,10 +113,10 @@ def test_lease_revoke_counts_one_delete_per_key() -> None:
 
 
 @asynccontextmanager
-async def member(folder: Path) -> AsyncIterator[RunningMember]:
+async def member(directory: Path) -> AsyncIterator[RunningMember]:
     """Run a real member on free ports with one metrics listener."""
     config = MemberConfig(
-        data_dir=str(folder / "data"),
+        data_dir=str(directory / "data"),
         listen_client_urls=("http://127.0.0.1:0",),
         listen_peer_urls=("http://127.0.0.1:0",),
         listen_metrics_urls=("http://127.0.0.1:0",),

@@ -68,7 +68,7 @@ def test_traced_world_differs_only_by_step_hook(world: World, tmp_path: Path) ->
     tracer.close()
 
 
-class _Refusing(RealFile):
+class _FailingFile(RealFile):
     __slots__ = ()
 
     def write_at(self, offset: int, data: bytes) -> None:
@@ -77,16 +77,16 @@ class _Refusing(RealFile):
         super().write_at(offset, data)
 
 
-class _RefusingDisk(RealDisk):
+class _FailingDisk(RealDisk):
     def open(self, path: str, *, create: bool = False) -> RealFile:
         file = super().open(path, create=create)
-        file.__class__ = _Refusing
+        file.__class__ = _FailingFile
         return file
 
 
 def test_disk_error_ends_trace_without_raising(world: World, tmp_path: Path) -> None:
     path = tmp_path / "t"
-    tracer = TraceWriter(replace(world, disk=_RefusingDisk()), str(path), Header())
+    tracer = TraceWriter(replace(world, disk=_FailingDisk()), str(path), Header())
     feed(tracer, lone_node(), 5)
     tracer.close()
     assert read_trace(path.read_bytes()).records == ()
@@ -106,11 +106,11 @@ async def test_a_real_member_records_a_trace_that_replays(world: World, tmp_path
                 put = rpc_pb2.PutRequest(key=b"k", value=b"v").SerializeToString()
                 await running.node.propose_and_wait(Command.PUT, put)
                 nursery.cancel_scope.cancel()
-    lives = [read_trace(file.read_bytes()) for file in (tmp_path / "member.trace.1", path)]
-    for trace in lives:
+    traces = [read_trace(file.read_bytes()) for file in (tmp_path / "member.trace.1", path)]
+    for trace in traces:
         result = verify(trace.records)
         assert result.verdict == "valid"
         assert result.skipped == 0
         assert sum(isinstance(record, Step) for record in trace.records) == result.steps > 3
-    starts = [record for record in lives[1].records if isinstance(record, Start)]
+    starts = [record for record in traces[1].records if isinstance(record, Start)]
     assert [b"k" in entry.data for entry in starts[0].entries].count(True) == 1

@@ -35,15 +35,15 @@ class Authority:
     simulations.
     """
 
-    def __init__(self, folder: Path, name: str = "authority", *, fixed_size: bool = False) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, name: str = "authority", *, fixed_size: bool = False) -> None:
+        self.directory = directory
         self._fixed_size = fixed_size
         self._key = self._new_key()
         self._name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         builder = self._builder(self._name, -1, 30).public_key(self._key.public_key())
         builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
         self.certificate = builder.sign(self._key, self._hash).public_bytes(_PEM)
-        self.file = str(folder / f"{name}.pem")
+        self.file = str(directory / f"{name}.pem")
         Path(self.file).write_bytes(self.certificate)
 
     def sign(
@@ -65,7 +65,7 @@ class Authority:
                      x509.IPAddress(ipaddress.ip_address(h)) for h in hosts]  # fmt: skip
             builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
         certificate = builder.sign(self._key, self._hash)
-        stem = self.folder / (file or name or "nameless")
+        stem = self.directory / (file or name or "nameless")
         pair = Pair(
             certificate.public_bytes(_PEM),
             key.private_bytes(_PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()),
@@ -85,7 +85,7 @@ class Authority:
         for serial in serials:
             entry = x509.RevokedCertificateBuilder().serial_number(serial).revocation_date(now).build()
             builder = builder.add_revoked_certificate(entry)
-        path = self.folder / "revoked.crl"
+        path = self.directory / "revoked.crl"
         path.write_bytes(builder.sign(self._key, self._hash).public_bytes(_PEM))
         return str(path)
 

@@ -14,8 +14,8 @@ from cryptography import x509
 from tercet.net.tls.commands import certs
 
 
-def run(folder: Path, *words: str, status: int = 0) -> str:
-    done = CliRunner().invoke(certs, ["--out", str(folder), *words])
+def run(directory: Path, *args: str, status: int = 0) -> str:
+    done = CliRunner().invoke(certs, ["--out", str(directory), *args])
     assert done.exit_code == status, done.output
     return done.output
 
@@ -23,9 +23,9 @@ def run(folder: Path, *words: str, status: int = 0) -> str:
 def handshake(server: tuple[Path, str], client: tuple[Path, str], host: str) -> dict[str, object]:
     """Run an in-memory handshake and return the client's subject. Raises ``ssl.SSLError``."""
     contexts = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    for context, (folder, name) in zip(contexts, (server, client), strict=True):
-        context.load_cert_chain(folder / f"{name}.crt", folder / f"{name}.key")
-        context.load_verify_locations(folder / "ca.crt")
+    for context, (directory, name) in zip(contexts, (server, client), strict=True):
+        context.load_cert_chain(directory / f"{name}.crt", directory / f"{name}.key")
+        context.load_verify_locations(directory / "ca.crt")
     contexts[0].verify_mode = ssl.CERT_REQUIRED
     one, two = ssl.MemoryBIO(), ssl.MemoryBIO()
     sides = (

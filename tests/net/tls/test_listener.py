@@ -65,15 +65,15 @@ class Port:
     async def _serve(self, connection: Connection) -> None:
         try:
             with contextlib.suppress(OSError, trio.ClosedResourceError):
-                said = await connection.receive(100)
+                data = await connection.receive(100)
                 name = client_common_name(connection)
-                await connection.send_all(b"%s heard %s" % (name.encode() or b"nobody", said))
+                await connection.send_all(b"%s heard %s" % (name.encode() or b"nobody", data))
                 while await connection.receive(100):
                     pass
         finally:
             connection.close()
 
-    async def ask(self, tls: ClientTls | None, url: str = "") -> bytes:
+    async def request(self, tls: ClientTls | None, url: str = "") -> bytes:
         """Send hello and return the response, or b"" on EOF. Raises ``OSError`` if rejected."""
         connection = await Dialer(self.world, tls).dial(url or self.url)
         try:
@@ -82,12 +82,12 @@ class Port:
         finally:
             connection.close()
 
-    async def refuses(self, tls: ClientTls | None, url: str = "") -> str:
+    async def rejection_reason(self, tls: ClientTls | None, url: str = "") -> str:
         """Assert that the client is rejected, and return the logged reason."""
         self._log.clear()
         with pytest.raises(OSError):
-            answer = await self.ask(tls, url)
-            raise AssertionError(f"client was accepted: {answer!r}") if answer else ConnectionResetError()
+            response = await self.request(tls, url)
+            raise AssertionError(f"client was accepted: {response!r}") if response else ConnectionResetError()
         line: dict[str, Any] = json.loads(await self._log.first())
         assert line["msg"] == "rejected connection"
         assert line["remote-addr"].startswith("127.0.0.1:")
@@ -95,11 +95,13 @@ class Port:
 
 
 @contextlib.asynccontextmanager
-async def port(settings: TlsSettings, *, plain_too: bool = False) -> AsyncIterator[Port]:
+async def port(settings: TlsSettings, *, allow_plaintext: bool = False) -> AsyncIterator[Port]:
     log = Log()
     world = real_world("tls", seed=1, log_level="warn", write_log=log.write, environment={})
     credentials = ServerCredentials(world, settings)
-    listener = TlsListener(world, await world.net.listen("127.0.0.1", 0), credentials, plain_too=plain_too)
+    listener = TlsListener(
+        world, await world.net.listen("127.0.0.1", 0), credentials, allow_plaintext=allow_plaintext
+    )
     async with trio.open_nursery() as nursery:
         found = Port(world, log, listener)
         nursery.start_soon(found.run)
@@ -124,7 +126,7 @@ def write(path: str, data: bytes) -> None:
     Path(path).write_bytes(data)
 
 
-def shown(authority: Authority, pair: Pair | None = None, **more: Any) -> ClientTls:
+def client_tls(authority: Authority, pair: Pair | None = None, **more: Any) -> ClientTls:
     if pair is None:
         return ClientTls(ca_file=authority.file, **more)
     return ClientTls(ca_file=authority.file, cert_file=pair.cert_file, key_file=pair.key_file, **more)
@@ -132,14 +134,14 @@ def shown(authority: Authority, pair: Pair | None = None, **more: Any) -> Client
 
 async def test_client_that_trusts_ca_connects(authority: Authority, server: TlsSettings) -> None:
     async with port(server) as found:
-        assert await found.ask(shown(authority)) == b"nobody heard hello"
-        assert await found.ask(ClientTls(insecure_skip_verify=True)) == b"nobody heard hello"
+        assert await found.request(client_tls(authority)) == b"nobody heard hello"
+        assert await found.request(ClientTls(insecure_skip_verify=True)) == b"nobody heard hello"
 
 
 async def test_client_rejects_unknown_ca(authority: Authority, server: TlsSettings, tmp_path: Path) -> None:
-    stranger = Authority(tmp_path, "stranger")
+    untrusted = Authority(tmp_path, "stranger")
     async with port(server) as found:
-        reason = await found.refuses(shown(stranger))
+        reason = await found.rejection_reason(client_tls(untrusted))
         assert reason.startswith("remote error: tls: ")
 
 
@@ -147,23 +149,23 @@ async def test_client_rejects_certificate_for_other_host(authority: Authority) -
     pair = authority.sign("elsewhere", hosts=["10.1.2.3", "other.example"])
     async with port(TlsSettings(cert_file=pair.cert_file, key_file=pair.key_file)) as found:
         with pytest.raises(ssl.SSLCertVerificationError, match=r"127\.0\.0\.1"):
-            await found.ask(shown(authority))
-        named = shown(authority, server_name="other.example")
-        assert await found.ask(named) == b"nobody heard hello"
+            await found.request(client_tls(authority))
+        named = client_tls(authority, server_name="other.example")
+        assert await found.request(named) == b"nobody heard hello"
 
 
 async def test_common_name_is_not_used_as_host_name(authority: Authority) -> None:
     pair = authority.sign("127.0.0.1")
     async with port(TlsSettings(cert_file=pair.cert_file, key_file=pair.key_file)) as found:
         with pytest.raises(ssl.SSLCertVerificationError):
-            await found.ask(shown(authority))
+            await found.request(client_tls(authority))
 
 
 async def test_server_sees_client_common_name(authority: Authority, server: TlsSettings) -> None:
     settings = server._replace(trusted_ca_file=authority.file, client_cert_auth=True)
     async with port(settings) as found:
-        assert await found.ask(shown(authority, authority.sign("alice"))) == b"alice heard hello"
-        assert await found.ask(shown(authority, authority.sign(""))) == b"nobody heard hello"
+        assert await found.request(client_tls(authority, authority.sign("alice"))) == b"alice heard hello"
+        assert await found.request(client_tls(authority, authority.sign(""))) == b"nobody heard hello"
 
 
 @pytest.mark.parametrize("named", [True, False])
@@ -171,54 +173,56 @@ async def test_trusted_ca_file_requires_client_certificates(
     authority: Authority, server: TlsSettings, named: bool
 ) -> None:
     async with port(server._replace(trusted_ca_file=authority.file, client_cert_auth=named)) as found:
-        assert await found.refuses(shown(authority)) == "tls: client didn't provide a certificate"
+        assert (
+            await found.rejection_reason(client_tls(authority)) == "tls: client didn't provide a certificate"
+        )
 
 
 async def test_invalid_client_certificates_are_rejected(
     authority: Authority, server: TlsSettings, tmp_path: Path
 ) -> None:
-    stranger = Authority(tmp_path, "stranger")
+    untrusted = Authority(tmp_path, "stranger")
     settings = server._replace(trusted_ca_file=authority.file, client_cert_auth=True)
     async with port(settings) as found:
         for pair, reason in (
             (authority.sign("late", days=(-9, -2)), "certificate has expired"),
             (authority.sign("early", days=(2, 9)), "certificate is not yet valid"),
-            (stranger.sign("mallory"), "unable to get local issuer certificate"),
+            (untrusted.sign("mallory"), "unable to get local issuer certificate"),
             (authority.sign("web", usage=[ExtendedKeyUsageOID.SERVER_AUTH]), "purpose"),
         ):
-            assert reason in await found.refuses(shown(authority, pair))
-        assert await found.ask(shown(authority, authority.sign("alice"))) == b"alice heard hello"
+            assert reason in await found.rejection_reason(client_tls(authority, pair))
+        assert await found.request(client_tls(authority, authority.sign("alice"))) == b"alice heard hello"
 
 
 async def test_allowed_cn_and_hostname_are_enforced(authority: Authority, server: TlsSettings) -> None:
     settings = server._replace(trusted_ca_file=authority.file, skip_san_check=True)
     async with port(settings._replace(allowed_cn="alice")) as found:
-        refusal = "client certificate authentication failed"
-        assert await found.refuses(shown(authority, authority.sign("bob"))) == refusal
-        assert await found.ask(shown(authority, authority.sign("alice"))) == b"alice heard hello"
+        rejection = "client certificate authentication failed"
+        assert await found.rejection_reason(client_tls(authority, authority.sign("bob"))) == rejection
+        assert await found.request(client_tls(authority, authority.sign("alice"))) == b"alice heard hello"
     async with port(settings._replace(allowed_hostname="db.example")) as found:
-        assert await found.refuses(shown(authority, authority.sign("bob"))) == refusal
+        assert await found.rejection_reason(client_tls(authority, authority.sign("bob"))) == rejection
         carol = authority.sign("carol", hosts=["*.example"])
-        assert await found.ask(shown(authority, carol)) == b"carol heard hello"
+        assert await found.request(client_tls(authority, carol)) == b"carol heard hello"
 
 
 async def test_client_sends_alert_for_disallowed_server_name(
     authority: Authority, server: TlsSettings
 ) -> None:
     async with port(server) as found:
-        stranger = shown(authority, authority.sign("bob"))._replace(allowed_cn="not the server")
-        assert await found.refuses(stranger) == "remote error: tls: bad certificate"
+        untrusted = client_tls(authority, authority.sign("bob"))._replace(allowed_cn="not the server")
+        assert await found.rejection_reason(untrusted) == "remote error: tls: bad certificate"
 
 
 async def test_revocation_applies_to_next_connection(authority: Authority, server: TlsSettings) -> None:
     settings = server._replace(trusted_ca_file=authority.file, crl_file=authority.revoke(1))
     alice, bob = authority.sign("alice"), authority.sign("bob")
     async with port(settings) as found:
-        assert await found.ask(shown(authority, alice)) == b"alice heard hello"
+        assert await found.request(client_tls(authority, alice)) == b"alice heard hello"
         authority.revoke(alice.serial)
-        reason = await found.refuses(shown(authority, alice))
+        reason = await found.rejection_reason(client_tls(authority, alice))
         assert reason == f"transport: certificate serial {alice.serial:x} revoked"
-        assert await found.ask(shown(authority, bob)) == b"bob heard hello"
+        assert await found.request(client_tls(authority, bob)) == b"bob heard hello"
 
 
 async def test_unreadable_revocation_list_rejects_all_clients(
@@ -229,10 +233,12 @@ async def test_unreadable_revocation_list_rejects_all_clients(
     async with port(settings) as found:
         for content in (b"nonsense", b""):
             write(settings.crl_file, content)
-            assert "cannot read the revocation list" in await found.refuses(shown(authority, alice))
+            assert "cannot read the revocation list" in await found.rejection_reason(
+                client_tls(authority, alice)
+            )
     settings = settings._replace(crl_file="/nope")
     async with port(settings) as found:
-        assert "no such file" in await found.refuses(shown(authority, alice))
+        assert "no such file" in await found.rejection_reason(client_tls(authority, alice))
 
 
 async def test_remote_address_must_match_certificate_sans(
@@ -242,46 +248,48 @@ async def test_remote_address_must_match_certificate_sans(
     far = authority.sign("far", hosts=["10.9.9.9"])
     named = authority.sign("named", hosts=["nowhere.invalid"])
     async with port(settings) as found:
-        reason = await found.refuses(shown(authority, far))
+        reason = await found.rejection_reason(client_tls(authority, far))
         assert reason == "x509: certificate is valid for 10.9.9.9, not 127.0.0.1"
         # the system resolver may be slow
-        monkeypatch.setattr(found.world.net, "lookup_host", Names().lookup_host)
-        reason = await found.refuses(shown(authority, named))
+        monkeypatch.setattr(found.world.net, "lookup_host", FakeResolver().lookup_host)
+        reason = await found.rejection_reason(client_tls(authority, named))
         assert reason == 'tls: "127.0.0.1" does not match any of DNSNames ["nowhere.invalid"]'
         for hosts in (["127.0.0.1"], ["localhost"], ["10.9.9.9", "localhost"], []):
             near = authority.sign("near", hosts=hosts)
-            assert await found.ask(shown(authority, near)) == b"near heard hello"
+            assert await found.request(client_tls(authority, near)) == b"near heard hello"
     async with port(settings._replace(skip_san_check=True)) as found:
-        assert await found.ask(shown(authority, far)) == b"far heard hello"
+        assert await found.request(client_tls(authority, far)) == b"far heard hello"
 
 
 async def test_handshake_fails_without_common_version_or_suite(
     authority: Authority, server: TlsSettings
 ) -> None:
     async with port(server._replace(min_version="TLS1.3")) as found:
-        reason = await found.refuses(shown(authority, max_version="TLS1.2"))
+        reason = await found.rejection_reason(client_tls(authority, max_version="TLS1.2"))
         assert reason == "tls: client offered only unsupported versions"
-        assert await found.ask(shown(authority)) == b"nobody heard hello"
+        assert await found.request(client_tls(authority)) == b"nobody heard hello"
     async with port(server._replace(cipher_suites=(MODERN,), max_version="TLS1.2")) as found:
-        reason = await found.refuses(shown(authority, cipher_suites=(OTHER,)))
+        reason = await found.rejection_reason(client_tls(authority, cipher_suites=(OTHER,)))
         assert reason == "tls: no cipher suite supported by both client and server"
-        assert await found.ask(shown(authority, cipher_suites=(OTHER, MODERN))) == b"nobody heard hello"
+        assert (
+            await found.request(client_tls(authority, cipher_suites=(OTHER, MODERN))) == b"nobody heard hello"
+        )
 
 
 async def test_tls_port_rejects_plaintext_client(authority: Authority, server: TlsSettings) -> None:
     async with port(server) as found:
         plain = found.url.replace("https", "http")
         wrong = "tls: first record does not look like a TLS handshake"
-        assert await found.refuses(None, plain) == wrong
+        assert await found.rejection_reason(None, plain) == wrong
 
 
 async def test_shared_port_accepts_plaintext_and_tls(authority: Authority, server: TlsSettings) -> None:
-    async with port(server._replace(trusted_ca_file=authority.file), plain_too=True) as found:
-        alice = shown(authority, authority.sign("alice"))
-        assert await found.ask(alice) == b"alice heard hello"
-        assert await found.ask(None, found.url.replace("https", "http")) == b"nobody heard hello"
-        assert await found.ask(alice, found.url.replace("https", "http")) == b"nobody heard hello"
-        assert await found.ask(alice, found.url.removeprefix("https://")) == b"alice heard hello"
+    async with port(server._replace(trusted_ca_file=authority.file), allow_plaintext=True) as found:
+        alice = client_tls(authority, authority.sign("alice"))
+        assert await found.request(alice) == b"alice heard hello"
+        assert await found.request(None, found.url.replace("https", "http")) == b"nobody heard hello"
+        assert await found.request(alice, found.url.replace("https", "http")) == b"nobody heard hello"
+        assert await found.request(alice, found.url.removeprefix("https://")) == b"alice heard hello"
 
 
 async def test_certificates_reload_without_restart(authority: Authority, tmp_path: Path) -> None:
@@ -289,19 +297,19 @@ async def test_certificates_reload_without_restart(authority: Authority, tmp_pat
     settings = TlsSettings(cert_file=first.cert_file, key_file=first.key_file, trusted_ca_file=authority.file)
     alice = authority.sign("alice")
     async with port(settings) as found:
-        pinned = shown(authority, alice)._replace(allowed_cn="second")
+        pinned = client_tls(authority, alice)._replace(allowed_cn="second")
         with pytest.raises(OSError, match="authentication failed"):
-            await found.ask(pinned)
+            await found.request(pinned)
         authority.sign("second", hosts=["127.0.0.1"], file="rotated")
-        assert await found.ask(pinned) == b"alice heard hello"
+        assert await found.request(pinned) == b"alice heard hello"
         write(first.key_file, first.key)  # the previous certificate's key
-        assert await found.refuses(pinned) == "tls: private key does not match public key"
+        assert await found.rejection_reason(pinned) == "tls: private key does not match public key"
         authority.sign("second", hosts=["127.0.0.1"], file="rotated")
-        assert await found.ask(pinned) == b"alice heard hello"
+        assert await found.request(pinned) == b"alice heard hello"
         # The CA file is reloaded too.
         other = Authority(tmp_path, "other")
         write(authority.file, other.certificate)
-        assert "issuer" in await found.refuses(ClientTls(
+        assert "issuer" in await found.rejection_reason(ClientTls(
             cert_file=alice.cert_file, key_file=alice.key_file, insecure_skip_verify=True
         ))  # fmt: skip
 
@@ -314,7 +322,7 @@ async def test_stalled_handshake_does_not_block_other_clients(
         silent = [await found.world.net.connect(address.host, address.port) for _ in range(5)]
         for connection in silent[1:]:
             await connection.send_all(b"\x16\x03\x01\x02\x00\x01")  # a partial handshake
-        assert await found.ask(shown(authority)) == b"nobody heard hello"
+        assert await found.request(client_tls(authority)) == b"nobody heard hello"
         for connection in silent:
             connection.close()
 
@@ -333,7 +341,7 @@ async def test_malformed_handshake_closes_only_its_connection(
             while await connection.receive(1000):
                 pass
         connection.close()
-        assert await found.ask(shown(authority)) == b"nobody heard hello"
+        assert await found.request(client_tls(authority)) == b"nobody heard hello"
 
 
 @pytest.mark.parametrize(("change", "reason"), [
@@ -387,7 +395,7 @@ def test_wildcards_and_addresses_match_as_in_go() -> None:
         assert not matches_host(certificate, other)
 
 
-class Names:
+class FakeResolver:
     """A resolver that knows two hosts."""
 
     async def lookup_host(self, host: str) -> tuple[str, ...]:
@@ -409,7 +417,7 @@ class Names:
 async def test_dns_sans_are_resolved_against_remote_address(name: str, remote: str, ok: bool) -> None:
     certificate = {"subjectAltName": (("DNS", name),)}
     with contextlib.nullcontext() if ok else pytest.raises(CertificateRejected):
-        await check_remote(certificate, remote, Names())
+        await check_remote(certificate, remote, FakeResolver())
 
 
 def test_check_revoked_passes_without_list(authority: Authority) -> None:
@@ -427,7 +435,7 @@ def test_urls_are_parsed_like_etcd(
     url: str, secure: bool | None, place: tuple[str, int], authority: str
 ) -> None:
     address = read_url(url)
-    assert (address.secure, address.place, address.authority) == (secure, place, authority)
+    assert (address.secure, address.bind_address, address.authority) == (secure, place, authority)
 
 
 @pytest.mark.parametrize("url", ["", "ftp://a:1", "http://a", "http://a:b", "a", "http://a:1/b", "unix://"])

@@ -14,10 +14,10 @@ from tercet.reports.lab.commands import lab
 from tercet.sim.model.lab import parts
 
 FIGURE_2 = (Path(__file__).parent / "figure2.py").read_text()
-Written = Callable[..., Path]
+ProgramWriter = Callable[..., Path]
 
 
-class Slip(NamedTuple):
+class Bug(NamedTuple):
     """A typical student bug, as a text replacement in ``figure2.py``."""
 
     right: str
@@ -26,36 +26,36 @@ class Slip(NamedTuple):
     message: str
 
 
-SLIPS = {
-    "two votes in a term": Slip(
+BUGS = {
+    "two votes in a term": Bug(
         "and self.voted_for in (None, sender)", "", "election", "Two servers are leader in the same term"
     ),
-    "votes for any log": Slip(
+    "votes for any log": Bug(
         "and (request.last_log_term, request.last_log_index) >= mine", "",
         "log", "A leader is missing a committed entry",
     ),
-    "vote not persisted": Slip(
+    "vote not persisted": Bug(
         "self.voted_for = sender\n            self.save()", "self.voted_for = sender",
         "crashes", "A server sent a message before persisting the state that it depends on",
     ),
-    "no step-down on higher term": Slip(
+    "no step-down on higher term": Bug(
         "term, None\n            self.role = Role.FOLLOWER", "term, None",
         "election", "Two servers are leader in the same term",
     ),
-    "heartbeat does not reset timer": Slip(
+    "heartbeat does not reset timer": Bug(
         "self.role = Role.FOLLOWER\n        self.restart_election_clock()", "self.role = Role.FOLLOWER",
         "election", "A leader was replaced although all servers received its heartbeats",
     ),
-    "next_index not decremented": Slip(
+    "next_index not decremented": Bug(
         "self.next_index[sender] = max(1, self.next_index[sender] - 1)", "pass",
         "log", "Message storm: the number of messages grows without bound",
     ),
-    "unconditional truncation": Slip(
+    "unconditional truncation": Bug(
         "if self.term_at(index) != entry.term:\n                self.log[index - 1 :] = [entry]\n",
         "pass\n        self.log[request.prev_log_index :] = request.entries\n",
         "log", "A server removed or replaced an entry that it knew was committed",
     ),
-    "prev_log_term not checked": Slip(
+    "prev_log_term not checked": Bug(
         "if self.term_at(request.prev_log_index) != request.prev_log_term:",
         "if self.last_log_index < request.prev_log_index:",
         "log", "Two logs share an index and term but differ at or before that entry",
@@ -64,7 +64,7 @@ SLIPS = {
 
 
 @pytest.fixture
-def write(tmp_path: Path) -> Written:
+def write(tmp_path: Path) -> ProgramWriter:
     """Return a function that writes ``figure2.py`` with one piece of text replaced."""
 
     def program(right: str = "", wrong: str = "", name: str = "raft.py") -> Path:
@@ -79,50 +79,50 @@ def write(tmp_path: Path) -> Written:
 @pytest.fixture(autouse=True)
 def brief(monkeypatch: pytest.MonkeyPatch) -> None:
     """Limit the time spent on shrinking."""
-    monkeypatch.setattr(parts, "_SHRINKING", 3.0)
+    monkeypatch.setattr(parts, "_SHRINK_SECONDS", 3.0)
 
 
-def check(*words: str | Path) -> Result:
-    return CliRunner().invoke(lab, ["check", *map(str, words)])
+def check(*arguments: str | Path) -> Result:
+    return CliRunner().invoke(lab, ["check", *map(str, arguments)])
 
 
-def test_correct_server_passes_all_parts(write: Written) -> None:
-    done = check(write(), "--runs", "60")
-    assert (done.exit_code, done.output.splitlines()[-1]) == (0, "Passed. This is Raft.")
-    assert len(done.output.splitlines()) == 1 + len(parts.PARTS)
+def test_correct_server_passes_all_parts(write: ProgramWriter) -> None:
+    result = check(write(), "--runs", "60")
+    assert (result.exit_code, result.output.splitlines()[-1]) == (0, "Passed. This is Raft.")
+    assert len(result.output.splitlines()) == 1 + len(parts.PARTS)
 
 
-@pytest.mark.parametrize("name", SLIPS)
-def test_bug_is_found_and_explained(write: Written, name: str) -> None:
-    slip = SLIPS[name]
-    file = write(slip.right, slip.wrong)
-    done = check(file, "--part", slip.part)
-    assert done.exit_code == 1
-    assert f"{slip.message}." in done.output
-    assert "never" not in done.output
+@pytest.mark.parametrize("name", BUGS)
+def test_bug_is_found_and_explained(write: ProgramWriter, name: str) -> None:
+    bug = BUGS[name]
+    file = write(bug.right, bug.wrong)
+    result = check(file, "--part", bug.part)
+    assert result.exit_code == 1
+    assert f"{bug.message}." in result.output
+    assert "never" not in result.output
     assert file.with_suffix(".html").stat().st_size > 10_000
 
 
-def test_shrunk_run_is_short_and_includes_printed_output(write: Written) -> None:
+def test_shrunk_run_is_short_and_includes_printed_output(write: ProgramWriter) -> None:
     """One voter grants its vote to two candidates."""
-    slip = SLIPS["two votes in a term"]
-    file = write(slip.right, slip.wrong)
+    bug = BUGS["two votes in a term"]
+    file = write(bug.right, bug.wrong)
     count = "self.votes.add(sender)"
     file.write_text(file.read_text().replace(count, f"{count}; print(self.votes)"))
-    done = check(file, "--part", "election")
-    printed = [line for line in done.output.splitlines() if "prints: {" in line]
+    result = check(file, "--part", "election")
+    printed = [line for line in result.output.splitlines() if "prints: {" in line]
     assert len(printed) == 2
-    assert len(done.output.splitlines()) < 40
+    assert len(result.output.splitlines()) < 40
 
 
-def test_failing_step_is_shown_last_and_stale_messages_are_marked(write: Written) -> None:
+def test_failing_step_is_shown_last_and_stale_messages_are_marked(write: ProgramWriter) -> None:
     """A previously isolated leader receives a rejection and raises before its state changes."""
-    done = check(
+    result = check(
         write("if not reply.success:", "if not reply.success:\n            assert False"), "--part", "log"
     )
-    steps = [line for line in done.output.splitlines() if " ms  n" in line]
+    steps = [line for line in result.output.splitlines() if " ms  n" in line]
     assert re.search(r"receives from n\d: AppendEntries rejected$", steps[-1])
-    assert re.search(r"AppendEntries accepted \(matchIndex=1\) · stale message from term 1\n", done.output)
+    assert re.search(r"AppendEntries accepted \(matchIndex=1\) · stale message from term 1\n", result.output)
 
 
 @pytest.mark.parametrize(
@@ -134,52 +134,54 @@ def test_failing_step_is_shown_last_and_stale_messages_are_marked(write: Written
         ("input()", "EOFError"),
     ],
 )
-def test_invalid_server_behavior_is_reported(write: Written, wrong: str, message: str) -> None:
-    done = check(write("self.votes = {self.me}", f"{wrong}; return"))
-    assert done.exit_code == 1
-    assert "Your server raised an exception.\n  server" in done.output and message in done.output
+def test_invalid_server_behavior_is_reported(write: ProgramWriter, wrong: str, message: str) -> None:
+    result = check(write("self.votes = {self.me}", f"{wrong}; return"))
+    assert result.exit_code == 1
+    assert "Your server raised an exception.\n  server" in result.output and message in result.output
 
 
-def test_exception_is_reported_with_line(write: Written) -> None:
-    done = check(write("self.next_index[sender] - 1)", "self.next_index[server] - 1)"), "--part", "log")
-    assert done.exit_code == 1
-    assert "NameError: name 'server' is not defined" in done.output
-    assert re.search(r'raft\.py", line \d+, in on_append_reply\n +self\.next_index\[sender] = ', done.output)
+def test_exception_is_reported_with_line(write: ProgramWriter) -> None:
+    result = check(write("self.next_index[sender] - 1)", "self.next_index[server] - 1)"), "--part", "log")
+    assert result.exit_code == 1
+    assert "NameError: name 'server' is not defined" in result.output
+    assert re.search(
+        r'raft\.py", line \d+, in on_append_reply\n +self\.next_index\[sender] = ', result.output
+    )
 
 
-def test_invalid_message_is_rejected_at_send(write: Written) -> None:
-    done = check(write("VoteReply(self.current_term, granted)", "VoteReply(self.current_term, 1)"))
-    assert "VoteReply.vote_granted must be True or False, got 1" in done.output
-    assert "in on_request_vote" in done.output
+def test_invalid_message_is_rejected_at_send(write: ProgramWriter) -> None:
+    result = check(write("VoteReply(self.current_term, granted)", "VoteReply(self.current_term, 1)"))
+    assert "VoteReply.vote_granted must be True or False, got 1" in result.output
+    assert "in on_request_vote" in result.output
 
 
-def test_infinite_loop_is_interrupted(write: Written, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(parts, "_ENDLESS", 0.1)
-    monkeypatch.setattr(parts, "_SHRINKING", 1.0)
-    done = check(write("self.votes = {self.me}", "while True: pass"))
-    assert "the handler does not return" in done.output
-    assert "in on_election_timeout" in done.output
+def test_infinite_loop_is_interrupted(write: ProgramWriter, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(parts, "_STEP_SECONDS", 0.1)
+    monkeypatch.setattr(parts, "_SHRINK_SECONDS", 1.0)
+    result = check(write("self.votes = {self.me}", "while True: pass"))
+    assert "the handler does not return" in result.output
+    assert "in on_election_timeout" in result.output
 
 
-def test_nondeterministic_server_is_reported(write: Written) -> None:
+def test_nondeterministic_server_is_reported(write: ProgramWriter) -> None:
     """The server fails only once, so the failure does not reproduce."""
-    stands = "self.role = Role.CANDIDATE"
-    file = write(stands, f"assert seen or seen.append(1), 'once'; {stands}")
+    campaign_line = "self.role = Role.CANDIDATE"
+    file = write(campaign_line, f"assert seen or seen.append(1), 'once'; {campaign_line}")
     file.write_text(f"{file.read_text()}\n\nseen: list[int] = []\n")
-    done = check(file)
-    assert "AssertionError: once" in done.output
-    assert "your server is not deterministic" in done.output
+    result = check(file)
+    assert "AssertionError: once" in result.output
+    assert "your server is not deterministic" in result.output
 
 
-def test_brief_prints_one_line_per_file(write: Written) -> None:
+def test_brief_prints_one_line_per_file(write: ProgramWriter) -> None:
     right = write(name="ana.py")
-    slip = SLIPS["prev_log_term not checked"]
-    wrong = write(slip.right, slip.wrong, name="ben.py")
-    done = check(right, wrong, "--brief", "--runs", "40")
-    assert done.exit_code == 1
-    assert done.output.splitlines() == [
+    bug = BUGS["prev_log_term not checked"]
+    wrong = write(bug.right, bug.wrong, name="ben.py")
+    result = check(right, wrong, "--brief", "--runs", "40")
+    assert result.exit_code == 1
+    assert result.output.splitlines() == [
         f"{right}: 4 of 4 parts passed",
-        f"{wrong}: 1 of 4 parts passed; log: {slip.message}",
+        f"{wrong}: 1 of 4 parts passed; log: {bug.message}",
     ]
     assert not wrong.with_suffix(".html").exists()
 
@@ -188,8 +190,8 @@ def test_new_writes_failing_skeleton_and_never_overwrites(tmp_path: Path) -> Non
     file = tmp_path / "mine.py"
     assert CliRunner().invoke(lab, ["new", str(file)]).exit_code == 0
     assert f"tercet lab check {file}" in file.read_text()
-    done = check(file)
-    assert (done.exit_code, "election: run 1 fails" in done.output) == (1, True)
+    result = check(file)
+    assert (result.exit_code, "election: run 1 fails" in result.output) == (1, True)
     file.write_text("mine")
     assert isinstance(CliRunner().invoke(lab, ["new", str(file)]).exception, FileExistsError)
     assert file.read_text() == "mine"
@@ -216,6 +218,6 @@ def test_new_writes_failing_skeleton_and_never_overwrites(tmp_path: Path) -> Non
 def test_file_without_usable_server_is_rejected(tmp_path: Path, program: str, message: str) -> None:
     file = tmp_path / "raft.py"
     file.write_text(program)
-    done = check(file)
-    assert done.exit_code == 2
-    assert f"{file}: " in done.output and message in done.output
+    result = check(file)
+    assert result.exit_code == 2
+    assert f"{file}: " in result.output and message in result.output

@@ -16,7 +16,7 @@ from ..browser import PROGRAM, Browser
 
 pytestmark = pytest.mark.skipif(PROGRAM is None, reason="needs chromium")
 _SCRIPTS = Path(__file__).parents[1]
-_LOOK = (_SCRIPTS / "overlap.js").read_text().partition("*/")[2].strip()
+_FIND_OVERLAPS = (_SCRIPTS / "overlap.js").read_text().partition("*/")[2].strip()
 _WALK = (_SCRIPTS / "walk.js").read_text().partition("*/")[2].strip()
 
 
@@ -27,14 +27,14 @@ def plays() -> list[Play]:
 
 @pytest.fixture(scope="module")
 def page(tmp_path_factory: pytest.TempPathFactory, plays: list[Play]) -> Iterator[Browser]:
-    folder = tmp_path_factory.mktemp("course")
-    (folder / "course.html").write_text(render_page(plays, title="Raft"), encoding="utf-8")
-    with Browser(folder / "profile") as browser:
-        browser.open((folder / "course.html").as_uri())
+    directory = tmp_path_factory.mktemp("course")
+    (directory / "course.html").write_text(render_page(plays, title="Raft"), encoding="utf-8")
+    with Browser(directory / "profile") as browser:
+        browser.open((directory / "course.html").as_uri())
         yield browser
 
 
-def speak(page: Browser, language: str) -> None:
+def set_language(page: Browser, language: str) -> None:
     if page.evaluate("document.documentElement.lang") != language:
         page.evaluate("document.getElementById('language').click()")
 
@@ -45,8 +45,8 @@ def test_no_label_overlaps_or_is_clipped(
     page: Browser, plays: list[Play], size: tuple[int, int], language: str
 ) -> None:
     page.emulate(*size)
-    speak(page, language)
-    stops, unreadable = page.evaluate(f"{_WALK}(() => {_LOOK})")
+    set_language(page, language)
+    stops, unreadable = page.evaluate(f"{_WALK}(() => {_FIND_OVERLAPS})")
     assert stops == sum(len(scene.stops) + bool(scene.ask) for play in plays for scene in play.scenes)
     assert unreadable == []
     assert page.evaluate("problems") == []
@@ -56,19 +56,19 @@ def test_overlap_check_detects_oversized_label(page: Browser) -> None:
     page.evaluate("tercet.go('#majority/3')")
     style = "<style id=spoiled>.node .role { font-size: 60px !important }</style>"
     page.evaluate(f"document.head.insertAdjacentHTML('beforeend', {style!r})")
-    found: list[Any] = page.evaluate(_LOOK)
+    found: list[Any] = page.evaluate(_FIND_OVERLAPS)
     page.evaluate("document.getElementById('spoiled').remove()")
     assert any("covers" in each for each in found)
 
 
 def test_quiz_answer_is_graded_and_explained(page: Browser) -> None:
     page.emulate(1440, 900)
-    speak(page, "en")
+    set_language(page, "en")
     page.evaluate("tercet.go('#majority/4')")
     page.press("1")
     page.evaluate("document.querySelectorAll('.answer').forEach(each => each.click())")
-    words = page.evaluate("document.getElementById('story').textContent")
-    assert "Two of three are a majority" in words
+    text = page.evaluate("document.getElementById('story').textContent")
+    assert "Two of three are a majority" in text
     assert page.evaluate("document.querySelectorAll('.answer.right').length") == 1
 
 

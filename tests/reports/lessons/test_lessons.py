@@ -74,11 +74,13 @@ def test_show_prints_lesson_as_text() -> None:
     }
     lines = pages["en"].splitlines()
     assert lines[0] == "# Leader election"
-    asked = lines.index("? n1 has its own vote. How many more does it need?")
-    told = next(line for line in lines[asked:] if "becomes leader in term 1" in line)
-    answer = next(line for line in lines[asked:] if "A majority of three is two" in line)
-    assert answer[:2] in [line.strip()[:2] for line in lines[asked + 1 : asked + 4] if line.endswith(" One")]
-    assert lines.index(told) < lines.index(answer)
+    question_line = lines.index("? n1 has its own vote. How many more does it need?")
+    elected = next(line for line in lines[question_line:] if "becomes leader in term 1" in line)
+    answer = next(line for line in lines[question_line:] if "A majority of three is two" in line)
+    assert answer[:2] in [
+        line.strip()[:2] for line in lines[question_line + 1 : question_line + 4] if line.endswith(" One")
+    ]
+    assert lines.index(elected) < lines.index(answer)
     assert max(map(len, lines)) <= 80
     assert "领导者选举" in pages["zh"] and "n1 崩溃" in pages["zh"]
 
@@ -118,8 +120,8 @@ def test_guide_lists_lessons_in_order() -> None:
 def test_all_course_texts_exist_in_both_languages() -> None:
     for lesson in COURSE:
         parts = [msgspec.structs.asdict(scene) for scene in lesson.scenes]
-        words = [lesson.title, lesson.about, lesson.notes, *lesson.exercises]
+        texts = [lesson.title, lesson.about, lesson.notes, *lesson.exercises]
         for part in parts:
-            words += [part[name] for name in ("chapter", "say", "ask", "right", "because")]
-            words += part["wrong"]
-        assert [each for each in words if each and set(each) != {"en", "zh"}] == [], lesson.name
+            texts += [part[name] for name in ("chapter", "say", "ask", "right", "because")]
+            texts += part["wrong"]
+        assert [each for each in texts if each and set(each) != {"en", "zh"}] == [], lesson.name

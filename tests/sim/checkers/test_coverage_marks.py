@@ -9,8 +9,8 @@ import pytest
 
 import tercet
 from tercet.net.failpoint_names import POINTS
-from tercet.sim.checkers.coverage_marks import LANDMARKS
-from tercet.sim.faults.catalog import KINDS, Fault, describe_schedule, kinds_named
+from tercet.sim.checkers.coverage_marks import COVERAGE_MARKS
+from tercet.sim.faults.catalog import KINDS, Fault, describe_schedule, parse_kinds
 
 from .. import load
 
@@ -31,9 +31,9 @@ def test_crash_fires_at_named_failpoint() -> None:
     assert result.problems == []
     assert result.faults_fired == {kind: 1}
     assert kind in describe_schedule(schedule)[0]
-    assert kinds_named(kind) == (kind,) and KINDS[kind] == KINDS["crash-at-point"]
+    assert parse_kinds(kind) == (kind,) and KINDS[kind] == KINDS["crash-at-point"]
     with pytest.raises(ValueError, match="unknown fault 'crash-at-point:lunch'"):
-        kinds_named("crash-at-point:lunch")
+        parse_kinds("crash-at-point:lunch")
 
 
 def test_run_counts_coverage_marks() -> None:
@@ -41,7 +41,7 @@ def test_run_counts_coverage_marks() -> None:
     sizes = {"snapshot_count": 20, "snapshot_catchup_entries": 3, "wal_segment_bytes": 4096}
     runs = (load.run(seed, schedule=schedule, sizes=sizes)[0].points for seed in range(4, 12))
     points = next(found for found in runs if "snapshot installed" in found)  # true for most seeds
-    assert set(points) <= set(LANDMARKS)
+    assert set(points) <= set(COVERAGE_MARKS)
     assert points["leader elected"] >= 2 and points["leader deposed"] == 1
     assert points["snapshot needed"] and points["keeper.install.done"]
     assert "wal.append.after" in points and "entry PUT" in points

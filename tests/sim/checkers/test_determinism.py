@@ -10,7 +10,7 @@ from tercet.core.members import bootstrap_entries
 from tercet.core.raft.types import Entry
 from tercet.core.statemachine.definition import definition_of
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.sim.checkers.determinism import find_chance
+from tercet.sim.checkers.determinism import find_nondeterminism
 
 from .nondeterministic_machines import MACHINES, Chance, Clean, Clock, Hidden, Order
 
@@ -38,10 +38,10 @@ def log(machine: type[tercet.StateMachine]) -> list[Entry]:
 def test_nondeterministic_command_is_reported_with_its_cause(
     machine: type[tercet.StateMachine], said: str
 ) -> None:
-    found = find_chance([definition_of(one) for one in MACHINES], log(machine))
+    found = find_nondeterminism([definition_of(one) for one in MACHINES], log(machine))
     assert found.startswith(f'{machine.machine_name}.act with [["a')
     assert said in found
 
 
 def test_deterministic_command_is_not_reported() -> None:
-    assert find_chance([definition_of(one) for one in MACHINES], log(Clean)) == ""
+    assert find_nondeterminism([definition_of(one) for one in MACHINES], log(Clean)) == ""

@@ -48,48 +48,50 @@ def _persisted_before_fsync_returns(monkeypatch: pytest.MonkeyPatch) -> None:
 
     async def append(self: Storage, hard_state: HardState | None, entries: tuple[Entry, ...]) -> None:
         if entries and self in loops:
-            loops[self].happen(Persisted(entries[-1].index, entries[-1].term, entries[-1].term))
-        await right(self, hard_state, entries)
+            loops[self].post_event(Persisted(entries[-1].index, entries[-1].term, entries[-1].term))
+        await original(self, hard_state, entries)
 
     def init(self: CoreLoop, world: World, **parts: Any) -> None:
         loops[parts["storage"]] = self
-        right_init(self, world, **parts)
+        original_init(self, world, **parts)
 
     loops: dict[Storage, CoreLoop] = {}
-    right, right_init = Storage.append, CoreLoop.__init__
+    original, original_init = Storage.append, CoreLoop.__init__
     monkeypatch.setattr(Storage, "append", append)
     monkeypatch.setattr(CoreLoop, "__init__", init)
 
 
-def _nothing_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+def _send_before_persist(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Persister, "after", lambda self, messages: False)
 
 
-def _a_segment_without_its_folder(monkeypatch: pytest.MonkeyPatch) -> None:
-    commit = SimDisk.commit_folder
+def _skip_wal_directory_sync(monkeypatch: pytest.MonkeyPatch) -> None:
+    commit = SimDisk.commit_directory
 
     def later(self: SimDisk, folder: str) -> None:
         if posixpath.basename(folder) != "wal":
             commit(self, folder)
 
-    monkeypatch.setattr(SimDisk, "commit_folder", later)
+    monkeypatch.setattr(SimDisk, "commit_directory", later)
 
 
-def _hard_states_stay_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    owe = Persister.owe
-    monkeypatch.setattr(Persister, "owe", lambda self, state, entries, term: owe(self, None, entries, term))
+def _skip_hard_state(monkeypatch: pytest.MonkeyPatch) -> None:
+    owe = Persister.enqueue
+    monkeypatch.setattr(
+        Persister, "enqueue", lambda self, state, entries, term: owe(self, None, entries, term)
+    )
 
 
-def _the_log_goes_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def _release_log_before_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     async def commit(self: Committer, node: Any) -> None:
         await self._storage.release(node.machine.applied_index)
-        await right(self, node)
+        await original(self, node)
 
-    right = Committer._commit
+    original = Committer._commit
     monkeypatch.setattr(Committer, "_commit", commit)
 
 
-def _the_log_is_void_too_early(monkeypatch: pytest.MonkeyPatch) -> None:
+def _reset_log_before_install(monkeypatch: pytest.MonkeyPatch) -> None:
     """Reset the log before the snapshot that covers it has replaced the backend."""
 
     async def install(self: Committer, received: Backend, hard_state: HardState) -> Machine:
@@ -97,18 +99,18 @@ def _the_log_is_void_too_early(monkeypatch: pytest.MonkeyPatch) -> None:
         assert row is not None
         meta = decode_meta(row)
         await self._storage.restart_at(meta.index, meta.term, hard_state)
-        return await right(self, received, hard_state)
+        return await original(self, received, hard_state)
 
-    right = Committer.install
+    original = Committer.install
     monkeypatch.setattr(Committer, "install", install)
 
 
-def _every_torn_record_is_damage(monkeypatch: pytest.MonkeyPatch) -> None:
+def _treat_torn_record_as_corrupt(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reader, "_has_blank_sector", lambda *_: False)
-    monkeypatch.setattr(durability, "_FALLS", 0.3)
+    monkeypatch.setattr(durability, "_CRASH_IMAGE_RATE", 0.3)
 
 
-def _starts_are_not_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+def _skip_incarnation_count(monkeypatch: pytest.MonkeyPatch) -> None:
     """Never persist the incarnation number."""
     write = DiskPort.write_atomic
 
@@ -122,13 +124,13 @@ def _starts_are_not_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     (None, ""),
     (_without_sync, "but its disk has term 0|its log ends at entry 0"),
     (_persisted_before_fsync_returns, "it reported entry .* as persisted"),
-    (_nothing_waits, "but its disk has term"),
-    (_a_segment_without_its_folder, "but its disk has term 0|its log ends at entry 0"),
-    (_hard_states_stay_in_memory, "in term"),
-    (_the_log_goes_first, "it could not recover from a power cut: its log starts at entry"),
-    (_the_log_is_void_too_early, "it could not recover from a power cut: its log starts after entry"),
-    (_every_torn_record_is_damage, "it could not recover from a power cut during an fsync: "),
-    (_starts_are_not_counted, "it uses incarnation 1 after 0, and its disk has 0"),
+    (_send_before_persist, "but its disk has term"),
+    (_skip_wal_directory_sync, "but its disk has term 0|its log ends at entry 0"),
+    (_skip_hard_state, "in term"),
+    (_release_log_before_commit, "it could not recover from a power cut: its log starts at entry"),
+    (_reset_log_before_install, "it could not recover from a power cut: its log starts after entry"),
+    (_treat_torn_record_as_corrupt, "it could not recover from a power cut during an fsync: "),
+    (_skip_incarnation_count, "it uses incarnation 1 after 0, and its disk has 0"),
 ])  # fmt: skip
 def test_planted_durability_bug_is_detected(
     plant: Callable[[pytest.MonkeyPatch], None] | None, words: str, monkeypatch: pytest.MonkeyPatch
@@ -145,10 +147,10 @@ def test_planted_durability_bug_is_detected(
 
 def test_stepping_the_core_from_a_second_task_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
     def on_durable(self: CoreLoop, batch: WalBatch) -> None:  # runs in the persister's task
-        right(self, batch)
-        self._turn()
+        original(self, batch)
+        self._iterate()
 
-    right = CoreLoop._on_durable
+    original = CoreLoop._on_durable
     monkeypatch.setattr(CoreLoop, "_on_durable", on_durable)
     result, _ = load.run(4, schedule=(), nodes=1, seconds=0.1)
     assert "n1 stepped its Raft core from a second task" in str(result.problems)
@@ -176,8 +178,8 @@ def test_incarnation_reuse_after_kill_in_blocking_sync_is_allowed(
     """A member killed before its incarnation number is durable has sent nothing, so it may reuse the
     number.
     """
-    falls = (Fault(at, "kill", pause, ("n1",)) for at in kills)
-    schedule = (Fault(100, "slow-disk", 1300, ("n1",), 70), *falls)
+    crashes = (Fault(at, "kill", pause, ("n1",)) for at in kills)
+    schedule = (Fault(100, "slow-disk", 1300, ("n1",), 70), *crashes)
     result, _ = load.run(seed, schedule=schedule, nodes=1, seconds=1.5)
     assert result.problems == []
 
@@ -205,6 +207,6 @@ def test_persisted_index_stays_durable_after_disk_error() -> None:
         sim.run(body)
         errors += host.points.get("disk.error", 0)
         state, disk = cluster.nodes["n1"].state, DurableMember(host.disk, "/data")
-        disk.look()
+        disk.refresh()
         assert disk.holds(state.persisted_index, state.log.term_at(state.persisted_index)), str(disk)
     assert errors

@@ -14,24 +14,26 @@ from tercet.sim.faults.catalog import Fault
 from .. import load
 
 
-def waited(state: RaftState, *, heard: bool) -> str:
+def violation_after_ticks(state: RaftState, *, receives: bool) -> str:
     """Tick a member that never changes state, optionally with messages from node 2. Return the violation."""
-    patience = LivenessChecker()
-    patience("a", None, raft.NO_EFFECTS, state)
+    checker = LivenessChecker()
+    checker("a", None, raft.NO_EFFECTS, state)
     message = raft.Receive(raft.HeartbeatReply(sender=2, to=1, term=state.current_term))
     for _ in range(10 * state.config.election_ticks):
-        patience("a", raft.Tick(), raft.NO_EFFECTS, state)
-        if heard:
-            patience("a", message, raft.NO_EFFECTS, state)
-    return patience.broken
+        checker("a", raft.Tick(), raft.NO_EFFECTS, state)
+        if receives:
+            checker("a", message, raft.NO_EFFECTS, state)
+    return checker.violation
 
 
 def test_stuck_follower_and_leader_without_quorum_are_reported() -> None:
     state = raft.restart(raft.Config(node_id=1, voters=(1, 2, 3), election_ticks=3, seed=1), raft.HardState())
     leader = replace(state, role=raft.Role.LEADER)
-    assert "received no message for 8 ticks and did not campaign" in waited(state, heard=False)
-    assert "had no quorum contact for 9 ticks" in waited(leader, heard=False)
-    assert waited(state, heard=True) == waited(leader, heard=True) == ""
+    assert "received no message for 8 ticks and did not campaign" in violation_after_ticks(
+        state, receives=False
+    )
+    assert "had no quorum contact for 9 ticks" in violation_after_ticks(leader, receives=False)
+    assert violation_after_ticks(state, receives=True) == violation_after_ticks(leader, receives=True) == ""
 
 
 def test_new_member_gets_full_timeout_to_respond() -> None:
@@ -41,20 +43,20 @@ def test_new_member_gets_full_timeout_to_respond() -> None:
         config = raft.Config(node_id=1, voters=voters, election_ticks=3, seed=1)
         return replace(raft.restart(config, raft.HardState()), role=raft.Role.LEADER)
 
-    patience = LivenessChecker()
-    patience("a", None, raft.NO_EFFECTS, leader(1))
+    checker = LivenessChecker()
+    checker("a", None, raft.NO_EFFECTS, leader(1))
     for _ in range(20):
-        patience("a", raft.Tick(), raft.NO_EFFECTS, leader(1))
+        checker("a", raft.Tick(), raft.NO_EFFECTS, leader(1))
     for _ in range(9):
-        patience("a", raft.Tick(), raft.NO_EFFECTS, leader(1, 2))
-    assert not patience.broken
+        checker("a", raft.Tick(), raft.NO_EFFECTS, leader(1, 2))
+    assert not checker.violation
     for _ in range(9):
-        patience("a", raft.Tick(), raft.NO_EFFECTS, leader(1, 2))
-    assert "had no quorum contact for 9 ticks" in patience.broken
+        checker("a", raft.Tick(), raft.NO_EFFECTS, leader(1, 2))
+    assert "had no quorum contact for 9 ticks" in checker.violation
 
 
 def test_transfer_that_never_aborts_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    def wait_on(state: RaftState, leadership: Leadership, duty: object) -> Leadership:
+    def never_abort(state: RaftState, leadership: Leadership, duty: object) -> Leadership:
         return replace(leadership, transfer_elapsed=leadership.transfer_elapsed + 1)
 
     def problems() -> list[str]:
@@ -66,5 +68,5 @@ def test_transfer_that_never_aborts_is_reported(monkeypatch: pytest.MonkeyPatch)
         return found
 
     assert problems() == []
-    monkeypatch.setattr(transfer, "tick", wait_on)
+    monkeypatch.setattr(transfer, "tick", never_abort)
     assert "transfer has blocked proposals for 21 ticks" in problems()[0]

@@ -33,21 +33,21 @@ def revoke(machine: Machine, rows: Rows) -> None:
     machine.auth.revoke_permission("r", b"k", b"")
 
 
-def revoke_and_remember(machine: Machine, rows: Rows) -> None:
+def revoke_with_stale_cache(machine: Machine, rows: Rows) -> None:
     """Revoke a permission but keep the stale permission cache."""
     known = dict(machine.auth._coverage)
     machine.auth.revoke_permission("r", b"k", b"")
     machine.auth._coverage.update(known)
 
 
-def forget_a_row(machine: Machine, rows: Rows) -> None:
+def drop_row(machine: Machine, rows: Rows) -> None:
     """Delete a user from the disk only."""
     del rows[next(place for place in rows if place[1] == b"u")]
 
 
 @pytest.mark.parametrize(
     ("act", "wrong"),
-    [(revoke, ""), (revoke_and_remember, "lets 'u' read"), (forget_a_row, "memory and disk of n1 differ")],
+    [(revoke, ""), (revoke_with_stale_cache, "lets 'u' read"), (drop_row, "memory and disk of n1 differ")],
 )
 def test_restart_checker_detects_stale_cache_and_lost_row(
     act: Callable[[Machine, Rows], None], wrong: str
@@ -63,8 +63,8 @@ def test_restart_checker_detects_stale_cache_and_lost_row(
     keeper = SimpleNamespace(on_commit=on_commit, meta=meta, backend=rows)
     node = SimpleNamespace(keeper=keeper, machine=machine, applies_in_steps=False)
     seconds = iter(range(100))
-    afresh = RestartChecker(lambda _: cast("Any", node), lambda: next(seconds))
-    afresh("n1", Applied(0), None, cast("RaftState", None))
+    checker = RestartChecker(lambda _: cast("Any", node), lambda: next(seconds))
+    checker("n1", Applied(0), None, cast("RaftState", None))
 
     def commit() -> None:
         for bucket, key, value in (*machine.take_rows(), (META_BUCKET, META_KEY, encode_meta(meta))):
@@ -75,10 +75,10 @@ def test_restart_checker_detects_stale_cache_and_lost_row(
 
     commit()
     on_commit[0]()
-    assert (afresh.broken, afresh.compared) == ("", 1)
-    afresh("n1", Applied(0), None, cast("RaftState", None))
+    assert (checker.violation, checker.compared) == ("", 1)
+    checker("n1", Applied(0), None, cast("RaftState", None))
     act(machine, rows)
     commit()
-    afresh("n1", Applied(0), None, cast("RaftState", None))
+    checker("n1", Applied(0), None, cast("RaftState", None))
     on_commit[0]()
-    assert wrong in afresh.broken and bool(wrong) == bool(afresh.broken)
+    assert wrong in checker.violation and bool(wrong) == bool(checker.violation)

@@ -14,7 +14,7 @@ def test_transient_divergence_is_detected(planted: bool, monkeypatch: pytest.Mon
     apply = Applier.apply_chunk
     others: list[int] = []
 
-    def apply_and_stray(self: Applier) -> int:
+    def apply_and_diverge(self: Applier) -> int:
         """Give one member an extra lease between entries 60 and 150."""
         count = apply(self)
         lessor = self.machine.lessor
@@ -27,7 +27,7 @@ def test_transient_divergence_is_detected(planted: bool, monkeypatch: pytest.Mon
         return count
 
     if planted:
-        monkeypatch.setattr(Applier, "apply_chunk", apply_and_stray)
+        monkeypatch.setattr(Applier, "apply_chunk", apply_and_diverge)
     result, _ = load.run(1, schedule=())
     assert bool(result.problems) == planted, result.problems
     assert "state divergence: at entry" in "".join(result.problems) or not planted

@@ -88,12 +88,12 @@ def test_harness_may_access_the_real_system() -> None:
     assert run_in_world(program)
 
 
-class Knot:
+class Cycle:
     """A reference cycle that owns a real temporary directory."""
 
-    def __init__(self, folder: Path) -> None:
-        self.knot = self
-        self.folder = tempfile.TemporaryDirectory(dir=folder)
+    def __init__(self, directory: Path) -> None:
+        self.cycle = self
+        self.directory = tempfile.TemporaryDirectory(dir=directory)
 
 
 def test_collecting_harness_garbage_is_not_an_escape(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -105,7 +105,7 @@ def test_collecting_harness_garbage_is_not_an_escape(tmp_path: Path, monkeypatch
 
     async def program(world: World) -> None:
         with harness():
-            Knot(tmp_path)
+            Cycle(tmp_path)
         assert len(left()) == 1
         await world.clock.sleep(1)
         assert left() == []

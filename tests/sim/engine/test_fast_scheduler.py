@@ -13,46 +13,46 @@ from tercet.sim.engine import fast_scheduler
 from tercet.sim.engine.engine import SECOND, Engine
 
 
-async def _busy(engine: Engine, told: list[object]) -> None:
+async def _busy(engine: Engine, events: list[object]) -> None:
     """Run tasks that return, fail, are canceled, use Trio deadlines and use ``run_sync_soon``."""
 
     async def sleeps(number: int) -> None:
         for turn in range(5):
             await engine.sleep(0.001 * (number % 3 + 1))
-            told.append((engine.now, number, turn))
+            events.append((engine.now, number, turn))
         if number == 7:
             raise LookupError(number)
 
-    async def asks(token: trio.lowlevel.TrioToken) -> None:
+    async def schedule_callback(token: trio.lowlevel.TrioToken) -> None:
         await engine.sleep(0.002)
-        token.run_sync_soon(told.append, "called")
+        token.run_sync_soon(events.append, "called")
 
     try:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(asks, trio.lowlevel.current_trio_token())
+            nursery.start_soon(schedule_callback, trio.lowlevel.current_trio_token())
             for number in range(9):
                 nursery.start_soon(sleeps, number)
             await engine.sleep(0.004)
             with trio.move_on_after(0.5):
                 await trio.sleep_forever()
     except* LookupError as group:
-        told.append([str(error) for error in group.exceptions])
+        events.append([str(error) for error in group.exceptions])
     with trio.move_on_after(0.5):
         await trio.sleep_forever()
-    told.append(engine.now)
+    events.append(engine.now)
 
 
-def _told(seed: int) -> tuple[str, list[object]]:
-    engine, told = Engine(seed), []  # type: Engine, list[object]
-    engine.run(_busy, engine, told)
-    return engine.digest, told
+def _run(seed: int) -> tuple[str, list[object]]:
+    engine, events = Engine(seed), []  # type: Engine, list[object]
+    engine.run(_busy, engine, events)
+    return engine.digest, events
 
 
 def test_fast_scheduler_matches_trio(monkeypatch: pytest.MonkeyPatch) -> None:
     plan = Plan(seed=6, seconds=2.0)
-    quick = [_told(1), _told(2)], run_plan(plan)[0].digest
-    monkeypatch.setattr(engines, "turns_of_trio", lambda: None)
-    assert ([_told(1), _told(2)], run_plan(plan)[0].digest) == quick
+    quick = [_run(1), _run(2)], run_plan(plan)[0].digest
+    monkeypatch.setattr(engines, "try_fast_scheduler", lambda: None)
+    assert ([_run(1), _run(2)], run_plan(plan)[0].digest) == quick
     assert quick[0][0] != quick[0][1]
     assert ["7"] in quick[0][0][1]
     assert "called" in quick[0][0][1]
@@ -82,19 +82,19 @@ def test_fast_scheduler_is_disabled_if_trio_internals_differ(monkeypatch: pytest
         pass
 
     monkeypatch.setattr(fast_scheduler._trio_run.GLOBAL_RUN_CONTEXT, "runner", Other(), raising=False)
-    assert fast_scheduler.turns_of_trio() is None
+    assert fast_scheduler.try_fast_scheduler() is None
 
 
 def test_awaiting_foreign_awaitable_raises_type_error() -> None:
     engine = Engine(1)
 
-    class Stranger:
+    class ForeignAwaitable:
         def __await__(self):  # type: ignore[no-untyped-def]
             yield "a future"
 
     async def main() -> None:
         await engine.sleep(1)
-        await Stranger()
+        await ForeignAwaitable()
 
     with pytest.raises(TypeError, match="a future"):
         engine.run(main)

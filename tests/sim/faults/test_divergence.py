@@ -183,7 +183,7 @@ def test_lagging_restarted_upgraded_and_new_members_raise_no_alarm() -> None:
     async def body() -> None:
         lagging = members.follower
         sim.pause(lagging)
-        while not cluster.left_behind(lagging):
+        while not cluster.needs_snapshot(lagging):
             await members.write()
             await sim.sleep(0.3)
         sim.resume(lagging)
@@ -195,7 +195,7 @@ def test_lagging_restarted_upgraded_and_new_members_raise_no_alarm() -> None:
             await sim.sleep(4)
             await members.write()
         await sim.sleep(1)
-        assert members.nodes[members.leader].machine.custom.in_force["tally"] == 2
+        assert members.nodes[members.leader].machine.custom.active_versions["tally"] == 2
         assert (members.alarms(), members.mismatches(), sim.failures) == ([], set(), [])
         set_counter(members.nodes[lagging].machine)  # the members were really being compared
         await sim.sleep(1)
@@ -231,14 +231,14 @@ def test_restart_with_diverged_backend_is_detected_early(initial: bool) -> None:
 
 
 def test_the_default_interval_grows_when_hashing_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
-    members, in_turns = Members(), corruption_check.in_turns
+    members, in_turns = Members(), corruption_check.run_cooperatively
 
     async def slowly(steps: Any) -> Any:
         await members.sim.sleep(0.5)
         return await in_turns(steps)
 
     async def body() -> None:
-        monkeypatch.setattr(corruption_check, "in_turns", slowly)
+        monkeypatch.setattr(corruption_check, "run_cooperatively", slowly)
         await members.sim.sleep(ROUND)  # the leader hashes three times in a check
         set_counter(members.nodes[members.follower].machine)
         await members.sim.sleep(PAUSE_FACTOR)

@@ -16,7 +16,14 @@ from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.net.config import MemberConfig
 from tercet.net.node.core_loop import Limits
 from tercet.net.server.limits import ServerLimits
-from tercet.sim.faults.knobs import KNOBS, LIMIT, draw_knobs, holders, in_force, member_options
+from tercet.sim.faults.knobs import (
+    KNOBS,
+    LIMIT,
+    binding_modules,
+    generate_knobs,
+    member_options,
+    override_knobs,
+)
 
 CONSTANTS = [name for name in KNOBS if "." in name and not name.startswith(LIMIT)]
 
@@ -39,10 +46,10 @@ def importers() -> dict[str, set[str]]:
 
 @pytest.mark.parametrize("name", CONSTANTS)
 def test_constant_is_patched_in_every_importing_module(name: str) -> None:
-    modules = holders(name)
+    modules = binding_modules(name)
     assert {module.__name__ for module in modules[1:]} == importers().get(name, set())
-    usual = getattr(modules[0], name.rpartition(".")[2])
-    assert max(KNOBS[name]) < usual
+    default = getattr(modules[0], name.rpartition(".")[2])
+    assert max(KNOBS[name]) < default
 
 
 def test_config_knobs_are_fields_and_do_not_exceed_defaults() -> None:
@@ -55,10 +62,10 @@ def test_config_knobs_are_fields_and_do_not_exceed_defaults() -> None:
 
 
 def test_knobs_are_restored_and_unknown_knobs_rejected() -> None:
-    with in_force({"core.mvcc.incremental.PAGE_KEYS": 3, "snapshot_count": 20}):
+    with override_knobs({"core.mvcc.incremental.PAGE_KEYS": 3, "snapshot_count": 20}):
         assert incremental.PAGE_KEYS == pagination.PAGE_KEYS == 3
     assert incremental.PAGE_KEYS == pagination.PAGE_KEYS == 1000
-    with pytest.raises(ValueError, match="unknown knob 'PAGES'"), in_force({"PAGES": 3}):
+    with pytest.raises(ValueError, match="unknown knob 'PAGES'"), override_knobs({"PAGES": 3}):
         pass
     assert member_options({"snapshot_count": 20})["wal_segment_bytes"] == MemberConfig().wal_segment_bytes
 
@@ -72,7 +79,7 @@ def test_cluster_is_valid_with_all_knobs_set(end: int) -> None:
 
 
 def test_seeds_vary_in_number_of_knobs() -> None:
-    drawn = [draw_knobs(seed) for seed in range(200)]
-    assert drawn[7] == draw_knobs(7)
+    drawn = [generate_knobs(seed) for seed in range(200)]
+    assert drawn[7] == generate_knobs(7)
     assert set().union(*drawn) == set(KNOBS)
     assert min(map(len, drawn)) < 10 < 25 < max(map(len, drawn))

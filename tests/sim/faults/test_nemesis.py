@@ -17,10 +17,10 @@ from tercet.sim.faults.catalog import (
     Fault,
     Schedule,
     describe_schedule,
-    draw_schedule,
-    kinds_named,
+    generate_schedule,
+    parse_kinds,
 )
-from tercet.sim.faults.injectors import ARMED, BREAKERS
+from tercet.sim.faults.injectors import ARMED, INJECTORS
 from tercet.sim.faults.nemesis import Nemesis
 from tercet.sim.faults.operator import OPERATIONS
 from tercet.sim.testbed.scheduler_hook import HostScheduler
@@ -41,7 +41,7 @@ async def busy(world: World) -> None:
         await world.clock.sleep(0.05)
 
 
-class Clerk:
+class FakeOperator:
     """A fake operator that only counts active jobs."""
 
     def __init__(self) -> None:
@@ -50,10 +50,10 @@ class Clerk:
     def __call__(self, fault: Fault, targets: tuple[str, ...]) -> Callable[[], None]:
         self.jobs += 1
 
-        def mend() -> None:
+        def heal() -> None:
             self.jobs -= 1
 
-        return mend
+        return heal
 
 
 @dataclass
@@ -68,7 +68,7 @@ class Snapshot:
         for link in sim.network.links(NODES, NODES):
             values[f"{link.source.name}>{link.target.name}"] = (
                 link.cut, link.clogged, link.loss, link.extra_latency, link.bytes_per_second, link.split_rate,
-                isinstance(link.proxy, Proxy) and not link.proxy.calm,
+                isinstance(link.proxy, Proxy) and not link.proxy.inactive,
             )  # fmt: skip
         for name in NODES:
             host = sim.host(name)
@@ -84,7 +84,7 @@ class Snapshot:
 
 def play(schedule: Schedule, until: float, *, heal: bool = False) -> tuple[Nemesis, Snapshot, Snapshot]:
     """Run a schedule. Return the nemesis and snapshots of the world after 0.5 s and at the end."""
-    sim = SimWorld(5, NODES, gate=HostScheduler())
+    sim = SimWorld(5, NODES, scheduler_hook=HostScheduler())
 
     async def main() -> tuple[Nemesis, Snapshot, Snapshot]:
         connections = []
@@ -93,24 +93,24 @@ def play(schedule: Schedule, until: float, *, heal: bool = False) -> tuple[Nemes
         listener = await sim.world_for("n2").net.listen("n2", 80)
         connections.append(await sim.world_for("n1").net.connect("n2", 80))
         connections.append(await listener.accept())
-        chaos = Nemesis(sim, NODES, lambda: "n1", Clerk())
+        nemesis = Nemesis(sim, NODES, lambda: "n1", FakeOperator())
         await sim.sleep(0.1)
-        chaos.play(schedule)
+        nemesis.play(schedule)
         await sim.sleep(0.5)
         middle = Snapshot.of(sim)
         await sim.sleep(until)
         if heal:
-            chaos.heal()
-        return chaos, middle, Snapshot.of(sim)
+            nemesis.heal()
+        return nemesis, middle, Snapshot.of(sim)
 
     return sim.run(main)
 
 
-def calm() -> Snapshot:
+def baseline() -> Snapshot:
     return play((), 3.0)[2]
 
 
-def a_fault(kind: str) -> Fault:
+def sample_fault(kind: str) -> Fault:
     row = KINDS[kind]
     targets = {"pair": ("n1", "n2"), "all": ()}.get(row.targets, ("n1",))
     if kind == "isolate-leader":
@@ -120,33 +120,35 @@ def a_fault(kind: str) -> Fault:
 
 
 def test_injectors_match_catalog() -> None:
-    assert set(BREAKERS) == set(KINDS)
+    assert set(INJECTORS) == set(KINDS)
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_kind_fires_and_changes_the_world(kind: str) -> None:
-    fault = a_fault(kind)
+    fault = sample_fault(kind)
     if kind == "crash-at-network":
         fault = msgspec.structs.replace(fault, kind="crash-at-disk", amount=3)
     elif kind in ARMED:
         fault = msgspec.structs.replace(fault, amount=3)
-    chaos, middle, _ = play((fault,), 3.0)
-    assert chaos.fired == {fault.kind: 1}
-    assert [band.kind for band in chaos.bands] == [fault.kind]
+    nemesis, middle, _ = play((fault,), 3.0)
+    assert nemesis.fired == {fault.kind: 1}
+    assert [interval.kind for interval in nemesis.intervals] == [fault.kind]
     if kind not in ("reset", "half-open", "clock-strobe", *OPERATIONS):
-        assert middle != calm()
+        assert middle != baseline()
 
 
 @pytest.mark.parametrize("kind", [name for name in KINDS if name not in ("clock-leap",)])
 def test_every_fault_is_healed(kind: str) -> None:
-    chaos, _, after = play((a_fault(kind),), 3.0)
-    expected = calm()
+    nemesis, _, after = play((sample_fault(kind),), 3.0)
+    expected = baseline()
     for name in NODES:  # a restart may increase the incarnation number
         row = list(after.values[name])  # type: ignore[call-overload]
         row[4] = expected.values[name][4]  # type: ignore[index]
         after.values[name] = tuple(row)
     assert after == expected
-    assert all(band.end is not None for band in chaos.bands if not band.kind.startswith("crash"))
+    assert all(
+        interval.end is not None for interval in nemesis.intervals if not interval.kind.startswith("crash")
+    )
 
 
 def test_heal_ends_active_faults_and_restarts_hosts() -> None:
@@ -156,10 +158,10 @@ def test_heal_ends_active_faults_and_restarts_hosts() -> None:
         Fault(150, "pause", 60_000, ("n3",)),
         Fault(9_000, "kill", 1_000, ("n3",)),
     )
-    chaos, middle, after = play(schedule, 1.0, heal=True)
+    nemesis, middle, after = play(schedule, 1.0, heal=True)
     assert middle.values["n2"] != after.values["n2"]
-    assert after.values["n1>n2"] == calm().values["n1>n2"]
-    assert chaos.fired == {"partition": 1, "pause": 1, "power-cut": 1}
+    assert after.values["n1>n2"] == baseline().values["n1>n2"]
+    assert nemesis.fired == {"partition": 1, "pause": 1, "power-cut": 1}
 
 
 def test_overlapping_partitions_heal_independently() -> None:
@@ -173,10 +175,10 @@ def test_leader_fault_does_not_fire_without_a_leader() -> None:
     sim = SimWorld(0, NODES)
 
     async def main() -> dict[str, int]:
-        chaos = Nemesis(sim, NODES, lambda: None)
-        chaos.play((Fault(0, "isolate-leader", 100, (LEADER,)),))
+        nemesis = Nemesis(sim, NODES, lambda: None)
+        nemesis.play((Fault(0, "isolate-leader", 100, (LEADER,)),))
         await sim.sleep(1)
-        return chaos.fired
+        return nemesis.fired
 
     assert sim.run(main) == {}
 
@@ -187,22 +189,22 @@ def test_ring_gives_each_node_a_different_majority(size: int) -> None:
     sim = SimWorld(0, names)
 
     async def main() -> list[frozenset[str]]:
-        chaos = Nemesis(sim, names, lambda: None)
-        chaos.play((Fault(0, "ring", 1000, ()),))
+        nemesis = Nemesis(sim, names, lambda: None)
+        nemesis.play((Fault(0, "ring", 1000, ()),))
         await sim.sleep(0.5)
         return [
             frozenset(a for a in names if a == b or not sim.network.links([a], [b])[0].cut) for b in names
         ]
 
-    heard = sim.run(main)
-    assert len(set(heard)) == size
-    assert {len(one) for one in heard} == {size // 2 + 1}
+    seen = sim.run(main)
+    assert len(set(seen)) == size
+    assert {len(one) for one in seen} == {size // 2 + 1}
 
 
 def test_schedule_is_deterministic_and_round_trips_through_json() -> None:
-    schedule = draw_schedule(4, NODES, 15.0)
-    assert schedule == draw_schedule(4, NODES, 15.0)
-    assert schedule != draw_schedule(5, NODES, 15.0)
+    schedule = generate_schedule(4, NODES, 15.0)
+    assert schedule == generate_schedule(4, NODES, 15.0)
+    assert schedule != generate_schedule(5, NODES, 15.0)
     assert msgspec.json.decode(msgspec.json.encode(schedule), type=Schedule) == schedule
     assert len(describe_schedule(schedule)) == len(schedule)
 
@@ -213,7 +215,7 @@ def test_armed_fault_is_described_with_its_ordinal() -> None:
 
 
 def test_generator_covers_exactly_the_non_destructive_kinds() -> None:
-    faults = [fault for seed in range(400) for fault in draw_schedule(seed, NODES, 15.0)]
+    faults = [fault for seed in range(400) for fault in generate_schedule(seed, NODES, 15.0)]
     drawn = {fault.kind.partition(":")[0] for fault in faults}
     assert drawn == {name for name, kind in KINDS.items() if not kind.destructive and not kind.testbed}
 
@@ -221,36 +223,36 @@ def test_generator_covers_exactly_the_non_destructive_kinds() -> None:
 def test_every_seed_disables_some_families() -> None:
     families = {kind.family for kind in KINDS.values() if not kind.destructive}
     for seed in range(50):
-        schedule = draw_schedule(seed, NODES, 60.0)
+        schedule = generate_schedule(seed, NODES, 60.0)
         assert {KINDS[fault.kind].family for fault in schedule} < families
 
 
 def test_generated_faults_stay_within_amount_and_time_bounds() -> None:
     for seed in range(200):
-        for fault in draw_schedule(seed, NODES, 15.0):
+        for fault in generate_schedule(seed, NODES, 15.0):
             low, high = KINDS[fault.kind].amounts
             assert low <= fault.amount <= high
             assert fault.at >= 0 and fault.at + fault.duration <= 15_000
 
 
 def test_kinds_are_selected_by_name_family_or_code() -> None:
-    assert kinds_named("none") == ()
-    assert "lying-disk" not in kinds_named("all")
-    assert kinds_named("crash") == tuple(name for name, kind in KINDS.items() if kind.family == "crash")
-    assert kinds_named("M1") == kinds_named("M2") == ("grow",)
-    assert kinds_named("N7, pause") == ("one-way", "deaf", "mute", "pause", "slow-cpu")
+    assert parse_kinds("none") == ()
+    assert "lying-disk" not in parse_kinds("all")
+    assert parse_kinds("crash") == tuple(name for name, kind in KINDS.items() if kind.family == "crash")
+    assert parse_kinds("M1") == parse_kinds("M2") == ("grow",)
+    assert parse_kinds("N7, pause") == ("one-way", "deaf", "mute", "pause", "slow-cpu")
     with pytest.raises(ValueError, match="unknown fault 'rain'"):
-        kinds_named("rain")
+        parse_kinds("rain")
 
 
 def test_clock_strobe_oscillates_and_restores_the_clock() -> None:
     sim = SimWorld(0, NODES)
 
     async def main() -> tuple[set[int], int]:
-        chaos = Nemesis(sim, NODES, lambda: None)
+        nemesis = Nemesis(sim, NODES, lambda: None)
         clock = sim.host("n1").clock
         right = clock.wall_ns() - sim.engine.now
-        chaos.play((Fault(0, "clock-strobe", 1000, ("n1",), 700),))
+        nemesis.play((Fault(0, "clock-strobe", 1000, ("n1",), 700),))
         seen = set()
         for _ in range(50):
             await sim.sleep(0.013)
@@ -280,9 +282,9 @@ def test_healing_one_overlapping_fault_leaves_the_other_active(kind: str) -> Non
             "lying-disk": 11,
         }  # fmt: skip
         assert both.values["n1"][at[kind]] == alone.values["n1"][at[kind]]  # type: ignore[index]
-        assert both.values["n1"][at[kind]] != calm().values["n1"][at[kind]]  # type: ignore[index]
+        assert both.values["n1"][at[kind]] != baseline().values["n1"][at[kind]]  # type: ignore[index]
     healed = play((one, other), 0.1, heal=True)[2]
-    assert healed.values["n1>n2"] == calm().values["n1>n2"]
+    assert healed.values["n1>n2"] == baseline().values["n1>n2"]
 
 
 @pytest.mark.parametrize(
@@ -311,34 +313,34 @@ def test_stall_is_bounded_for_program_that_never_waits(kind: str, point: str) ->
     assert ended[0] > 0.59, "the program never stalled"
 
 
-def told(schedule: Schedule) -> tuple[Nemesis, list[tuple[str, str]]]:
+def play_and_record(schedule: Schedule) -> tuple[Nemesis, list[tuple[str, str]]]:
     """Run a schedule for 5 s. Return the nemesis and its notifications."""
     sim = SimWorld(5, NODES)
-    heard: list[tuple[str, str]] = []
+    seen: list[tuple[str, str]] = []
 
     async def main() -> Nemesis:
         for name in NODES:
             sim.start(name, busy)
-        chaos = Nemesis(sim, NODES, lambda: None)
-        chaos.on_change = lambda what, text: heard.append((what, text))
-        chaos.play(schedule)
+        nemesis = Nemesis(sim, NODES, lambda: None)
+        nemesis.on_change = lambda what, text: seen.append((what, text))
+        nemesis.play(schedule)
         await sim.sleep(5)
-        chaos.heal()
-        return chaos
+        nemesis.heal()
+        return nemesis
 
-    return sim.run(main), heard
+    return sim.run(main), seen
 
 
 def test_armed_crash_interval_lasts_from_crash_to_restart() -> None:
-    chaos, heard = told((Fault(100, "crash-at-point", 1500, ("n1",), 3),))
-    (band,) = chaos.bands
-    assert band.end == 1.6 and 0.1 < band.begin < 1.6
-    assert heard == [("fault", "crash-at-point n1"), ("heal", "crash-at-point n1")]
+    nemesis, seen = play_and_record((Fault(100, "crash-at-point", 1500, ("n1",), 3),))
+    (interval,) = nemesis.intervals
+    assert interval.end == 1.6 and 0.1 < interval.begin < 1.6
+    assert seen == [("fault", "crash-at-point n1"), ("heal", "crash-at-point n1")]
 
 
 def test_armed_crash_that_never_fires_is_not_reported() -> None:
-    chaos, heard = told((Fault(100, "crash-at-point", 1500, ("n1",), 100_000),))
-    assert (chaos.bands, chaos.fired, heard) == ([], {}, [])
+    nemesis, seen = play_and_record((Fault(100, "crash-at-point", 1500, ("n1",), 100_000),))
+    assert (nemesis.intervals, nemesis.fired, seen) == ([], {}, [])
 
 
 def test_crashes_armed_for_different_operations_are_independent() -> None:
@@ -346,6 +348,6 @@ def test_crashes_armed_for_different_operations_are_independent() -> None:
         Fault(0, "crash-at-point", 1000, ("n1",), 5),
         Fault(10, "crash-at-network", 4000, ("n1",), 400),
     )
-    chaos, _ = told(schedule)
-    assert chaos.fired == {"crash-at-point": 1}
-    assert [band.end for band in chaos.bands] == [1.0]
+    nemesis, _ = play_and_record(schedule)
+    assert nemesis.fired == {"crash-at-point": 1}
+    assert [interval.end for interval in nemesis.intervals] == [1.0]

@@ -11,11 +11,11 @@ from tercet.sim.run import Result
 from ..load import run
 from .test_effects import EFFECTS
 
-A_WHILE = 2500
+DURATION_MS = 2500
 
 
 def run_with(kind: str, *, targets: tuple[str, ...] = ("n2",), amount: int = 0, size: int = 3) -> Result:
-    duration = A_WHILE if kind in ("compact", "grow", "auth") else 0
+    duration = DURATION_MS if kind in ("compact", "grow", "auth") else 0
     fault = Fault(1000, kind, duration, () if kind in ("grow", "auth") else targets, amount)
     result, _ = run(3, nodes=size, schedule=(fault,))
     assert result.problems == []
@@ -51,7 +51,7 @@ def test_replaced_member_does_not_return() -> None:
     faults = (Fault(500, "replace", 0, ("n1",)), Fault(4000, "kill", 500, ("n1",)))
     result, load = run(4, schedule=faults)
     assert result.problems == []
-    assert load.answered > 50
+    assert load.completed > 50
 
 
 def test_replace_skips_single_member_cluster() -> None:

@@ -21,8 +21,8 @@ from tercet.sim.model.exhaustive import interning, node_states, report
 from tercet.sim.model.exhaustive.counterexample import moves_of, replay_moves
 from tercet.sim.model.exhaustive.interning import Interner
 from tercet.sim.model.exhaustive.node_model import digest_of
-from tercet.sim.model.exhaustive.observations import History, Observation, remember
-from tercet.sim.model.exhaustive.report import changes_of, command_of
+from tercet.sim.model.exhaustive.observations import History, Observation, update_history
+from tercet.sim.model.exhaustive.report import command_of, parse_changes
 from tercet.sim.model.exhaustive.scope import Scope
 from tercet.sim.model.exhaustive.search import Search
 from tercet.sim.model.exhaustive.symmetry import rename
@@ -74,16 +74,16 @@ def test_symmetry_reduction_finds_same_bug_with_fewer_states(monkeypatch: pytest
     assert finding.states < everything.states
 
 
-class Remembering(Search):
+class RecordingSearch(Search):
     """A search that records the node states and history of every visited state."""
 
     def __init__(self, scope: Scope) -> None:
         super().__init__(scope)
-        self.met: set[tuple[bytes, ...]] = set()
+        self.visited: set[tuple[bytes, ...]] = set()
 
     def _visit(self, state: tuple[int, ...], parent: int, label: int) -> None:
-        nodes = [digest_of(self.tables.node(self.cells.nodes[cell])) for cell in state[2:]]
-        self.met.add((repr(self.tables.histories[state[1]]).encode(), *nodes))
+        nodes = [digest_of(self.interner.node(self.cells.nodes[cell])) for cell in state[2:]]
+        self.visited.add((repr(self.interner.histories[state[1]]).encode(), *nodes))
         super()._visit(state, parent, label)
 
 
@@ -97,11 +97,11 @@ def without_dead(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Interner, "is_dead", lambda *_: False)
 
 
-def without_answers(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Interner, "answers", lambda *_: None)
+def without_fixed_responses(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Interner, "fixed_responses", lambda *_: None)
 
 
-@pytest.mark.parametrize("without", [without_echoes, without_dead, without_answers])
+@pytest.mark.parametrize("without", [without_echoes, without_dead, without_fixed_responses])
 @pytest.mark.parametrize(
     "scope",
     [
@@ -116,32 +116,32 @@ def test_message_reductions_preserve_reachable_states(
 ) -> None:
     """Disabling any one of the message reductions must reach exactly the same node states."""
     monkeypatch.setattr(interning, "permutations", lambda nodes: [tuple(nodes)])
-    reduced = Remembering(scope)
+    reduced = RecordingSearch(scope)
     found = reduced.run()
     without(monkeypatch)
-    everything = Remembering(scope)
+    everything = RecordingSearch(scope)
     more = everything.run()
     assert found.verdict == more.verdict == "valid"
-    assert reduced.met == everything.met
+    assert reduced.visited == everything.visited
 
 
 def test_visited_set_matches_builtin_set() -> None:
-    seen, twin = Digests(), set()
+    seen, reference = Digests(), set()
     for number in range(20_000):
         digest = hash((number % 7_000, "some"[: number % 2]))
-        assert seen.add(digest) == (digest not in twin)
-        twin.add(digest)
-    assert len(seen) == len(twin)
+        assert seen.add(digest) == (digest not in reference)
+        reference.add(digest)
+    assert len(seen) == len(reference)
     assert seen.add(0) and not seen.add(0) and not seen.add(1)
 
 
 def test_scope_round_trips_through_command_line() -> None:
     scope = Scope(nodes=3, joining=1, terms=2, entries=1, crashes=1, slow_writes=1, batch=1, lasting=False,
                   strict=False, pre_vote=True, changes=(((1, 2), (0, 4)), ((1, 3),)))  # fmt: skip
-    words = shlex.split(command_of(scope, "double-vote"))
-    assert words[:4] == ["tercet", "sim", "explore", "--exhaustive"]
-    assert words[-2:] == ["--mutation", "double-vote"]
-    context = command.make_context("explore", words[3:])
+    args = shlex.split(command_of(scope, "double-vote"))
+    assert args[:4] == ["tercet", "sim", "explore", "--exhaustive"]
+    assert args[-2:] == ["--mutation", "double-vote"]
+    context = command.make_context("explore", args[3:])
     assert _scope(context.params) == scope
 
 
@@ -218,28 +218,28 @@ def test_message_renamings_are_distinct_and_compose() -> None:
 
 
 def test_history_detects_safety_violations() -> None:
-    history = remember(History(), Observation(1, commits=(Entry(1, 1),)))
-    assert remember(history, Observation(2, elected=True, terms=(1,), node_id=3)).elected == ((2, 3),)
+    history = update_history(History(), Observation(1, commits=(Entry(1, 1),)))
+    assert update_history(history, Observation(2, elected=True, terms=(1,), node_id=3)).elected == ((2, 3),)
     with pytest.raises(Violation, match="leader completeness"):
-        remember(history, Observation(2, elected=True, terms=(2,)))
+        update_history(history, Observation(2, elected=True, terms=(2,)))
     with pytest.raises(Violation, match="state machine safety"):
-        remember(history, Observation(2, commits=(Entry(2, 1),)))
+        update_history(history, Observation(2, commits=(Entry(2, 1),)))
     with pytest.raises(Violation, match="election safety"):
-        first = remember(history, Observation(2, elected=True, terms=(1,), node_id=1))
-        remember(first, Observation(2, elected=True, terms=(1,), node_id=2))
+        first = update_history(history, Observation(2, elected=True, terms=(1,), node_id=1))
+        update_history(first, Observation(2, elected=True, terms=(1,), node_id=2))
 
 
 def test_configuration_changes_are_parsed() -> None:
-    assert changes_of("remove 1, add 4") == ((1, 1), (0, 4))
+    assert parse_changes("remove 1, add 4") == ((1, 1), (0, 4))
     for text in ("", "add", "add x", "promote 3", "add 0"):
         with pytest.raises(ValueError, match="need changes"):
-            changes_of(text)
+            parse_changes(text)
 
 
 def test_counterexample_trace_verifies_only_with_the_bug(tmp_path: Path) -> None:
     path = tmp_path / "b1.trace"
-    words = ["--exhaustive", "--mutation", "double-vote", "--terms", "1", "--entries", "0", "--json"]
-    result = CliRunner().invoke(command, [*words, "--trace", str(path)])
+    args = ["--exhaustive", "--mutation", "double-vote", "--terms", "1", "--entries", "0", "--json"]
+    result = CliRunner().invoke(command, [*args, "--trace", str(path)])
     assert result.exit_code == 1
     row = json.loads(result.stdout)
     assert row["verdict"] == "invalid" and row["violation"].startswith("election safety")

@@ -40,7 +40,7 @@ from tercet.core.trace import Note, read_trace, verify
 from tercet.jepsen_like.mutations import MUTATIONS, resolve_mutation
 from tercet.jepsen_like.mutations.mutation import rerouted
 from tercet.sim.model.commands import explore_command, schedule_from_text, schedule_to_text
-from tercet.sim.model.random.configurations import quorums_meet
+from tercet.sim.model.random.configurations import quorums_intersect
 from tercet.sim.model.random.disk import Disk
 from tercet.sim.model.random.parallel import explore_in_processes
 from tercet.sim.model.random.schedule import (
@@ -102,7 +102,7 @@ def test_run_without_actions_elects_and_commits() -> None:
 
 
 def test_random_schedules_cover_every_action_kind() -> None:
-    seen = {deviation.act for seed in range(120) for deviation in run_seed(seed).schedule.deviations}
+    seen = {action.act for seed in range(120) for action in run_seed(seed).schedule.deviations}
     assert seen == set(ActionKind)
 
 
@@ -223,19 +223,19 @@ class Unexplained:
         if before is None or not isinstance(event, Receive):
             return
         self.received += 1
-        if effects == NO_EFFECTS and timeless(before) == timeless(state):
-            if not says_nothing_new(event.message, before):
+        if effects == NO_EFFECTS and without_timers(before) == without_timers(state):
+            if not is_redundant(event.message, before):
                 self.unexplained.append(event.message)
 
-    def note(self, now_us: int, deviation: Action) -> None:
+    def note(self, now_us: int, action: Action) -> None:
         pass
 
 
-def timeless(state: RaftState) -> RaftState:
+def without_timers(state: RaftState) -> RaftState:
     return replace(state, election_elapsed=0, lease_guard=0)
 
 
-def says_nothing_new(message: Message, state: RaftState) -> bool:
+def is_redundant(message: Message, state: RaftState) -> bool:
     """Return whether the message is redundant, so that there is nothing to reject."""
     match message:
         case HeartbeatRequest():
@@ -260,7 +260,7 @@ def test_every_ignored_message_reports_a_rejection_rule() -> None:
     assert seen.unexplained == []
 
 
-class Seen:
+class FeatureCounter:
     """Counts the features that runs exercise."""
 
     def __init__(self) -> None:
@@ -273,12 +273,12 @@ class Seen:
         self.counts["handed over"] += isinstance(event, Receive) and isinstance(event.message, TimeoutNow)
         self.counts["leased"] += state.config.read_only_lease and bool(effects.reads)
 
-    def note(self, now_us: int, deviation: Action) -> None:
-        self.counts["wiped"] += deviation.act == ActionKind.WIPE
+    def note(self, now_us: int, action: Action) -> None:
+        self.counts["wiped"] += action.act == ActionKind.WIPE
 
 
 def test_random_schedules_cover_membership_snapshots_transfers_and_leases() -> None:
-    seen = Seen()
+    seen = FeatureCounter()
     for seed in range(80):
         assert run_seed(seed, recorder=seen).valid
     assert all(
@@ -312,11 +312,11 @@ def test_command_finds_bug_and_prints_replay_command() -> None:
     assert result.exit_code == 1
     row = json.loads(result.stdout)
     assert row["verdict"] == "invalid" and row["violation"].startswith("election safety")
-    words = row["replay"].split()
-    again = CliRunner().invoke(command, [*words[3:], "--json"])
+    args = row["replay"].split()
+    again = CliRunner().invoke(command, [*args[3:], "--json"])
     assert again.exit_code == 1
     assert json.loads(again.stdout)["violation"] == row["violation"]
-    shipped = CliRunner().invoke(command, [*words[5:], "--json"])
+    shipped = CliRunner().invoke(command, [*args[5:], "--json"])
     assert shipped.exit_code == 0
 
 
@@ -353,16 +353,16 @@ def test_result_is_independent_of_process_count() -> None:
 
 def test_acknowledging_overwritten_entries_before_fsync_is_detected() -> None:
     """A log of sufficient length may still contain the old entries, which are not the acknowledged ones."""
-    careful = follower.on_append_request
+    original = follower.on_append_request
 
-    def hasty(state: RaftState, request: AppendRequest, duty: EffectsBuilder) -> RaftState:
-        after = careful(state, request, duty)
+    def ack_early(state: RaftState, request: AppendRequest, duty: EffectsBuilder) -> RaftState:
+        after = original(state, request, duty)
         if duty.entries and duty.entries[0].index <= state.log.last_index:
             duty.send += duty.send_after_persist
             duty.send_after_persist = ()
         return after
 
-    with rerouted(sys.modules["tercet.core.raft.step"]._MESSAGES, AppendRequest, hasty):
+    with rerouted(sys.modules["tercet.core.raft.step"]._MESSAGES, AppendRequest, ack_early):
         failure = explore(schedules=400).failure
     assert failure is not None and failure.rule == "promise before disk"
 
@@ -377,7 +377,7 @@ def test_parallel_search_reports_same_first_failure() -> None:
 
 def test_quorum_intersection_of_consecutive_configurations() -> None:
     old = configuration_of((1, 2, 3))
-    assert quorums_meet(old, configuration_of((1, 2, 3, 4)))
-    assert quorums_meet(old, configuration_of((3, 4, 5), (1, 2, 3)))
-    assert not quorums_meet(old, configuration_of((1, 4, 5)))
-    assert not quorums_meet(configuration_of((1, 2)), configuration_of((3, 4)))
+    assert quorums_intersect(old, configuration_of((1, 2, 3, 4)))
+    assert quorums_intersect(old, configuration_of((3, 4, 5), (1, 2, 3)))
+    assert not quorums_intersect(old, configuration_of((1, 4, 5)))
+    assert not quorums_intersect(configuration_of((1, 2)), configuration_of((3, 4)))

@@ -46,14 +46,14 @@ async def buy(buyer: str) -> int:
 
 @tercet.simulate(members=3, clients=2, faults="crash,pause", machines=[Tickets], seeds=4)
 async def test_retried_purchase_returns_same_ticket(world: SimulatedWorld) -> None:
-    async def insist(buyer: str) -> int:
+    async def buy_with_retry(buyer: str) -> int:
         while True:
             try:
                 return await buy(buyer)
             except tercet.OutcomeUnknown:
                 world.note("retrying")
 
-    numbers = await world.run_clients(insist, "ann")
+    numbers = await world.run_clients(buy_with_retry, "ann")
     assert numbers == [0, 0]
 
 

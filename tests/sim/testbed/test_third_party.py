@@ -50,11 +50,11 @@ def test_http_request_uses_simulated_network_and_server_clock() -> None:
         world.skew(server, 3600)
         await trio.sleep(1)
         started = world.now
-        answer = await world.host("user").run(fetch, "http://web/hello")
+        response = await world.host("user").run(fetch, "http://web/hello")
         assert 0.1 < world.now - started < 0.2
-        ahead = parsedate_to_datetime(answer.headers["date"]) - datetime.now(UTC)
+        ahead = parsedate_to_datetime(response.headers["date"]) - datetime.now(UTC)
         assert ahead.total_seconds() == pytest.approx(3600, abs=2)
-        return answer
+        return response
 
     assert SimulatedWorld(1).run(test).text == "/hello"
 
@@ -104,7 +104,7 @@ def test_real_io_in_other_threads_does_not_affect_the_run() -> None:
     thread.join()
     assert beside == [alone] * 3
     assert len(seen) > before
-    assert all(abs(at - time.time()) < 3600 and answer == b"real" for at, answer in seen)
+    assert all(abs(at - time.time()) < 3600 and response == b"real" for at, response in seen)
 
 
 async def idle(_: SimulatedWorld) -> None:

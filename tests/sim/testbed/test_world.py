@@ -23,7 +23,7 @@ async def serve() -> None:
     await trio.serve_tcp(echo, 7)
 
 
-async def ask(host: str, text: bytes) -> bytes:
+async def request_echo(host: str, text: bytes) -> bytes:
     async with await trio.open_tcp_stream(host, 7) as stream:
         await stream.send_all(text)
         return bytes(await stream.receive_some())
@@ -39,7 +39,7 @@ def test_hosts_connect_through_trio_sockets() -> None:
     async def test(world: SimulatedWorld) -> list[bytes]:
         world.host("server", serve)
         await trio.sleep(0.1)
-        return await world.run_clients(ask, "server", b"hello")
+        return await world.run_clients(request_echo, "server", b"hello")
 
     assert SimulatedWorld(1, clients=2).run(test) == [b"hello", b"hello"]
 
@@ -59,36 +59,36 @@ def test_connect_finds_cluster_from_every_host() -> None:
 
 
 def test_pause_stops_native_trio_sleeps() -> None:
-    heard: list[float] = []
+    ticks: list[float] = []
 
     async def tick() -> None:
         async for now in beats(0.1):
-            heard.append(now)
+            ticks.append(now)
 
     async def test(world: SimulatedWorld) -> None:
         host = world.host("one", tick)
         await trio.sleep(1)
-        before = len(heard)
+        before = len(ticks)
         with world.pause(host):
             await trio.sleep(1)
-            assert len(heard) == before >= 9
+            assert len(ticks) == before >= 9
         await trio.sleep(1)
-        assert len(heard) >= before + 9
+        assert len(ticks) >= before + 9
 
     SimulatedWorld(1).run(test)
 
 
 def test_crashed_program_restarts_and_old_incarnation_stops() -> None:
-    lives: list[str] = []
+    events: list[str] = []
 
     async def work() -> str:
-        lives.append("begins")
+        events.append("begins")
         try:
             await trio.sleep(1)
         finally:
             with trio.CancelScope(shield=True):
                 await trio.sleep(5)
-                lives.append("cleanup done")
+                events.append("cleanup done")
         return "done"
 
     async def test(world: SimulatedWorld) -> str:
@@ -102,7 +102,7 @@ def test_crashed_program_restarts_and_old_incarnation_stops() -> None:
         return result
 
     assert SimulatedWorld(1).run(test) == "done"
-    assert lives == ["begins", "begins", "cleanup done"]
+    assert events == ["begins", "begins", "cleanup done"]
 
 
 def test_crash_discards_pending_step_of_paused_program() -> None:
@@ -125,13 +125,13 @@ def test_crash_discards_pending_step_of_paused_program() -> None:
 
 
 def test_wall_clock_is_per_host_and_entropy_is_seeded() -> None:
-    async def look() -> tuple[float, str]:
+    async def sample() -> tuple[float, str]:
         return time.time(), str(uuid.uuid4())
 
     async def test(world: SimulatedWorld) -> tuple[float, str]:
-        right, name = await world.host("one").run(look)
+        right, name = await world.host("one").run(sample)
         world.skew("one", 60)
-        wrong, _ = await world.host("one").run(look)
+        wrong, _ = await world.host("one").run(sample)
         return wrong - right, name
 
     ahead, name = SimulatedWorld(5).run(test)
@@ -144,10 +144,10 @@ def test_cut_heals_when_block_exits() -> None:
         world.host("server", serve)
         client = world.host("client")
         await trio.sleep(0.1)
-        with world.cut("client", "server"), trio.move_on_after(1) as patience:
-            await client.run(ask, "server", b"x")
-        assert patience.cancelled_caught
-        assert await client.run(ask, "server", b"y") == b"y"
+        with world.cut("client", "server"), trio.move_on_after(1) as timeout_scope:
+            await client.run(request_echo, "server", b"x")
+        assert timeout_scope.cancelled_caught
+        assert await client.run(request_echo, "server", b"y") == b"y"
 
     SimulatedWorld(1).run(test)
 
@@ -183,8 +183,8 @@ def test_timeout_reports_blocked_tasks() -> None:
     async def test(world: SimulatedWorld) -> None:
         await world.host("one").run(wait)
 
-    told = r"within 10 s of virtual time(?s:.*)one waits in wait at test_world.py:\d+"
-    with pytest.raises(SimTimeout, match=told):
+    pattern = r"within 10 s of virtual time(?s:.*)one waits in wait at test_world.py:\d+"
+    with pytest.raises(SimTimeout, match=pattern):
         SimulatedWorld(1, limit=10).run(test)
 
 
@@ -254,7 +254,7 @@ def test_fault_on_nonexistent_host_is_skipped(kind: str) -> None:
         await trio.sleep(0.1)
         world.host("server", serve)
         await trio.sleep(0.1)
-        return await world.run_clients(ask, "server", b"hello")
+        return await world.run_clients(request_echo, "server", b"hello")
 
     world = SimulatedWorld(1, clients=1, schedule=(Fault(0, kind, 60_000, ("server",), 50),))
     assert world.run(test) == [b"hello"]

@@ -24,7 +24,7 @@ def sync_blocking(sim: SimWorld, path: str = "/d/f") -> None:
     """Fsync a file of host a on its event loop, as ``Disk.write_atomic`` does."""
     host = sim.host("a")
     assert host.process is not None
-    host.disk.sync_in_place(host.disk.files[path], host.process)
+    host.disk.sync_blocking(host.disk.files[path], host.process)
 
 
 def in_world(body: Callable[[SimWorld], Awaitable[None]], seed: int = 1) -> None:
@@ -281,7 +281,7 @@ def test_slow_disk_increases_sync_latency() -> None:
     in_world(body)
 
 
-async def writing_and_speaking(sim: SimWorld) -> tuple[World, DiskFile, Connection, Connection]:
+async def file_and_connection(sim: SimWorld) -> tuple[World, DiskFile, Connection, Connection]:
     """Return host a's world, a file that contains ``old``, and both ends of a connection from a to b."""
     world = sim.world_for("a")
     listener = await sim.world_for("b").net.listen("b", 80)
@@ -291,7 +291,7 @@ async def writing_and_speaking(sim: SimWorld) -> tuple[World, DiskFile, Connecti
 
 def test_blocking_sync_delays_later_sends_and_writes() -> None:
     async def body(sim: SimWorld) -> None:
-        world, file, connection, far = await writing_and_speaking(sim)
+        world, file, connection, far = await file_and_connection(sim)
         sim.host("a").disk.slow_factor = 1000
         file.write_at(0, b"new")
         start, before = sim.now, world.clock.monotonic()
@@ -340,7 +340,7 @@ def test_atomic_write_is_durable_when_program_resumes() -> None:
 
 def test_kill_during_blocking_sync_discards_later_sends() -> None:
     async def body(sim: SimWorld) -> None:
-        _, _, connection, far = await writing_and_speaking(sim)
+        _, _, connection, far = await file_and_connection(sim)
         sim.host("a").disk.slow_factor = 1000
         connection.try_send(b"before")
         sync_blocking(sim)

@@ -221,7 +221,7 @@ def test_a_reset_reaches_both_ends() -> None:
 
 def test_half_open_connection_fails_after_a_send() -> None:
     async def body(pair: Pair) -> None:
-        assert pair.sim.network.halve_between(pair.sim.host("a"), pair.sim.host("b")) == 1
+        assert pair.sim.network.half_open_between(pair.sim.host("a"), pair.sim.host("b")) == 1
         assert pair.far.try_send(b"anybody?") == 8
         with pytest.raises(OSError):
             await pair.far.receive(1)

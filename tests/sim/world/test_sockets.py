@@ -77,10 +77,10 @@ def test_an_unmodified_trio_http_server_runs_in_the_world() -> None:
         stream = await trio.open_tcp_stream("web", 80)
         await stream.send_all(b"GET /x HTTP/1.1\r\nhost: web\r\n\r\n")
         found = b"".join([piece async for piece in stream])
-        answers.append(found)
+        responses.append(found)
         return found
 
-    answers: list[bytes] = []
+    responses: list[bytes] = []
     sim = SimWorld(3, ("web", "user"))
 
     async def main() -> None:
@@ -90,7 +90,7 @@ def test_an_unmodified_trio_http_server_runs_in_the_world() -> None:
 
     sim.run(main)
     assert not sim.failures
-    assert answers[0].endswith(b"you asked for /x")
+    assert responses[0].endswith(b"you asked for /x")
 
 
 def test_udp_is_not_supported() -> None:

@@ -9,7 +9,7 @@ from tercet.core import rpc_errors
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
-from tercet.jepsen_like.workloads.clients.gateway import by_gateway
+from tercet.jepsen_like.workloads.clients.gateway import via_gateway
 from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.prefix import prefix_end
 
@@ -22,7 +22,7 @@ __all__ = ["AuthAdmin"]
 _KEYS: Final = "bcdef"
 _ON_LEASE: Final = "bd"  # keys that are initially attached to the lease
 _ROLES_MAX: Final = 4
-_CROWNED: Final = 0.06
+_ROOT_FRACTION: Final = 0.06
 _LEASE_SECONDS: Final = 600
 _POLL_SECONDS: Final = 0.2
 
@@ -31,12 +31,14 @@ class AuthAdmin:
     """Changes one user and a few roles, and keeps a model of their permissions."""
 
     def __init__(self, feature: FeatureClient) -> None:
-        self.feature, self.draw = feature, feature.draw
+        self.feature, self.rng = feature, feature.rng
         name = feature.name()
         self.keys = KvModel(feature, name)
         self.user = name.replace("/", "-")
         self.password = "first"
-        self.void: list[tuple[tuple[str, str], ...]] = []  # tokens issued for the user's previous passwords
+        self.stale_tokens: list[
+            tuple[tuple[str, str], ...]
+        ] = []  # tokens issued for the user's previous passwords
         self.roles: dict[str, Grants] = {}
         self.held: list[str] = []  # roles of the user
         self.lease = 0  # a lease with keys attached
@@ -47,89 +49,89 @@ class AuthAdmin:
         denied.
         """
         keys = [self.keys.key(letter) for letter in _KEYS]
-        allowed = sum(self.may([(kind, key, b"")]) for key in keys for kind in (READ, WRITE))
-        more = (self.grant, self.grant, self.grant, self.give, self.add_role)
-        less = (self.revoke, self.revoke, self.revoke, self.take, self.delete_role, self.look)
-        await self.draw.choice(more if allowed < len(keys) else (*more[2:], *less))()
+        allowed = sum(self.is_allowed([(kind, key, b"")]) for key in keys for kind in (READ, WRITE))
+        more = (self.grant, self.grant, self.grant, self.grant_role, self.add_role)
+        less = (self.revoke, self.revoke, self.revoke, self.take, self.delete_role, self.verify)
+        await self.rng.choice(more if allowed < len(keys) else (*more[2:], *less))()
 
     def user_client(self, endpoint: int | None = None) -> RpcClient:
         """Return a gRPC or gateway client that logs in as the user. ``endpoint`` pins it to one member."""
-        setting = self.feature.setting if self.draw.random() < 0.5 else by_gateway(self.feature.setting)
-        return setting.client(endpoint, request_timeout=2.0, login=(self.user, self.password))
+        context = self.feature.context if self.rng.random() < 0.5 else via_gateway(self.feature.context)
+        return context.client(endpoint, request_timeout=2.0, login=(self.user, self.password))
 
     async def change_password(self, password: str) -> None:
         """Change the user's password."""
-        await self.ask("UserChangePassword", name=self.user, password=password)
+        await self.call("UserChangePassword", name=self.user, password=password)
         self.password = password
 
-    def may(self, needs: list[Need]) -> bool:
+    def is_allowed(self, needs: list[Need]) -> bool:
         """Return whether the user has these permissions."""
         return ROOT in self.held or covered(needs, [self.roles[role] for role in self.held])
 
-    async def ask(self, method: str, refusal: RpcError | None = None, **fields: Any) -> Any:
-        """Call the Auth service. The call must succeed, or fail with ``refusal`` if that is given."""
+    async def call(self, method: str, expected_error: RpcError | None = None, **fields: Any) -> Any:
+        """Call the Auth service. The call must succeed, or fail with ``expected_error`` if that is given."""
         path = f"/etcdserverpb.Auth/{method}"
         request, read = METHODS[path].request(**fields), METHODS[path].response.FromString
         call = partial(self.feature.client.call, path, request, read)
-        if refusal is None:
-            return await self.feature.ask(method, call)
-        return await self.feature.refused(method, call, refusal)
+        if expected_error is None:
+            return await self.feature.expect_ok(method, call)
+        return await self.feature.expect_error(method, call, expected_error)
 
     async def status(self) -> tuple[bool, int]:
         """Return whether authentication is enabled, and the auth revision."""
-        found = await self.ask("AuthStatus")
+        found = await self.call("AuthStatus")
         return found.enabled, found.authRevision
 
-    async def wait_for_checks(self) -> None:
+    async def wait_for_auth(self) -> None:
         """Wait until authentication is enabled or the run stops."""
-        while not (self.feature.setting.stop.is_set() or (await self.status())[0]):
+        while not (self.feature.context.stop.is_set() or (await self.status())[0]):
             await self.feature.clock.sleep(_POLL_SECONDS)
 
-    async def admit(self) -> None:
+    async def create_user(self) -> None:
         """Create the user with read and write access to its own keys only."""
-        await self.ask("UserAdd", name=self.user, password=self.password)
-        await self.ask("RoleAdd", name=self.user)
+        await self.call("UserAdd", name=self.user, password=self.password)
+        await self.call("RoleAdd", name=self.user)
         own = {"permType": READWRITE, "key": self.keys.prefix, "range_end": self.keys.end}
-        await self.ask("RoleGrantPermission", name=self.user, perm=own)
-        await self.ask("UserGrantRole", user=self.user, role=self.user)
+        await self.call("RoleGrantPermission", name=self.user, perm=own)
+        await self.call("UserGrantRole", user=self.user, role=self.user)
 
-    async def dismiss(self) -> None:
-        """Undo ``admit``."""
-        await self.ask("RoleDelete", role=self.user)
-        await self.ask("UserDelete", name=self.user)
+    async def delete_user(self) -> None:
+        """Undo ``create_user``."""
+        await self.call("RoleDelete", role=self.user)
+        await self.call("UserDelete", name=self.user)
 
     async def open(self) -> None:
         """Create the user, a role for it, and some keys."""
-        await self.ask("UserAdd", name=self.user, password=self.password)
-        await self.ask("UserAdd", rpc_errors.USER_EXISTS, name=self.user, password="second")
+        await self.call("UserAdd", name=self.user, password=self.password)
+        await self.call("UserAdd", rpc_errors.USER_EXISTS, name=self.user, password="second")
         await self.add_role()
-        await self.give()
+        await self.grant_role()
         for _ in range(3):
             await self.grant()
-        client, ask = self.feature.client, self.feature.ask
-        self.lease = (await ask("lease", partial(client.lease_grant, _LEASE_SECONDS))).id
+        client, call = self.feature.client, self.feature.expect_ok
+        self.lease = (await call("lease", partial(client.lease_grant, _LEASE_SECONDS))).id
         for letter in _KEYS[::2]:
             key, lease = self.keys.key(letter), self.lease if letter in _ON_LEASE else 0
-            done = await ask("put", partial(client.put, key, b"0", lease=lease), key=key.decode())
+            done = await call("put", partial(client.put, key, b"0", lease=lease), key=key.decode())
             self.keys.put(key, b"0", lease, done.header.revision)
 
     async def close(self) -> None:
         """Remove the lease, the permissions, the roles and the user, one by one."""
-        await self.feature.ask("revoke", partial(self.feature.client.lease_revoke, self.lease))
+        await self.feature.expect_ok("revoke", partial(self.feature.client.lease_revoke, self.lease))
         for role in list(self.roles):
             for key, end in self.roles[role].kinds:
-                await self.ask("RoleRevokePermission", role=role, key=key, range_end=end)
+                await self.call("RoleRevokePermission", role=role, key=key, range_end=end)
             await self.delete_role(role)
-        await self.ask("UserDelete", name=self.user)
-        await self.ask("UserGet", rpc_errors.USER_NOT_FOUND, name=self.user)
+        await self.call("UserDelete", name=self.user)
+        await self.call("UserGet", rpc_errors.USER_NOT_FOUND, name=self.user)
 
     # -- steps ------------------------------------------------------------------------------------
 
     def span(self) -> tuple[bytes, bytes]:
         """Return a random span: one key, a bounded range, a prefix, or an unbounded range."""
-        first, last = sorted(self.draw.sample(_KEYS, 2))
+        first, last = sorted(self.rng.sample(_KEYS, 2))
         start, end = self.keys.key(first), self.keys.key(last)
-        kind = self.draw.randrange(10)
+        kind = self.rng.randrange(10)
         if kind < 4:
             return start, b""
         if kind < 7:
@@ -139,26 +141,26 @@ class AuthAdmin:
     async def add_role(self) -> None:
         name = f"{self.user}-{len(self.roles)}"
         if name in self.roles:
-            await self.ask("RoleAdd", rpc_errors.ROLE_EXISTS, name=name)
+            await self.call("RoleAdd", rpc_errors.ROLE_EXISTS, name=name)
         if name in self.roles or len(self.roles) == _ROLES_MAX:
             return
-        await self.ask("RoleAdd", name=name)
+        await self.call("RoleAdd", name=name)
         self.roles[name] = Grants()
 
-    def _changing(self) -> str:
+    def _role_to_change(self) -> str:
         """Pick a role to change, usually one that the user has."""
         held = [role for role in self.held if role != ROOT]
-        return self.draw.choice(held if held and self.draw.random() < 0.8 else list(self.roles))
+        return self.rng.choice(held if held and self.rng.random() < 0.8 else list(self.roles))
 
     async def grant(self) -> None:
         """Grant a range, possibly replacing the permission type of an existing grant."""
         if not self.roles:
             return
-        name, (key, end) = self._changing(), self.span()
-        kind = self.draw.choice((*KINDS, READWRITE, READWRITE))
+        name, (key, end) = self._role_to_change(), self.span()
+        kind = self.rng.choice((*KINDS, READWRITE, READWRITE))
         request = rpc.AuthRoleGrantPermissionRequest(name=name)
         request.perm.permType, request.perm.key, request.perm.range_end = kind, key, end  # type: ignore[assignment]
-        await self.ask("RoleGrantPermission", name=name, perm=request.perm)
+        await self.call("RoleGrantPermission", name=name, perm=request.perm)
         self.roles[name].kinds[key, end] = kind
         self.changed = key, end
 
@@ -166,23 +168,23 @@ class AuthAdmin:
         """Revoke a range that may or may not be granted."""
         if not self.roles:
             return
-        name = self._changing()
+        name = self._role_to_change()
         granted = self.roles[name].kinds
-        key, end = self.draw.choice(list(granted)) if granted and self.draw.random() < 0.8 else self.span()
+        key, end = self.rng.choice(list(granted)) if granted and self.rng.random() < 0.8 else self.span()
         missing = None if (key, end) in granted else rpc_errors.PERMISSION_NOT_GRANTED
-        await self.ask("RoleRevokePermission", missing, role=name, key=key, range_end=end)
+        await self.call("RoleRevokePermission", missing, role=name, key=key, range_end=end)
         granted.pop((key, end), None)
         self.changed = key, end
 
     def _some_role(self) -> str:
         """Pick one of the workload's roles, or occasionally root."""
-        return ROOT if self.draw.random() < _CROWNED else self.draw.choice(list(self.roles))
+        return ROOT if self.rng.random() < _ROOT_FRACTION else self.rng.choice(list(self.roles))
 
-    async def give(self) -> None:
+    async def grant_role(self) -> None:
         """Grant the user a role. Granting it twice is not an error."""
         if self.roles:
             role = self._some_role()
-            await self.ask("UserGrantRole", user=self.user, role=role)
+            await self.call("UserGrantRole", user=self.user, role=role)
             self.held = sorted({*self.held, role})
 
     async def take(self) -> None:
@@ -190,29 +192,31 @@ class AuthAdmin:
         if self.roles:
             role = ROOT if ROOT in self.held else self._some_role()
             missing = None if role in self.held else rpc_errors.ROLE_NOT_GRANTED
-            await self.ask("UserRevokeRole", missing, name=self.user, role=role)
+            await self.call("UserRevokeRole", missing, name=self.user, role=role)
             self.held = [other for other in self.held if other != role]
 
     async def delete_role(self, role: str = "") -> None:
         """Delete a role, which also removes it from its users."""
         if self.roles:
-            role = role or self.draw.choice(list(self.roles))
-            await self.ask("RoleDelete", role=role)
-            await self.ask("RoleGet", rpc_errors.ROLE_NOT_FOUND, role=role)
+            role = role or self.rng.choice(list(self.roles))
+            await self.call("RoleDelete", role=role)
+            await self.call("RoleGet", rpc_errors.ROLE_NOT_FOUND, role=role)
             del self.roles[role]
             self.held = [other for other in self.held if other != role]
 
-    async def look(self) -> None:
+    async def verify(self) -> None:
         """Verify the user and the roles against the model."""
-        same = self.feature.same
-        same("the user's roles", list((await self.ask("UserGet", name=self.user)).roles), self.held)
+        check_equal = self.feature.check_equal
+        check_equal("the user's roles", list((await self.call("UserGet", name=self.user)).roles), self.held)
         for name, role in self.roles.items():
-            found = (await self.ask("RoleGet", role=name)).perm
-            told = sorted((one.key, one.range_end, int(one.permType)) for one in found)
-            same(
-                f"the permissions of {name}", told, sorted((*span, kind) for span, kind in role.kinds.items())
+            found = (await self.call("RoleGet", role=name)).perm
+            returned = sorted((one.key, one.range_end, int(one.permType)) for one in found)
+            check_equal(
+                f"the permissions of {name}",
+                returned,
+                sorted((*span, kind) for span, kind in role.kinds.items()),
             )
-        listed = list((await self.ask("RoleList")).roles)
-        self.feature.must(
+        listed = list((await self.call("RoleList")).roles)
+        self.feature.check(
             set(self.roles) <= set(listed), f"some of the roles {list(self.roles)} are missing from {listed}"
         )

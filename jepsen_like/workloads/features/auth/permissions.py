@@ -21,81 +21,87 @@ from tercet.net.client.rpc.values import Operation as Step
 from ..base import FeatureClient, Indeterminate
 from .admin import AuthAdmin
 from .model import READ, WRITE, Need
-from .revoke import lose_password, lose_renewal, lose_token, lose_watch, try_void
+from .revoke import (
+    check_renewal_denied,
+    check_stale_tokens,
+    check_token_revoked,
+    check_watch_revoked,
+    race_password_change,
+)
 
-__all__ = ["play_permissions"]
+__all__ = ["run_permissions"]
 
 _ROUNDS: Final = (3, 6)
 _TRIES: Final = (4, 9)
 
 #: A user's call: its name, the required permissions, the call, and the model update if it is allowed.
-_Try: TypeAlias = tuple[str, list[Need], Callable[[], Awaitable[Any]], Callable[[Any], None]]
+_Attempt: TypeAlias = tuple[str, list[Need], Callable[[], Awaitable[Any]], Callable[[Any], None]]
 
 
-async def play_permissions(feature: FeatureClient) -> None:
+async def run_permissions(feature: FeatureClient) -> None:
     """Run one iteration, after waiting for authentication to be enabled."""
-    office = AuthAdmin(feature)
-    await office.wait_for_checks()
-    await office.open()
+    admin = AuthAdmin(feature)
+    await admin.wait_for_auth()
+    await admin.open()
     serials = count(1)
-    for _ in range(feature.draw.randrange(1, 3)):
-        async with office.user_client() as client:
-            visitor = _Visitor(office, client, serials)
-            for _ in range(feature.draw.randrange(*_ROUNDS)):
-                for _ in range(feature.draw.randrange(1, 4)):
-                    await office.step()
-                await visitor.try_all()
-            await lose_password(office, client)
-    feature.later = partial(_finish, office, serials)
+    for _ in range(feature.rng.randrange(1, 3)):
+        async with admin.user_client() as client:
+            user = _User(admin, client, serials)
+            for _ in range(feature.rng.randrange(*_ROUNDS)):
+                for _ in range(feature.rng.randrange(1, 4)):
+                    await admin.step()
+                await user.try_all()
+            await race_password_change(admin, client)
+    feature.deferred_check = partial(_finish, admin, serials)
 
 
-async def _finish(office: AuthAdmin, serials: Iterator[int]) -> None:
+async def _finish(admin: AuthAdmin, serials: Iterator[int]) -> None:
     """Verify the state, then revoke the user's access step by step."""
-    await office.look()
-    await office.keys.look()
-    async with office.user_client() as client:
-        await _Visitor(office, client, serials).try_all()
-        await lose_watch(office, client)
-        await lose_renewal(office)
-        await lose_token(office, client)
-    await office.close()
-    await office.ask("UserAdd", name=office.user, password=office.password)  # a new user with the same name
-    await try_void(office)
-    await office.ask("UserDelete", name=office.user)
+    await admin.verify()
+    await admin.keys.verify()
+    async with admin.user_client() as client:
+        await _User(admin, client, serials).try_all()
+        await check_watch_revoked(admin, client)
+        await check_renewal_denied(admin)
+        await check_token_revoked(admin, client)
+    await admin.close()
+    await admin.call("UserAdd", name=admin.user, password=admin.password)  # a new user with the same name
+    await check_stale_tokens(admin)
+    await admin.call("UserDelete", name=admin.user)
 
 
-class _Visitor:
+class _User:
     """Makes calls as the user. Any of them may be denied."""
 
-    def __init__(self, office: AuthAdmin, client: RpcClient, serials: Iterator[int]) -> None:
-        self.office, self.client = office, client
-        self.feature, self.draw, self.keys = office.feature, office.draw, office.keys
+    def __init__(self, admin: AuthAdmin, client: RpcClient, serials: Iterator[int]) -> None:
+        self.admin, self.client = admin, client
+        self.feature, self.rng, self.keys = admin.feature, admin.rng, admin.keys
         self.serials = serials
 
     async def try_all(self) -> None:
         """Make a few calls, and check the outcomes if the auth state did not change meanwhile."""
-        before = await self.office.status()
+        before = await self.admin.status()
         if not before[0]:
             return
         done: list[tuple[str, list[Need], bool]] = []
         kinds = (
             self._get, self._put, self._put, self._delete, self._txn, self._txn, self._txn, self._watch,
-            self._administrate, self._renew, self._ask_for_keys,
+            self._administrate, self._renew, self._lease_keys,
         )  # fmt: skip
-        for _ in range(self.draw.randrange(*_TRIES)):
-            name, needs, call, learn = self.draw.choice(kinds)()
-            answer = await self.feature.answer(name, call, client=self.client)
-            refused = isinstance(answer, RpcError)
-            if isinstance(answer, RpcError) and answer != rpc_errors.PERMISSION_DENIED:
-                raise Indeterminate(str(answer))
-            if not refused:
-                learn(answer)
-            done.append((f"{name} {needs}", needs, refused))
-        if await self.office.status() == before:
-            held = {role: self.office.roles.get(role) for role in self.office.held}
-            for text, needs, refused in done:
-                self.feature.same(
-                    f"whether {text} was denied, with {held}", refused, not self.office.may(needs)
+        for _ in range(self.rng.randrange(*_TRIES)):
+            name, needs, call, update_model = self.rng.choice(kinds)()
+            response = await self.feature.request(name, call, client=self.client)
+            denied = isinstance(response, RpcError)
+            if isinstance(response, RpcError) and response != rpc_errors.PERMISSION_DENIED:
+                raise Indeterminate(str(response))
+            if not denied:
+                update_model(response)
+            done.append((f"{name} {needs}", needs, denied))
+        if await self.admin.status() == before:
+            held = {role: self.admin.roles.get(role) for role in self.admin.held}
+            for text, needs, denied in done:
+                self.feature.check_equal(
+                    f"whether {text} was denied, with {held}", denied, not self.admin.is_allowed(needs)
                 )
 
     def _value(self) -> bytes:
@@ -107,73 +113,73 @@ class _Visitor:
         The range may also extend from the start of one grant to the end of another, so that several grants
         are needed to cover it.
         """
-        chance = self.draw.random()
-        grants = [span for role in self.office.roles.values() for span in role.kinds if span[1] > span[0]]
-        if chance < 0.3 and len(grants) > 1:
-            (start, _), (_, end) = sorted(self.draw.sample(grants, 2))
+        roll = self.rng.random()
+        grants = [span for role in self.admin.roles.values() for span in role.kinds if span[1] > span[0]]
+        if roll < 0.3 and len(grants) > 1:
+            (start, _), (_, end) = sorted(self.rng.sample(grants, 2))
             return start, end if end > start else b""
-        if chance < 0.6:
-            return self.office.span()
-        key, end = self.office.changed
-        return key, self.draw.choice((end, b""))
+        if roll < 0.6:
+            return self.admin.span()
+        key, end = self.admin.changed
+        return key, self.rng.choice((end, b""))
 
-    def _get(self) -> _Try:
+    def _get(self) -> _Attempt:
         key, end = self._range()
         return "get", [(READ, key, end)], partial(self.client.get, key, range_end=end), _nothing
 
-    def _put(self) -> _Try:
+    def _put(self) -> _Attempt:
         """Return a put. Attaching a key to a lease requires write access to all keys of that lease."""
-        key, value, show = self._range()[0], self._value(), self.draw.random() < 0.3
-        lease = self.office.lease if self.draw.random() < 0.3 else 0
+        key, value, show = self._range()[0], self._value(), self.rng.random() < 0.3
+        lease = self.admin.lease if self.rng.random() < 0.3 else 0
         needs = [(WRITE, key, b""), *([(READ, key, b"")] if show else [])]
         needs += self._keys_on_lease(WRITE) if lease else []
 
-        def learn(answer: Any) -> None:
-            self.keys.put(key, value, lease, answer.header.revision)
+        def update_model(response: Any) -> None:
+            self.keys.put(key, value, lease, response.header.revision)
 
-        return "put", needs, partial(self.client.put, key, value, lease=lease, prev_kv=show), learn
+        return "put", needs, partial(self.client.put, key, value, lease=lease, prev_kv=show), update_model
 
     def _keys_on_lease(self, kind: int) -> list[Need]:
-        return [(kind, key, b"") for key in self.keys.on_lease(self.office.lease)]
+        return [(kind, key, b"") for key in self.keys.on_lease(self.admin.lease)]
 
-    def _renew(self) -> _Try:
-        call = partial(self.client.lease_keep_alive_once, self.office.lease)
+    def _renew(self) -> _Attempt:
+        call = partial(self.client.lease_keep_alive_once, self.admin.lease)
         return "renew", self._keys_on_lease(WRITE), call, _nothing
 
-    def _ask_for_keys(self) -> _Try:
-        call = partial(self.client.lease_time_to_live, self.office.lease, keys=True)
+    def _lease_keys(self) -> _Attempt:
+        call = partial(self.client.lease_time_to_live, self.admin.lease, keys=True)
         return "ask-for-keys", self._keys_on_lease(READ), call, _nothing
 
-    def _delete(self) -> _Try:
+    def _delete(self) -> _Attempt:
         key, end = self._range()
         if end == b"\0":  # that would delete other workloads' keys
             end = self.keys.end
         needs = [(WRITE, key, end)]
 
-        def learn(answer: Any) -> None:
+        def update_model(response: Any) -> None:
             gone = [one for one in self.keys.rows if (key <= one < end if end else one == key)]
-            self.keys.delete(gone, answer.header.revision)
+            self.keys.delete(gone, response.header.revision)
 
-        return "delete", needs, partial(self.client.delete, key, range_end=end), learn
+        return "delete", needs, partial(self.client.delete, key, range_end=end), update_model
 
-    def _txn(self) -> _Try:
+    def _txn(self) -> _Attempt:
         """Return a txn. It requires the permissions of both branches, whichever is taken."""
-        asked, written, read = (self._range()[0] for _ in range(3))
-        value, new = self._value(), self.draw.random() < 0.5
-        when = [Compare.version(asked, "=", 0)]
+        compared, written, read = (self._range()[0] for _ in range(3))
+        value, new = self._value(), self.rng.random() < 0.5
+        when = [Compare.version(compared, "=", 0)]
         then = [Put(written, value)]
         otherwise: list[Step] = [Get(read)] if new else [Get(read), Delete(written)]
-        needs = [(READ, asked, b""), (WRITE, written, b""), (READ, read, b"")]
+        needs = [(READ, compared, b""), (WRITE, written, b""), (READ, read, b"")]
 
-        def learn(answer: Any) -> None:
-            if answer.succeeded:
-                self.keys.put(written, value, 0, answer.header.revision)
+        def update_model(response: Any) -> None:
+            if response.succeeded:
+                self.keys.put(written, value, 0, response.header.revision)
             elif not new and written in self.keys.rows:
-                self.keys.delete([written], answer.header.revision)
+                self.keys.delete([written], response.header.revision)
 
-        return "txn", needs, partial(self.client.txn, when, then, otherwise), learn
+        return "txn", needs, partial(self.client.txn, when, then, otherwise), update_model
 
-    def _watch(self) -> _Try:
+    def _watch(self) -> _Attempt:
         key, end = self._range()
 
         async def begin() -> None:
@@ -187,7 +193,7 @@ class _Visitor:
 
         return "watch", [(READ, key, end)], begin, _nothing
 
-    def _administrate(self) -> _Try:
+    def _administrate(self) -> _Attempt:
         """Return an admin call. It requires root; no key permission allows it."""
         read = rpc.AuthUserListResponse.FromString
         call = partial(self.client.call, "/etcdserverpb.Auth/UserList", rpc.AuthUserListRequest(), read)

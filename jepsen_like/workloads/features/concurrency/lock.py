@@ -30,15 +30,15 @@ from tercet.net.client.transaction import Transaction
 from tercet.sim.faults.operator import LOGIN
 
 from ..base import Anomaly, FeatureClient, Indeterminate
-from .lock_cancel import play_giving_up
-from .lock_eviction import play_eviction
+from .lock_cancel import run_lock_cancel
+from .lock_eviction import run_eviction
 
-__all__ = ["play_contests"]
+__all__ = ["run_lock"]
 
 _TTL: Final = 2
-_PATIENCE: Final = (0.1, 0.3, 4.0)  # acquire timeouts in seconds; a waiter that gives up leaves the queue
+_TIMEOUTS: Final = (0.1, 0.3, 4.0)  # acquire timeouts in seconds; a waiter that gives up leaves the queue
 _LAST_SECONDS: Final = 9.0  # after healing, every client must acquire the lock within this time
-_STAY_MS: Final = 600
+_HOLD_MS: Final = 600
 _KINDS: Final = ("lock", "election", "lock", "semaphore", "lock", "election", "count")
 _SLOT_SECONDS: Final = 1.5  # all clients contend for the same object for this long
 _OBSERVERS: Final = 0.3  # fraction of election iterations that only observe
@@ -50,7 +50,7 @@ _LOST: Final = (
 )  # fmt: skip
 
 
-class _Room(msgspec.Struct):
+class _LockState(msgspec.Struct):
     """The ground truth about one lock, shared between clients outside the cluster."""
 
     size: int = 1  # maximum number of holders
@@ -62,41 +62,41 @@ class _Room(msgspec.Struct):
     heard: dict[int, str] = {}  # token -> its last acknowledged proclamation
 
 
-async def play_contests(feature: FeatureClient) -> None:
+async def run_lock(feature: FeatureClient) -> None:
     """Run one iteration: hold a lock, a semaphore or leadership, count, or observe an election."""
-    draw = feature.draw
-    if feature.last or draw.random() < _EVICTIONS:
-        await play_eviction(feature)
-    if feature.last and not feature.leaping:
-        await play_giving_up(feature)
-    kind = "lock" if feature.last else _KINDS[_slot(feature) % len(_KINDS)]
-    if kind == "election" and draw.random() < _OBSERVERS:
+    rng = feature.rng
+    if feature.is_final or rng.random() < _EVICTIONS:
+        await run_eviction(feature)
+    if feature.is_final and not feature.clocks_jump:
+        await run_lock_cancel(feature)
+    kind = "lock" if feature.is_final else _KINDS[_slot(feature) % len(_KINDS)]
+    if kind == "election" and rng.random() < _OBSERVERS:
         kind = "observe"
     name = f"g/lock/{'election' if kind == 'observe' else kind}"
-    room = feature.recorder.shared.setdefault(name, _Room(size=2 if kind == "semaphore" else 1))
-    client = feature.setting.client(request_timeout=2.0, login=LOGIN)
+    state = feature.recorder.shared.setdefault(name, _LockState(size=2 if kind == "semaphore" else 1))
+    client = feature.context.client(request_timeout=2.0, login=LOGIN)
     async with Client(client) as db:
         if kind == "observe":
-            await _observe(feature, db, name, room)
+            await _observe(feature, db, name, state)
             return
         if kind == "count":
-            await _count_together(feature, db, name, room)
+            await _count_concurrently(feature, db, name, state)
             return
         with feature.clock.timeout(
-            _LAST_SECONDS * feature.patience if feature.last else draw.choice(_PATIENCE)
+            _LAST_SECONDS * feature.timeout_scale if feature.is_final else rng.choice(_TIMEOUTS)
         ) as waiting:
-            by_service = draw.random() < 0.4
-            async with _enter(db, client, name, kind, f"{feature.setting.number}", by_service) as held:
+            by_service = rng.random() < 0.4
+            async with _enter(db, client, name, kind, f"{feature.context.number}", by_service) as held:
                 waiting.deadline = float("inf")
-                await _be_inside(feature, db, name, held, room)
+                await _hold(feature, db, name, held, state)
         if waiting.cancelled_caught:
-            feature.must(not feature.last, f"{name} could not be acquired within {_LAST_SECONDS:g} s")
+            feature.check(not feature.is_final, f"{name} could not be acquired within {_LAST_SECONDS:g} s")
             raise Indeterminate("another client held the lock")
 
 
 def _slot(feature: FeatureClient) -> int:
     """Return the current time slot, which is the same for all clients."""
-    first: int = feature.recorder.shared.setdefault("g/lock/first", feature.draw.randrange(len(_KINDS)))
+    first: int = feature.recorder.shared.setdefault("g/lock/first", feature.rng.randrange(len(_KINDS)))
     return first + int(feature.now / _SLOT_SECONDS)
 
 
@@ -132,12 +132,12 @@ async def _lead_by_service(client: RpcClient, name: str, value: str) -> AsyncIte
         request = electionpb.CampaignRequest(name=name.encode(), lease=lease.id, value=value.encode())
         read = electionpb.CampaignResponse.FromString
         leader = (await client.call("/v3electionpb.Election/Campaign", request, read, _LAST_SECONDS)).leader
-        yield _OfficeByService(LockHandle(leader.key, leader.rev, lease), client, leader)
+        yield _ServiceLeaderHandle(LockHandle(leader.key, leader.rev, lease), client, leader)
         resign = electionpb.ResignRequest(leader=leader)
         await client.call("/v3electionpb.Election/Resign", resign, electionpb.ResignResponse.FromString)
 
 
-class _OfficeByService(LeaderHandle):
+class _ServiceLeaderHandle(LeaderHandle):
     """A leader handle that proclaims through the Election service and verifies the published value."""
 
     def __init__(self, held: LockHandle, client: RpcClient, leader: electionpb.LeaderKey) -> None:
@@ -154,88 +154,94 @@ class _OfficeByService(LeaderHandle):
             if error in _LOST:
                 raise Conflict(str(error)) from None
             raise
-        question = electionpb.LeaderRequest(name=leader.name)
-        found = await call("/v3electionpb.Election/Leader", question, electionpb.LeaderResponse.FromString)
+        leader_request = electionpb.LeaderRequest(name=leader.name)
+        found = await call(
+            "/v3electionpb.Election/Leader", leader_request, electionpb.LeaderResponse.FromString
+        )
         if found.kv.key == leader.key and found.kv.value != data:
             raise Anomaly(f"the leader proclaimed {data!r}, but the service returned {found.kv.value!r}")
 
 
-async def _be_inside(feature: FeatureClient, db: Client, name: str, held: LockHandle, room: _Room) -> None:
+async def _hold(feature: FeatureClient, db: Client, name: str, held: LockHandle, state: _LockState) -> None:
     """Hold the lock for a while and make fenced writes."""
-    number, token = feature.setting.number, held.revision
+    number, token = feature.context.number, held.revision
     if not held.lease.remaining:  # this client was paused, and its lease is about to be lost
         return
-    feature.tell("enter", key=name, value=token)
-    if not feature.leaping:
-        others = [other for other in room.inside if not feature.setting.stands_still(other)]
-        feature.must(
-            len(others) < room.size,
+    feature.record("enter", key=name, value=token)
+    if not feature.clocks_jump:
+        others = [other for other in state.inside if not feature.context.is_paused(other)]
+        feature.check(
+            len(others) < state.size,
             f"mutual exclusion violated: client {number} acquired {name} while clients {others} held it",
         )
-        rising = token > room.highest or room.size > 1
-        feature.must(
-            rising, f"fencing token {token} of {name} is not above the previous token {room.highest}"
+        rising = token > state.highest or state.size > 1
+        feature.check(
+            rising, f"fencing token {token} of {name} is not above the previous token {state.highest}"
         )
-    room.inside[number] = token
-    room.highest = max(room.highest, token)
+    state.inside[number] = token
+    state.highest = max(state.highest, token)
     try:
         if isinstance(held, LeaderHandle):
-            told = room.proclaimed.setdefault(token, {str(number)})
-            told.add(value := f"{number}, busy")
+            values = state.proclaimed.setdefault(token, {str(number)})
+            values.add(value := f"{number}, busy")
             await held.proclaim(value)
-            room.heard[token] = value
-        if room.size == 1:
-            await _write(feature, db, name, held, room)
+            state.heard[token] = value
+        if state.size == 1:
+            await _write(feature, db, name, held, state)
         # In the final iteration, all clients arrive at about the same time and must wait.
-        await feature.clock.sleep((_STAY_MS if feature.last else feature.draw.randrange(_STAY_MS)) / 1000)
-        await _count(feature, db, name, held, room)
+        await feature.clock.sleep((_HOLD_MS if feature.is_final else feature.rng.randrange(_HOLD_MS)) / 1000)
+        await _count(feature, db, name, held, state)
     except Conflict as error:
-        lost = feature.leaping or not held.lease.remaining
-        feature.must(lost, f"client {number} holds {name}, but its fenced write was rejected: {error}")
+        lost = feature.clocks_jump or not held.lease.remaining
+        feature.check(lost, f"client {number} holds {name}, but its fenced write was rejected: {error}")
     finally:
-        del room.inside[number]
-        feature.tell("leave", key=name, value=token)
+        del state.inside[number]
+        feature.record("leave", key=name, value=token)
 
 
-async def _write(feature: FeatureClient, db: Client, name: str, held: LockHandle, room: _Room) -> None:
+async def _write(feature: FeatureClient, db: Client, name: str, held: LockHandle, state: _LockState) -> None:
     """Make a fenced write, and check that writes are ordered by token."""
     done = (await db.put(f"{name}.last", str(held.revision), held=held), held.revision)
-    place = bisect(room.writes, done)
-    before, after = room.writes[:place][-1:], room.writes[place:][:1]
-    room.writes.insert(place, done)
+    position = bisect(state.writes, done)
+    before, after = state.writes[:position][-1:], state.writes[position:][:1]
+    state.writes.insert(position, done)
     for earlier, later in (*((one, done) for one in before), *((done, one) for one in after)):
-        feature.must(
+        feature.check(
             earlier[1] <= later[1],
             f"{name}: a write with stale token {later[1]} succeeded after one with token {earlier[1]}",
         )
 
 
-async def _count_together(feature: FeatureClient, db: Client, name: str, room: _Room) -> None:
+async def _count_concurrently(feature: FeatureClient, db: Client, name: str, state: _LockState) -> None:
     """Increment the counter from several tasks concurrently."""
-    wrong: list[Anomaly] = []
+    anomalies: list[Anomaly] = []
 
     async def count() -> None:
         try:
-            await _count(feature, db, name, None, room)
+            await _count(feature, db, name, None, state)
         except Anomaly as error:
-            wrong.append(error)
+            anomalies.append(error)
         except TercetError:
             pass  # whatever the outcome, no other task can get the same number
 
     async with trio.open_nursery() as nursery:
         for _ in range(_COUNTERS):
             nursery.start_soon(count)
-    if wrong:
-        raise wrong[0]
+    if anomalies:
+        raise anomalies[0]
 
 
-async def _count(feature: FeatureClient, db: Client, name: str, held: LockHandle | None, room: _Room) -> None:
+async def _count(
+    feature: FeatureClient, db: Client, name: str, held: LockHandle | None, state: _LockState
+) -> None:
     """Increment the counter in a transaction. No number may be returned twice."""
 
     async def one_more(txn: Transaction) -> int:
         count = int(await txn.get(f"{name}.count") or "0") + 1
         txn.put(f"{name}.count", str(count))
-        feature.same("a transaction's read of its own write", await txn.get(f"{name}.count"), str(count))
+        feature.check_equal(
+            "a transaction's read of its own write", await txn.get(f"{name}.count"), str(count)
+        )
         return count
 
     async def one_row_more(txn: Transaction) -> int:
@@ -244,40 +250,44 @@ async def _count(feature: FeatureClient, db: Client, name: str, held: LockHandle
         txn.put(f"{name}.rows/{count}", "")
         return count
 
-    count = await db.transaction(feature.draw.choice((one_more, one_row_more)), held=held)
-    feature.must(count not in room.counts, f"two holders of {name} got the same count {count}")
-    room.counts.add(count)
+    count = await db.transaction(feature.rng.choice((one_more, one_row_more)), held=held)
+    feature.check(count not in state.counts, f"two holders of {name} got the same count {count}")
+    state.counts.add(count)
 
 
-async def _observe(feature: FeatureClient, db: Client, name: str, room: _Room) -> None:
+async def _observe(feature: FeatureClient, db: Client, name: str, state: _LockState) -> None:
     """Observe the election for a while, through the library or the service.
 
     The service reports all values of one leader before it reports the next leader.
     """
-    by_service = feature.draw.random() < 0.5
-    leaders = _told_by_service(feature, name) if by_service else _told_by_library(db, name)
-    last, told = 0, ""
-    with feature.clock.timeout(feature.draw.randrange(1, 4)):
+    by_service = feature.rng.random() < 0.5
+    leaders = _leaders_by_service(feature, name) if by_service else _leaders_by_library(db, name)
+    last, last_value = 0, ""
+    with feature.clock.timeout(feature.rng.randrange(1, 4)):
         async for token, value in leaders:
-            feature.must(
+            feature.check(
                 token >= last, f"the leader with token {token} was observed after the one with token {last}"
             )
             if by_service and token > last:
-                feature.same(f"the last observed value of leader {last}", told, room.heard.get(last, told))
-            last, told = token, value
-            known = room.proclaimed.get(token)  # None: it does not know yet that it was elected
-            feature.must(known is None or value in known, f"leader {token} proclaimed {known}, not {value!r}")
+                feature.check_equal(
+                    f"the last observed value of leader {last}", last_value, state.heard.get(last, last_value)
+                )
+            last, last_value = token, value
+            known = state.proclaimed.get(token)  # None: it does not know yet that it was elected
+            feature.check(
+                known is None or value in known, f"leader {token} proclaimed {known}, not {value!r}"
+            )
 
 
-async def _told_by_library(db: Client, name: str) -> AsyncIterator[tuple[int, str]]:
+async def _leaders_by_library(db: Client, name: str) -> AsyncIterator[tuple[int, str]]:
     """Yield the token and value of each leader."""
     async for leader in db.election(name).leaders():
         if leader is not None:
             yield leader.create_revision, leader.value
 
 
-async def _told_by_service(feature: FeatureClient, name: str) -> AsyncIterator[tuple[int, str]]:
-    """Like ``_told_by_library``, but through the Election service."""
+async def _leaders_by_service(feature: FeatureClient, name: str) -> AsyncIterator[tuple[int, str]]:
+    """Like ``_leaders_by_library``, but through the Election service."""
     call = (await feature.client.connection()).start(
         "/v3electionpb.Election/Observe", feature.client.metadata
     )

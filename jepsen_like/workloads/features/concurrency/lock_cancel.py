@@ -19,13 +19,13 @@ from tercet.sim.faults.operator import LOGIN
 
 from ..base import FeatureClient
 
-__all__ = ["play_giving_up"]
+__all__ = ["run_lock_cancel"]
 
-_Turn: TypeAlias = Callable[[RpcClient, Client, str], AbstractAsyncContextManager[object]]
+_Acquire: TypeAlias = Callable[[RpcClient, Client, str], AbstractAsyncContextManager[object]]
 
 _TTL: Final = 30
 _HOLD_SECONDS: Final = 0.5
-_PATIENCE: Final = (0.02, 0.1, 0.3)  # timeouts in seconds of the waiter that gives up
+_TIMEOUTS: Final = (0.02, 0.1, 0.3)  # timeouts in seconds of the waiter that gives up
 _SOON_SECONDS: Final = 3.0
 
 
@@ -58,7 +58,7 @@ async def _offer_job(client: RpcClient, db: Client, name: str) -> AsyncIterator[
 
 
 #: Pairs of how the first client holds the object and how the others wait for it.
-_LINES: Final[tuple[tuple[_Turn, _Turn], ...]] = (
+_RECIPES: Final[tuple[tuple[_Acquire, _Acquire], ...]] = (
     (_lock_by_service, _lock_by_service),
     (_lead_by_service, _lead_by_service),
     (lambda _, db, name: db.lock(name, ttl=_TTL),) * 2,
@@ -67,19 +67,19 @@ _LINES: Final[tuple[tuple[_Turn, _Turn], ...]] = (
 )
 
 
-async def play_giving_up(feature: FeatureClient) -> None:
+async def run_lock_cancel(feature: FeatureClient) -> None:
     """One client holds, a second cancels its wait, and a third must acquire. Run only after healing."""
-    hold, wait = feature.draw.choice(_LINES)
+    hold, wait = feature.rng.choice(_RECIPES)
     name, clock = feature.name(), feature.clock
-    held, let_go = trio.Event(), trio.Event()
+    held, released = trio.Event(), trio.Event()
 
-    async def enter(turn: _Turn, patience: float, stay: float = 0.0) -> bool:
+    async def enter(acquire: _Acquire, timeout: float, stay: float = 0.0) -> bool:
         """Try to acquire within the timeout, then keep the connection for ``stay``. Return the success."""
-        client = feature.setting.client(request_timeout=2.0, login=LOGIN)
+        client = feature.context.client(request_timeout=2.0, login=LOGIN)
         async with Client(client) as db:
-            with clock.timeout(patience) as scope:
-                async with turn(client, db, name):
-                    if turn is hold and not held.is_set():
+            with clock.timeout(timeout) as scope:
+                async with acquire(client, db, name):
+                    if acquire is hold and not held.is_set():
                         held.set()
                         await clock.sleep(_HOLD_SECONDS)
             await clock.sleep(stay)
@@ -88,20 +88,20 @@ async def play_giving_up(feature: FeatureClient) -> None:
     async def first() -> None:
         try:
             if await enter(hold, _TTL):
-                let_go.set()
+                released.set()
         finally:
             held.set()
 
     async def second() -> None:
         await held.wait()
-        stay = feature.draw.choice((0.0, _HOLD_SECONDS + _SOON_SECONDS))
-        await enter(wait, feature.draw.choice(_PATIENCE), stay)
+        stay = feature.rng.choice((0.0, _HOLD_SECONDS + _SOON_SECONDS))
+        await enter(wait, feature.rng.choice(_TIMEOUTS), stay)
 
     async def third() -> None:
         await held.wait()
-        await clock.sleep(feature.draw.uniform(0.0, _HOLD_SECONDS))
-        inside = await enter(wait, _HOLD_SECONDS + _SOON_SECONDS * feature.patience)
-        late = let_go.is_set() and not inside
-        feature.must(not late, f"a waiter for {name} was blocked by an earlier waiter that had canceled")
+        await clock.sleep(feature.rng.uniform(0.0, _HOLD_SECONDS))
+        acquired = await enter(wait, _HOLD_SECONDS + _SOON_SECONDS * feature.timeout_scale)
+        late = released.is_set() and not acquired
+        feature.check(not late, f"a waiter for {name} was blocked by an earlier waiter that had canceled")
 
-    await feature.together(first, second, third)
+    await feature.concurrently(first, second, third)

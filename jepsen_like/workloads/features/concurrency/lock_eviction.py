@@ -18,7 +18,7 @@ from tercet.sim.faults.operator import LOGIN
 
 from ..base import FeatureClient
 
-__all__ = ["play_eviction"]
+__all__ = ["run_eviction"]
 
 _TTL: Final = 3
 #: Seconds that the body runs after the eviction; with 0 it races with the watch event.
@@ -27,27 +27,27 @@ _STAYS: Final = (0.0, 0.0, 0.3)
 _CANCEL_SECONDS: Final = 6.0
 
 
-async def play_eviction(feature: FeatureClient) -> None:
+async def run_eviction(feature: FeatureClient) -> None:
     """Acquire a lock, a semaphore or leadership, have it taken away, and check how the scope ends."""
     name = feature.name()
-    stay = _CANCEL_SECONDS * feature.patience if feature.last else feature.draw.choice(_STAYS)
-    async with Client(feature.setting.client(request_timeout=2.0, login=LOGIN)) as db:
+    stay = _CANCEL_SECONDS * feature.timeout_scale if feature.is_final else feature.rng.choice(_STAYS)
+    async with Client(feature.context.client(request_timeout=2.0, login=LOGIN)) as db:
         try:
             async with _acquire(feature, db, name) as held:
                 await _evict(feature, held)
                 if stay:
                     await feature.clock.sleep(stay)
-                feature.must(
-                    not feature.last, f"the holder of {name} still runs {stay:g} s after its eviction"
+                feature.check(
+                    not feature.is_final, f"the holder of {name} still runs {stay:g} s after its eviction"
                 )
             reported = False
         except LeaseLost:
             reported = True
-    feature.must(reported, f"the holder of {name} was evicted, but its scope ended without an error")
+    feature.check(reported, f"the holder of {name} was evicted, but its scope ended without an error")
 
 
 def _acquire(feature: FeatureClient, db: Client, name: str) -> AbstractAsyncContextManager[LockHandle]:
-    match feature.draw.randrange(3):
+    match feature.rng.randrange(3):
         case 0:
             return db.lock(name, ttl=_TTL, wait=0)
         case 1:
@@ -59,9 +59,9 @@ def _acquire(feature: FeatureClient, db: Client, name: str) -> AbstractAsyncCont
 async def _evict(feature: FeatureClient, held: LockHandle) -> None:
     """Return once the holder's key is gone. Raises ``Indeterminate`` if the outcome is unknown."""
     operator, key = feature.client, held.key.decode()
-    if feature.draw.random() < 0.5:
-        await feature.ask("delete", partial(operator.delete, held.key), key=key)
+    if feature.rng.random() < 0.5:
+        await feature.expect_ok("delete", partial(operator.delete, held.key), key=key)
         return
-    response = await feature.answer("revoke", partial(operator.lease_revoke, held.lease.id), key=key)
+    response = await feature.request("revoke", partial(operator.lease_revoke, held.lease.id), key=key)
     if isinstance(response, RpcError) and response != LEASE_NOT_FOUND:
         raise response

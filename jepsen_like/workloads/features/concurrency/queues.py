@@ -15,14 +15,14 @@ from tercet.sim.faults.operator import LOGIN
 
 from ..base import FeatureClient, Indeterminate
 
-__all__ = ["play_queues"]
+__all__ = ["run_queues"]
 
 _TTL: Final = 2
 _PARTIES: Final = 2
 _LAST_SECONDS: Final = 6.0
 
 
-class _Shop(msgspec.Struct):
+class _QueueState(msgspec.Struct):
     """The ground truth, shared between clients outside the cluster."""
 
     asked: set[str] = set()  # jobs that a client tried to enqueue
@@ -33,72 +33,73 @@ class _Shop(msgspec.Struct):
     rounds: dict[int, int] = {}  # revision -> number of parties released
 
 
-async def play_queues(feature: FeatureClient) -> None:
+async def run_queues(feature: FeatureClient) -> None:
     """Run one random queue, barrier or registry step."""
-    shop: _Shop = feature.recorder.shared.setdefault("g/queues", _Shop())
-    async with Client(feature.setting.client(request_timeout=2.0, login=LOGIN)) as db:
-        if feature.last:
-            await _finish(feature, db, shop)
+    state: _QueueState = feature.recorder.shared.setdefault("g/queues", _QueueState())
+    async with Client(feature.context.client(request_timeout=2.0, login=LOGIN)) as db:
+        if feature.is_final:
+            await _finish(feature, db, state)
             return
-        match feature.draw.randrange(7):
+        match feature.rng.randrange(7):
             case 0 | 1:
-                await _put(feature, db, shop)
+                await _put(feature, db, state)
             case 2 | 3:
                 with feature.clock.timeout(1):
-                    await _work(feature, db, shop)
+                    await _work(feature, db, state)
             case 4:
-                await _meet(feature, db, shop)
+                await _enter_barrier(feature, db, state)
             case 5:
-                await _keep_order(feature, db)
+                await _check_fifo(feature, db)
             case _:
                 await _register(feature, db)
 
 
-async def _put(feature: FeatureClient, db: Client, shop: _Shop) -> None:
+async def _put(feature: FeatureClient, db: Client, state: _QueueState) -> None:
     job = feature.name()
-    shop.asked.add(job)
+    state.asked.add(job)
     await db.queue("g/queues/jobs").put(job)
-    shop.put.add(job)
-    feature.tell("put", key=job)
+    state.put.add(job)
+    feature.record("put", key=job)
 
 
-async def _work(feature: FeatureClient, db: Client, shop: _Shop) -> None:
+async def _work(feature: FeatureClient, db: Client, state: _QueueState) -> None:
     """Take a job and check that it was enqueued and is not already done."""
     async with db.queue("g/queues/jobs").take(ttl=_TTL) as job:
         value = job.value
-        feature.tell("take", key=value, value=job.revision)
-        feature.must(value in shop.asked, f"the job {value!r} was never enqueued")
-        feature.must(
-            feature.leaping or value not in shop.done, f"the job {value!r} was redelivered after it was done"
+        feature.record("take", key=value, value=job.revision)
+        feature.check(value in state.asked, f"the job {value!r} was never enqueued")
+        feature.check(
+            feature.clocks_jump or value not in state.done,
+            f"the job {value!r} was redelivered after it was done",
         )
-        shop.taken.add(value)
-        await feature.clock.sleep(feature.draw.randrange(1, 100) / 1000)
-    shop.done.add(value)
-    feature.tell("done", key=value)
+        state.taken.add(value)
+        await feature.clock.sleep(feature.rng.randrange(1, 100) / 1000)
+    state.done.add(value)
+    feature.record("done", key=value)
 
 
-async def _meet(feature: FeatureClient, db: Client, shop: _Shop) -> None:
+async def _enter_barrier(feature: FeatureClient, db: Client, state: _QueueState) -> None:
     """Wait at the barrier and check the number of parties that it releases."""
     with feature.clock.timeout(3) as scope:
-        shop.waiting += 1
+        state.waiting += 1
         try:
             async with db.barrier("g/queues/barrier", _PARTIES, ttl=_TTL) as revision:
-                feature.tell("begin", value=revision)
-                shop.rounds[revision] = shop.rounds.get(revision, 0) + 1
-                feature.must(
-                    shop.rounds[revision] <= _PARTIES,
+                feature.record("begin", value=revision)
+                state.rounds[revision] = state.rounds.get(revision, 0) + 1
+                feature.check(
+                    state.rounds[revision] <= _PARTIES,
                     f"the barrier released too many parties in round {revision}",
                 )
         finally:
-            shop.waiting -= 1
+            state.waiting -= 1
     if scope.cancelled_caught:
         raise Indeterminate("no other party arrived")
 
 
-async def _keep_order(feature: FeatureClient, db: Client) -> None:
+async def _check_fifo(feature: FeatureClient, db: Client) -> None:
     """Check that a private queue is FIFO."""
     queue = db.queue(feature.name())
-    jobs = [str(number) for number in range(feature.draw.randint(2, 4))]
+    jobs = [str(number) for number in range(feature.rng.randint(2, 4))]
     for job in jobs:
         await queue.put(job)
     taken: list[str] = []
@@ -106,9 +107,9 @@ async def _keep_order(feature: FeatureClient, db: Client) -> None:
         while len(taken) < len(jobs):
             async with queue.take(ttl=_TTL) as next_one:
                 taken.append(next_one.value)
-    if not (scope.cancelled_caught or feature.leaping):
-        feature.same("the order of jobs", taken, jobs)
-        feature.same("the final queue size", await queue.size(), 0)
+    if not (scope.cancelled_caught or feature.clocks_jump):
+        feature.check_equal("the order of jobs", taken, jobs)
+        feature.check_equal("the final queue size", await queue.size(), 0)
 
 
 async def _register(feature: FeatureClient, db: Client) -> None:
@@ -118,24 +119,26 @@ async def _register(feature: FeatureClient, db: Client) -> None:
     with feature.clock.timeout(_TTL - 0.5):  # the lease cannot expire within this time
         async with registry.register(me, "here", ttl=_TTL):
             seen = (await registry.instances()).get(me)
-            feature.same("the registered value", seen, None if feature.leaping and seen is None else "here")
+            feature.check_equal(
+                "the registered value", seen, None if feature.clocks_jump and seen is None else "here"
+            )
         ended = True
-    if ended and feature.last:
+    if ended and feature.is_final:
         found = await registry.instances()
-        feature.must(me not in found, f"{me!r} is still registered after it left")
+        feature.check(me not in found, f"{me!r} is still registered after it left")
 
 
-async def _finish(feature: FeatureClient, db: Client, shop: _Shop) -> None:
+async def _finish(feature: FeatureClient, db: Client, state: _QueueState) -> None:
     """Drain the queue, and check that every enqueued job was taken."""
     queue = db.queue("g/queues/jobs")
     await _register(feature, db)
-    await _put(feature, db, shop)
-    with feature.clock.timeout(_LAST_SECONDS * feature.patience) as scope:
-        put = set(shop.put)  # other clients may enqueue while the size request is in flight
+    await _put(feature, db, state)
+    with feature.clock.timeout(_LAST_SECONDS * feature.timeout_scale) as scope:
+        put = set(state.put)  # other clients may enqueue while the size request is in flight
         while await queue.size():
             with feature.clock.timeout(_TTL):
-                await _work(feature, db, shop)
-            put = set(shop.put)
-    feature.must(not scope.cancelled_caught, f"the queue was not drained within {_LAST_SECONDS:g} s")
-    lost = put - shop.taken
-    feature.must(not lost, f"these jobs were enqueued but never delivered: {sorted(lost)}")
+                await _work(feature, db, state)
+            put = set(state.put)
+    feature.check(not scope.cancelled_caught, f"the queue was not drained within {_LAST_SECONDS:g} s")
+    lost = put - state.taken
+    feature.check(not lost, f"these jobs were enqueued but never delivered: {sorted(lost)}")

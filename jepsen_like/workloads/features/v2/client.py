@@ -23,7 +23,7 @@ class AnyMember:
     """Base class for v2 API workloads, with a client for each member."""
 
     def __init__(self, feature: FeatureClient) -> None:
-        self.feature, self.draw = feature, feature.draw
+        self.feature, self.rng = feature, feature.rng
         self.clients: list[V2Client] = []  # one per member
 
     @asynccontextmanager
@@ -31,35 +31,35 @@ class AnyMember:
         """Open a client for every member."""
         async with AsyncExitStack() as stack:
             self.clients = [
-                await stack.enter_async_context(self._client(url)) for url in self.feature.setting.endpoints
+                await stack.enter_async_context(self._client(url)) for url in self.feature.context.endpoints
             ]
             yield
 
     @asynccontextmanager
-    async def waiting(self, path: str, **fields: str | int) -> AsyncIterator[V2Client]:
+    async def open_watch(self, path: str, **fields: str | int) -> AsyncIterator[V2Client]:
         """Start a watch on a random member, over a dedicated connection."""
-        async with self._client(self.draw.choice(self.feature.setting.endpoints)) as client:
+        async with self._client(self.rng.choice(self.feature.context.endpoints)) as client:
             begin = partial(client.begin, "GET", path, wait="true", **fields)
-            await self.feature.ask("wait", partial(self.within, begin), key=path)
+            await self.feature.expect_ok("wait", partial(self.with_timeout, begin), key=path)
             yield client
 
     def _client(self, url: str) -> V2Client:
-        return V2Client(self.feature.setting.world, url.removeprefix("http://").partition(":")[0])
+        return V2Client(self.feature.context.world, url.removeprefix("http://").partition(":")[0])
 
-    async def within(self, call: Callable[[], Awaitable[T]]) -> T:
+    async def with_timeout(self, call: Callable[[], Awaitable[T]]) -> T:
         """Return the result of a call, or raise ``OutcomeUnknown`` on timeout."""
         with self.feature.clock.timeout(CALL_SECONDS):
             return await call()
         raise OutcomeUnknown("request timed out")
 
-    async def ask(self, method: str, path: str, **fields: str | int) -> V2Reply:
+    async def request(self, method: str, path: str, **fields: str | int) -> V2Reply:
         """Send one request to a random member."""
-        client = self.draw.choice(self.clients)
+        client = self.rng.choice(self.clients)
 
         async def call() -> V2Reply:
-            reply = await self.within(partial(client.ask, method, path, **fields))
+            reply = await self.with_timeout(partial(client.request, method, path, **fields))
             if reply.status >= 500:
                 raise OutcomeUnknown(str(reply.body))
             return reply
 
-        return await self.feature.ask(method, call, key=path, value=str(fields) if fields else None)
+        return await self.feature.expect_ok(method, call, key=path, value=str(fields) if fields else None)

@@ -15,16 +15,16 @@ from tercet.core.errors import OutcomeUnknown
 from tercet.jepsen_like.workloads.clients.v2 import V2Client, V2Reply
 
 from ..base import FeatureClient, Indeterminate
-from .auth import play_access
+from .auth import run_v2_auth
 from .client import CALL_SECONDS, AnyMember
 
-__all__ = ["play_tree"]
+__all__ = ["run_v2_keys"]
 
 _STEPS: Final = (8, 30)
 _AUTH_FRACTION: Final = 0.25  # fraction of iterations that test auth
 _LAST_SECONDS: Final = 4.0  # a TTL of 1 s, an election, and the leader's next expiry check
 _NOT_FOUND, _COMPARE_FAILED, _NOT_FILE, _NOT_DIR, _EXISTS, _NOT_EMPTY = 100, 101, 102, 104, 105, 108
-_GONE: Final = 401  # the index that a watch requested is no longer in the event history
+_INDEX_CLEARED: Final = 401  # the index that a watch requested is no longer in the event history
 
 
 class _Node(msgspec.Struct, frozen=True):
@@ -35,20 +35,20 @@ class _Node(msgspec.Struct, frozen=True):
     modified: int
 
 
-async def play_tree(feature: FeatureClient) -> None:
+async def run_v2_keys(feature: FeatureClient) -> None:
     """Run one iteration."""
-    if not feature.last and feature.draw.random() < _AUTH_FRACTION:
-        await play_access(feature)
+    if not feature.is_final and feature.rng.random() < _AUTH_FRACTION:
+        await run_v2_auth(feature)
         return
     tree = _Tree(feature)
     async with tree.members():
         await tree.put("", None)
-        for _ in range(feature.draw.randrange(*_STEPS)):
+        for _ in range(feature.rng.randrange(*_STEPS)):
             await tree.step()
-        if feature.last:
-            await tree.lose_directory()
-        await tree.look()
-    feature.later = tree.finish
+        if feature.is_final:
+            await tree.watch_parent_removal()
+        await tree.verify()
+    feature.deferred_check = tree.finish
 
 
 class _Tree(AnyMember):
@@ -65,8 +65,8 @@ class _Tree(AnyMember):
     async def finish(self) -> None:
         """Verify the tree and its watch events, then delete it."""
         async with self.members():
-            await self.look()
-            await self.watch_again()
+            await self.verify()
+            await self.verify_events()
             await self.remove("", {"recursive": "true"})
 
     # -- the model --------------------------------------------------------------------------------
@@ -87,7 +87,7 @@ class _Tree(AnyMember):
             found["value"] = node.value
         return found | {"modifiedIndex": node.modified, "createdIndex": node.created}
 
-    def trouble(self, path: str) -> int:
+    def path_error(self, path: str) -> int:
         """Return the error code if an ancestor of the path is a file, otherwise 0."""
         while path != self.root:
             path = path.rpartition("/")[0]
@@ -95,31 +95,31 @@ class _Tree(AnyMember):
                 return _NOT_DIR
         return 0
 
-    def refuse(self, reply: V2Reply, code: int, what: str) -> None:
-        self.feature.same(f"the error code of {what}", reply.body.get("errorCode"), code)
+    def expect_error(self, reply: V2Reply, code: int, what: str) -> None:
+        self.feature.check_equal(f"the error code of {what}", reply.body.get("errorCode"), code)
 
-    def learn(self, reply: V2Reply, action: str, path: str, before: dict[str, Any] | None) -> None:
+    def check_change(self, reply: V2Reply, action: str, path: str, before: dict[str, Any] | None) -> None:
         """Check that a change has the highest index so far and reports the node's new and previous state."""
-        self.feature.must(reply.index > self.index, f"index {reply.index} came after {self.index}")
+        self.feature.check(reply.index > self.index, f"index {reply.index} came after {self.index}")
         self.index = reply.index
-        wanted: dict[str, Any] = {"action": action, "node": self.shown(path)}
+        expected: dict[str, Any] = {"action": action, "node": self.shown(path)}
         if before is not None:
-            wanted["prevNode"] = before
-        self.feature.same(f"{action} {path}", reply.body, wanted)
+            expected["prevNode"] = before
+        self.feature.check_equal(f"{action} {path}", reply.body, expected)
         self.told.append(reply.body)
 
     # -- steps ------------------------------------------------------------------------------------
 
     async def step(self) -> None:
         """Send one random request for a path that may or may not exist."""
-        names = [self.draw.choice("abc") for _ in range(self.draw.choice((1, 1, 2)))]
-        if self.draw.random() < 0.1:
+        names = [self.rng.choice("abc") for _ in range(self.rng.choice((1, 1, 2)))]
+        if self.rng.random() < 0.1:
             names[-1] = f"_{names[-1]}"
         path = "/".join((self.root, *names))
-        if self.nodes and self.draw.random() < 0.5:
-            path = self.draw.choice(sorted(self.nodes))
+        if self.nodes and self.rng.random() < 0.5:
+            path = self.rng.choice(sorted(self.nodes))
         inner = path.removeprefix(self.root)
-        match self.draw.randrange(9):
+        match self.rng.randrange(9):
             case 0 | 1 | 2:
                 await self.put(inner, self._value())
             case 3:
@@ -127,13 +127,13 @@ class _Tree(AnyMember):
             case 4:
                 await self.compare_and_swap(inner)
             case 5:
-                await self.remove(inner, self.draw.choice(({}, {}, {"dir": "true"}, {"recursive": "true"})))
+                await self.remove(inner, self.rng.choice(({}, {}, {"dir": "true"}, {"recursive": "true"})))
             case 6:
-                await (self.post(inner) if self.draw.random() < 0.7 else self.wait_for(inner))
+                await (self.post(inner) if self.rng.random() < 0.7 else self.wait_for(inner))
             case 7:
-                await self.lose_directory()
+                await self.watch_parent_removal()
             case _:
-                await self.look()
+                await self.verify()
 
     def _value(self) -> str:
         self.serial += 1
@@ -142,34 +142,34 @@ class _Tree(AnyMember):
     async def put(self, inner: str, value: str | None) -> None:
         """Set a file or create a directory, with or without a ``prevExist`` condition."""
         path = self.root + inner
-        exist = self.draw.choice(("", "", "true", "false")) if inner else "false"
+        exist = self.rng.choice(("", "", "true", "false")) if inner else "false"
         fields: dict[str, str | int] = {"dir": "true"} if value is None else {"value": value}
         if exist:
             fields["prevExist"] = exist
-        reply = await self.ask("PUT", path, **fields)
+        reply = await self.request("PUT", path, **fields)
         node = self.nodes.get(path)
         before = None if node is None else self.shown(path)
         what = f"PUT {path} {fields}"
-        if trouble := self.trouble(path):
-            return self.refuse(reply, trouble, what)
+        if path_error := self.path_error(path):
+            return self.expect_error(reply, path_error, what)
         if exist == "true" and node is None:
-            return self.refuse(reply, _NOT_FOUND, what)
+            return self.expect_error(reply, _NOT_FOUND, what)
         if exist == "false" and node is not None:
-            return self.refuse(reply, _EXISTS, what)
+            return self.expect_error(reply, _EXISTS, what)
         if node is not None and node.value is None and (exist != "true" or value):
-            return self.refuse(reply, _NOT_FILE, what)
-        self._make_way(path, reply.index)
+            return self.expect_error(reply, _NOT_FILE, what)
+        self._create_parents(path, reply.index)
         created = reply.index
         if exist == "true" and node is not None:  # an update keeps the node's type, regardless of ``dir``
             value, created = None if node.value is None else value or "", node.created
         self.nodes[path] = _Node(value, created, reply.index)
         action = {"": "set", "true": "update", "false": "create"}[exist]
-        self.feature.same(f"the status of {what}", reply.status, 200 if before else 201)
-        self.learn(reply, action, path, before)
+        self.feature.check_equal(f"the status of {what}", reply.status, 200 if before else 201)
+        self.check_change(reply, action, path, before)
         if node is not None and node.value is None:  # etcd reports a new index but stores the old one
             self.nodes[path] = node
 
-    def _make_way(self, path: str, index: int) -> None:
+    def _create_parents(self, path: str, index: int) -> None:
         """Model the implicit creation of parent directories."""
         while (path := path.rpartition("/")[0]) not in self.nodes and path.startswith(self.root):
             self.nodes[path] = _Node(None, index, index)
@@ -178,8 +178,8 @@ class _Tree(AnyMember):
         """Set or delete a file, conditional on its value or index."""
         path = self.root + inner
         node = self.nodes.get(path)
-        right = self.draw.random() < 0.7
-        by_index, delete = self.draw.random() < 0.5, self.draw.random() < 0.3
+        right = self.rng.random() < 0.7
+        by_index, delete = self.rng.random() < 0.5, self.rng.random() < 0.3
         fields: dict[str, str | int]
         if by_index:
             fields = {"prevIndex": node.modified if node and right else 1}
@@ -187,34 +187,34 @@ class _Tree(AnyMember):
             right = right and node is not None and bool(node.value)  # an empty prevValue is not a condition
             fields = {"prevValue": node.value if right and node and node.value else "never"}
         new = self._value()
-        reply = await self.ask(
+        reply = await self.request(
             "DELETE" if delete else "PUT", path, **fields, **({} if delete else {"value": new})
         )
         what = f"compare {path} {fields}"
         if node is None:
-            return self.refuse(reply, self.trouble(path) or _NOT_FOUND, what)
+            return self.expect_error(reply, self.path_error(path) or _NOT_FOUND, what)
         if node.value is None:
-            return self.refuse(reply, _NOT_FILE, what)
+            return self.expect_error(reply, _NOT_FILE, what)
         if not right:
-            return self.refuse(reply, _COMPARE_FAILED, what)
+            return self.expect_error(reply, _COMPARE_FAILED, what)
         before = self.shown(path)
         if delete:
-            self._gone(reply, "compareAndDelete", path, before)
+            self._check_deletion(reply, "compareAndDelete", path, before)
         else:
             self.nodes[path] = _Node(new, node.created, reply.index)
-            self.learn(reply, "compareAndSwap", path, before)
+            self.check_change(reply, "compareAndSwap", path, before)
 
-    def _gone(self, reply: V2Reply, action: str, path: str, before: dict[str, Any]) -> None:
+    def _check_deletion(self, reply: V2Reply, action: str, path: str, before: dict[str, Any]) -> None:
         old = self.nodes[path]
         self.nodes[path] = _Node(old.value, old.created, reply.index)
-        wanted = self.shown(path)
-        wanted.pop("value", None)
+        expected = self.shown(path)
+        expected.pop("value", None)
         for one in [one for one in self.nodes if one == path or one.startswith(f"{path}/")]:
             del self.nodes[one]
-        self.feature.same(
-            f"{action} {path}", reply.body, {"action": action, "node": wanted, "prevNode": before}
+        self.feature.check_equal(
+            f"{action} {path}", reply.body, {"action": action, "node": expected, "prevNode": before}
         )
-        self.feature.must(reply.index > self.index, f"index {reply.index} came after {self.index}")
+        self.feature.check(reply.index > self.index, f"index {reply.index} came after {self.index}")
         self.index = reply.index
         self.told.append(reply.body)
 
@@ -223,79 +223,81 @@ class _Tree(AnyMember):
         path = self.root + inner
         if not inner and "recursive" not in fields:
             return
-        reply = await self.ask("DELETE", path, **fields)
+        reply = await self.request("DELETE", path, **fields)
         node, what = self.nodes.get(path), f"DELETE {path} {fields}"
         if node is None:
-            return self.refuse(reply, self.trouble(path) or _NOT_FOUND, what)
+            return self.expect_error(reply, self.path_error(path) or _NOT_FOUND, what)
         if node.value is None and not fields:
-            return self.refuse(reply, _NOT_FILE, what)
+            return self.expect_error(reply, _NOT_FILE, what)
         if node.value is None and "dir" in fields and self.children(path):
-            return self.refuse(reply, _NOT_EMPTY, what)
-        self._gone(reply, "delete", path, self.shown(path))
+            return self.expect_error(reply, _NOT_EMPTY, what)
+        self._check_deletion(reply, "delete", path, self.shown(path))
 
     async def post(self, inner: str) -> None:
         """Add an in-order key to a directory. Its name is its index."""
         path, value = self.root + inner, self._value()
-        reply = await self.ask("POST", path, value=value)
+        reply = await self.request("POST", path, value=value)
         node = self.nodes.get(path)
-        if trouble := self.trouble(path) or (_NOT_DIR if node and node.value is not None else 0):
-            return self.refuse(reply, trouble, f"POST {path}")
-        self._make_way(f"{path}/x", reply.index)
+        if path_error := self.path_error(path) or (_NOT_DIR if node and node.value is not None else 0):
+            return self.expect_error(reply, path_error, f"POST {path}")
+        self._create_parents(f"{path}/x", reply.index)
         name = f"{path}/{reply.index:020}"
         self.nodes[name] = _Node(value, reply.index, reply.index)
-        self.learn(reply, "create", name, None)
+        self.check_change(reply, "create", name, None)
 
     # -- verification -----------------------------------------------------------------------------
 
-    async def look(self) -> None:
+    async def verify(self) -> None:
         """Verify the whole tree with a sorted recursive read."""
         if self.root not in self.nodes:
             raise Indeterminate("the iteration has deleted its directory")
-        reply = await self.ask("GET", self.root, recursive="true", sorted="true", quorum="true")
-        self.feature.same(
+        reply = await self.request("GET", self.root, recursive="true", sorted="true", quorum="true")
+        self.feature.check_equal(
             "everything", reply.body, {"action": "get", "node": self.shown(self.root, inside=99)}
         )
 
-    async def lose_directory(self) -> None:
+    async def watch_parent_removal(self) -> None:
         """Check that a watch on a key fires when its parent directory is deleted or expires."""
         inner = f"/d{self._value()}"
         path = self.root + inner
         await self.put(f"{inner}/key", self._value())
         if path not in self.nodes:
             return  # the root was deleted and could not be re-created this way
-        ends = self.draw.random() < 0.5
-        async with self.waiting(f"{path}/key", waitIndex=self.index + 1) as waiting:
-            if ends:
-                reply = await self.ask("PUT", path, dir="true", prevExist="true", ttl=1)
-                self.feature.same("the status of a new TTL", reply.status, 200)
+        expires = self.rng.random() < 0.5
+        async with self.open_watch(f"{path}/key", waitIndex=self.index + 1) as waiting:
+            if expires:
+                reply = await self.request("PUT", path, dir="true", prevExist="true", ttl=1)
+                self.feature.check_equal("the status of a new TTL", reply.status, 200)
                 self.told.append(reply.body)
             else:
                 await self.remove(inner, {"recursive": "true"})
-            told = await self.feature.ask("told", partial(self._hear, waiting), key=path)
-        if told is None:
+            changes = await self.feature.expect_ok("told", partial(self._next_event, waiting), key=path)
+        if changes is None:
             raise Indeterminate("the member installed a snapshot and closed its watches")
-        if ends:
-            self._ended(path, told.body)
+        if expires:
+            self._check_expiry(path, changes.body)
         else:
-            self.feature.same("the event of a watch below the directory", told.body, self.told[-1])
+            self.feature.check_equal("the event of a watch below the directory", changes.body, self.told[-1])
 
-    async def _hear(self, waiting: V2Client) -> V2Reply | None:
+    async def _next_event(self, waiting: V2Client) -> V2Reply | None:
         """Return the next event. After healing, one must arrive."""
-        told: list[V2Reply | None] = []
-        with self.feature.clock.timeout(_LAST_SECONDS if self.feature.last else CALL_SECONDS):
-            told.append(await waiting.next())
-        if not told:
-            self.feature.must(not self.feature.last, "a watch missed the removal of its parent directory")
+        changes: list[V2Reply | None] = []
+        with self.feature.clock.timeout(_LAST_SECONDS if self.feature.is_final else CALL_SECONDS):
+            changes.append(await waiting.next())
+        if not changes:
+            self.feature.check(
+                not self.feature.is_final, "a watch missed the removal of its parent directory"
+            )
             raise OutcomeUnknown("timed out waiting for an event")
-        return told[0]
+        return changes[0]
 
-    def _ended(self, path: str, change: dict[str, Any]) -> None:
+    def _check_expiry(self, path: str, change: dict[str, Any]) -> None:
         """Check the expiry event of a directory and update the model."""
         node = change["node"]
-        self.feature.same(
+        self.feature.check_equal(
             "the expiry event", (change["action"], node["key"], node.get("dir")), ("expire", path, True)
         )
-        self.feature.must(_index(change) > _index(self.told[-1]), f"{change} came after {self.told[-1]}")
+        self.feature.check(_index(change) > _index(self.told[-1]), f"{change} came after {self.told[-1]}")
         self.index = _index(change)
         self.told.append(change)
         for one in [one for one in self.nodes if one == path or one.startswith(f"{path}/")]:
@@ -304,28 +306,32 @@ class _Tree(AnyMember):
     async def wait_for(self, inner: str) -> None:
         """Check that a watch on one member sees a change made through any member."""
         known = len(self.told)
-        async with self.waiting(self.root, recursive="true") as waiting:
+        async with self.open_watch(self.root, recursive="true") as waiting:
             await self.put(inner, self._value())
-            if len(self.told) == known or not _is_told(self.told[-1]):
+            if len(self.told) == known or not _is_watchable(self.told[-1]):
                 return
-            told = await self.feature.ask("told", partial(self.within, waiting.next), key=self.root)
-        if told is None:
+            changes = await self.feature.expect_ok(
+                "told", partial(self.with_timeout, waiting.next), key=self.root
+            )
+        if changes is None:
             raise Indeterminate("the member installed a snapshot and closed its watches")
-        news = (one for one in self.told if _is_told(one) and _index(one) > told.index)
-        self.feature.same("the watch event", told.body, next(news, None))  # a member may be behind
+        newer = (one for one in self.told if _is_watchable(one) and _index(one) > changes.index)
+        self.feature.check_equal("the watch event", changes.body, next(newer, None))  # a member may be behind
 
-    async def watch_again(self) -> None:
+    async def verify_events(self) -> None:
         """Check that each visible change is replayed once and in order, from the oldest retained one."""
         after = 0
         for change in self.told:
-            if not _is_told(change):
+            if not _is_watchable(change):
                 continue
             index = _index(change)
-            reply = await self.ask("GET", self.root, wait="true", recursive="true", waitIndex=after or index)
-            if reply.body.get("errorCode") == _GONE:
+            reply = await self.request(
+                "GET", self.root, wait="true", recursive="true", waitIndex=after or index
+            )
+            if reply.body.get("errorCode") == _INDEX_CLEARED:
                 after = 0  # the next one may still be retained
                 continue
-            self.feature.same(f"the change after index {after}", reply.body, change)
+            self.feature.check_equal(f"the change after index {after}", reply.body, change)
             after = index + 1
 
 
@@ -333,7 +339,7 @@ def _visible(path: str) -> bool:
     return not path.rpartition("/")[2].startswith("_")
 
 
-def _is_told(change: dict[str, Any]) -> bool:
+def _is_watchable(change: dict[str, Any]) -> bool:
     """Return whether a recursive watch sees the change: neither its node nor an ancestor is hidden."""
     return "/_" not in change["node"]["key"]
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from tercet.core.wire.proto import machines_pb2 as rpc
 
-from ..blocking_client import ask_once
+from ..blocking_client import call_once
 from ..context import Context
 from ..output import write
 
@@ -19,13 +19,15 @@ def call(context: Context) -> None:
     settings = context.settings()
     if not context.arguments:
         path = "/tercetpb.Machines/List"
-        write(_listing(ask_once(settings, path, rpc.ListMachinesRequest(), rpc.ListMachinesResponse)))
+        write(_listing(call_once(settings, path, rpc.ListMachinesRequest(), rpc.ListMachinesResponse)))
         return
     name, dot, method = context.arguments[0].partition(".")
-    context.need(bool(dot and name and method), "call needs MACHINE.METHOD; without arguments it lists them")
+    context.require(
+        bool(dot and name and method), "call needs MACHINE.METHOD; without arguments it lists them"
+    )
     arguments = json.dumps([_argument(word) for word in context.arguments[1:]])
     request = rpc.CallRequest(machine=name, method=method, arguments=arguments)
-    found = ask_once(settings, "/tercetpb.Machines/Call", request, rpc.CallResponse).result
+    found = call_once(settings, "/tercetpb.Machines/Call", request, rpc.CallResponse).result
     if context.text("write-out") == "simple":
         result = json.loads(found)
         found = "OK" if result is None else result if isinstance(result, str) else found

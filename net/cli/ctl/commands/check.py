@@ -22,7 +22,7 @@ from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.telemetry.latencies import Latencies
 
-from ..calls import ask, error_text
+from ..calls import error_text, unary_call
 from ..connect import connect
 from ..context import Context
 from ..errors import BAD_FEATURE, ERROR, INVALID_INPUT, Failure
@@ -90,10 +90,10 @@ async def _clients(stack: AsyncExitStack, settings: Settings, count: int) -> lis
     return [await stack.enter_async_context(connect(settings)) for _ in range(count)]
 
 
-async def _prefix_is_free(client: RpcClient, prefix: bytes) -> None:
+async def _check_prefix_unused(client: RpcClient, prefix: bytes) -> None:
     request = rpc.RangeRequest(key=prefix, range_end=prefix_end(prefix), limit=1)
-    answer = await ask(client, KV + "Range", request, rpc.RangeResponse)
-    if answer.kvs:
+    response = await unary_call(client, KV + "Range", request, rpc.RangeResponse)
+    if response.kvs:
         shown = prefix.decode()
         raise Failure(
             INVALID_INPUT,
@@ -104,7 +104,7 @@ async def _prefix_is_free(client: RpcClient, prefix: bytes) -> None:
 async def _put(client: RpcClient, key: bytes, value: bytes, report: _Report) -> None:
     started = time.monotonic()
     try:
-        await ask(client, KV + "Put", rpc.PutRequest(key=key, value=value), rpc.PutResponse)
+        await unary_call(client, KV + "Put", rpc.PutRequest(key=key, value=value), rpc.PutResponse)
     except TercetError as error:
         report.errors[error_text(error)] += 1
     else:
@@ -121,19 +121,21 @@ async def _keep_showing(bar: ProgressBar, done: Callable[[], int]) -> None:
 async def _clean_up(context: Context, settings: Settings, client: RpcClient, prefix: bytes) -> None:
     """Delete the written keys, then compact and defragment if requested."""
     request = rpc.DeleteRangeRequest(key=prefix, range_end=prefix_end(prefix))
-    answer = await ask(client, KV + "DeleteRange", request, rpc.DeleteRangeResponse, timeout=CLEAN_SECONDS)
-    if context.yes("auto-compact"):
-        revision = answer.header.revision
+    response = await unary_call(
+        client, KV + "DeleteRange", request, rpc.DeleteRangeResponse, timeout=CLEAN_SECONDS
+    )
+    if context.flag("auto-compact"):
+        revision = response.header.revision
         write(f"Compacting with revision {revision}\n")
         compaction = rpc.CompactionRequest(revision=revision, physical=True)
-        await ask(client, KV + "Compact", compaction, rpc.CompactionResponse, timeout=CLEAN_SECONDS)
+        await unary_call(client, KV + "Compact", compaction, rpc.CompactionResponse, timeout=CLEAN_SECONDS)
         write(f"Compacted with revision {revision}\n")
-    if context.yes("auto-defrag"):
+    if context.flag("auto-defrag"):
         for endpoint in settings.endpoints:
             write(f"Defragmenting {quoted(endpoint)}\n")
             async with connect(settings, (endpoint,)) as member:
                 path, empty = "/etcdserverpb.Maintenance/Defragment", rpc.DefragmentRequest()
-                await ask(member, path, empty, rpc.DefragmentResponse, timeout=CLEAN_SECONDS)
+                await unary_call(member, path, empty, rpc.DefragmentResponse, timeout=CLEAN_SECONDS)
             write(f"Defragmented {quoted(endpoint)}\n")
 
 
@@ -144,19 +146,19 @@ def perf(context: Context) -> None:
     report = context.run(_perf, context, context.settings(), rate, clients)
     if place := context.environment.get(LATENCIES_VARIABLE):
         write_latencies(Path(place), {"put": report.took}, started)
-    fine = _judge(report, rate)
-    write("PASS\n" if fine else "FAIL\n")
-    if not fine:
+    ok = _evaluate(report, rate)
+    write("PASS\n" if ok else "FAIL\n")
+    if not ok:
         raise Failure(ERROR, "")
 
 
-def _judge(report: _Report, rate: int) -> bool:
-    fine = True
+def _evaluate(report: _Report, rate: int) -> bool:
+    ok = True
     if report.errors:
         write("FAIL: too many errors\n")
         for text, count in sorted(report.errors.items()):
             write(f"FAIL: ERROR({text}) -> {count}\n")
-        fine = False
+        ok = False
     slowest, deviation = report.took.longest, report.took.deviation
     for good, passed, failed in (
         (
@@ -176,8 +178,8 @@ def _judge(report: _Report, rate: int) -> bool:
         ),
     ):
         write(passed if good else failed)
-        fine = fine and good
-    return fine
+        ok = ok and good
+    return ok
 
 
 async def _perf(context: Context, settings: Settings, rate: int, count: int) -> _Report:
@@ -185,7 +187,7 @@ async def _perf(context: Context, settings: Settings, rate: int, count: int) -> 
     value, report = secrets.token_bytes(VALUE_BYTES), _Report()
     async with AsyncExitStack() as stack:
         clients = await _clients(stack, settings, count)
-        await _prefix_is_free(clients[0], prefix)
+        await _check_prefix_unused(clients[0], prefix)
         bar = ProgressBar(PERF_SECONDS)
         started = time.monotonic()
         permits, waiting = trio.open_memory_channel[None](rate)
@@ -197,7 +199,7 @@ async def _perf(context: Context, settings: Settings, rate: int, count: int) -> 
 
         async with trio.open_nursery() as nursery:
             showing = await nursery.start(_shown_until_cancelled, bar, _seconds_since(started))
-            await _in_workers(work, clients, lambda: _release(permits, rate, started))
+            await _in_workers(work, clients, lambda: _issue_permits(permits, rate, started))
             report.seconds = time.monotonic() - started
             showing.cancel()
         bar.finish()
@@ -231,7 +233,7 @@ async def _in_workers(
         await feed()
 
 
-async def _release(permits: trio.MemorySendChannel[None], rate: int, started: float) -> None:
+async def _issue_permits(permits: trio.MemorySendChannel[None], rate: int, started: float) -> None:
     """Issue ``rate`` write permits per second, with backpressure if the cluster is slower."""
     released = 0
     async with permits:
@@ -263,7 +265,7 @@ async def _datascale(context: Context, settings: Settings, keys: int, count: int
     value = secrets.token_bytes(PAIR_BYTES // 2)
     async with AsyncExitStack() as stack:
         clients = await _clients(stack, settings, count)
-        await _prefix_is_free(clients[0], prefix)
+        await _check_prefix_unused(clients[0], prefix)
         before = _memory(settings, "before")
         write(
             f"Start data scale check for work load [{keys} key-value pairs, {PAIR_BYTES} bytes per"
@@ -302,8 +304,8 @@ def _memory(settings: Settings, when: str) -> float:
 def _resident(settings: Settings, url: str) -> float:
     if "://" not in url:
         url = ("https://" if settings.tls else "http://") + url
-    with urllib.request.urlopen(url + "/metrics", timeout=10, context=_context(settings, url)) as answer:
-        for line in answer.read().decode().splitlines():
+    with urllib.request.urlopen(url + "/metrics", timeout=10, context=_context(settings, url)) as response:
+        for line in response.read().decode().splitlines():
             if line.startswith(RESIDENT + " "):
                 return float(line.split()[1])
     raise ValueError(f"could not find: {RESIDENT}")

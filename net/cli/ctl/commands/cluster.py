@@ -7,7 +7,7 @@ from typing import Any
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.cli.goflags.go_format import parse_uint
 
-from ..blocking_client import BlockingClient, ask_once, check_login
+from ..blocking_client import BlockingClient, call_once, check_login
 from ..context import Context
 from ..errors import BAD_ARGS, Failure
 from ..settings import Settings
@@ -19,48 +19,48 @@ ALARM = "/etcdserverpb.Maintenance/Alarm"
 
 def alarm_list(context: Context) -> None:
     """``alarm list``."""
-    context.need(not context.arguments, "alarm list command accepts no arguments")
-    answer = ask_once(context.settings(), ALARM, rpc.AlarmRequest(), rpc.AlarmResponse)
-    context.show("alarm", answer)
+    context.require(not context.arguments, "alarm list command accepts no arguments")
+    response = call_once(context.settings(), ALARM, rpc.AlarmRequest(), rpc.AlarmResponse)
+    context.show("alarm", response)
 
 
 def alarm_disarm(context: Context) -> None:
     """Run ``alarm disarm``, which disarms all alarms one by one."""
-    context.need(not context.arguments, "alarm disarm command accepts no arguments")
+    context.require(not context.arguments, "alarm disarm command accepts no arguments")
     context.show("alarm", _disarm(context.settings()))
 
 
 def _disarm(settings: Settings) -> rpc.AlarmResponse:
     disarmed = rpc.AlarmResponse()
-    with BlockingClient(settings) as caller:
-        found = caller.ask(ALARM, rpc.AlarmRequest(), rpc.AlarmResponse)
+    with BlockingClient(settings) as client:
+        found = client.call(ALARM, rpc.AlarmRequest(), rpc.AlarmResponse)
         for alarm in found.alarms:
             request = rpc.AlarmRequest(
                 action=rpc.AlarmRequest.DEACTIVATE, memberID=alarm.memberID, alarm=alarm.alarm
             )
-            answer = caller.ask(ALARM, request, rpc.AlarmResponse)
-            disarmed.alarms.extend(answer.alarms)
+            response = client.call(ALARM, request, rpc.AlarmResponse)
+            disarmed.alarms.extend(response.alarms)
     return disarmed
 
 
 def move_leader(context: Context) -> None:
     """Run ``move-leader``. The leader must be among the endpoints."""
-    context.need(len(context.arguments) == 1, "move-leader command needs 1 argument")
+    context.require(len(context.arguments) == 1, "move-leader command needs 1 argument")
     try:
         target = parse_uint(context.arguments[0], 16)
     except ValueError as error:
         raise Failure(BAD_ARGS, str(error)) from None
-    old, answer = _move(context.settings(), target)
-    context.show("move_leader", answer, old, target)
+    old, response = _move(context.settings(), target)
+    context.show("move_leader", response, old, target)
 
 
 def _move(settings: Settings, target: int) -> tuple[int, Any]:
     check_login(settings)
     for endpoint in settings.endpoints:
-        with BlockingClient(settings, (endpoint,)) as caller:
-            status = caller.ask("/etcdserverpb.Maintenance/Status", rpc.StatusRequest(), rpc.StatusResponse)
+        with BlockingClient(settings, (endpoint,)) as client:
+            status = client.call("/etcdserverpb.Maintenance/Status", rpc.StatusRequest(), rpc.StatusResponse)
             if status.header.member_id == status.leader:
                 request = rpc.MoveLeaderRequest(targetID=target)
                 path = "/etcdserverpb.Maintenance/MoveLeader"
-                return status.leader, caller.ask(path, request, rpc.MoveLeaderResponse)
+                return status.leader, client.call(path, request, rpc.MoveLeaderResponse)
     raise Failure(BAD_ARGS, f"no leader endpoint given at [{' '.join(settings.endpoints)}]")

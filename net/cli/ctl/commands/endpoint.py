@@ -15,7 +15,7 @@ from ..blocking_client import BlockingClient, check_login
 from ..calls import error_text
 from ..context import Context
 from ..errors import ERROR, Failure
-from ..output import complain, write
+from ..output import write, write_error
 from ..settings import Settings
 
 __all__ = ["Health", "defrag", "hashkv", "health", "status"]
@@ -34,44 +34,44 @@ class Health(NamedTuple):
 
 def _endpoints(context: Context, settings: Settings) -> Sequence[str]:
     """Return the configured endpoints, or those of all members with ``--cluster``."""
-    if not context.yes("cluster"):
+    if not context.flag("cluster"):
         return settings.endpoints
     try:
-        with BlockingClient(settings._replace(login=None)) as caller:  # MemberList needs no auth
+        with BlockingClient(settings._replace(login=None)) as client:  # MemberList needs no auth
             path = "/etcdserverpb.Cluster/MemberList"
-            answer = caller.ask(path, rpc.MemberListRequest(), rpc.MemberListResponse)
+            response = client.call(path, rpc.MemberListRequest(), rpc.MemberListResponse)
     except TercetError as error:
         raise Failure(
             ERROR, f"failed to fetch endpoints from etcd cluster member list: {error_text(error)}"
         ) from None
-    return [url for member in answer.members for url in member.clientURLs]
+    return [url for member in response.members for url in member.clientURLs]
 
 
 def health(context: Context) -> None:
     """Run ``endpoint health``: a linearizable read on all endpoints concurrently."""
     settings = context.settings(format_first=True)
     endpoints = _endpoints(context, settings)
-    answers: list[Health] = []
+    responses: list[Health] = []
 
-    def ask(endpoint: str) -> None:
-        answers.append(_health(settings, endpoint))
+    def probe(endpoint: str) -> None:
+        responses.append(_health(settings, endpoint))
 
-    askers = [Thread(target=ask, args=(endpoint,)) for endpoint in endpoints]
-    for asker in askers:
-        asker.start()
-    for asker in askers:
-        asker.join()
-    context.show("health", answers)
-    if not all(answer.healthy for answer in answers):
+    threads = [Thread(target=probe, args=(endpoint,)) for endpoint in endpoints]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    context.show("health", responses)
+    if not all(response.healthy for response in responses):
         raise Failure(ERROR, "unhealthy cluster")
 
 
 def _health(settings: Settings, endpoint: str) -> Health:
     error, started = "", time.monotonic()
     try:
-        with BlockingClient(settings, (endpoint,)) as caller:
+        with BlockingClient(settings, (endpoint,)) as client:
             started = time.monotonic()
-            caller.ask("/etcdserverpb.KV/Range", rpc.RangeRequest(key=b"health"), rpc.RangeResponse)
+            client.call("/etcdserverpb.KV/Range", rpc.RangeRequest(key=b"health"), rpc.RangeResponse)
     except TercetError as problem:
         error = error_text(problem)
     except Failure as problem:  # authentication failed
@@ -85,8 +85,8 @@ def status(context: Context) -> None:
     """``endpoint status``."""
     request = rpc.StatusRequest()
     path = "/etcdserverpb.Maintenance/Status"
-    answers, error = _each(context, context.settings(), path, request, rpc.StatusResponse, "status")
-    context.show("status", answers)
+    responses, error = _each(context, context.settings(), path, request, rpc.StatusResponse, "status")
+    context.show("status", responses)
     if error:
         raise Failure(ERROR, "")
 
@@ -95,27 +95,27 @@ def hashkv(context: Context) -> None:
     """``endpoint hashkv``."""
     request = rpc.HashKVRequest(revision=context.number("rev"))
     path = "/etcdserverpb.Maintenance/HashKV"
-    answers, error = _each(context, context.settings(), path, request, rpc.HashKVResponse, "hash")
-    context.show("hashkv", answers)
+    responses, error = _each(context, context.settings(), path, request, rpc.HashKVResponse, "hash")
+    context.show("hashkv", responses)
     if error:
         raise Failure(ERROR, error)
 
 
 def _each(
-    context: Context, settings: Settings, path: str, request: Any, answer: type[Any], what: str
+    context: Context, settings: Settings, path: str, request: Any, response: type[Any], what: str
 ) -> tuple[list[tuple[str, Any]], str]:
     """Call each endpoint and return the successful responses and the last error."""
     check_login(settings)
-    answers: list[tuple[str, Any]] = []
+    responses: list[tuple[str, Any]] = []
     last = ""
     for endpoint in _endpoints(context, settings):
         try:
-            with BlockingClient(settings, (endpoint,)) as caller:
-                answers.append((endpoint, caller.ask(path, request, answer)))
+            with BlockingClient(settings, (endpoint,)) as client:
+                responses.append((endpoint, client.call(path, request, response)))
         except TercetError as error:
             last = error_text(error)
-            complain(f"Failed to get the {what} of endpoint {endpoint} ({last})\n")
-    return answers, last
+            write_error(f"Failed to get the {what} of endpoint {endpoint} ({last})\n")
+    return responses, last
 
 
 def defrag(context: Context) -> None:
@@ -134,11 +134,11 @@ def _defrag(context: Context, settings: Settings) -> int:
     failures = 0
     for endpoint in _endpoints(context, settings):
         try:
-            with BlockingClient(settings, (endpoint,)) as caller:
+            with BlockingClient(settings, (endpoint,)) as client:
                 path = "/etcdserverpb.Maintenance/Defragment"
-                caller.ask(path, rpc.DefragmentRequest(), rpc.DefragmentResponse)
+                client.call(path, rpc.DefragmentRequest(), rpc.DefragmentResponse)
         except TercetError as error:
-            complain(f"Failed to defragment etcd member[{endpoint}] ({error_text(error)})\n")
+            write_error(f"Failed to defragment etcd member[{endpoint}] ({error_text(error)})\n")
             failures += 1
         else:
             write(f"Finished defragmenting etcd member[{endpoint}]\n")

@@ -36,7 +36,7 @@ class _Entry:
 def defrag(context: Context) -> None:
     """Run ``defrag`` on the data directory of a stopped member."""
     data_dir = context.text("data-dir")
-    context.need(bool(data_dir), 'required flag(s) "data-dir" not set')
+    context.require(bool(data_dir), 'required flag(s) "data-dir" not set')
     try:
         defragment(data_dir, context.text("wal-dir"))
     except Failure as failure:
@@ -46,7 +46,7 @@ def defrag(context: Context) -> None:
 
 def hashkv(context: Context) -> None:
     """Run ``hashkv``: compute from a snapshot file the hash that members report for the same history."""
-    context.need(len(context.arguments) == 1, "hashkv expects one argument: the snapshot's file name")
+    context.require(len(context.arguments) == 1, "hashkv expects one argument: the snapshot's file name")
     printer = context.printer.format
     with as_snapshot(context.arguments[0]) as path, opened(path) as (read, size):
         source = Import(read, size)

@@ -7,7 +7,7 @@ import contextlib
 from ..command_lookup import UnknownCommand, find
 from ..context import Context
 from ..definitions.command import Command
-from ..output import complain, write
+from ..output import write, write_error
 from ..usage import help_text
 
 __all__ = ["help"]
@@ -22,5 +22,5 @@ def help(context: Context) -> None:
     unknown = bool(rest) and len(path) == 1
     if unknown:
         topic = " ".join(f"`{word}`" for word in context.arguments)
-        complain(f"Unknown help topic [{topic}]\n")
+        write_error(f"Unknown help topic [{topic}]\n")
     write(help_text(context.program, path, help_flag=not unknown))

@@ -12,7 +12,7 @@ from tercet.net.cli.goflags.go_format import parse_int
 from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.client.rpc.range_stream import RANGE_STREAM, may_be_long
 
-from ..blocking_client import BlockingClient, ask_once
+from ..blocking_client import BlockingClient, call_once
 from ..context import Context
 from ..errors import BAD_ARGS, BAD_FEATURE, ERROR, Failure
 from ..output import write
@@ -53,25 +53,25 @@ def lease_id(word: str, text: str) -> int:
         raise Failure(BAD_ARGS, text.format(error)) from None
 
 
-def _ends(context: Context) -> tuple[bytes, bytes]:
-    prefix, from_key = context.yes("prefix"), context.yes("from-key")
+def _parse_range(context: Context) -> tuple[bytes, bytes]:
+    prefix, from_key = context.flag("prefix"), context.flag("from-key")
     end = b""
     if len(context.arguments) > 1:
-        context.need(not (prefix or from_key), _TOO_MANY)
+        context.require(not (prefix or from_key), _TOO_MANY)
         end = context.raw(1)
     return key_range(context.raw(0), end, prefix, from_key)
 
 
 def get_request(context: Context) -> rpc.RangeRequest:
     """Build the request for a ``get`` command line."""
-    context.need(
+    context.require(
         bool(context.arguments), "get command needs one argument as key and an optional argument as range_end"
     )
-    context.need(not (context.yes("prefix") and context.yes("from-key")), _BOTH)
+    context.require(not (context.flag("prefix") and context.flag("from-key")), _BOTH)
     consistency = context.text("consistency")
     if consistency not in ("l", "s"):
         raise Failure(BAD_FEATURE, f'unknown consistency flag "{consistency}"')
-    key, end = _ends(context)
+    key, end = _parse_range(context)
     order, target = context.text("order").upper(), context.text("sort-by").upper()
     if order not in _ORDERS:
         raise Failure(BAD_FEATURE, f"bad sort order {context.text('order')}")
@@ -85,96 +85,96 @@ def get_request(context: Context) -> rpc.RangeRequest:
         revision=max(context.number("rev"), 0),
         sort_order=rpc.RangeRequest.SortOrder.ValueType(_ORDERS[order]),
         sort_target=rpc.RangeRequest.SortTarget.ValueType(_TARGETS[target]),
-        keys_only=context.yes("keys-only"),
-        count_only=context.yes("count-only"),
+        keys_only=context.flag("keys-only"),
+        count_only=context.flag("count-only"),
     )
 
 
 def get(context: Context) -> None:
     """``get``."""
     request = get_request(context)
-    context.need(
-        not (context.yes("keys-only") and context.yes("count-only")),
+    context.require(
+        not (context.flag("keys-only") and context.flag("count-only")),
         "`--keys-only` and `--count-only` cannot be set at the same time, choose one",
     )
-    answer = _read(context.settings(), request)
+    response = _read(context.settings(), request)
     printer = context.printer
-    if context.yes("count-only"):
-        context.need(printer.format == "fields", "--count-only is only for `--write-out=fields`")
-    if context.yes("print-value-only"):
-        context.need(printer.format == "simple", "print-value-only is only for `--write-out=simple`")
+    if context.flag("count-only"):
+        context.require(printer.format == "fields", "--count-only is only for `--write-out=fields`")
+    if context.flag("print-value-only"):
+        context.require(printer.format == "simple", "print-value-only is only for `--write-out=simple`")
         printer.value_only = True
-    printer.show("get", answer)
+    printer.show("get", response)
 
 
 def _read(settings: Settings, request: rpc.RangeRequest) -> rpc.RangeResponse:
     """Run the range request, streaming it if the result may be large and the server supports that."""
-    with BlockingClient(settings) as caller:
+    with BlockingClient(settings) as client:
         if may_be_long(request):
             try:
-                return caller.ask(RANGE_STREAM, request, rpc.RangeStreamResponse).range_response
+                return client.call(RANGE_STREAM, request, rpc.RangeStreamResponse).range_response
             except RpcError as error:
                 if error.code != Status.UNIMPLEMENTED:
                     raise
-        return caller.ask("/etcdserverpb.KV/Range", request, rpc.RangeResponse)
+        return client.call("/etcdserverpb.KV/Range", request, rpc.RangeResponse)
 
 
 def put_request(context: Context, standard_input: bool = True) -> rpc.PutRequest:
     """Build the request for a ``put`` command line. ``standard_input`` allows a value from stdin."""
     wrong = "put command needs 1 argument and input from stdin or 2 arguments"
-    context.need(bool(context.arguments), wrong)
+    context.require(bool(context.arguments), wrong)
     value = b""
-    if context.yes("ignore-value"):
-        context.need(
+    if context.flag("ignore-value"):
+        context.require(
             len(context.arguments) == 1, "put command needs only 1 argument when 'ignore-value' is set"
         )
     elif len(context.arguments) > 1:
         value = context.raw(1)
     else:
         value = sys.stdin.buffer.read() if standard_input else b""
-        context.need(bool(value), wrong)
+        context.require(bool(value), wrong)
     return rpc.PutRequest(
         key=context.raw(0),
         value=value,
         lease=lease_id(context.text("lease"), "bad lease ID ({}), expecting ID in Hex"),
-        prev_kv=context.yes("prev-kv"),
-        ignore_value=context.yes("ignore-value"),
-        ignore_lease=context.yes("ignore-lease"),
+        prev_kv=context.flag("prev-kv"),
+        ignore_value=context.flag("ignore-value"),
+        ignore_lease=context.flag("ignore-lease"),
     )
 
 
 def put(context: Context) -> None:
     """``put``."""
     request = put_request(context)
-    answer = ask_once(context.settings(), "/etcdserverpb.KV/Put", request, rpc.PutResponse)
-    context.show("put", answer)
+    response = call_once(context.settings(), "/etcdserverpb.KV/Put", request, rpc.PutResponse)
+    context.show("put", response)
 
 
 def delete_request(context: Context) -> rpc.DeleteRangeRequest:
     """Build the request for a ``del`` command line."""
-    context.need(
+    context.require(
         len(context.arguments) in (1, 2),
         "del command needs one argument as key and an optional argument as range_end",
     )
-    context.need(not (context.yes("prefix") and context.yes("from-key")), _BOTH)
-    key, end = _ends(context)
-    return rpc.DeleteRangeRequest(key=key, range_end=end, prev_kv=context.yes("prev-kv"))
+    context.require(not (context.flag("prefix") and context.flag("from-key")), _BOTH)
+    key, end = _parse_range(context)
+    return rpc.DeleteRangeRequest(key=key, range_end=end, prev_kv=context.flag("prev-kv"))
 
 
 def delete(context: Context) -> None:
     """``del``."""
     request = delete_request(context)
-    answer = ask_once(context.settings(), "/etcdserverpb.KV/DeleteRange", request, rpc.DeleteRangeResponse)
-    context.show("delete", answer)
+    response = call_once(context.settings(), "/etcdserverpb.KV/DeleteRange", request, rpc.DeleteRangeResponse)
+    context.show("delete", response)
 
 
 def compaction(context: Context) -> None:
     """``compaction``."""
-    context.need(len(context.arguments) == 1, "compaction command needs 1 argument")
+    context.require(len(context.arguments) == 1, "compaction command needs 1 argument")
     try:
         revision = parse_int(os.fsdecode(context.raw(0)))
     except ValueError as error:
         raise Failure(ERROR, str(error)) from None
-    request = rpc.CompactionRequest(revision=revision, physical=context.yes("physical"))
-    ask_once(context.settings(), "/etcdserverpb.KV/Compact", request, rpc.CompactionResponse)
+    request = rpc.CompactionRequest(revision=revision, physical=context.flag("physical"))
+    call_once(context.settings(), "/etcdserverpb.KV/Compact", request, rpc.CompactionResponse)
     write(f"compacted revision {revision}\n")

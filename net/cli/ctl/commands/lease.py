@@ -8,7 +8,7 @@ from tercet.core.errors import TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.cli.goflags.go_format import parse_int
 
-from ..blocking_client import ask_once
+from ..blocking_client import call_once
 from ..calls import error_text
 from ..context import Context
 from ..errors import BAD_ARGS, BAD_CONNECTION, ERROR, Failure
@@ -22,67 +22,67 @@ def lease_argument(context: Context) -> int:
     return lease_id(context.arguments[0], "bad lease ID arg ({}), expecting ID in Hex")
 
 
-def _asked(context: Context, path: str, request: Any, answer: type[Any], wrong: str) -> Any:
-    """Make a call, formatting any error with the template ``wrong``."""
+def _call(context: Context, path: str, request: Any, response: type[Any], template: str) -> Any:
+    """Make a call, formatting any error with the template ``template``."""
     settings = context.settings()
     try:
-        return ask_once(settings, path, request, answer)
+        return call_once(settings, path, request, response)
     except TercetError as error:
-        raise Failure(ERROR, wrong.format(error_text(error))) from None
+        raise Failure(ERROR, template.format(error_text(error))) from None
 
 
-def _looked_up(context: Context, path: str, request: Any, answer: type[Any]) -> Any:
+def _query(context: Context, path: str, request: Any, response: type[Any]) -> Any:
     """Make a call without a response timeout, reporting any error as a connection failure."""
     settings = context.settings()
     try:
-        return ask_once(settings, path, request, answer, patient=True)
+        return call_once(settings, path, request, response, long_running=True)
     except TercetError as error:
         raise Failure(BAD_CONNECTION, error_text(error)) from None
 
 
 def grant(context: Context) -> None:
     """``lease grant``."""
-    context.need(len(context.arguments) == 1, "lease grant command needs TTL argument")
+    context.require(len(context.arguments) == 1, "lease grant command needs TTL argument")
     try:
         ttl = parse_int(context.arguments[0])
     except ValueError as error:
         raise Failure(BAD_ARGS, f"bad TTL ({error})") from None
-    answer = _asked(
+    response = _call(
         context,
         "/etcdserverpb.Lease/LeaseGrant",
         rpc.LeaseGrantRequest(TTL=ttl),
         rpc.LeaseGrantResponse,
         "failed to grant lease ({})",
     )
-    context.show("grant", answer)
+    context.show("grant", response)
 
 
 def revoke(context: Context) -> None:
     """``lease revoke``."""
-    context.need(len(context.arguments) == 1, "lease revoke command needs 1 argument")
+    context.require(len(context.arguments) == 1, "lease revoke command needs 1 argument")
     lease = lease_argument(context)
-    answer = _asked(
+    response = _call(
         context,
         "/etcdserverpb.Lease/LeaseRevoke",
         rpc.LeaseRevokeRequest(ID=lease),
         rpc.LeaseRevokeResponse,
         "failed to revoke lease ({})",
     )
-    context.show("revoke", answer, lease)
+    context.show("revoke", response, lease)
 
 
 def time_to_live(context: Context) -> None:
     """``lease timetolive``."""
-    context.need(len(context.arguments) == 1, "lease timetolive command needs lease ID as argument")
+    context.require(len(context.arguments) == 1, "lease timetolive command needs lease ID as argument")
     context.settings()  # report invalid settings first
-    request = rpc.LeaseTimeToLiveRequest(ID=lease_argument(context), keys=context.yes("keys"))
+    request = rpc.LeaseTimeToLiveRequest(ID=lease_argument(context), keys=context.flag("keys"))
     path = "/etcdserverpb.Lease/LeaseTimeToLive"
-    answer = _looked_up(context, path, request, rpc.LeaseTimeToLiveResponse)
-    context.show("time_to_live", answer, context.yes("keys"))
+    response = _query(context, path, request, rpc.LeaseTimeToLiveResponse)
+    context.show("time_to_live", response, context.flag("keys"))
 
 
 def list_all(context: Context) -> None:
     """``lease list``."""
     path = "/etcdserverpb.Lease/LeaseLeases"
-    answer = _looked_up(context, path, rpc.LeaseLeasesRequest(), rpc.LeaseLeasesResponse)
-    context.show("leases", answer)
+    response = _query(context, path, rpc.LeaseLeasesRequest(), rpc.LeaseLeasesResponse)
+    context.show("leases", response)

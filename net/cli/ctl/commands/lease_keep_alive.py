@@ -19,20 +19,20 @@ __all__ = ["keep_alive"]
 
 #: Timeout for the first response, in addition to the dial timeout.
 FIRST_SECONDS = 1.0
-GONE = "etcdserver: requested lease not found"
+LEASE_NOT_FOUND = "etcdserver: requested lease not found"
 
 
 def keep_alive(context: Context) -> None:
     """Run ``lease keep-alive``, once or until the lease expires or is revoked."""
-    context.need(len(context.arguments) == 1, "lease keep-alive command needs lease ID as argument")
+    context.require(len(context.arguments) == 1, "lease keep-alive command needs lease ID as argument")
     lease = lease_argument(context)
     settings = context.settings()
-    if context.yes("once"):
+    if context.flag("once"):
         try:
-            answer = context.run(_keep_alive_once, settings, lease)
+            response = context.run(_keep_alive_once, settings, lease)
         except Failure as failure:
             raise Failure(BAD_CONNECTION, failure.text) from None
-        context.show("keep_alive", answer)
+        context.show("keep_alive", response)
         return
     context.run(_keep_alive, context, settings, lease)
     if context.printer.format == "simple":
@@ -41,49 +41,49 @@ def keep_alive(context: Context) -> None:
 
 async def _keep_alive_once(settings: Settings, lease: int) -> rpc.LeaseKeepAliveResponse:
     async with connect(settings) as client:
-        answer = await _renewed(client, lease)
-    if answer is None:
+        response = await _renew(client, lease)
+    if response is None:
         raise Failure(ERROR, DEADLINE)
-    if answer.TTL <= 0:
-        raise Failure(ERROR, GONE)
-    return answer
+    if response.TTL <= 0:
+        raise Failure(ERROR, LEASE_NOT_FOUND)
+    return response
 
 
-async def _renewed(client: RpcClient, lease: int) -> rpc.LeaseKeepAliveResponse | None:
+async def _renew(client: RpcClient, lease: int) -> rpc.LeaseKeepAliveResponse | None:
     """Renew the lease once. Return None on timeout."""
-    answer = None
+    response = None
     with world().clock.timeout(client.request_timeout):
         connection = await client.connection()
         call = connection.start(KEEP_ALIVE_PATH, client.metadata)
         try:
             call.send(rpc.LeaseKeepAliveRequest(ID=lease).SerializeToString(), end=True)
-            answer = await call.receive()
+            response = await call.receive()
         finally:
             call.cancel()
-    return None if answer is None else rpc.LeaseKeepAliveResponse.FromString(answer)
+    return None if response is None else rpc.LeaseKeepAliveResponse.FromString(response)
 
 
 async def _keep_alive(context: Context, settings: Settings, lease: int) -> None:
     """Renew every third of the TTL and print each response, until the lease is presumed expired."""
     clock = world().clock
     async with connect(settings) as client:
-        lives_until = clock.monotonic() + settings.dial_timeout + FIRST_SECONDS
+        expires_at = clock.monotonic() + settings.dial_timeout + FIRST_SECONDS
         while True:
-            asked_at = clock.monotonic()
+            sent_at = clock.monotonic()
             try:
-                answer = await _renewed(client, lease)
+                response = await _renew(client, lease)
             except TercetError as error:
-                if error_text(error) == GONE:
+                if error_text(error) == LEASE_NOT_FOUND:
                     return
-                answer = None
-            if answer is None:
-                if clock.monotonic() > lives_until:
+                response = None
+            if response is None:
+                if clock.monotonic() > expires_at:
                     return
                 client.rotate()
                 await clock.sleep(0.5)
                 continue
-            if answer.TTL <= 0:
+            if response.TTL <= 0:
                 return
-            lives_until = asked_at + answer.TTL
-            context.show("keep_alive", answer)
-            await clock.sleep(answer.TTL / 3)
+            expires_at = sent_at + response.TTL
+            context.show("keep_alive", response)
+            await clock.sleep(response.TTL / 3)

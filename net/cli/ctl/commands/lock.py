@@ -13,7 +13,7 @@ from tercet.core.wire.proto import kv_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.client import RpcClient
 
-from ..calls import ask
+from ..calls import unary_call
 from ..concurrency import RANGE, Mutex, first_key, session
 from ..connect import connect
 from ..context import Context
@@ -30,7 +30,7 @@ ELECTION_SECONDS = 60
 
 def lock(context: Context) -> None:
     """``lock``."""
-    context.need(
+    context.require(
         bool(context.arguments), "lock takes a lock name argument and an optional command to execute"
     )
     _run(context, _lock, context.settings())
@@ -46,7 +46,7 @@ class _Interruption:
 
     def __init__(self) -> None:
         self.starting = True
-        self._came = trio.Event()
+        self._received = trio.Event()
 
     async def around(self, body: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run ``body`` with signal handling, including signals that arrived while blocked."""
@@ -56,7 +56,7 @@ class _Interruption:
 
                 async def listen() -> None:
                     async for _ in signals:
-                        self._came.set()
+                        self._received.set()
                         if self.starting:
                             raise Failure(ERROR, "context canceled")
 
@@ -77,7 +77,7 @@ class _Interruption:
                 nursery.cancel_scope.cancel()
 
             nursery.start_soon(run)
-            await self._came.wait()
+            await self._received.wait()
             nursery.cancel_scope.cancel()
         return done
 
@@ -113,24 +113,24 @@ async def _lock(context: Context, settings: Settings, interruption: _Interruptio
 
 
 async def _show_key(context: Context, client: RpcClient, key: bytes, lost: str) -> None:
-    answer = await ask(client, RANGE, rpc.RangeRequest(key=key), rpc.RangeResponse)
-    if not answer.kvs:
+    response = await unary_call(client, RANGE, rpc.RangeRequest(key=key), rpc.RangeResponse)
+    if not response.kvs:
         raise Failure(ERROR, lost)
-    context.show("get", answer)
+    context.show("get", response)
 
 
 def elect(context: Context) -> None:
     """Run ``elect``: campaign with a proposal, or observe with ``--listen``."""
-    context.need(
+    context.require(
         len(context.arguments) in (1, 2),
         "elect takes one election name argument and an optional proposal argument",
     )
     settings = context.settings()
-    if context.yes("listen"):
-        context.need(len(context.arguments) == 1, "proposal given but -l is set")
+    if context.flag("listen"):
+        context.require(len(context.arguments) == 1, "proposal given but -l is set")
         _run(context, _observe, settings)
     else:
-        context.need(len(context.arguments) == 2, "no proposal argument but -l not set")
+        context.require(len(context.arguments) == 2, "no proposal argument but -l not set")
         _run(context, _campaign, settings)
 
 
@@ -154,28 +154,28 @@ async def _campaign(context: Context, settings: Settings, interruption: _Interru
 async def _observe(context: Context, settings: Settings, interruption: _Interruption) -> None:
     async with connect(settings) as client:
 
-        async def look_on() -> None:
+        async def observe() -> None:
             while True:
                 await _one_leader(context, client, context.raw(0) + b"/")
 
-        await interruption.until(look_on)
+        await interruption.until(observe)
 
 
 async def _one_leader(context: Context, client: RpcClient, prefix: bytes) -> None:
     """Wait for a leader, print its proposals, and return when its key is deleted."""
-    answer = await first_key(client, prefix)
-    while not answer.kvs:
+    response = await first_key(client, prefix)
+    while not response.kvs:
         create = rpc.WatchCreateRequest(
             key=prefix,
             range_end=prefix[:-1] + bytes([prefix[-1] + 1]),
-            start_revision=answer.header.revision + 1,
+            start_revision=response.header.revision + 1,
             filters=[rpc.WatchCreateRequest.NODELETE],
         )
         await _next(client, create)
-        answer = await first_key(client, prefix)
-    context.show("get", answer)
-    leader = answer.kvs[0]
-    create = rpc.WatchCreateRequest(key=leader.key, start_revision=answer.header.revision + 1)
+        response = await first_key(client, prefix)
+    context.show("get", response)
+    leader = response.kvs[0]
+    create = rpc.WatchCreateRequest(key=leader.key, start_revision=response.header.revision + 1)
     watched = RawWatch(client, create)
     try:
         while True:

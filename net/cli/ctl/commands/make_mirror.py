@@ -11,7 +11,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.prefix import prefix_end
 
-from ..calls import ask
+from ..calls import unary_call
 from ..connect import connect, world
 from ..context import Context
 from ..errors import ERROR, Failure
@@ -30,11 +30,11 @@ COMPACTED: Final = "etcdserver: mvcc: required revision has been compacted"
 
 def make_mirror(context: Context) -> None:
     """``make-mirror``; runs until it is interrupted."""
-    context.need(len(context.arguments) == 1, "make-mirror takes one destination argument")
+    context.require(len(context.arguments) == 1, "make-mirror takes one destination argument")
     destination = context.destination(context.arguments[0])
     settings = context.settings()
-    context.need(
-        not (context.text("dest-prefix") and context.yes("no-dest-prefix")),
+    context.require(
+        not (context.text("dest-prefix") and context.flag("no-dest-prefix")),
         "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one",
     )
     context.run(_mirror, context, settings, destination)
@@ -48,7 +48,7 @@ class _Mirror:
         self._destination = destination
         self._prefix = context.text("prefix").encode("utf-8", "surrogateescape")
         self._other = context.text("dest-prefix").encode("utf-8", "surrogateescape")
-        if not self._other and not context.yes("no-dest-prefix"):
+        if not self._other and not context.flag("no-dest-prefix"):
             self._other = self._prefix
         self._operations_max = max(1, context.number("max-txn-ops"))
         self.copied = 0
@@ -61,17 +61,19 @@ class _Mirror:
 
     async def copy_all(self) -> int:
         """Copy the current keys and return the revision that was copied."""
-        answer = await ask(
+        response = await unary_call(
             self._source, "/etcdserverpb.KV/Range", rpc.RangeRequest(key=b"foo"), rpc.RangeResponse
         )
-        revision = answer.header.revision
+        revision = response.header.revision
         key, end = self._range()
         while True:
             request = rpc.RangeRequest(key=key, range_end=end, limit=PAGE, revision=revision)
-            page = await ask(self._source, "/etcdserverpb.KV/Range", request, rpc.RangeResponse)
+            page = await unary_call(self._source, "/etcdserverpb.KV/Range", request, rpc.RangeResponse)
             for kv in page.kvs:
                 put = rpc.PutRequest(key=self._key(kv.key), value=kv.value)
-                await ask(self._destination, "/etcdserverpb.KV/Put", put, rpc.PutResponse, timeout=FOREVER)
+                await unary_call(
+                    self._destination, "/etcdserverpb.KV/Put", put, rpc.PutResponse, timeout=FOREVER
+                )
                 self.copied += 1
             if not page.more:
                 return revision
@@ -83,14 +85,14 @@ class _Mirror:
         create = rpc.WatchCreateRequest(key=key, range_end=end, start_revision=revision + 1)
         watched = RawWatch(self._source, create)
         while True:
-            answer = await watched.receive()
-            if answer.compact_revision:
+            response = await watched.receive()
+            if response.compact_revision:
                 raise Failure(ERROR, COMPACTED)
-            if answer.canceled:
-                raise Failure(ERROR, answer.cancel_reason or "watch is canceled by the server")
+            if response.canceled:
+                raise Failure(ERROR, response.cancel_reason or "watch is canceled by the server")
             operations: list[rpc.RequestOp] = []
             last = 0
-            for event in answer.events:
+            for event in response.events:
                 if operations and event.kv.mod_revision > last:
                     await self._commit(operations)
                     operations = []
@@ -111,7 +113,7 @@ class _Mirror:
 
     async def _commit(self, operations: list[rpc.RequestOp]) -> None:
         request = rpc.TxnRequest(success=operations)
-        await ask(self._destination, "/etcdserverpb.KV/Txn", request, rpc.TxnResponse, timeout=FOREVER)
+        await unary_call(self._destination, "/etcdserverpb.KV/Txn", request, rpc.TxnResponse, timeout=FOREVER)
 
     async def report(self) -> None:
         """Print the number of copied keys every 30 s until cancelled."""

@@ -7,7 +7,7 @@ from typing import Final
 from tercet.core.wire.proto import auth_pb2
 
 from ..context import Context
-from .auth_common import ask_auth, only_name, show_named
+from .auth_common import call_auth, only_name, show_named
 from .kv import key_range
 
 __all__ = ["add", "delete", "get", "grant_permission", "list_all", "revoke_permission"]
@@ -36,43 +36,43 @@ def get(context: Context) -> None:
 
 def list_all(context: Context) -> None:
     """``role list``."""
-    context.need(not context.arguments, "role list command requires no arguments")
-    context.show("role_list", ask_auth(context, "RoleList"))
+    context.require(not context.arguments, "role list command requires no arguments")
+    context.show("role_list", call_auth(context, "RoleList"))
 
 
-def _ends(context: Context, first: int) -> tuple[bytes, bytes]:
+def _parse_range(context: Context, first: int) -> tuple[bytes, bytes]:
     """Return the key range from the arguments starting at ``first``. An empty key ignores the end."""
-    prefix, from_key = context.yes("prefix"), context.yes("from-key")
+    prefix, from_key = context.flag("prefix"), context.flag("from-key")
     key, has_end = context.raw(first), len(context.arguments) > first + 1
     if key and has_end:
-        context.need(not prefix, "unexpected endkey argument with --prefix flag")
-        context.need(not from_key, "unexpected endkey argument with --from-key flag")
+        context.require(not prefix, "unexpected endkey argument with --prefix flag")
+        context.require(not from_key, "unexpected endkey argument with --from-key flag")
         return key, context.raw(first + 1)
-    context.need(not (prefix and from_key), "--from-key and --prefix flags are mutually exclusive")
+    context.require(not (prefix and from_key), "--from-key and --prefix flags are mutually exclusive")
     return key_range(key or b"\0", b"", prefix and bool(key), from_key or (prefix and not key))
 
 
 def grant_permission(context: Context) -> None:
     """``role grant-permission``."""
-    context.need(
+    context.require(
         len(context.arguments) >= 3,
         "role grant command requires role name, permission type, and key [endkey] as its argument",
     )
     role, kind = context.arguments[0], context.arguments[1].upper()
-    context.need(kind in _KINDS, f"invalid permission type: {context.arguments[1]}")
-    key, end = _ends(context, 2)
+    context.require(kind in _KINDS, f"invalid permission type: {context.arguments[1]}")
+    key, end = _parse_range(context, 2)
     permission = auth_pb2.Permission(permType=_KINDS[kind], key=key, range_end=end)
-    answer = ask_auth(context, "RoleGrantPermission", name=role, perm=permission)
-    context.show("role_grant", answer, role)
+    response = call_auth(context, "RoleGrantPermission", name=role, perm=permission)
+    context.show("role_grant", response, role)
 
 
 def revoke_permission(context: Context) -> None:
     """``role revoke-permission``."""
-    context.need(
+    context.require(
         len(context.arguments) >= 2,
         "role revoke-permission command requires role name and key [endkey] as its argument",
     )
     role = context.arguments[0]
-    key, end = _ends(context, 1)
-    answer = ask_auth(context, "RoleRevokePermission", role=role, key=key, range_end=end)
-    context.show("role_revoke", answer, role, context.raw(1), end)
+    key, end = _parse_range(context, 1)
+    response = call_auth(context, "RoleRevokePermission", role=role, key=key, range_end=end)
+    context.show("role_revoke", response, role, context.raw(1), end)

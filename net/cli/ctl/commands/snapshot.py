@@ -17,7 +17,7 @@ from tercet.net.cli.goflags.go_format import size_text
 from ..calls import DEADLINE, error_text
 from ..context import Context
 from ..errors import ERROR, INTERRUPTED, Failure
-from ..output import complain, write
+from ..output import write, write_error
 from ..peer_urls import check_peer_urls
 from ..settings import Settings
 
@@ -32,12 +32,12 @@ PATH = "/etcdserverpb.Maintenance/Snapshot"
 def _log(message: str, **fields: object) -> None:
     """Log one JSON line to stderr, as etcd's tools do for long operations."""
     line = {"level": "info", "ts": round(time.time(), 6), "caller": "snapshot", "msg": message, **fields}
-    complain(json.dumps(line, separators=(",", ":"), ensure_ascii=False) + "\n")
+    write_error(json.dumps(line, separators=(",", ":"), ensure_ascii=False) + "\n")
 
 
 def save(context: Context) -> None:
     """``snapshot save``."""
-    context.need(len(context.arguments) == 1, "snapshot save expects one argument")
+    context.require(len(context.arguments) == 1, "snapshot save expects one argument")
     path = context.arguments[0]
     settings = context.settings()
     if len(settings.endpoints) != 1:
@@ -92,7 +92,7 @@ async def _fetch(settings: Settings, path: str) -> None:
 
 def status(context: Context) -> None:
     """Run ``snapshot status``, which scans every entry of the file."""
-    context.need(len(context.arguments) == 1, "snapshot status requires exactly one argument")
+    context.require(len(context.arguments) == 1, "snapshot status requires exactly one argument")
     printer = context.printer
     from tercet.core.etcd.snapshot import snapshot_status
 
@@ -115,7 +115,7 @@ def _members(text: str) -> dict[str, tuple[str, ...]]:
 
 def restore(context: Context) -> None:
     """Run ``snapshot restore``: create the data directory for one member of a new cluster."""
-    context.need(len(context.arguments) == 1, "snapshot restore requires exactly one argument")
+    context.require(len(context.arguments) == 1, "snapshot restore requires exactly one argument")
     from tercet.net.startup.restore import RestoreOptions
 
     path = context.arguments[0]
@@ -129,12 +129,12 @@ def restore(context: Context) -> None:
         initial_cluster=cluster,
         initial_cluster_token=context.text("initial-cluster-token"),
         initial_advertise_peer_urls=tuple(sorted(urls)),
-        skip_hash_check=context.yes("skip-hash-check"),
+        skip_hash_check=context.flag("skip-hash-check"),
         bump_revision=context.number("bump-revision") if context.has("bump-revision") else 0,
-        mark_compacted=context.has("mark-compacted") and context.yes("mark-compacted"),
+        mark_compacted=context.has("mark-compacted") and context.flag("mark-compacted"),
     )
     data_dir = options.data_dir or f"{options.name}.etcd"
-    places = {
+    paths = {
         "path": path,
         "wal-dir": context.text("wal-dir") or os.path.join(data_dir, "member", "wal"),
         "data-dir": data_dir,
@@ -142,31 +142,31 @@ def restore(context: Context) -> None:
     }
     from ..backend_export import as_snapshot
 
-    beside = os.path.dirname(os.path.abspath(data_dir))  # this disk needs the space anyway
-    folder = beside if os.path.isdir(beside) else None
-    with as_snapshot(path, damaged_too=options.skip_hash_check, folder=folder) as source:
-        context.run(_restore, source, options, places)
+    parent = os.path.dirname(os.path.abspath(data_dir))  # this disk needs the space anyway
+    directory = parent if os.path.isdir(parent) else None
+    with as_snapshot(path, allow_damaged=options.skip_hash_check, directory=directory) as source:
+        context.run(_restore, source, options, paths)
 
 
-async def _restore(path: str, options: RestoreOptions, places: dict[str, str]) -> None:
+async def _restore(path: str, options: RestoreOptions, paths: dict[str, str]) -> None:
     from tercet.net.startup.restore import RestoreError
     from tercet.net.startup.restore import restore as make
 
     from ..connect import world
     from ..files import reason
 
-    if not world().disk.exists(places["data-dir"]):
-        _log("restoring snapshot", **places)
+    if not world().disk.exists(paths["data-dir"]):
+        _log("restoring snapshot", **paths)
     try:
         await make(world(), path, options)
-    except (RestoreError, UnsupportedFormat, CannotApply) as refused:
-        raise Failure(ERROR, str(refused)) from None
+    except (RestoreError, UnsupportedFormat, CannotApply) as error:
+        raise Failure(ERROR, str(error)) from None
     except DamagedDatabase:
         raise Failure(ERROR, "invalid database") from None
     except OSError as problem:
         place = problem.filename
-        asked = f"{'read' if place == path else 'mkdir'} {place}: " if place else ""
-        raise Failure(ERROR, asked + reason(problem)) from None
+        operation = f"{'read' if place == path else 'mkdir'} {place}: " if place else ""
+        raise Failure(ERROR, operation + reason(problem)) from None
     for member, _, urls in options.config().members():
         _log("added member", **{"added-peer-id": f"{member:x}", "added-peer-peer-urls": list(urls)})
-    _log("restored snapshot", **places)
+    _log("restored snapshot", **paths)

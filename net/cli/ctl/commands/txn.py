@@ -13,11 +13,11 @@ from tercet.net.cli.goflags.go_format import parse_int, quoted
 from tercet.net.cli.goflags.pflag import FlagError, parse_flags
 
 from ..argify import split_line, unquoted
-from ..blocking_client import ask_once
+from ..blocking_client import call_once
 from ..context import Context
 from ..definitions.command import Command
 from ..errors import INVALID_INPUT, Failure
-from ..output import complain, write
+from ..output import write, write_error
 from ..usage import usage_text
 from .kv import delete_request, get_request, put_request
 
@@ -51,9 +51,9 @@ _NUMBERS: Final = {
 
 def txn(context: Context) -> None:
     """``txn``."""
-    context.need(not context.arguments, "txn command does not accept argument")
+    context.require(not context.arguments, "txn command does not accept argument")
     settings = context.settings()
-    interactive = context.yes("interactive")
+    interactive = context.flag("interactive")
     request = rpc.TxnRequest()
     request.compare.extend(_part("compares:", interactive, read_compare))
     request.success.extend(
@@ -62,8 +62,8 @@ def txn(context: Context) -> None:
     request.failure.extend(
         _part("failure requests (get, put, del):", interactive, lambda line: _operation(context, line))
     )
-    answer = ask_once(settings, "/etcdserverpb.KV/Txn", request, rpc.TxnResponse, patient=True)
-    context.show("txn", answer)
+    response = call_once(settings, "/etcdserverpb.KV/Txn", request, rpc.TxnResponse, long_running=True)
+    context.show("txn", response)
 
 
 def _part(title: str, interactive: bool, read: Callable[[bytes], Item]) -> list[Item]:
@@ -90,7 +90,7 @@ def read_compare(line: bytes) -> rpc.Compare:
     found = _COMPARE.match(rest)
     if found is None:
         key, both = _KEY.match(rest), _KEY_AND_SIGN.match(rest)
-        shown_key = quoted(_said(key[1])) if key else '""'
+        shown_key = quoted(_unquote(key[1])) if key else '""'
         got = f'{name}({shown_key}) {os.fsdecode(both[2]) if both else ""} ""'
         raise Failure(INVALID_INPUT, f"malformed comparison: {shown}; got {got}")
     field = _TARGETS.get(name)
@@ -100,8 +100,8 @@ def read_compare(line: bytes) -> rpc.Compare:
     if result is None:
         sign = os.fsdecode(found[2])
         raise Failure(INVALID_INPUT, f"malformed comparison: {shown} (unknown result {sign})")
-    compare = rpc.Compare(result=result, target=_NUMBERS[field], key=_said(found[1]))
-    wanted = _said(found[3])
+    compare = rpc.Compare(result=result, target=_NUMBERS[field], key=_unquote(found[1]))
+    wanted = _unquote(found[3])
     if field == "value":
         compare.value = wanted
         return compare
@@ -113,7 +113,7 @@ def read_compare(line: bytes) -> rpc.Compare:
     return compare
 
 
-def _said(text: bytes) -> bytes:
+def _unquote(text: bytes) -> bytes:
     """Unquote a double-quoted or backquoted string."""
     return text[1:-1] if text[:1] == b"`" else unquoted(text)
 
@@ -121,19 +121,19 @@ def _said(text: bytes) -> bytes:
 def _operation(context: Context, line: bytes) -> rpc.RequestOp:
     """Parse a ``get``, ``put`` or ``del`` line into a request."""
     shown = os.fsdecode(line)
-    words = [os.fsdecode(word) for word in split_line(line)]
-    if len(words) < 2:
+    argv = [os.fsdecode(word) for word in split_line(line)]
+    if len(argv) < 2:
         raise Failure(INVALID_INPUT, f"invalid txn compare request: {shown}")
     known = (one for one in context.program.root.children if one.name in ("get", "put", "del"))
-    command = Command("", "", children=tuple(known)).child(words[0])
+    command = Command("", "", children=tuple(known)).child(argv[0])
     if command is None:
         raise Failure(INVALID_INPUT, f"invalid txn request: {shown}")
     try:
-        parsed = parse_flags({flag.name: flag for flag in command.flags}, words[1:])
+        parsed = parse_flags({flag.name: flag for flag in command.flags}, argv[1:])
     except FlagError:
-        complain(usage_text(command))
+        write_error(usage_text(command))
         raise Failure(INVALID_INPUT, f"invalid txn request: {shown}") from None
-    inner = Context(context.program, (context.program.root, command), parsed, {}, words)
+    inner = Context(context.program, (context.program.root, command), parsed, {}, argv)
     if command.name == "get":
         return rpc.RequestOp(request_range=get_request(inner))
     if command.name == "put":

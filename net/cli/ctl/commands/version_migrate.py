@@ -21,9 +21,9 @@ def migrate(context: Context) -> None:
     """Run ``migrate``. It always fails, because Tercet data directories have no etcd v2 store file."""
     if not context.text("transformer"):
         write("using default transformer\n")
-    folder = os.path.join(context.text("data-dir"), "member", "snap")
+    directory = os.path.join(context.text("data-dir"), "member", "snap")
     try:
-        os.listdir(folder)
+        os.listdir(directory)
     except OSError as problem:
-        raise Failure(ERROR, f"open {folder}: {(problem.strerror or '').lower()}") from None
-    raise Failure(ERROR, f"{folder} has no keys of a v2 store")
+        raise Failure(ERROR, f"open {directory}: {(problem.strerror or '').lower()}") from None
+    raise Failure(ERROR, f"{directory} has no keys of a v2 store")

@@ -20,10 +20,10 @@ from ..connect import connect
 from ..context import Context
 from ..errors import BAD_ARGS, ERROR, INTERRUPTED, INVALID_INPUT, Failure
 from ..exec import run_command
-from ..output import complain, write
+from ..output import write, write_error
 from ..raw_watch import RawWatch
 from ..settings import Settings
-from .watch_args import BadWatch, WatchArgs, keys_of_environment, watch_words
+from .watch_args import BadWatch, WatchArgs, keys_of_environment, parse_watch_args
 
 __all__ = ["watch"]
 
@@ -36,22 +36,22 @@ def watch(context: Context) -> None:
     """``watch``; runs until it is interrupted or the server ends the watch."""
     try:
         keys_of_environment(context.environment)
-        if context.yes("interactive"):
+        if context.flag("interactive"):
             context.run(_interactive, context, context.settings())
             return
-        words = watch_words(context.arguments, context.dash, context.environment)
-        request = _request(words, context)
+        args = parse_watch_args(context.arguments, context.dash, context.environment)
+        request = _request(args, context)
     except BadWatch as error:
         raise Failure(BAD_ARGS, str(error)) from None
-    context.run(_single, context, context.settings(), request, words.command)
+    context.run(_single, context, context.settings(), request, args.command)
 
 
-def _request(words: WatchArgs, context: Context) -> rpc.WatchCreateRequest:
-    return words.request(
-        prefix=context.yes("prefix"),
+def _request(args: WatchArgs, context: Context) -> rpc.WatchCreateRequest:
+    return args.request(
+        prefix=context.flag("prefix"),
         revision=context.number("rev"),
-        prev_kv=context.yes("prev-kv"),
-        notify=context.yes("progress-notify"),
+        prev_kv=context.flag("prev-kv"),
+        notify=context.flag("progress-notify"),
     )
 
 
@@ -67,26 +67,26 @@ async def _print_all(context: Context, watched: RawWatch, command: tuple[str, ..
     """Print responses until the server cancels the watch."""
     while True:
         try:
-            answer = await watched.receive()
+            response = await watched.receive()
         except TercetError as error:
-            complain(f"watch was canceled ({error_text(error)})\n")
+            write_error(f"watch was canceled ({error_text(error)})\n")
             return
-        if answer.canceled:
-            complain(f"watch was canceled ({_reason(answer)})\n")
-        elif not answer.events:
-            write(f"progress notify: {answer.header.revision}\n")
-        context.show("watch", answer)
+        if response.canceled:
+            write_error(f"watch was canceled ({_reason(response)})\n")
+        elif not response.events:
+            write(f"progress notify: {response.header.revision}\n")
+        context.show("watch", response)
         if command:
-            for event in answer.events:
-                await _execute(command, event, answer.header.revision, context)
-        if answer.canceled:
+            for event in response.events:
+                await _execute(command, event, response.header.revision, context)
+        if response.canceled:
             return
 
 
-def _reason(answer: rpc.WatchResponse) -> str:
-    if answer.compact_revision:
+def _reason(response: rpc.WatchResponse) -> str:
+    if response.compact_revision:
         return COMPACTED
-    reason = answer.cancel_reason
+    reason = response.cancel_reason
     if not reason:
         return FUTURE
     return (
@@ -106,7 +106,7 @@ async def _execute(command: tuple[str, ...], event: Any, revision: int, context:
     problem = await run_command(command, environment)
     if problem:
         shown = " ".join(quoted(word) for word in command)
-        complain(f"command [{shown}] error ({problem})\n")
+        write_error(f"command [{shown}] error ({problem})\n")
         raise Failure(ERROR, "")
 
 
@@ -117,34 +117,34 @@ async def _interactive(context: Context, settings: Settings) -> None:
             line = await trio.to_thread.run_sync(sys.stdin.buffer.readline, abandon_on_cancel=True)
             if not line.endswith(b"\n"):
                 raise Failure(INVALID_INPUT, "Error reading watch request line: EOF")
-            words, shown = [os.fsdecode(word) for word in split_line(line)], os.fsdecode(line[:-1])
-            if not words:
-                complain(f"Invalid command: {shown} (watch and progress supported)\n")
-            elif words[0] == "progress":
+            args, shown = [os.fsdecode(word) for word in split_line(line)], os.fsdecode(line[:-1])
+            if not args:
+                write_error(f"Invalid command: {shown} (watch and progress supported)\n")
+            elif args[0] == "progress":
                 for watched in watches:
                     watched.request_progress()
-            elif words[0] != "watch":
-                complain(f"Invalid command {shown} (only support watch)\n")
-            elif len(words) < 2 and not context.environment.get("ETCDCTL_WATCH_KEY"):
-                complain(f"Invalid command {shown} (command type or key is not provided)\n")
+            elif args[0] != "watch":
+                write_error(f"Invalid command {shown} (only support watch)\n")
+            elif len(args) < 2 and not context.environment.get("ETCDCTL_WATCH_KEY"):
+                write_error(f"Invalid command {shown} (command type or key is not provided)\n")
             else:
                 try:
-                    _begin(context, client, words, watches, nursery)
+                    _start_watch(context, client, args, watches, nursery)
                 except BadWatch as error:
-                    complain(f"Invalid command {shown} ({error})\n")
+                    write_error(f"Invalid command {shown} ({error})\n")
 
 
-def _begin(
-    context: Context, client: RpcClient, words: list[str], watches: list[RawWatch], nursery: trio.Nursery
+def _start_watch(
+    context: Context, client: RpcClient, args: list[str], watches: list[RawWatch], nursery: trio.Nursery
 ) -> None:
     """Start a watch for one input line. Invalid flags are fatal; an invalid range raises ``BadWatch``."""
     command = context.path[-1]
     try:
-        parsed = parse_flags({flag.name: flag for flag in command.flags}, words[1:])
-        found = watch_words(parsed.arguments, parsed.dash, context.environment)
+        parsed = parse_flags({flag.name: flag for flag in command.flags}, args[1:])
+        found = parse_watch_args(parsed.arguments, parsed.dash, context.environment)
     except (FlagError, BadWatch) as error:
         raise Failure(BAD_ARGS, str(error)) from None
-    inner = Context(context.program, context.path, Parsed(parsed.given, parsed.arguments), {}, words)
+    inner = Context(context.program, context.path, Parsed(parsed.given, parsed.arguments), {}, args)
     request = _request(found, inner)
     watched = RawWatch(client, request)
     watches.append(watched)

@@ -12,7 +12,7 @@ from tercet.net.cli.goflags.go_format import quoted
 
 from .kv import key_range
 
-__all__ = ["BadWatch", "WatchArgs", "keys_of_environment", "watch_words"]
+__all__ = ["BadWatch", "WatchArgs", "keys_of_environment", "parse_watch_args"]
 
 WRONG_NUMBER: Final = "bad number of arguments"
 KEY_AND_END: Final = 2
@@ -50,19 +50,19 @@ def keys_of_environment(environment: Mapping[str, str]) -> tuple[str, str]:
     return key, end
 
 
-def watch_words(arguments: Sequence[str], dash: int, environment: Mapping[str, str]) -> WatchArgs:
+def parse_watch_args(arguments: Sequence[str], dash: int, environment: Mapping[str, str]) -> WatchArgs:
     """Parse the arguments. ``dash`` is the position of ``--``, or -1. Raises ``BadWatch``."""
     command: tuple[str, ...] = ()
-    words = list(arguments)
+    keys = list(arguments)
     if dash >= 0:
-        words, command = list(arguments[:dash]), tuple(arguments[dash:])
+        keys, command = list(arguments[:dash]), tuple(arguments[dash:])
         if not command:
             raise BadWatch(f"{WRONG_NUMBER} (found separator --, but no commands)")
     key, end = keys_of_environment(environment)
-    if key and words:
+    if key and keys:
         raise BadWatch(f"{WRONG_NUMBER} (found conflicting environment key)")
     if key:
-        words = [key, end] if end else [key]
-    if not words and not command:
+        keys = [key, end] if end else [key]
+    if not keys and not command:
         raise BadWatch(WRONG_NUMBER)
-    return WatchArgs(tuple(os.fsencode(word) for word in words), command)
+    return WatchArgs(tuple(os.fsencode(word) for word in keys), command)

@@ -65,10 +65,10 @@ class Program(NamedTuple):
     flags: tuple[Flag, ...]
     prefix: str
 
-    def path(self, words: tuple[str, ...]) -> tuple[Command, ...]:
-        """Return the commands from the root to the one that ``words`` names."""
+    def path(self, names: tuple[str, ...]) -> tuple[Command, ...]:
+        """Return the commands from the root to the one that ``names`` names."""
         commands = [self.root]
-        for word in words:
+        for word in names:
             child = commands[-1].child(word)
             if child is None:
                 break

@@ -20,8 +20,8 @@ def _field(name: str, value: object) -> str:
     return f'"{name}" : {value}\n'
 
 
-def _header(answer: Any) -> str:
-    header = answer.header
+def _header(response: Any) -> str:
+    header = response.header
     return (
         _field("ClusterID", header.cluster_id)
         + _field("MemberID", header.member_id)
@@ -30,7 +30,7 @@ def _header(answer: Any) -> str:
     )
 
 
-def _yes(value: bool) -> str:
+def _bool_text(value: bool) -> str:
     return "true" if value else "false"
 
 
@@ -45,38 +45,43 @@ def _key_value(kv: Any, prefix: str = "") -> str:
     )
 
 
-def _get(answer: Any, *_: Any) -> str:
-    pairs = "".join(_key_value(kv) for kv in answer.kvs)
-    return _header(answer) + pairs + _field("More", _yes(answer.more)) + _field("Count", answer.count)
+def _get(response: Any, *_: Any) -> str:
+    pairs = "".join(_key_value(kv) for kv in response.kvs)
+    return (
+        _header(response)
+        + pairs
+        + _field("More", _bool_text(response.more))
+        + _field("Count", response.count)
+    )
 
 
-def _put(answer: Any, *_: Any) -> str:
-    return _header(answer) + (_key_value(answer.prev_kv, "Prev") if answer.HasField("prev_kv") else "")
+def _put(response: Any, *_: Any) -> str:
+    return _header(response) + (_key_value(response.prev_kv, "Prev") if response.HasField("prev_kv") else "")
 
 
-def _delete(answer: Any, *_: Any) -> str:
-    before = "".join(_key_value(kv, "Prev") for kv in answer.prev_kvs)
-    return _header(answer) + _field("Deleted", answer.deleted) + before
+def _delete(response: Any, *_: Any) -> str:
+    before = "".join(_key_value(kv, "Prev") for kv in response.prev_kvs)
+    return _header(response) + _field("Deleted", response.deleted) + before
 
 
-def _txn(answer: Any, *_: Any) -> str:
-    parts = [_header(answer), _field("Succeeded", _yes(answer.succeeded))]
+def _txn(response: Any, *_: Any) -> str:
+    parts = [_header(response), _field("Succeeded", _bool_text(response.succeeded))]
     shapes = {
         "response_range": _get,
         "response_put": _put,
         "response_delete_range": _delete,
         "response_txn": _txn,
     }
-    for one in answer.responses:
+    for one in response.responses:
         kind = one.WhichOneof("response")
         if kind:
             parts.append(shapes[kind](getattr(one, kind)))
     return "".join(parts)
 
 
-def _watch(answer: Any, *_: Any) -> str:
-    parts = [_header(answer)]
-    for event in answer.events:
+def _watch(response: Any, *_: Any) -> str:
+    parts = [_header(response)]
+    for event in response.events:
         parts.append(_field("Type", "DELETE" if event.type else "PUT"))
         if event.HasField("prev_kv"):
             parts.append(_key_value(event.prev_kv, "Prev"))
@@ -84,97 +89,97 @@ def _watch(answer: Any, *_: Any) -> str:
     return "".join(parts)
 
 
-def _lease(answer: Any, *_: Any) -> str:
-    return _header(answer) + _field("ID", answer.ID) + _field("TTL", answer.TTL)
+def _lease(response: Any, *_: Any) -> str:
+    return _header(response) + _field("ID", response.ID) + _field("TTL", response.TTL)
 
 
-def _time_to_live(answer: Any, *_: Any) -> str:
-    keys = "".join(_field("Key", quoted(key)) for key in answer.keys)
-    return _lease(answer) + _field("GrantedTTL", answer.grantedTTL) + keys
+def _time_to_live(response: Any, *_: Any) -> str:
+    keys = "".join(_field("Key", quoted(key)) for key in response.keys)
+    return _lease(response) + _field("GrantedTTL", response.grantedTTL) + keys
 
 
-def _leases(answer: Any, *_: Any) -> str:
-    return _header(answer) + "".join(_field("ID", lease.ID) for lease in answer.leases)
+def _leases(response: Any, *_: Any) -> str:
+    return _header(response) + "".join(_field("ID", lease.ID) for lease in response.leases)
 
 
-def _member_list(answer: Any, *_: Any) -> str:
-    parts = [_header(answer)]
-    for member in answer.members:
+def _member_list(response: Any, *_: Any) -> str:
+    parts = [_header(response)]
+    for member in response.members:
         parts.append(_field("ID", member.ID) + _field("Name", quoted(member.name)))
         parts += [_field("PeerURL", quoted(url)) for url in member.peerURLs]
         parts += [_field("ClientURL", quoted(url)) for url in member.clientURLs]
-        parts.append(_field("IsLearner", _yes(member.isLearner)) + "\n")
+        parts.append(_field("IsLearner", _bool_text(member.isLearner)) + "\n")
     return "".join(parts)
 
 
-def _health(answers: Any, *_: Any) -> str:
+def _health(responses: Any, *_: Any) -> str:
     return "".join(
         _field("Endpoint", quoted(one.endpoint))
-        + _field("Health", _yes(one.healthy))
+        + _field("Health", _bool_text(one.healthy))
         + _field("Took", one.took)
         + _field("Error", one.error)
         + "\n"
-        for one in answers
+        for one in responses
     )
 
 
-def _status(answers: Any, *_: Any) -> str:
+def _status(responses: Any, *_: Any) -> str:
     return "".join(
         _header(status)
         + _field("Version", quoted(status.version))
         + _field("DBSize", status.dbSize)
         + _field("Leader", status.leader)
-        + _field("IsLearner", _yes(status.isLearner))
+        + _field("IsLearner", _bool_text(status.isLearner))
         + _field("RaftIndex", status.raftIndex)
         + _field("RaftTerm", status.raftTerm)
         + _field("RaftAppliedIndex", status.raftAppliedIndex)
         + _field("Errors", f"[{' '.join(quoted(text) for text in status.errors)}]")
         + _field("Endpoint", quoted(where))
         + "\n"
-        for where, status in answers
+        for where, status in responses
     )
 
 
-def _hashkv(answers: Any, *_: Any) -> str:
+def _hashkv(responses: Any, *_: Any) -> str:
     return "".join(
         _header(one) + _field("Endpoint", quoted(where)) + _field("Hash", one.hash) + "\n"
-        for where, one in answers
+        for where, one in responses
     )
 
 
-def _alarm(answer: Any, *_: Any) -> str:
-    parts = [_header(answer)] if answer.HasField("header") else []
-    for alarm in answer.alarms:
+def _alarm(response: Any, *_: Any) -> str:
+    parts = [_header(response)] if response.HasField("header") else []
+    for alarm in response.alarms:
         parts.append(_field("MemberID", alarm.memberID) + _field("AlarmType", _ALARMS[alarm.alarm]) + "\n")
     return "".join(parts)
 
 
-def _role_get(answer: Any, *_: Any) -> str:
-    parts = [_header(answer)]
-    for permission in answer.perm:
+def _role_get(response: Any, *_: Any) -> str:
+    parts = [_header(response)]
+    for permission in response.perm:
         parts.append(_field("PermType", " " + _PERMISSIONS[permission.permType]))
         parts.append(_field("Key", quoted(permission.key)) + _field("RangeEnd", quoted(permission.range_end)))
     return "".join(parts)
 
 
-def _role_list(answer: Any, *_: Any) -> str:
-    return _header(answer) + '"Roles" :' + "".join(f" {quoted(role)}" for role in answer.roles) + "\n"
+def _role_list(response: Any, *_: Any) -> str:
+    return _header(response) + '"Roles" :' + "".join(f" {quoted(role)}" for role in response.roles) + "\n"
 
 
-def _only_header(answer: Any, *_: Any) -> str:
-    return _header(answer)
+def _only_header(response: Any, *_: Any) -> str:
+    return _header(response)
 
 
-def _db_status(answer: Any, *_: Any) -> str:
+def _db_status(response: Any, *_: Any) -> str:
     return (
-        _field("Hash", answer.hash)
-        + _field("Revision", answer.revision)
-        + _field("Keys", answer.total_key)
-        + _field("Size", answer.total_size)
+        _field("Hash", response.hash)
+        + _field("Revision", response.revision)
+        + _field("Keys", response.total_key)
+        + _field("Size", response.total_size)
     )
 
 
-_SHAPES: Final[dict[str, Callable[..., str]]] = {
+_FORMATTERS: Final[dict[str, Callable[..., str]]] = {
     "get": _get, "put": _put, "delete": _delete, "txn": _txn, "watch": _watch, "grant": _lease,
     "keep_alive": _lease, "time_to_live": _time_to_live, "leases": _leases, "revoke": _only_header,
     "member_list": _member_list, "health": _health, "status": _status, "hashkv": _hashkv, "alarm": _alarm,
@@ -193,8 +198,8 @@ class FieldsPrinter:
     def __init__(self, hexadecimal: bool) -> None:
         self.value_only = False
 
-    def show(self, kind: str, answer: Any, *more: Any) -> None:
-        shape = _SHAPES.get(kind)
+    def show(self, kind: str, response: Any, *more: Any) -> None:
+        shape = _FORMATTERS.get(kind)
         if shape is None:
             raise unsupported("fields")
-        write(shape(answer))
+        write(shape(response))

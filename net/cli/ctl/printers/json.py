@@ -71,74 +71,76 @@ def message_json(message: Any) -> str:
     return "{" + ",".join(_members(message)) + "}"
 
 
-def _headed(answer: Any, *members: str) -> str:
+def _headed(response: Any, *members: str) -> str:
     """Return a JSON object with the header's fields inlined next to ``members``."""
-    return "{" + ",".join([*_members(answer.header), *members]) + "}"
+    return "{" + ",".join([*_members(response.header), *members]) + "}"
 
 
-def _watch(answer: Any, *_: Any) -> str:
-    events = ",".join(message_json(event) for event in answer.events)
+def _watch(response: Any, *_: Any) -> str:
+    events = ",".join(message_json(event) for event in response.events)
     return (
-        f'{{"Header":{message_json(answer.header)},"Events":[{events}],'
-        f'"CompactRevision":{answer.compact_revision},"Canceled":{_yes(answer.canceled)},'
-        f'"Created":{_yes(answer.created)}}}'
+        f'{{"Header":{message_json(response.header)},"Events":[{events}],'
+        f'"CompactRevision":{response.compact_revision},"Canceled":{_bool_text(response.canceled)},'
+        f'"Created":{_bool_text(response.created)}}}'
     )
 
 
-def _yes(value: bool) -> str:
+def _bool_text(value: bool) -> str:
     return "true" if value else "false"
 
 
-def _grant(answer: Any, *_: Any) -> str:
-    return _headed(answer, f'"ID":{answer.ID}', f'"TTL":{answer.TTL}', f'"Error":{_text(answer.error)}')
-
-
-def _keep_alive(answer: Any, *_: Any) -> str:
-    return _headed(answer, f'"ID":{answer.ID}', f'"TTL":{answer.TTL}')
-
-
-def _time_to_live(answer: Any, *_: Any) -> str:
-    keys = f"[{','.join(_bytes(key) for key in answer.keys)}]" if answer.keys else "null"
+def _grant(response: Any, *_: Any) -> str:
     return _headed(
-        answer,
-        f'"id":{answer.ID}',
-        f'"ttl":{answer.TTL}',
-        f'"granted-ttl":{answer.grantedTTL}',
+        response, f'"ID":{response.ID}', f'"TTL":{response.TTL}', f'"Error":{_text(response.error)}'
+    )
+
+
+def _keep_alive(response: Any, *_: Any) -> str:
+    return _headed(response, f'"ID":{response.ID}', f'"TTL":{response.TTL}')
+
+
+def _time_to_live(response: Any, *_: Any) -> str:
+    keys = f"[{','.join(_bytes(key) for key in response.keys)}]" if response.keys else "null"
+    return _headed(
+        response,
+        f'"id":{response.ID}',
+        f'"ttl":{response.TTL}',
+        f'"granted-ttl":{response.grantedTTL}',
         f'"keys":{keys}',
     )
 
 
-def _leases(answer: Any, *_: Any) -> str:
-    leases = ",".join(f'{{"id":{lease.ID}}}' for lease in answer.leases)
-    return _headed(answer, f'"leases":[{leases}]')
+def _leases(response: Any, *_: Any) -> str:
+    leases = ",".join(f'{{"id":{lease.ID}}}' for lease in response.leases)
+    return _headed(response, f'"leases":[{leases}]')
 
 
 def _per_endpoint(name: str) -> Callable[..., str]:
-    def shown(answers: Any, *_: Any) -> str:
-        parts = (f'{{"Endpoint":{_text(where)},"{name}":{message_json(one)}}}' for where, one in answers)
+    def shown(responses: Any, *_: Any) -> str:
+        parts = (f'{{"Endpoint":{_text(where)},"{name}":{message_json(one)}}}' for where, one in responses)
         return f"[{','.join(parts)}]"
 
     return shown
 
 
-def _health(answers: Any, *_: Any) -> str:
+def _health(responses: Any, *_: Any) -> str:
     parts = []
-    for one in answers:
+    for one in responses:
         error = f',"error":{_text(one.error)}' if one.error else ""
         parts.append(
-            f'{{"endpoint":{_text(one.endpoint)},"health":{_yes(one.healthy)},"took":"{one.took}"{error}}}'
+            f'{{"endpoint":{_text(one.endpoint)},"health":{_bool_text(one.healthy)},"took":"{one.took}"{error}}}'
         )
     return f"[{','.join(parts)}]"
 
 
-def _db_status(answer: Any, *_: Any) -> str:
+def _db_status(response: Any, *_: Any) -> str:
     return (
-        f'{{"hash":{answer.hash},"revision":{answer.revision},"totalKey":{answer.total_key},'
-        f'"totalSize":{answer.total_size}}}'
+        f'{{"hash":{response.hash},"revision":{response.revision},"totalKey":{response.total_key},'
+        f'"totalSize":{response.total_size}}}'
     )
 
 
-_SHAPES: Final[dict[str, Callable[..., str]]] = {
+_FORMATTERS: Final[dict[str, Callable[..., str]]] = {
     "watch": _watch,
     "grant": _grant,
     "keep_alive": _keep_alive,
@@ -159,6 +161,6 @@ class JsonPrinter:
     def __init__(self, hexadecimal: bool) -> None:
         self.value_only = False
 
-    def show(self, kind: str, answer: Any, *more: Any) -> None:
-        shape = _SHAPES.get(kind)
-        write((shape(answer) if shape else message_json(answer)) + "\n")
+    def show(self, kind: str, response: Any, *more: Any) -> None:
+        shape = _FORMATTERS.get(kind)
+        write((shape(response) if shape else message_json(response)) + "\n")

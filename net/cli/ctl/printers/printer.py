@@ -28,12 +28,12 @@ class Printer(Protocol):
     format: str
     value_only: bool
 
-    def show(self, kind: str, answer: Any, *more: Any) -> None:
+    def show(self, kind: str, response: Any, *more: Any) -> None:
         """Print a response.
 
         Args:
             kind: The response kind.
-            answer: The protobuf message, or a list of (endpoint, message) pairs for per-endpoint kinds.
+            response: The protobuf message, or a list of (endpoint, message) pairs for per-endpoint kinds.
             more: Extra values that the output needs, such as names or IDs.
         """
 

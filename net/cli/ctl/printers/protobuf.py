@@ -22,13 +22,13 @@ class ProtobufPrinter:
     def __init__(self, hexadecimal: bool) -> None:
         self.value_only = False
 
-    def show(self, kind: str, answer: Any, *more: Any) -> None:
+    def show(self, kind: str, response: Any, *more: Any) -> None:
         if kind in _UNSUPPORTED:
             raise unsupported("protobuf")
-        message = answer.header if kind in _HEADERS else answer
+        message = response.header if kind in _HEADERS else response
         if kind == "watch":
-            message = type(answer)()
-            message.CopyFrom(answer)
+            message = type(response)()
+            message.CopyFrom(response)
             message.ClearField("watch_id")
             message.ClearField("cancel_reason")
         write_bytes(message.SerializeToString())

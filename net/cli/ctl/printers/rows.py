@@ -6,10 +6,10 @@ from typing import Any, Final
 
 from tercet.net.cli.goflags.go_format import size_text
 
-__all__ = ["HEADS", "ROWS"]
+__all__ = ["HEADERS", "ROWS"]
 
 
-def _member_list(answer: Any) -> list[list[str]]:
+def _member_list(response: Any) -> list[list[str]]:
     return [
         [
             f"{member.ID:x}",
@@ -17,47 +17,54 @@ def _member_list(answer: Any) -> list[list[str]]:
             member.name,
             ",".join(member.peerURLs),
             ",".join(member.clientURLs),
-            _yes(member.isLearner),
+            _bool_text(member.isLearner),
         ]
-        for member in answer.members
+        for member in response.members
     ]
 
 
-def _health(answers: Any) -> list[list[str]]:
-    return [[one.endpoint, _yes(one.healthy), one.took, one.error] for one in answers]
+def _health(responses: Any) -> list[list[str]]:
+    return [[one.endpoint, _bool_text(one.healthy), one.took, one.error] for one in responses]
 
 
-def _status(answers: Any) -> list[list[str]]:
+def _status(responses: Any) -> list[list[str]]:
     return [
         [
             where,
             f"{status.header.member_id:x}",
             status.version,
             size_text(status.dbSize),
-            _yes(status.leader == status.header.member_id),
-            _yes(status.isLearner),
+            _bool_text(status.leader == status.header.member_id),
+            _bool_text(status.isLearner),
             str(status.raftTerm),
             str(status.raftIndex),
             str(status.raftAppliedIndex),
             ", ".join(status.errors),
         ]
-        for where, status in answers
+        for where, status in responses
     ]
 
 
-def _hashkv(answers: Any) -> list[list[str]]:
-    return [[where, str(one.hash)] for where, one in answers]
+def _hashkv(responses: Any) -> list[list[str]]:
+    return [[where, str(one.hash)] for where, one in responses]
 
 
-def _db_status(answer: Any) -> list[list[str]]:
-    return [[f"{answer.hash:x}", str(answer.revision), str(answer.total_key), size_text(answer.total_size)]]
+def _db_status(response: Any) -> list[list[str]]:
+    return [
+        [
+            f"{response.hash:x}",
+            str(response.revision),
+            str(response.total_key),
+            size_text(response.total_size),
+        ]
+    ]
 
 
-def _yes(value: bool) -> str:
+def _bool_text(value: bool) -> str:
     return "true" if value else "false"
 
 
-HEADS: Final = {
+HEADERS: Final = {
     "member_list": ("ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner"),
     "health": ("endpoint", "health", "took", "error"),
     "status": (

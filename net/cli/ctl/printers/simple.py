@@ -8,7 +8,7 @@ from typing import Any, Final
 from tercet.net.cli.goflags.go_format import quoted
 from tercet.net.client.rpc.prefix import prefix_end
 
-from ..output import complain, write_bytes
+from ..output import write_bytes, write_error
 from .printer import unsupported
 from .rows import ROWS
 
@@ -18,11 +18,11 @@ _ALARMS: Final = ("NONE", "NOSPACE", "CORRUPT")
 _OPEN_END: Final = b"\0"
 
 
-def _permissions(answer: Any, role: str) -> str:
+def _permissions(response: Any, role: str) -> str:
     lines = [f"Role {role}\n"]
     for title, other in (("Read", 0), ("Write", 1)):
         lines.append(f"KV {title}:\n")
-        lines += [_range(one.key, one.range_end) for one in answer.perm if one.permType in (other, 2)]
+        lines += [_range(one.key, one.range_end) for one in response.perm if one.permType in (other, 2)]
     return "".join(lines)
 
 
@@ -30,29 +30,29 @@ def _range(key: bytes, end: bytes) -> str:
     start = key.decode("utf-8", "surrogateescape")
     if not end:
         return f"\t{start}\n"
-    text = f"\t[{start}, <open ended>" if end == _OPEN_END else f"\t[{start}, {_word(end)})"
+    text = f"\t[{start}, <open ended>" if end == _OPEN_END else f"\t[{start}, {_decode(end)})"
     if key and prefix_end(key) == end:
         text += f" (prefix {start})"
     return text + "\n"
 
 
-def _word(data: bytes) -> str:
+def _decode(data: bytes) -> str:
     return data.decode("utf-8", "surrogateescape")
 
 
-def _revoked(answer: Any, role: str, key: bytes, end: bytes) -> str:
+def _revoked(response: Any, role: str, key: bytes, end: bytes) -> str:
     if not end:
-        return f"Permission of key {_word(key)} is revoked from role {role}\n"
-    rest = "<open ended>" if end == _OPEN_END else f"{_word(end)})"
-    return f"Permission of range [{_word(key)}, {rest} is revoked from role {role}\n"
+        return f"Permission of key {_decode(key)} is revoked from role {role}\n"
+    rest = "<open ended>" if end == _OPEN_END else f"{_decode(end)})"
+    return f"Permission of range [{_decode(key)}, {rest} is revoked from role {role}\n"
 
 
-def _time_to_live(answer: Any, keys: bool) -> str:
-    if answer.TTL == -1 and answer.grantedTTL == 0:
-        return f"lease {_lease(answer.ID)} already expired\n"
-    text = f"lease {_lease(answer.ID)} granted with TTL({answer.grantedTTL}s), remaining({answer.TTL}s)"
+def _time_to_live(response: Any, keys: bool) -> str:
+    if response.TTL == -1 and response.grantedTTL == 0:
+        return f"lease {_lease(response.ID)} already expired\n"
+    text = f"lease {_lease(response.ID)} granted with TTL({response.grantedTTL}s), remaining({response.TTL}s)"
     if keys:
-        text += f", attached keys([{' '.join(_word(key) for key in answer.keys)}])"
+        text += f", attached keys([{' '.join(_decode(key) for key in response.keys)}])"
     return text + "\n"
 
 
@@ -60,33 +60,35 @@ def _lease(number: int) -> str:
     return f"{number & (1 << 64) - 1:016x}"
 
 
-def _leases(answer: Any) -> str:
-    lines = [f"found {len(answer.leases)} leases\n"]
-    return "".join([*lines, *(f"{_lease(lease.ID)}\n" for lease in answer.leases)])
+def _leases(response: Any) -> str:
+    lines = [f"found {len(response.leases)} leases\n"]
+    return "".join([*lines, *(f"{_lease(lease.ID)}\n" for lease in response.leases)])
 
 
-def _alarm(answer: Any) -> str:
+def _alarm(response: Any) -> str:
     lines = []
-    for one in answer.alarms:
+    for one in response.alarms:
         member = f"memberID:{one.memberID} " if one.memberID else ""
         lines.append(member + (f"alarm:{_ALARMS[one.alarm]} " if one.alarm else "") + "\n")
     return "".join(lines)
 
 
 def _member(what: str) -> Callable[..., str]:
-    def shown(answer: Any, member: int) -> str:
-        return f"Member {member:16x} {what} cluster {answer.header.cluster_id:16x}\n"
+    def shown(response: Any, member: int) -> str:
+        return f"Member {member:16x} {what} cluster {response.header.cluster_id:16x}\n"
 
     return shown
 
 
-def _member_add(answer: Any, name: str, urls: str) -> str:
-    member = answer.member
+def _member_add(response: Any, name: str, urls: str) -> str:
+    member = response.member
     cluster = ",".join(
-        f"{name if one.ID == member.ID else one.name}={url}" for one in answer.members for url in one.peerURLs
+        f"{name if one.ID == member.ID else one.name}={url}"
+        for one in response.members
+        for url in one.peerURLs
     )
     return (
-        f"Member {member.ID:16x} added to cluster {answer.header.cluster_id:16x}\n\n"
+        f"Member {member.ID:16x} added to cluster {response.header.cluster_id:16x}\n\n"
         f"ETCD_NAME={quoted(name)}\n"
         f"ETCD_INITIAL_CLUSTER={quoted(cluster)}\n"
         f"ETCD_INITIAL_ADVERTISE_PEER_URLS={quoted(urls)}\n"
@@ -94,20 +96,20 @@ def _member_add(answer: Any, name: str, urls: str) -> str:
     )
 
 
-def _user_get(answer: Any, user: str) -> str:
-    return f"User: {user}\nRoles:" + "".join(f" {role}" for role in answer.roles) + "\n"
+def _user_get(response: Any, user: str) -> str:
+    return f"User: {user}\nRoles:" + "".join(f" {role}" for role in response.roles) + "\n"
 
 
 def _lines(field: str) -> Callable[..., str]:
     return lambda answer: "".join(f"{one}\n" for one in getattr(answer, field))
 
 
-def _auth_status(answer: Any) -> str:
-    enabled = "true" if answer.enabled else "false"
-    return f"Authentication Status: {enabled}\nAuthRevision: {answer.authRevision}\n"
+def _auth_status(response: Any) -> str:
+    enabled = "true" if response.enabled else "false"
+    return f"Authentication Status: {enabled}\nAuthRevision: {response.authRevision}\n"
 
 
-_SHAPES: Final[dict[str, Callable[..., str]]] = {
+_FORMATTERS: Final[dict[str, Callable[..., str]]] = {
     "grant": lambda answer: f"lease {_lease(answer.ID)} granted with TTL({answer.TTL}s)\n",
     "revoke": lambda answer, lease: f"lease {_lease(lease)} revoked\n",
     "keep_alive": lambda answer: f"lease {_lease(answer.ID)} keepalived with TTL({answer.TTL})\n",
@@ -152,15 +154,15 @@ class SimplePrinter:
             "watch": self._watch,
         }
 
-    def show(self, kind: str, answer: Any, *more: Any) -> None:
+    def show(self, kind: str, response: Any, *more: Any) -> None:
         if kind in self._bytes_kinds:
-            write_bytes(self._bytes_kinds[kind](answer))
+            write_bytes(self._bytes_kinds[kind](response))
         elif kind == "health":
-            complain(_health(answer))
+            write_error(_health(response))
         elif kind in ROWS:
-            write_bytes("".join(", ".join(row) + "\n" for row in ROWS[kind](answer)).encode())
-        elif kind in _SHAPES:
-            write_bytes(_SHAPES[kind](answer, *more).encode("utf-8", "surrogateescape"))
+            write_bytes("".join(", ".join(row) + "\n" for row in ROWS[kind](response)).encode())
+        elif kind in _FORMATTERS:
+            write_bytes(_FORMATTERS[kind](response, *more).encode("utf-8", "surrogateescape"))
         else:
             raise unsupported("simple")
 
@@ -171,31 +173,31 @@ class SimplePrinter:
         value = self._data(kv.value) + b"\n"
         return value if self.value_only else self._data(kv.key) + b"\n" + value
 
-    def _get(self, answer: Any) -> bytes:
-        return b"".join(self._pair(kv) for kv in answer.kvs)
+    def _get(self, response: Any) -> bytes:
+        return b"".join(self._pair(kv) for kv in response.kvs)
 
-    def _put(self, answer: Any) -> bytes:
-        return b"OK\n" + (self._pair(answer.prev_kv) if answer.HasField("prev_kv") else b"")
+    def _put(self, response: Any) -> bytes:
+        return b"OK\n" + (self._pair(response.prev_kv) if response.HasField("prev_kv") else b"")
 
-    def _delete(self, answer: Any) -> bytes:
-        return b"%d\n" % answer.deleted + b"".join(self._pair(kv) for kv in answer.prev_kvs)
+    def _delete(self, response: Any) -> bytes:
+        return b"%d\n" % response.deleted + b"".join(self._pair(kv) for kv in response.prev_kvs)
 
-    def _txn(self, answer: Any) -> bytes:
-        parts = [b"SUCCESS\n" if answer.succeeded else b"FAILURE\n"]
+    def _txn(self, response: Any) -> bytes:
+        parts = [b"SUCCESS\n" if response.succeeded else b"FAILURE\n"]
         shapes = {
             "response_range": self._get,
             "response_put": self._put,
             "response_delete_range": self._delete,
             "response_txn": self._txn,
         }
-        for one in answer.responses:
+        for one in response.responses:
             kind = one.WhichOneof("response")
             parts.append(b"\n" + (shapes[kind](getattr(one, kind)) if kind else b""))
         return b"".join(parts)
 
-    def _watch(self, answer: Any) -> bytes:
+    def _watch(self, response: Any) -> bytes:
         parts = []
-        for event in answer.events:
+        for event in response.events:
             parts.append(b"DELETE\n" if event.type else b"PUT\n")
             if event.HasField("prev_kv"):
                 parts.append(self._pair(event.prev_kv))
@@ -203,9 +205,9 @@ class SimplePrinter:
         return b"".join(parts)
 
 
-def _health(answers: Any) -> str:
+def _health(responses: Any) -> str:
     lines = []
-    for one in answers:
+    for one in responses:
         if one.healthy:
             lines.append(f"{one.endpoint} is healthy: successfully committed proposal: took = {one.took}\n")
         else:

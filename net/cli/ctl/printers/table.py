@@ -7,7 +7,7 @@ from typing import Any
 
 from ..output import write
 from .printer import unsupported
-from .rows import HEADS, ROWS
+from .rows import HEADERS, ROWS
 
 __all__ = ["TablePrinter", "framed"]
 
@@ -15,16 +15,16 @@ __all__ = ["TablePrinter", "framed"]
 CELL_WIDTH = 30
 
 
-def framed(heads: tuple[str, ...], rows: list[list[str]]) -> str:
+def framed(headers: tuple[str, ...], rows: list[list[str]]) -> str:
     """Render a table with centered uppercase headers and right-aligned cells."""
-    titles = [head.upper() for head in heads]
+    titles = [head.upper() for head in headers]
     wrapped = [[_lines(cell) for cell in row] for row in rows]
     widths = [
         max([len(title), *(len(line) for row in wrapped for line in row[column])])
         for column, title in enumerate(titles)
     ]
     rule = "+" + "+".join("-" * (width + 2) for width in widths) + "+\n"
-    parts = [rule, _row([_centred(title, width) for title, width in zip(titles, widths, strict=True)]), rule]
+    parts = [rule, _row([_centered(title, width) for title, width in zip(titles, widths, strict=True)]), rule]
     for row in wrapped:
         for number in range(max(len(lines) for lines in row)):
             cells = (lines[number] if number < len(lines) else "" for lines in row)
@@ -38,7 +38,7 @@ def _lines(cell: str) -> list[str]:
     return textwrap.wrap(cell, width, break_long_words=False, break_on_hyphens=False) or [""]
 
 
-def _centred(text: str, width: int) -> str:
+def _centered(text: str, width: int) -> str:
     left = (width - len(text)) // 2
     return (" " * left + text).ljust(width)
 
@@ -55,7 +55,7 @@ class TablePrinter:
     def __init__(self, hexadecimal: bool) -> None:
         self.value_only = False
 
-    def show(self, kind: str, answer: Any, *more: Any) -> None:
+    def show(self, kind: str, response: Any, *more: Any) -> None:
         if kind not in ROWS:
             raise unsupported("table")
-        write(framed(HEADS[kind], ROWS[kind](answer)))
+        write(framed(HEADERS[kind], ROWS[kind](response)))

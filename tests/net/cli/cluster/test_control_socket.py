@@ -23,11 +23,11 @@ async def test_invalid_request_is_rejected_and_launcher_keeps_serving(
     launcher = Launcher((), (), str, lambda text: None)
     async with trio.open_nursery() as nursery:
         await nursery.start(serve, launcher, tmp_path)
-        async with await trio.open_unix_socket(os.fspath(tmp_path / "control")) as asking:
-            await asking.send_all(request_)
-            told = b"".join([part async for part in asking])
-        assert json.loads(told.splitlines()[-1]) == {"status": 1}
-        said: list[str] = []
-        assert await trio.to_thread.run_sync(partial(command, tmp_path, "kill", "n9", said.append)) == 1
-        assert len(said) == 1
+        async with await trio.open_unix_socket(os.fspath(tmp_path / "control")) as stream:
+            await stream.send_all(request_)
+            received = b"".join([part async for part in stream])
+        assert json.loads(received.splitlines()[-1]) == {"status": 1}
+        messages: list[str] = []
+        assert await trio.to_thread.run_sync(partial(command, tmp_path, "kill", "n9", messages.append)) == 1
+        assert len(messages) == 1
         nursery.cancel_scope.cancel()

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 import trio
 
-from tercet.net.cli.cluster.member_process import ask
+from tercet.net.cli.cluster.member_process import request_json
 
 
 @pytest.mark.parametrize("answer", [b"SSH-2.0-x\r\n", b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n{", b""])
@@ -19,6 +19,8 @@ async def test_malformed_http_response_is_returned_as_error(answer: bytes) -> No
 
     async with trio.open_nursery() as nursery:
         (listener,) = await nursery.start(partial(trio.serve_tcp, serve, 0, host="127.0.0.1"))
-        found = await ask(f"http://127.0.0.1:{listener.socket.getsockname()[1]}", "/v3/maintenance/status")
+        found = await request_json(
+            f"http://127.0.0.1:{listener.socket.getsockname()[1]}", "/v3/maintenance/status"
+        )
         nursery.cancel_scope.cancel()
     assert "error" in found

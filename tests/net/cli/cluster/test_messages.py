@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tercet.net.cli.cluster.messages import ending, outlook
+from tercet.net.cli.cluster.messages import describe_exit, describe_quorum
 
 
 @pytest.mark.parametrize(
@@ -35,10 +35,10 @@ from tercet.net.cli.cluster.messages import ending, outlook
     ],
 )
 def test_quorum_message_counts_majority_of_all_voters(voters: int, left: int, said: str) -> None:
-    assert outlook(voters, left) == said
+    assert describe_quorum(voters, left) == said
 
 
 def test_exit_message_reports_signal_or_reason() -> None:
-    assert ending("n2", -9, "{...}") == "n2 was killed (SIGKILL)."
-    assert ending("n2", 0, "{...}") == "n2 has stopped."
-    assert ending("n2", 1, "the disk is full") == "n2 exited with status 1: the disk is full."
+    assert describe_exit("n2", -9, "{...}") == "n2 was killed (SIGKILL)."
+    assert describe_exit("n2", 0, "{...}") == "n2 has stopped."
+    assert describe_exit("n2", 1, "the disk is full") == "n2 exited with status 1: the disk is full."

@@ -16,7 +16,7 @@ from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import kv_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.cli.ctl.blocking_client import BlockingClient, ask_once
+from tercet.net.cli.ctl.blocking_client import BlockingClient, call_once
 from tercet.net.cli.ctl.calls import TooLarge
 from tercet.net.cli.ctl.errors import BAD_CONNECTION, Failure
 from tercet.net.cli.ctl.settings import Settings
@@ -85,47 +85,47 @@ def echo_count(method: str, message: bytes, context: grpc.ServicerContext) -> by
 def test_unary_call_returns_response() -> None:
     with serving(echo_count) as endpoint:
         request = rpc.RangeRequest(key=b"k")
-        assert ask_once(settings(endpoint), RANGE, request, rpc.RangeResponse).count == request.ByteSize()
+        assert call_once(settings(endpoint), RANGE, request, rpc.RangeResponse).count == request.ByteSize()
 
 
 @pytest.mark.parametrize("seconds", [0.0, -1.0, 1e-6])
 def test_expired_deadline_fails_without_sending(seconds: float) -> None:
-    asked: list[str] = []
+    calls: list[str] = []
 
     def count(method: str, message: bytes, context: grpc.ServicerContext) -> bytes:
-        asked.append(method)
+        calls.append(method)
         return b""
 
     with serving(count) as endpoint:
-        ask_once(settings(endpoint), RANGE, rpc.RangeRequest(), rpc.RangeResponse)  # warm up the server
+        call_once(settings(endpoint), RANGE, rpc.RangeRequest(), rpc.RangeResponse)  # warm up the server
         for _ in range(50):
             with pytest.raises(RequestTimedOut, match="deadline"):
-                ask_once(settings(endpoint, seconds=seconds), RANGE, rpc.RangeRequest(), rpc.RangeResponse)
-    assert len(asked) == 1
+                call_once(settings(endpoint, seconds=seconds), RANGE, rpc.RangeRequest(), rpc.RangeResponse)
+    assert len(calls) == 1
 
 
 def test_message_larger_than_flow_control_window_succeeds() -> None:
     large = rpc.RangeResponse(kvs=[kv_pb2.KeyValue(value=b"v" * 3_000_000)]).SerializeToString()
     with serving(lambda *_: large) as endpoint:
         request = rpc.PutRequest(key=b"k", value=b"x" * 1_900_000)
-        answer = ask_once(settings(endpoint), PUT, request, rpc.RangeResponse)
-        assert len(answer.kvs[0].value) == 3_000_000
+        response = call_once(settings(endpoint), PUT, request, rpc.RangeResponse)
+        assert len(response.kvs[0].value) == 3_000_000
 
 
 def test_oversized_request_is_not_sent() -> None:
-    with pytest.raises(TooLarge), BlockingClient(settings("127.0.0.1:1")) as caller:
-        caller.ask(PUT, rpc.PutRequest(value=b"x" * (3 << 20)), rpc.PutResponse)
+    with pytest.raises(TooLarge), BlockingClient(settings("127.0.0.1:1")) as client:
+        client.call(PUT, rpc.PutRequest(value=b"x" * (3 << 20)), rpc.PutResponse)
 
 
 def test_unreachable_endpoint_is_skipped() -> None:
     with serving(echo_count) as endpoint:
-        found = ask_once(settings("127.0.0.1:1", endpoint), PUT, rpc.PutRequest(), rpc.RangeResponse)
+        found = call_once(settings("127.0.0.1:1", endpoint), PUT, rpc.PutRequest(), rpc.RangeResponse)
         assert found.count == 0
 
 
 def test_read_is_retried_elsewhere_after_connection_loss() -> None:
     with accepting(lambda connection: connection.close()) as broken, serving(echo_count) as endpoint:
-        found = ask_once(settings(broken, endpoint), RANGE, rpc.RangeRequest(), rpc.RangeResponse)
+        found = call_once(settings(broken, endpoint), RANGE, rpc.RangeRequest(), rpc.RangeResponse)
         assert found.count == 0
 
 
@@ -141,70 +141,70 @@ def test_write_is_not_retried_after_connection_loss() -> None:
         serving(count) as endpoint,
         pytest.raises(ConnectionLost),
     ):
-        ask_once(settings(broken, endpoint), PUT, rpc.PutRequest(), rpc.PutResponse)
+        call_once(settings(broken, endpoint), PUT, rpc.PutRequest(), rpc.PutResponse)
     assert calls == []
 
 
 def test_unresponsive_server_hits_command_timeout() -> None:
     with accepting(lambda connection: None) as silent, pytest.raises(RequestTimedOut, match="deadline"):
-        ask_once(settings(silent, seconds=0.2), RANGE, rpc.RangeRequest(), rpc.RangeResponse)
+        call_once(settings(silent, seconds=0.2), RANGE, rpc.RangeRequest(), rpc.RangeResponse)
 
 
 def test_keepalive_detects_dead_server_before_command_timeout() -> None:
     with accepting(lambda connection: None) as silent, pytest.raises(ConnectionLost, match="keepalive"):
         short = settings(silent, seconds=1000.0, keepalive_time=0.1, keepalive_timeout=0.1)
-        ask_once(short, PUT, rpc.PutRequest(), rpc.PutResponse)
+        call_once(short, PUT, rpc.PutRequest(), rpc.PutResponse)
 
 
 def test_long_running_call_ignores_command_timeout() -> None:
     with serving(echo_count) as endpoint:
         late = settings(endpoint, seconds=0.0)
-        assert ask_once(late, PUT, rpc.PutRequest(), rpc.RangeResponse, patient=True).count == 0
+        assert call_once(late, PUT, rpc.PutRequest(), rpc.RangeResponse, long_running=True).count == 0
 
 
 def test_long_running_call_reports_server_error_after_timeout() -> None:
-    def refuse(method: str, message: bytes, context: grpc.ServicerContext) -> bytes:
+    def reject(method: str, message: bytes, context: grpc.ServicerContext) -> bytes:
         context.abort(grpc.StatusCode.UNAVAILABLE, "etcdserver: request timed out")
         return b""
 
-    with serving(refuse) as endpoint, pytest.raises(RpcError, match="request timed out"):
+    with serving(reject) as endpoint, pytest.raises(RpcError, match="request timed out"):
         late = settings(endpoint, seconds=0.0)
-        ask_once(late, PUT, rpc.PutRequest(), rpc.PutResponse, patient=True)
+        call_once(late, PUT, rpc.PutRequest(), rpc.PutResponse, long_running=True)
 
 
 def test_long_running_call_stops_dialing_after_dial_timeout() -> None:
-    nobody = settings("127.0.0.1:1", seconds=0.0, dial_timeout=0.1)
+    unreachable = settings("127.0.0.1:1", seconds=0.0, dial_timeout=0.1)
     with pytest.raises(Unreachable):
-        ask_once(nobody, PUT, rpc.PutRequest(), rpc.PutResponse, patient=True)
+        call_once(unreachable, PUT, rpc.PutRequest(), rpc.PutResponse, long_running=True)
 
 
 def test_long_running_call_fails_on_keepalive_timeout() -> None:
     with accepting(lambda connection: None) as silent, pytest.raises(ConnectionLost, match="keepalive"):
         short = settings(silent, seconds=0.0, keepalive_time=0.1, keepalive_timeout=0.1)
-        ask_once(short, PUT, rpc.PutRequest(), rpc.PutResponse, patient=True)
+        call_once(short, PUT, rpc.PutRequest(), rpc.PutResponse, long_running=True)
 
 
 def test_no_reachable_endpoint_reports_deadline() -> None:
     with pytest.raises(TercetError, match="deadline"):
-        ask_once(settings("127.0.0.1:1", "nonsense", seconds=0.2), PUT, rpc.PutRequest(), rpc.PutResponse)
+        call_once(settings("127.0.0.1:1", "nonsense", seconds=0.2), PUT, rpc.PutRequest(), rpc.PutResponse)
 
 
 def test_server_error_is_raised() -> None:
-    def refuse(method: str, message: bytes, context: grpc.ServicerContext) -> bytes:
+    def reject(method: str, message: bytes, context: grpc.ServicerContext) -> bytes:
         context.abort(grpc.StatusCode.PERMISSION_DENIED, "etcdserver: permission denied")
         return b""
 
-    with serving(refuse) as endpoint, pytest.raises(RpcError) as refused:
-        ask_once(settings(endpoint), PUT, rpc.PutRequest(), rpc.PutResponse)
-    assert refused.value.message == "etcdserver: permission denied"
+    with serving(reject) as endpoint, pytest.raises(RpcError) as rejected:
+        call_once(settings(endpoint), PUT, rpc.PutRequest(), rpc.PutResponse)
+    assert rejected.value.message == "etcdserver: permission denied"
 
 
-class _Guard:
+class _AuthServer:
     """A server that issues tokens and accepts only the second one."""
 
     def __init__(self) -> None:
         self.tokens = 0
-        self.refused = 0
+        self.rejected = 0
 
     def __call__(self, method: str, message: bytes, context: grpc.ServicerContext) -> bytes:
         if method.endswith("/Authenticate"):
@@ -216,18 +216,18 @@ class _Guard:
             self.tokens += 1
             return rpc.AuthenticateResponse(token=f"t{self.tokens}").SerializeToString()
         if dict(context.invocation_metadata()).get("token") != "t2":
-            self.refused += 1
+            self.rejected += 1
             context.abort(grpc.StatusCode.UNAUTHENTICATED, "etcdserver: invalid auth token")
         return b""
 
 
 def test_invalid_token_is_refreshed_once() -> None:
-    with serving(guard := _Guard()) as endpoint:
-        ask_once(settings(endpoint, login=("a", "pw")), PUT, rpc.PutRequest(), rpc.PutResponse)
-    assert (guard.tokens, guard.refused) == (2, 1)
+    with serving(server := _AuthServer()) as endpoint:
+        call_once(settings(endpoint, login=("a", "pw")), PUT, rpc.PutRequest(), rpc.PutResponse)
+    assert (server.tokens, server.rejected) == (2, 1)
 
 
 def test_wrong_password_fails_command() -> None:
-    with serving(_Guard()) as endpoint, pytest.raises(Failure) as failure:
-        ask_once(settings(endpoint, login=("a", "no")), PUT, rpc.PutRequest(), rpc.PutResponse)
+    with serving(_AuthServer()) as endpoint, pytest.raises(Failure) as failure:
+        call_once(settings(endpoint, login=("a", "no")), PUT, rpc.PutRequest(), rpc.PutResponse)
     assert failure.value.status == BAD_CONNECTION

@@ -254,10 +254,10 @@ def test_variables_for_other_commands_warn(
     words: tuple[str, ...], env: dict[str, str], warnings: list[str], capfd: pytest.CaptureFixture[str]
 ) -> None:
     status, _, err = run(capfd, *words, "-w=yaml", env=env)
-    *told, error = err.splitlines()
+    *lines, error = err.splitlines()
     assert (status, error) == (4, "Error: unsupported output format")
-    assert len(told) == len(warnings)
-    assert all(line.endswith(warned(text)) for line, text in zip(told, warnings, strict=True))
+    assert len(lines) == len(warnings)
+    assert all(line.endswith(warned(text)) for line, text in zip(lines, warnings, strict=True))
 
 
 def test_flag_conflicts_with_empty_variable(capfd: pytest.CaptureFixture[str]) -> None:
@@ -266,7 +266,7 @@ def test_flag_conflicts_with_empty_variable(capfd: pytest.CaptureFixture[str]) -
     assert 'conflicting environment variable "ETCDCTL_USER"' in err
 
 
-def reached(*words: str, env: Mapping[str, str] = {}) -> Settings:
+def settings_of(*words: str, env: Mapping[str, str] = {}) -> Settings:
     """Return the connection settings of a command line."""
     path, rest = find(ETCDCTL, words)
     return Context(ETCDCTL, path, parse_flags(all_flags(ETCDCTL, path), rest), env, list(words)).settings()
@@ -282,14 +282,14 @@ def reached(*words: str, env: Mapping[str, str] = {}) -> Settings:
     ],
 )
 def test_keepalive_settings_are_clamped_like_grpc(flag: str, time: float, answer: float) -> None:
-    found = reached("get", "x", flag)
+    found = settings_of("get", "x", flag)
     assert (found.keepalive_time, found.keepalive_timeout) == (time, answer)
 
 
 def test_invalid_boolean_variable_means_false() -> None:
-    assert reached("get", "x").tls is None
-    assert reached("get", "x", env={"ETCDCTL_INSECURE_TRANSPORT": "maybe"}).tls is not None
-    assert reached("get", "x", env={"ETCDCTL_COMMAND_TIMEOUT": "maybe"}).command_timeout == 5.0
+    assert settings_of("get", "x").tls is None
+    assert settings_of("get", "x", env={"ETCDCTL_INSECURE_TRANSPORT": "maybe"}).tls is not None
+    assert settings_of("get", "x", env={"ETCDCTL_COMMAND_TIMEOUT": "maybe"}).command_timeout == 5.0
 
 
 def test_unsupported_api_version_is_rejected(capfd: pytest.CaptureFixture[str]) -> None:

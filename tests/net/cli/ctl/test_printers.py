@@ -19,21 +19,21 @@ KV = kv_pb2.KeyValue(key=b"k<", value=b"v", create_revision=3, mod_revision=4, v
 MEMBER = rpc.Member(ID=255, name="n1", peerURLs=["http://p"], clientURLs=["http://c"])
 
 
-def shown(capfd: pytest.CaptureFixture[str], form: str, kind: str, answer: Any, *more: Any) -> str:
+def shown(capfd: pytest.CaptureFixture[str], form: str, kind: str, response: Any, *more: Any) -> str:
     printer = printer_for(form, False)
     assert printer is not None
-    printer.show(kind, answer, *more)
+    printer.show(kind, response, *more)
     return capfd.readouterr().out
 
 
 def test_get_in_simple_json_and_fields_formats(capfd: pytest.CaptureFixture[str]) -> None:
-    answer = rpc.RangeResponse(header=HEADER, kvs=[KV], count=1)
-    assert shown(capfd, "simple", "get", answer) == "k<\nv\n"
-    assert shown(capfd, "json", "get", answer) == (
+    response = rpc.RangeResponse(header=HEADER, kvs=[KV], count=1)
+    assert shown(capfd, "simple", "get", response) == "k<\nv\n"
+    assert shown(capfd, "json", "get", response) == (
         f'{{"header":{{{JSON_HEADER}}},"kvs":[{{"key":"azw=","create_revision":3,"mod_revision":4,'
         '"version":2,"value":"dg=="}],"count":1}\n'
     )
-    assert shown(capfd, "fields", "get", answer) == (
+    assert shown(capfd, "fields", "get", response) == (
         FIELDS_HEADER + '"Key" : "k<"\n"CreateRevision" : 3\n"ModRevision" : 4\n"Version" : 2\n'
         '"Value" : "v"\n"Lease" : 0\n"More" : false\n"Count" : 1\n'
     )
@@ -48,7 +48,7 @@ def test_simple_format_supports_hex(capfd: pytest.CaptureFixture[str]) -> None:
 
 def test_txn_prints_each_response(capfd: pytest.CaptureFixture[str]) -> None:
     inner = rpc.ResponseHeader(revision=9)
-    answer = rpc.TxnResponse(
+    response = rpc.TxnResponse(
         header=HEADER,
         succeeded=True,
         responses=[
@@ -57,26 +57,28 @@ def test_txn_prints_each_response(capfd: pytest.CaptureFixture[str]) -> None:
             rpc.ResponseOp(response_delete_range=rpc.DeleteRangeResponse(header=inner, deleted=1)),
         ],
     )
-    assert shown(capfd, "simple", "txn", answer) == "SUCCESS\n\nOK\n\nk<\nv\n\n1\n"
-    text = shown(capfd, "json", "txn", answer)
+    assert shown(capfd, "simple", "txn", response) == "SUCCESS\n\nOK\n\nk<\nv\n\n1\n"
+    text = shown(capfd, "json", "txn", response)
     assert '"responses":[{"Response":{"ResponsePut":{"header":{"revision":9}}}},' in text
     assert '{"Response":{"ResponseDeleteRange":{"header":{"revision":9},"deleted":1}}}]}' in text
 
 
 def test_json_strings_are_html_escaped(capfd: pytest.CaptureFixture[str]) -> None:
-    answer = rpc.AuthUserListResponse(users=["<&>\u2028\x01ü"])
-    assert shown(capfd, "json", "user_list", answer) == '{"users":["\\u003c\\u0026\\u003e\\u2028\\u0001ü"]}\n'
+    response = rpc.AuthUserListResponse(users=["<&>\u2028\x01ü"])
+    assert (
+        shown(capfd, "json", "user_list", response) == '{"users":["\\u003c\\u0026\\u003e\\u2028\\u0001ü"]}\n'
+    )
 
 
 def test_watch_json_uses_client_library_field_names(capfd: pytest.CaptureFixture[str]) -> None:
-    answer = rpc.WatchResponse(header=HEADER, events=[kv_pb2.Event(type=kv_pb2.Event.DELETE, kv=KV)])
-    assert shown(capfd, "json", "watch", answer).startswith(
+    response = rpc.WatchResponse(header=HEADER, events=[kv_pb2.Event(type=kv_pb2.Event.DELETE, kv=KV)])
+    assert shown(capfd, "json", "watch", response).startswith(
         f'{{"Header":{{{JSON_HEADER}}},"Events":[{{"type":1,"kv":{{"key":"azw=",'
     )
     assert shown(capfd, "json", "watch", rpc.WatchResponse(canceled=True, compact_revision=5)) == (
         '{"Header":{},"Events":[],"CompactRevision":5,"Canceled":true,"Created":false}\n'
     )
-    assert shown(capfd, "simple", "watch", answer) == "DELETE\nk<\nv\n"
+    assert shown(capfd, "simple", "watch", response) == "DELETE\nk<\nv\n"
 
 
 def test_lease_responses_in_simple_and_json_formats(capfd: pytest.CaptureFixture[str]) -> None:
@@ -107,8 +109,8 @@ def test_members_in_a_table_are_aligned(capfd: pytest.CaptureFixture[str]) -> No
 
 def test_member_add_prints_startup_settings(capfd: pytest.CaptureFixture[str]) -> None:
     new = rpc.Member(ID=1, peerURLs=["http://q"])
-    answer = rpc.MemberAddResponse(header=HEADER, member=new, members=[MEMBER, new])
-    assert shown(capfd, "simple", "member_add", answer, "n2", "http://q") == (
+    response = rpc.MemberAddResponse(header=HEADER, member=new, members=[MEMBER, new])
+    assert shown(capfd, "simple", "member_add", response, "n2", "http://q") == (
         "Member                1 added to cluster                7\n\n"
         'ETCD_NAME="n2"\nETCD_INITIAL_CLUSTER="n1=http://p,n2=http://q"\n'
         'ETCD_INITIAL_ADVERTISE_PEER_URLS="http://q"\nETCD_INITIAL_CLUSTER_STATE="existing"\n'
@@ -116,16 +118,16 @@ def test_member_add_prints_startup_settings(capfd: pytest.CaptureFixture[str]) -
 
 
 def test_health_goes_to_standard_error_in_the_simple_format(capfd: pytest.CaptureFixture[str]) -> None:
-    answers = [Health("a:1", True, "1.2ms", ""), Health("b:1", False, "5s", "context deadline exceeded")]
+    responses = [Health("a:1", True, "1.2ms", ""), Health("b:1", False, "5s", "context deadline exceeded")]
     printer = printer_for("simple", False)
     assert printer is not None
-    printer.show("health", answers)
+    printer.show("health", responses)
     assert capfd.readouterr() == (
         "",
         "a:1 is healthy: successfully committed proposal: took = 1.2ms\n"
         "b:1 is unhealthy: failed to commit proposal: context deadline exceeded\n",
     )
-    assert shown(capfd, "json", "health", answers) == (
+    assert shown(capfd, "json", "health", responses) == (
         '[{"endpoint":"a:1","health":true,"took":"1.2ms"},'
         '{"endpoint":"b:1","health":false,"took":"5s","error":"context deadline exceeded"}]\n'
     )
@@ -138,26 +140,26 @@ def test_role_permissions_are_grouped_by_type(capfd: pytest.CaptureFixture[str])
         auth_pb2.Permission(permType=auth_pb2.Permission.WRITE, key=b"c", range_end=b"\0"),
         auth_pb2.Permission(permType=auth_pb2.Permission.WRITE, key=b"c", range_end=b"x"),
     ]
-    answer = rpc.AuthRoleGetResponse(header=HEADER, perm=permissions)
-    assert shown(capfd, "simple", "role_get", answer, "r1") == (
+    response = rpc.AuthRoleGetResponse(header=HEADER, perm=permissions)
+    assert shown(capfd, "simple", "role_get", response, "r1") == (
         "Role r1\nKV Read:\n\ta\n\t[b, c) (prefix b)\nKV Write:\n\t[b, c) (prefix b)\n\t[c, <open ended>\n"
         "\t[c, x)\n"
     )
-    assert '"PermType" :  READWRITE\n' in shown(capfd, "fields", "role_get", answer, "r1")
+    assert '"PermType" :  READWRITE\n' in shown(capfd, "fields", "role_get", response, "r1")
 
 
 def test_alarm_in_simple_and_fields_formats(capfd: pytest.CaptureFixture[str]) -> None:
-    answer = rpc.AlarmResponse(alarms=[rpc.AlarmMember(memberID=5, alarm=rpc.NOSPACE)])
-    assert shown(capfd, "simple", "alarm", answer) == "memberID:5 alarm:NOSPACE \n"
+    response = rpc.AlarmResponse(alarms=[rpc.AlarmMember(memberID=5, alarm=rpc.NOSPACE)])
+    assert shown(capfd, "simple", "alarm", response) == "memberID:5 alarm:NOSPACE \n"
     assert shown(capfd, "fields", "alarm", rpc.AlarmResponse()) == ""
 
 
 def test_protobuf_format_prints_serialized_response(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
     printer = printer_for("protobuf", False)
     assert printer is not None
-    answer = rpc.RangeResponse(header=HEADER, kvs=[KV], count=1)
-    printer.show("get", answer)
-    assert capfdbinary.readouterr().out == answer.SerializeToString()
+    response = rpc.RangeResponse(header=HEADER, kvs=[KV], count=1)
+    printer.show("get", response)
+    assert capfdbinary.readouterr().out == response.SerializeToString()
     printer.show("grant", rpc.LeaseGrantResponse(header=HEADER, ID=1))
     assert capfdbinary.readouterr().out == HEADER.SerializeToString()
 

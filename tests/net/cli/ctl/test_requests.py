@@ -17,19 +17,19 @@ from tercet.net.cli.ctl.run import run_program
 
 from .test_blocking_client import serving, settings
 
-Asked = list[tuple[str, bytes]]
+Requests = list[tuple[str, bytes]]
 
 
-class Desk:
+class RecordingServer:
     """A server that records requests and returns empty responses."""
 
     def __init__(self, capfd: pytest.CaptureFixture[str]) -> None:
-        self.asked: Asked = []
+        self.requests: Requests = []
         self.endpoint = ""
         self._capfd = capfd
 
     def __call__(self, method: str, message: bytes, context: grpc.ServicerContext) -> bytes:
-        self.asked.append((method.rpartition("/")[2], message))
+        self.requests.append((method.rpartition("/")[2], message))
         return b""
 
     def run(self, *words: str, env: Mapping[str, str] = {}) -> tuple[int, str, str]:
@@ -39,8 +39,8 @@ class Desk:
 
 
 @pytest.fixture
-def desk(capfd: pytest.CaptureFixture[str]) -> Iterator[Desk]:
-    made = Desk(capfd)
+def desk(capfd: pytest.CaptureFixture[str]) -> Iterator[RecordingServer]:
+    made = RecordingServer(capfd)
     with serving(made) as made.endpoint:
         yield made
 
@@ -60,11 +60,11 @@ def desk(capfd: pytest.CaptureFixture[str]) -> Iterator[Desk]:
     ],
 )
 def test_permission_arguments_map_to_key_range(
-    desk: Desk, words: tuple[str, ...], key: bytes, end: bytes
+    desk: RecordingServer, words: tuple[str, ...], key: bytes, end: bytes
 ) -> None:
     assert desk.run("role", "grant-permission", "r", "read", *words)[0] == 0
     assert desk.run("role", "revoke-permission", "r", *words)[0] == 0
-    (_, granted), (_, revoked) = desk.asked
+    (_, granted), (_, revoked) = desk.requests
     permission = rpc.AuthRoleGrantPermissionRequest.FromString(granted).perm
     assert (permission.key, permission.range_end) == (key, end)
     request = rpc.AuthRoleRevokePermissionRequest.FromString(revoked)
@@ -81,19 +81,19 @@ def test_permission_arguments_map_to_key_range(
     ],
 )
 def test_conflicting_permission_flags_send_no_request(
-    desk: Desk, words: tuple[str, ...], problem: str
+    desk: RecordingServer, words: tuple[str, ...], problem: str
 ) -> None:
     assert desk.run("role", "revoke-permission", "r", *words) == (128, "", f"Error: {problem}\n")
-    assert desk.asked == []
+    assert desk.requests == []
 
 
-def test_write_out_variable_applies_to_every_command(desk: Desk) -> None:
-    answers = {
+def test_write_out_variable_applies_to_every_command(desk: RecordingServer) -> None:
+    results = {
         words: desk.run(*words.split(), env={"ETCDCTL_WRITE_OUT": "json"})[:2]
         for words in ("user list", "role get r", "alarm disarm", "get a", "lease list", "member list")
     }
     leases = '{"leases":[]}\n'
-    assert answers == {words: (0, leases if words == "lease list" else "{}\n") for words in answers}
+    assert results == {words: (0, leases if words == "lease list" else "{}\n") for words in results}
 
 
 @pytest.mark.parametrize(
@@ -103,27 +103,27 @@ def test_write_out_variable_applies_to_every_command(desk: Desk) -> None:
         ("lease timetolive 1", 1), ("get a", 0), ("put a b", 0), ("member list", 0), ("auth enable", 0),
     ],
 )  # fmt: skip
-def test_command_timeout_applies_only_to_some_commands(desk: Desk, words: str, calls: int) -> None:
+def test_command_timeout_applies_only_to_some_commands(desk: RecordingServer, words: str, calls: int) -> None:
     status, _, _ = desk.run(*words.split(), "--command-timeout=0s")
-    assert (status, len(desk.asked)) == (0 if calls else 1, calls)
+    assert (status, len(desk.requests)) == (0 if calls else 1, calls)
 
 
-def test_member_add_prints_peer_urls_as_given(desk: Desk) -> None:
+def test_member_add_prints_peer_urls_as_given(desk: RecordingServer) -> None:
     urls = "http://b:1,http://a:1"
     status, out, _ = desk.run("member", "add", "n", f"--peer-urls={urls}")
     assert status == 0
     assert f'ETCD_INITIAL_ADVERTISE_PEER_URLS="{urls}"\n' in out
 
 
-def test_empty_user_or_password_skips_authentication(desk: Desk) -> None:
+def test_empty_user_or_password_skips_authentication(desk: RecordingServer) -> None:
     for user in (":pw", "joe:"):
         assert desk.run("get", "a", f"--user={user}")[0] == 0
-    assert [method for method, _ in desk.asked] == ["Range", "Range"]
+    assert [method for method, _ in desk.requests] == ["Range", "Range"]
 
 
-def test_cluster_endpoints_are_listed_without_authentication(desk: Desk) -> None:
+def test_cluster_endpoints_are_listed_without_authentication(desk: RecordingServer) -> None:
     assert desk.run("endpoint", "health", "--cluster", "--user=joe:pw") == (0, "", "")
-    assert [method for method, _ in desk.asked] == ["MemberList"]
+    assert [method for method, _ in desk.requests] == ["MemberList"]
 
 
 @pytest.mark.parametrize(
@@ -175,9 +175,9 @@ def test_datascale_fails_without_memory_metric(capfd: pytest.CaptureFixture[str]
     with pytest.raises(Failure) as failed:
         _memory(settings("127.0.0.1:1"), "before")
     assert (failed.value.status, failed.value.text) == (1, "")
-    fetched, told = capfd.readouterr().out.splitlines()
+    fetched, message = capfd.readouterr().out.splitlines()
     assert fetched.startswith("fetch error: ")
-    assert told == "FAIL: Could not read process_resident_memory_bytes before the put operations."
+    assert message == "FAIL: Could not read process_resident_memory_bytes before the put operations."
 
 
 def names(**records: tuple[str, int]) -> Callable[[str], tuple[tuple[str, int], ...]]:
@@ -203,17 +203,19 @@ def test_discovery_domain_without_records_fails(
 
 
 def test_insecure_discovered_endpoints_are_skipped_when_disallowed(
-    desk: Desk, monkeypatch: pytest.MonkeyPatch
+    desk: RecordingServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connect, "lookup_services", names(client=("h", 1)))
     words = ("get", "a", "-d", "a.example", "--insecure-discovery=false", "--command-timeout=100ms")
     status, _, err = desk.run(*words)  # the remaining endpoint does not use TLS
-    assert (status, desk.asked) == (1, [])
+    assert (status, desk.requests) == (1, [])
     assert err.startswith('ignoring discovered insecure endpoint "http://h:1"\n')
 
 
-def test_discovered_endpoints_override_endpoints_flag(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_discovered_endpoints_override_endpoints_flag(
+    desk: RecordingServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     host, _, port = desk.endpoint.rpartition(":")
     monkeypatch.setattr(connect, "lookup_services", names(client=(host, int(port))))
     assert run_program(ETCDCTL, ["get", "a", "-d", "a.example", "--endpoints=127.0.0.1:1"], {}) == 0
-    assert [method for method, _ in desk.asked] == ["Range"]
+    assert [method for method, _ in desk.requests] == ["Range"]

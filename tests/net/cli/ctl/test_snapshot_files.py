@@ -55,8 +55,8 @@ def test_invalid_snapshot_input_fails_and_creates_nothing(
     here: Path, words: str, problem: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert run_program(ETCDCTL, ["snapshot", *words.split()], {}) == 1
-    told = [line for line in capfd.readouterr().err.splitlines() if not line.startswith("{")]
-    assert told == [f"Error: {problem}"]
+    errors = [line for line in capfd.readouterr().err.splitlines() if not line.startswith("{")]
+    assert errors == [f"Error: {problem}"]
     if "skip" not in words:  # with --skip-hash-check, the restore starts before it fails
         assert sorted(path.name for path in here.iterdir()) == ["folder", "junk"]
 

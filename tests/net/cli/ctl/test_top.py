@@ -8,12 +8,12 @@ from rich.console import Console
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.cli.ctl.settings import Settings
-from tercet.net.cli.ctl.top import ClusterStatus, Watcher, picture
+from tercet.net.cli.ctl.top import ClusterStatus, StatusPoller, render
 
 
-def shown(look: ClusterStatus) -> list[str]:
+def shown(snapshot: ClusterStatus) -> list[str]:
     out = StringIO()
-    Console(file=out, width=120, color_system=None).print(picture(look))  # overrides FORCE_COLOR
+    Console(file=out, width=120, color_system=None).print(render(snapshot))  # overrides FORCE_COLOR
     return [" ".join(line.split()) for line in out.getvalue().splitlines() if line.strip()]
 
 
@@ -30,8 +30,8 @@ def status(applied: int = 90, errors: tuple[str, ...] = ()) -> rpc.StatusRespons
 
 def test_top_shows_leader_lagging_and_unreachable_members() -> None:
     members = (member(1), member(2), member(3), member(4, isLearner=True))
-    look = ClusterStatus(members, {1: status(5000), 2: status(4990), 4: status(9)}, writes=12.4)
-    assert shown(look) == [
+    snapshot = ClusterStatus(members, {1: status(5000), 2: status(4990), 4: status(9)}, writes=12.4)
+    assert shown(snapshot) == [
         "Degraded: 2 of 3 voters up; the next failure loses quorum. 12 writes/s",
         "member role log term database version client",
         "n1 leader 5,000 3 2.1 MB 3.4.35 http://10.0.0.1:2379",
@@ -58,5 +58,5 @@ def test_top_reports_unreachable_cluster() -> None:
 
 
 def test_poll_reports_dial_error_per_endpoint() -> None:
-    nobody = Watcher(Settings(("127.0.0.1:1",), 0.3, None, None)).look()
-    assert "127.0.0.1:1: connection refused" in nobody.trouble
+    result = StatusPoller(Settings(("127.0.0.1:1",), 0.3, None, None)).poll()
+    assert "127.0.0.1:1: connection refused" in result.trouble

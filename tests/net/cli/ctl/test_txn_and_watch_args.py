@@ -7,7 +7,7 @@ import pytest
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.cli.ctl.commands.kv import key_range
 from tercet.net.cli.ctl.commands.txn import read_compare
-from tercet.net.cli.ctl.commands.watch_args import BadWatch, watch_words
+from tercet.net.cli.ctl.commands.watch_args import BadWatch, parse_watch_args
 from tercet.net.cli.ctl.errors import INVALID_INPUT, Failure
 
 
@@ -67,12 +67,12 @@ def test_prefix_and_from_key_produce_ranges() -> None:
 
 
 def test_watch_keys_come_from_arguments_or_environment() -> None:
-    assert watch_words(["a", "b"], -1, {}).keys == (b"a", b"b")
+    assert parse_watch_args(["a", "b"], -1, {}).keys == (b"a", b"b")
     environment = {"ETCDCTL_WATCH_KEY": "k", "ETCDCTL_WATCH_RANGE_END": "m"}
-    assert watch_words([], -1, environment).keys == (b"k", b"m")
-    found = watch_words(["a", "echo", "hi"], 1, {})
+    assert parse_watch_args([], -1, environment).keys == (b"k", b"m")
+    found = parse_watch_args(["a", "echo", "hi"], 1, {})
     assert (found.keys, found.command) == ((b"a",), ("echo", "hi"))
-    found = watch_words(["echo"], 0, {"ETCDCTL_WATCH_KEY": "k"})
+    found = parse_watch_args(["echo"], 0, {"ETCDCTL_WATCH_KEY": "k"})
     assert (found.keys, found.command) == ((b"k",), ("echo",))
 
 
@@ -91,23 +91,23 @@ def test_inconsistent_watch_arguments_are_rejected(
     arguments: list[str], dash: int, environment: dict[str, str], problem: str
 ) -> None:
     with pytest.raises(BadWatch) as caught:
-        watch_words(arguments, dash, environment)
+        parse_watch_args(arguments, dash, environment)
     assert str(caught.value) == problem
 
 
 def test_watch_with_more_than_two_keys_uses_first() -> None:
-    words = watch_words(["a", "b", "c"], -1, {})
-    request = words.request(prefix=True, revision=0, prev_kv=False, notify=False)
+    args = parse_watch_args(["a", "b", "c"], -1, {})
+    request = args.request(prefix=True, revision=0, prev_kv=False, notify=False)
     assert request == rpc.WatchCreateRequest(key=b"a", range_end=b"b")
 
 
 def test_watch_with_command_but_no_key_is_rejected() -> None:
-    words = watch_words(["echo"], 0, {})
+    args = parse_watch_args(["echo"], 0, {})
     with pytest.raises(BadWatch, match=r"^bad number of arguments$"):
-        words.request(prefix=False, revision=0, prev_kv=False, notify=False)
+        args.request(prefix=False, revision=0, prev_kv=False, notify=False)
 
 
 def test_watch_request_carries_flags() -> None:
-    words = watch_words(["a"], -1, {})
-    request = words.request(prefix=True, revision=7, prev_kv=True, notify=False)
+    args = parse_watch_args(["a"], -1, {})
+    request = args.request(prefix=True, revision=7, prev_kv=True, notify=False)
     assert request == rpc.WatchCreateRequest(key=b"a", range_end=b"b", start_revision=7, prev_kv=True)

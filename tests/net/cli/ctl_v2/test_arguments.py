@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 
 from tercet.net.cli.ctl_v2.client import key_path
-from tercet.net.cli.ctl_v2.definitions import API_2
+from tercet.net.cli.ctl_v2.definitions import ETCDCTL_V2
 from tercet.net.cli.goflags.pflag import FlagError, Parsed
-from tercet.net.cli.goflags.stdflag import by_name, parse_words
+from tercet.net.cli.goflags.stdflag import by_name, parse_arguments
 
 
 def parse(name: str, *words: str) -> Parsed:
-    command = API_2.root.child(name)
+    command = ETCDCTL_V2.root.child(name)
     assert command is not None
-    return parse_words(by_name(command.flags), words)
+    return parse_arguments(by_name(command.flags), words)
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from tercet.net.telemetry.log_rotation import Rotation
 NAME_SPELLINGS = [["-name", "n1"], ["-name=n1"], ["--name", "n1"], ["--name=n1"]]
 
 
-def refused(*arguments: str, environment: dict[str, str] | None = None) -> str:
+def flag_error(*arguments: str, environment: dict[str, str] | None = None) -> str:
     with pytest.raises(FlagError) as caught:
         parse(arguments, environment or {})
     return str(caught.value)
@@ -127,7 +127,7 @@ def test_malformed_command_line_raises_etcd_usage_error(words: list[str], messag
      ' "discovery-srv"'),
 ])  # fmt: skip
 def test_invalid_configuration_is_rejected(words: list[str], message: str) -> None:
-    assert re.sub(r" \(--[a-z-]+=\S+\)$", "", refused(*words)) == message  # ignore the appended flag
+    assert re.sub(r" \(--[a-z-]+=\S+\)$", "", flag_error(*words)) == message  # ignore the appended flag
 
 
 def test_certificates_with_plaintext_urls_warn() -> None:
@@ -194,12 +194,12 @@ def test_environment_sets_flags_not_on_command_line() -> None:
 
 
 def test_flag_and_its_variable_conflict() -> None:
-    message = refused("--name", "a", environment={"ETCD_NAME": "b"})
+    message = flag_error("--name", "a", environment={"ETCD_NAME": "b"})
     assert message.startswith('conflicting environment variable "ETCD_NAME" is shadowed')
 
 
 def test_invalid_variable_is_named_in_error() -> None:
-    message = refused(environment={"ETCD_ELECTION_TIMEOUT": "abc"})
+    message = flag_error(environment={"ETCD_ELECTION_TIMEOUT": "abc"})
     assert message == 'invalid value "abc" for ETCD_ELECTION_TIMEOUT: parse error'
 
 
@@ -207,8 +207,8 @@ def test_unknown_variable_warns() -> None:
     assert parse([], {"ETCD_NOPE": "1"}).warnings == ("unrecognized environment variable ETCD_NOPE=1",)
 
 
-def write(folder: Path, text: str) -> list[str]:
-    path = folder / "etcd.yml"
+def write(directory: Path, text: str) -> list[str]:
+    path = directory / "etcd.yml"
     path.write_text(text)
     return ["--config-file", str(path)]
 
@@ -235,7 +235,7 @@ def test_config_file_path_can_come_from_environment(tmp_path: Path) -> None:
     ("- a\n", "need a mapping"),
 ])  # fmt: skip
 def test_invalid_config_file_is_rejected_with_reason(tmp_path: Path, text: str, part: str) -> None:
-    assert part in refused(*write(tmp_path, text))
+    assert part in flag_error(*write(tmp_path, text))
 
 
 def test_unknown_config_file_key_warns(tmp_path: Path) -> None:
@@ -258,8 +258,8 @@ def test_etcd_sample_config_file_is_accepted(tmp_path: Path) -> None:
 
 
 def test_unimplemented_flag_warns() -> None:
-    told = "--set-member-localaddr has no effect in this version of Tercet"
-    assert parse(["--set-member-localaddr"], {}).warnings == (told,)
+    warning = "--set-member-localaddr has no effect in this version of Tercet"
+    assert parse(["--set-member-localaddr"], {}).warnings == (warning,)
     assert parse(["--set-member-localaddr=false"], {}).warnings == ()
 
 
@@ -275,8 +275,8 @@ def test_experimental_flags_reach_config(prefix: str) -> None:
     config = parse([*(f"--{prefix}{word}" for word in words), "--wal-dir=w"], {}).config
     assert (config.max_learners, config.read_only_lease) == (3, True)
     assert (config.compact_hash_check_enabled, config.compact_hash_check_time) == (True, 5.0)
-    assert (config.wal_dir, config.log_folder) == ("w", "w")
-    assert parse([], {}).config.log_folder == "default.etcd/member/wal"
+    assert (config.wal_dir, config.wal_directory) == ("w", "w")
+    assert parse([], {}).config.wal_directory == "default.etcd/member/wal"
 
 
 @pytest.mark.parametrize(("gates", "wanted"), [
@@ -350,10 +350,10 @@ def test_every_flag_is_accepted_with_its_default() -> None:
 VALUES = st.text(max_size=12) | st.sampled_from(
     ["", "0", "-1", "true", "1s", "9" * 25, "http://a:1", "http://[::1", "n1=http://a:1,n1=b", ",", "="]
 )
-WORDS = st.text(max_size=12) | st.builds("--{}={}".format, st.sampled_from(sorted(FLAGS)), VALUES)
+ARGUMENTS = st.text(max_size=12) | st.builds("--{}={}".format, st.sampled_from(sorted(FLAGS)), VALUES)
 
 
-@given(st.lists(WORDS, max_size=4))
+@given(st.lists(ARGUMENTS, max_size=4))
 @settings(max_examples=400)
 def test_arbitrary_arguments_raise_only_flag_error(words: list[str]) -> None:
     with contextlib.suppress(FlagError):

@@ -15,7 +15,7 @@ from tercet.net.client.rpc.response import framed
 from tercet.net.real.world import RealClock
 
 
-class Nonsense:
+class MalformedConnection:
     """A connection that responds to its first two requests together, with the same message."""
 
     def __init__(self, answer: bytes) -> None:
@@ -36,7 +36,7 @@ class Nonsense:
         assert call.ended
 
 
-class Silence:
+class SilentConnection:
     """A connection that never responds."""
 
     def __init__(self) -> None:
@@ -55,14 +55,14 @@ class Silence:
 
 def test_request_is_cancelled_when_all_its_callers_time_out() -> None:
     """Otherwise the request would keep a retired connection open."""
-    connection = Silence()
+    connection = SilentConnection()
 
     async def main() -> None:
-        company = CallBatcher(connection, RealClock())
+        batcher = CallBatcher(connection, RealClock())
 
         async def call() -> None:
             with pytest.raises(RequestTimedOut):
-                await company.call(("counter", "add"), "[]", (), 0.01)
+                await batcher.call(("counter", "add"), "[]", (), 0.01)
 
         async with trio.open_nursery() as callers:
             for _ in range(3):
@@ -74,19 +74,19 @@ def test_request_is_cancelled_when_all_its_callers_time_out() -> None:
 
 @pytest.mark.parametrize("answer", [b"\xff", b"\x12\x01\xff"])
 def test_malformed_response_fails_each_call_but_not_the_connection(answer: bytes) -> None:
-    refused: list[str] = []
+    messages: list[str] = []
 
     async def main() -> None:
-        company = CallBatcher(Nonsense(answer), RealClock())
+        batcher = CallBatcher(MalformedConnection(answer), RealClock())
 
         async def call() -> None:
             with pytest.raises(RpcError) as raised:
-                await company.call(("counter", "add"), "[]", (), 5.0)
-            refused.append(raised.value.message)
+                await batcher.call(("counter", "add"), "[]", (), 5.0)
+            messages.append(raised.value.message)
 
         async with trio.open_nursery() as callers:
             for _ in range(3):
                 callers.start_soon(call)
 
     trio.run(main)
-    assert sorted(refused) == [f"expected one message with results for {calls} calls" for calls in (1, 2, 2)]
+    assert sorted(messages) == [f"expected one message with results for {calls} calls" for calls in (1, 2, 2)]

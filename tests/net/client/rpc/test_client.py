@@ -75,8 +75,10 @@ def test_call_starts_at_the_next_endpoint_after_a_dial_timeout() -> None:
     async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         await client.put(b"a", b"1")
         sim.crash("n1")
-        hasty = KeepaliveParams().dial / 2
-        async with open_client(sim.world_for("hasty"), cluster.endpoints, request_timeout=hasty) as other:
+        short_timeout = KeepaliveParams().dial / 2
+        async with open_client(
+            sim.world_for("hasty"), cluster.endpoints, request_timeout=short_timeout
+        ) as other:
             with pytest.raises(Unreachable):
                 await other.get(b"a")
             assert (await other.get(b"a", serializable=True)).count == 1
@@ -104,9 +106,9 @@ def test_txn_runs_one_branch_and_returns_each_result() -> None:
 
 def test_rejection_is_definite_and_has_etcd_code_and_message() -> None:
     async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
-        with pytest.raises(Rejected) as refused:
+        with pytest.raises(Rejected) as rejected:
             await client.put(b"", b"x")
-        assert refused.value == rpc_errors.EMPTY_KEY
+        assert rejected.value == rpc_errors.EMPTY_KEY
         with pytest.raises(RpcError) as large:
             await client.put(b"a", bytes(1_600_000))
         assert large.value == rpc_errors.REQUEST_TOO_LARGE
@@ -152,8 +154,8 @@ def test_write_without_a_reachable_endpoint_raises_unreachable() -> None:
 
 def test_member_crash_makes_a_write_unknown_and_a_read_fail_over() -> None:
     async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
-        answered = (await client.put(b"a", b"0")).header.member_id
-        (member,) = (found.name for found in await client.members() if found.id == answered)
+        member_id = (await client.put(b"a", b"0")).header.member_id
+        (member,) = (found.name for found in await client.members() if found.id == member_id)
         outcomes: list[str] = []
 
         async def write() -> None:
@@ -255,29 +257,29 @@ def test_slow_watcher_buffers_about_one_window_and_loses_nothing() -> None:
             await sim.world_for("client").clock.sleep(1.0)
             assert watcher._call is not None
             assert 0 < watcher._call.unread <= STREAM_WINDOW + 301_000  # one window plus one message
-            told: list[bytes] = []
-            while len(told) < 20:
-                told += [event.kv.value.rstrip(b"\0") for event in (await watcher.receive()).events]
-        assert told == [b"%d" % number for number in range(20)]
+            received: list[bytes] = []
+            while len(received) < 20:
+                received += [event.kv.value.rstrip(b"\0") for event in (await watcher.receive()).events]
+        assert received == [b"%d" % number for number in range(20)]
 
     with_client(test)
 
 
 def test_watches_beyond_the_stream_limit_use_another_connection() -> None:
     async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
-        told: list[int] = []
+        received: list[int] = []
 
         async def watch(task_status: trio.TaskStatus[None]) -> None:
             async with client.watch(b"a") as watcher:
                 task_status.started()
-                told.append((await watcher.receive()).events[0].kv.mod_revision)
+                received.append((await watcher.receive()).events[0].kv.mod_revision)
 
         with sim.world_for("client").clock.timeout(10.0) as scope:
             async with trio.open_nursery() as nursery:
                 for _ in range(10):
                     await nursery.start(lambda task_status: watch(task_status))
                 await client.put(b"a", b"1")
-        assert not scope.cancelled_caught and told == [2] * 10
+        assert not scope.cancelled_caught and received == [2] * 10
 
     with_client(test, options={"max_concurrent_streams": 4})
 
@@ -302,21 +304,21 @@ def test_lease_and_its_keys_expire_unless_kept_alive() -> None:
         await client.put(b"left", b"x", lease=left.id)
         state = await client.lease_time_to_live(left.id, keys=True)
         assert (state.granted_ttl, state.keys) == (3, (b"left",))
-        async with KeepAlive(client, kept.id) as keeper:
+        async with KeepAlive(client, kept.id) as keep_alive:
             await sim.sleep(8.0)
-            assert not keeper.lost.is_set()
+            assert not keep_alive.lost.is_set()
             assert [kv.key for kv in (await client.get(b"\0", range_end=b"\0")).kvs] == [b"kept"]
             assert await client.leases() == (kept.id,)
             await client.lease_revoke(kept.id)
             with trio.fail_after(10):
-                await keeper.lost.wait()
+                await keep_alive.lost.wait()
         assert await client.lease_keep_alive_once(kept.id) == 0
         assert (await client.get(b"kept")).kvs == ()
 
     with_client(test)
 
 
-class _Overtaken:
+class _StaleAuthConnection:
     """A connection that fails the first ``times`` requests with a stale auth revision."""
 
     def __init__(self, times: int) -> None:
@@ -335,9 +337,9 @@ class _Overtaken:
 def test_call_with_a_stale_auth_revision_is_retried(
     monkeypatch: pytest.MonkeyPatch, times: int, asked: int, succeeds: bool
 ) -> None:
-    server = _Overtaken(times)
+    server = _StaleAuthConnection(times)
 
-    async def connection(_: RpcClient) -> _Overtaken:
+    async def connection(_: RpcClient) -> _StaleAuthConnection:
         return server
 
     async def body(world: World) -> bool:
@@ -354,7 +356,7 @@ def test_call_with_a_stale_auth_revision_is_retried(
     assert server.asked == asked
 
 
-class _Reopened:
+class _AuthDisabledConnection:
     """A member with authentication disabled: it rejects tokens and issues none."""
 
     def __init__(self) -> None:
@@ -373,9 +375,9 @@ class _Reopened:
 def test_call_drops_its_token_when_auth_is_disabled(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    server = _Reopened()
+    server = _AuthDisabledConnection()
 
-    async def connection(_: RpcClient) -> _Reopened:
+    async def connection(_: RpcClient) -> _AuthDisabledConnection:
         return server
 
     async def body(world: World) -> None:
@@ -450,8 +452,8 @@ def test_silent_endpoint_is_dropped_after_the_keepalive_timeout() -> None:
         async with trio.open_nursery() as nursery:
             await nursery.start(swallow)
             endpoints = ("http://mute:7", *cluster.endpoints)
-            patience = KeepaliveParams(silence=2.0, answer=6.0)
-            async with open_client(world, endpoints, request_timeout=60.0, patience=patience) as client:
+            keepalive = KeepaliveParams(ping_after=2.0, answer=6.0)
+            async with open_client(world, endpoints, request_timeout=60.0, keepalive=keepalive) as client:
                 begun = world.clock.monotonic()
                 assert (await client.get(b"a")).kvs == ()
                 assert 8.0 <= world.clock.monotonic() - begun < 13.0

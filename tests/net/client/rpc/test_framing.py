@@ -99,7 +99,7 @@ class Client:
             if kind == "data":
                 assert isinstance(value, bytes)
                 self.data[stream_id] += value
-                self.framing.repay(stream_id, 0)
+                self.framing.replenish_window(stream_id, 0)
             elif kind == "headers":
                 assert isinstance(value, list)
                 self.fields[stream_id] += value
@@ -143,7 +143,7 @@ def test_requests_are_echoed_completely_for_any_window_size(
         assert (b"hasleader", b"true") in server.headers[stream_id]
 
 
-def answered() -> bytes:
+def valid_session() -> bytes:
     """Return a valid server session to mutate."""
     server, client = Server(65535, 16384), Client()
     for size in (5, 300):
@@ -154,16 +154,16 @@ def answered() -> bytes:
 
 
 def test_mutated_sessions_raise_only_framing_error() -> None:
-    valid, chance = answered(), random.Random(5)
+    valid, rng = valid_session(), random.Random(5)
     broken = 0
     for _ in range(3000):
         data = bytearray(valid)
-        for _ in range(chance.randint(1, 5)):
-            spot = chance.randrange(len(data))
-            if chance.random() < 0.5:
-                data[spot] = chance.randrange(256)
+        for _ in range(rng.randint(1, 5)):
+            spot = rng.randrange(len(data))
+            if rng.random() < 0.5:
+                data[spot] = rng.randrange(256)
             else:
-                del data[spot : spot + chance.randint(1, 9)]
+                del data[spot : spot + rng.randint(1, 9)]
         client = Client()
         for size in (5, 300):
             client.request(bytes(size))
@@ -212,15 +212,15 @@ def test_stream_window_is_replenished_before_it_is_exhausted() -> None:
     client = Client()
     stream_id = client.request(b"x")
     client.framing.take_output()
-    sent = given_back = 0
+    sent = replenished = 0
     for _ in range(3 * STREAM_WINDOW // 16384):
         client.receive(frame(0, 0, stream_id, bytes(16384)))
         sent += 16384
         output = client.framing.take_output()
         if output:
             assert output == window_frame(stream_id, int.from_bytes(output[9:13], "big"))
-            given_back += int.from_bytes(output[9:13], "big")
-        assert sent - given_back < STREAM_WINDOW // 2
+            replenished += int.from_bytes(output[9:13], "big")
+        assert sent - replenished < STREAM_WINDOW // 2
 
 
 def test_reset_and_goaway_are_reported_and_late_frames_ignored() -> None:

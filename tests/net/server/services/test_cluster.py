@@ -117,8 +117,8 @@ async def add_as_owner(sim: SimWorld, client: RpcClient, token: bytes) -> None:
     exists = rpc.Compare(key=owner.key, target=rpc.Compare.VERSION, result=rpc.Compare.GREATER)
     put = rpc.RequestOp(request_put=rpc.PutRequest(key=b"list", value=longer))
     txn = rpc.TxnRequest(compare=[exists], success=[put])
-    answer = await client.call("/etcdserverpb.KV/Txn", txn, rpc.TxnResponse.FromString)
-    if not answer.succeeded:
+    response = await client.call("/etcdserverpb.KV/Txn", txn, rpc.TxnResponse.FromString)
+    if not response.succeeded:
         raise Rejected("the lock was lost")
     release = lockpb.UnlockRequest(key=owner.key)
     await client.call("/v3lockpb.Lock/Unlock", release, lockpb.UnlockResponse.FromString)

@@ -13,7 +13,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 
-from ..service_harness import Desk, FakeStream, Shelf
+from ..service_harness import FakeStream, FakeValueBackend, ServiceHarness
 
 NOT_LEADER = (2, "election: not leader")
 
@@ -21,14 +21,14 @@ NOT_LEADER = (2, "election: not leader")
 class Elections:
     """An Election client for a test member that has leases 1, 2 and 3."""
 
-    def __init__(self, desk: Desk, nursery: trio.Nursery) -> None:
-        self.desk = desk
+    def __init__(self, harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        self.harness = harness
         self._nursery = nursery
         for lease in (1, 2, 3):
-            desk.ask("Lease/LeaseGrant", rpc.LeaseGrantRequest(TTL=100, ID=lease))
+            harness.request("Lease/LeaseGrant", rpc.LeaseGrantRequest(TTL=100, ID=lease))
 
     def open(self, method: str, request: Message, window: float = 1000) -> FakeStream:
-        stream = self.desk.open(self._nursery, f"/v3electionpb.Election/{method}", window=window)
+        stream = self.harness.open(self._nursery, f"/v3electionpb.Election/{method}", window=window)
         stream.request(request)
         return stream
 
@@ -65,17 +65,17 @@ def with_elections(test: Test) -> None:
     """Run ``test`` with the services' background tasks running."""
 
     async def run(world: World) -> None:
-        desk = Desk(world)
+        harness = ServiceHarness(world)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(desk.services.run)
+            nursery.start_soon(harness.services.run)
             await world.clock.sleep(0.01)
-            await test(Elections(desk, nursery))
+            await test(Elections(harness, nursery))
             nursery.cancel_scope.cancel()
 
     run_in_world(run)
 
 
-async def told(stream: FakeStream) -> tuple[int, bytes, bytes]:
+async def next_observed(stream: FakeStream) -> tuple[int, bytes, bytes]:
     """Return the revision, key and value of an observer's next response."""
     response = await stream.response()
     assert response.header.member_id == 101
@@ -85,9 +85,9 @@ async def told(stream: FakeStream) -> tuple[int, bytes, bytes]:
 def test_leader_is_elected_proclaims_and_resigns() -> None:
     async def test(elections: Elections) -> None:
         assert await elections.leader() == (2, "election: no leader")
-        answer = await elections.campaign(1, b"a").response()
-        assert answer.header.revision == 2
-        leader = answer.leader
+        response = await elections.campaign(1, b"a").response()
+        assert response.header.revision == 2
+        leader = response.leader
         assert (leader.name, leader.key, leader.rev, leader.lease) == (b"e", b"e/1", 2, 1)
         assert await elections.proclaim(leader, b"b") == 3
         kv = await elections.leader()
@@ -126,11 +126,11 @@ def test_candidates_win_in_order_and_an_expired_session_never_wins() -> None:
     async def test(elections: Elections) -> None:
         first = await elections.elect(2)
         waiting = elections.campaign(3)
-        await elections.desk.world.clock.sleep(0.01)
+        await elections.harness.world.clock.sleep(0.01)
         last = elections.campaign(1)
-        await elections.desk.world.clock.sleep(0.01)
+        await elections.harness.world.clock.sleep(0.01)
         assert (waiting.unread(), last.unread()) == (0, 0)
-        elections.desk.ask("Lease/LeaseRevoke", rpc.LeaseRevokeRequest(ID=3))
+        elections.harness.request("Lease/LeaseRevoke", rpc.LeaseRevokeRequest(ID=3))
         await waiting.finished.wait()
         assert (waiting.status, waiting.unread(), last.unread()) == (NOT_LEADER, 0, 0)
         await elections.resign(first)
@@ -155,7 +155,7 @@ def test_proclaim_without_a_lease_grants_a_new_one() -> None:
         leader.lease = 0
         await elections.proclaim(leader, b"b")
         lease = (await elections.leader()).lease
-        assert lease not in (0, 1) and lease in elections.desk.member.machine.lessor
+        assert lease not in (0, 1) and lease in elections.harness.member.machine.lessor
 
     with_elections(test)
 
@@ -163,20 +163,20 @@ def test_proclaim_without_a_lease_grants_a_new_one() -> None:
 def test_observer_receives_every_leader_and_proclamation() -> None:
     async def test(elections: Elections) -> None:
         observer = elections.observe()
-        await elections.desk.world.clock.sleep(0.01)
+        await elections.harness.world.clock.sleep(0.01)
         assert observer.unread() == 0
         first = await elections.elect(1, b"a")
-        assert await told(observer) == (2, b"e/1", b"a")
+        assert await next_observed(observer) == (2, b"e/1", b"a")
         next_one = elections.campaign(2, b"b")
-        await elections.desk.world.clock.sleep(0.01)  # until it is queued at revision 3
+        await elections.harness.world.clock.sleep(0.01)  # until it is queued at revision 3
         await elections.proclaim(first, b"a2")
-        assert await told(observer) == (4, b"e/1", b"a2")
+        assert await next_observed(observer) == (4, b"e/1", b"a2")
         late = elections.observe()
-        assert await told(late) == (4, b"e/1", b"a2")
+        assert await next_observed(late) == (4, b"e/1", b"a2")
         await elections.resign(first)
         await next_one.response()
         for stream in (observer, late):
-            assert await told(stream) == (5, b"e/2", b"b")
+            assert await next_observed(stream) == (5, b"e/2", b"b")
             assert stream.status is None
 
     with_elections(test)
@@ -186,10 +186,10 @@ def test_observer_misses_no_proclamation_in_a_burst() -> None:
     async def test(elections: Elections) -> None:
         leader = await elections.elect(1, b"0")
         observer = elections.observe()
-        await told(observer)
+        await next_observed(observer)
         for number in range(1, 50):  # without yielding to the observer
-            elections.desk.put(leader.key, b"%d" % number, lease=1)
-        assert [(await told(observer))[2] for _ in range(49)] == [b"%d" % n for n in range(1, 50)]
+            elections.harness.put(leader.key, b"%d" % number, lease=1)
+        assert [(await next_observed(observer))[2] for _ in range(49)] == [b"%d" % n for n in range(1, 50)]
 
     with_elections(test)
 
@@ -198,16 +198,16 @@ def test_observe_ends_on_compaction_or_shutdown() -> None:
     async def test(elections: Elections) -> None:
         leader = await elections.elect(1)
         behind = elections.observe()
-        await told(behind)
+        await next_observed(behind)
         early = (2, "election: observe closed early")
         for _ in range(5):
-            elections.desk.put(leader.key, lease=1)
-        elections.desk.ask("KV/Compact", rpc.CompactionRequest(revision=6))
+            elections.harness.put(leader.key, lease=1)
+        elections.harness.request("KV/Compact", rpc.CompactionRequest(revision=6))
         await behind.finished.wait()
         assert behind.status == early
         observer = elections.observe()
-        await told(observer)
-        elections.desk.services.shut()
+        await next_observed(observer)
+        elections.harness.services.shutdown()
         await observer.finished.wait()
         assert observer.status == early
 
@@ -216,18 +216,18 @@ def test_observe_ends_on_compaction_or_shutdown() -> None:
 
 def test_slow_observer_ends_when_its_pending_values_are_compacted() -> None:
     async def test(elections: Elections) -> None:
-        desk = elections.desk
-        shelf = Shelf(desk.member.machine.store)
+        harness = elections.harness
+        backend = FakeValueBackend(harness.member.machine.store)
         leader = await elections.elect(1, b"0")
         observer = elections.observe(window=0)
-        await told(observer)
+        await next_observed(observer)
         for value in (b"1", b"2", b"3"):
-            desk.put(leader.key, value, lease=1)
-        shelf.commit()
-        await desk.world.clock.sleep(0.01)  # until it has read all 3 events and blocks sending the first
-        desk.ask("KV/Compact", rpc.CompactionRequest(revision=5))
-        shelf.commit()
-        assert (await told(observer))[2] == b"1"
+            harness.put(leader.key, value, lease=1)
+        backend.commit()
+        await harness.world.clock.sleep(0.01)  # until it has read all 3 events and blocks sending the first
+        harness.request("KV/Compact", rpc.CompactionRequest(revision=5))
+        backend.commit()
+        assert (await next_observed(observer))[2] == b"1"
         await observer.finished.wait()
         assert observer.status == (2, "election: observe closed early")
 

@@ -11,77 +11,77 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 
-from ..service_harness import Desk, FakeCall, FakeStream
+from ..service_harness import FakeCall, FakeStream, ServiceHarness
 
 CHECK, WATCH = "/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"
 
 
-def with_desk(test: Callable[[Desk, trio.Nursery], Awaitable[None]], **options: bool) -> None:
+def with_harness(test: Callable[[ServiceHarness, trio.Nursery], Awaitable[None]], **options: bool) -> None:
     async def run(world: World) -> None:
-        desk = Desk(world, **options)
+        harness = ServiceHarness(world, **options)
         async with trio.open_nursery() as nursery:
-            await test(desk, nursery)
+            await test(harness, nursery)
             nursery.cancel_scope.cancel()
 
     run_in_world(run)
 
 
-def check(desk: Desk, service: str) -> FakeCall:
+def check(harness: ServiceHarness, service: str) -> FakeCall:
     call = FakeCall(healthpb.HealthCheckRequest(service=service).SerializeToString(), {})
-    desk.services.unary[CHECK](call)
+    harness.services.unary[CHECK](call)
     return call
 
 
-def watch(desk: Desk, nursery: trio.Nursery, service: str) -> FakeStream:
-    stream = desk.open(nursery, WATCH)
+def watch(harness: ServiceHarness, nursery: trio.Nursery, service: str) -> FakeStream:
+    stream = harness.open(nursery, WATCH)
     stream.request(healthpb.HealthCheckRequest(service=service))
     return stream
 
 
 def test_server_is_serving_and_named_services_are_unknown() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        call = check(desk, "")
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        call = check(harness, "")
         assert call.status == (0, "")
-        assert healthpb.HealthCheckResponse.FromString(call.answer).status == 1
-        assert check(desk, "etcdserverpb.KV").status == (5, "unknown service")
+        assert healthpb.HealthCheckResponse.FromString(call.response).status == 1
+        assert check(harness, "etcdserverpb.KV").status == (5, "unknown service")
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_status_is_not_serving_during_defragmentation_if_configured() -> None:
-    class Keeper:
+    class Committer:
         def __init__(self) -> None:
             self.finish = trio.Event()
 
         async def defragment(self) -> None:
             await self.finish.wait()
 
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        keeper = desk.member.keeper = Keeper()
-        known, unknown = watch(desk, nursery, ""), watch(desk, nursery, "x")
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        committer = harness.member.committer = Committer()
+        known, unknown = watch(harness, nursery, ""), watch(harness, nursery, "x")
         assert (await known.response()).status == healthpb.HealthCheckResponse.SERVING
         assert (await unknown.response()).status == healthpb.HealthCheckResponse.SERVICE_UNKNOWN
-        job = desk.open(nursery, "/etcdserverpb.Maintenance/Defragment")
+        job = harness.open(nursery, "/etcdserverpb.Maintenance/Defragment")
         job.request(rpc.DefragmentRequest())
         assert (await known.response()).status == healthpb.HealthCheckResponse.NOT_SERVING
-        assert healthpb.HealthCheckResponse.FromString(check(desk, "").answer).status == 2
-        keeper.finish.set()
+        assert healthpb.HealthCheckResponse.FromString(check(harness, "").response).status == 2
+        committer.finish.set()
         assert (await known.response()).status == healthpb.HealthCheckResponse.SERVING
         assert unknown.unread() == 0
 
-    with_desk(test, stop_grpc_service_on_defrag=True)
+    with_harness(test, stop_grpc_service_on_defrag=True)
 
 
 def test_health_watch_reports_shutdown() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        known, unknown = watch(desk, nursery, ""), watch(desk, nursery, "x")
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        known, unknown = watch(harness, nursery, ""), watch(harness, nursery, "x")
         assert (await known.response()).status == healthpb.HealthCheckResponse.SERVING
         assert (await unknown.response()).status == healthpb.HealthCheckResponse.SERVICE_UNKNOWN
         assert known.status is None
-        desk.services.shut()
+        harness.services.shutdown()
         assert (await known.response()).status == healthpb.HealthCheckResponse.NOT_SERVING
         for stream in (known, unknown):
             await stream.finished.wait()
             assert (stream.status, stream.unread()) == ((0, ""), 0)
 
-    with_desk(test)
+    with_harness(test)

@@ -15,28 +15,28 @@ from tercet.core.wire.services import METHODS
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 
-from ..service_harness import Desk
+from ..service_harness import ServiceHarness
 
 
-def with_desk(test: Callable[[Desk], Awaitable[None]]) -> None:
+def with_harness(test: Callable[[ServiceHarness], Awaitable[None]]) -> None:
     async def run(world: World) -> None:
-        await test(Desk(world))
+        await test(ServiceHarness(world))
 
     run_in_world(run)
 
 
 def test_response_header_has_ids_revision_and_term() -> None:
-    async def test(desk: Desk) -> None:
-        header = desk.put(b"k").header
+    async def test(harness: ServiceHarness) -> None:
+        header = harness.put(b"k").header
         assert (header.cluster_id, header.member_id, header.revision, header.raft_term) == (202, 101, 2, 3)
-        desk.member.change_leader(101)
-        assert desk.ask("KV/Range", rpc.RangeRequest(key=b"k")).header.raft_term == 4
+        harness.member.change_leader(101)
+        assert harness.request("KV/Range", rpc.RangeRequest(key=b"k")).header.raft_term == 4
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_invalid_requests_are_rejected_without_a_proposal() -> None:
-    async def test(desk: Desk) -> None:
+    async def test(harness: ServiceHarness) -> None:
         for method, request, error in [
             ("KV/Put", rpc.PutRequest(), rpc_errors.EMPTY_KEY),
             ("KV/DeleteRange", rpc.DeleteRangeRequest(), rpc_errors.EMPTY_KEY),
@@ -44,125 +44,127 @@ def test_invalid_requests_are_rejected_without_a_proposal() -> None:
             ("KV/Txn", rpc.TxnRequest(success=[rpc.RequestOp()]), rpc_errors.KEY_NOT_FOUND),
             ("Lease/LeaseGrant", rpc.LeaseGrantRequest(TTL=9_000_000_001), rpc_errors.LEASE_TTL_TOO_LARGE),
         ]:
-            assert desk.call(method, request).status == (error.code, error.message)
-        assert desk.member.proposed == []
+            assert harness.call(method, request).status == (error.code, error.message)
+        assert harness.member.proposed == []
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_undecodable_request_raises_for_the_transport_to_handle() -> None:
-    async def test(desk: Desk) -> None:
-        for path, handler in desk.services.unary.items():
+    async def test(harness: ServiceHarness) -> None:
+        for path, handler in harness.services.unary.items():
             if path.rpartition("/")[2] in ("Range", "Put", "DeleteRange", "Txn", "Compact", "LeaseGrant"):
                 with pytest.raises(DecodeError):
-                    desk.call(path.removeprefix("/etcdserverpb."), b"\xff\xff\xff")
+                    harness.call(path.removeprefix("/etcdserverpb."), b"\xff\xff\xff")
                 assert handler is not None
-        assert desk.member.proposed == []
+        assert harness.member.proposed == []
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_only_linearizable_reads_need_read_index() -> None:
-    async def test(desk: Desk) -> None:
-        desk.put(b"k")
-        desk.member.read_error = rpc_errors.TIMEOUT
-        assert desk.ask("KV/Range", rpc.RangeRequest(key=b"k", serializable=True)).count == 1
-        call = desk.call("KV/Range", rpc.RangeRequest(key=b"k"))
+    async def test(harness: ServiceHarness) -> None:
+        harness.put(b"k")
+        harness.member.read_error = rpc_errors.TIMEOUT
+        assert harness.request("KV/Range", rpc.RangeRequest(key=b"k", serializable=True)).count == 1
+        call = harness.call("KV/Range", rpc.RangeRequest(key=b"k"))
         assert call.status == (14, "etcdserver: request timed out")
         local = rpc.RequestOp(request_range=rpc.RangeRequest(key=b"k", serializable=True))
         point = rpc.RequestOp(request_range=rpc.RangeRequest(key=b"k"))
-        assert desk.ask("KV/Txn", rpc.TxnRequest(success=[local])).succeeded
-        assert desk.call("KV/Txn", rpc.TxnRequest(success=[local, point])).status == call.status
+        assert harness.request("KV/Txn", rpc.TxnRequest(success=[local])).succeeded
+        assert harness.call("KV/Txn", rpc.TxnRequest(success=[local, point])).status == call.status
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_read_only_transactions_bypass_the_log() -> None:
-    async def test(desk: Desk) -> None:
-        desk.put(b"k")
+    async def test(harness: ServiceHarness) -> None:
+        harness.put(b"k")
         operation = rpc.RequestOp(request_range=rpc.RangeRequest(key=b"k"))
-        response = desk.ask("KV/Txn", rpc.TxnRequest(success=[operation]))
+        response = harness.request("KV/Txn", rpc.TxnRequest(success=[operation]))
         assert response.responses[0].response_range.kvs[0].value == b"v"
-        assert desk.member.proposed == [Command.PUT]
+        assert harness.member.proposed == [Command.PUT]
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_state_machine_errors_reach_the_client() -> None:
-    async def test(desk: Desk) -> None:
-        call = desk.call("KV/Put", rpc.PutRequest(key=b"k", lease=9))
+    async def test(harness: ServiceHarness) -> None:
+        call = harness.call("KV/Put", rpc.PutRequest(key=b"k", lease=9))
         assert call.status == (5, "etcdserver: requested lease not found")
-        call = desk.call("KV/Range", rpc.RangeRequest(key=b"k", revision=99))
+        call = harness.call("KV/Range", rpc.RangeRequest(key=b"k", revision=99))
         assert call.status == (11, "etcdserver: mvcc: required revision is a future revision")
-        call = desk.call("KV/Compact", rpc.CompactionRequest(revision=99))
+        call = harness.call("KV/Compact", rpc.CompactionRequest(revision=99))
         assert call.status == (11, "etcdserver: mvcc: required revision is a future revision")
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_hasleader_call_fails_immediately_without_a_leader() -> None:
-    async def test(desk: Desk) -> None:
-        desk.member.change_leader(0)
+    async def test(harness: ServiceHarness) -> None:
+        harness.member.change_leader(0)
         for method, request in [
             ("KV/Put", rpc.PutRequest(key=b"k")),
             ("KV/Range", rpc.RangeRequest(key=b"k", serializable=True)),
             ("Lease/LeaseGrant", rpc.LeaseGrantRequest(TTL=5)),
         ]:
-            call = desk.call(method, request, hasleader="true")
+            call = harness.call(method, request, hasleader="true")
             assert call.status == (14, "etcdserver: no leader")
-        assert desk.ask("KV/Range", rpc.RangeRequest(key=b"k", serializable=True)).count == 0
+        assert harness.request("KV/Range", rpc.RangeRequest(key=b"k", serializable=True)).count == 0
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_member_list_has_no_revision_and_shows_published_names() -> None:
-    async def test(desk: Desk) -> None:
-        response = desk.ask("Cluster/MemberList", rpc.MemberListRequest())
+    async def test(harness: ServiceHarness) -> None:
+        response = harness.request("Cluster/MemberList", rpc.MemberListRequest())
         assert response.header.revision == 0 and response.header.raft_term == 3
         member = response.members[0]
         assert (member.name, list(member.peerURLs)) == ("", ["http://localhost:2380"])
         attributes = internal.MemberAttributes(member_id=member.ID, name="n1", client_urls=["http://c"])
-        desk.member.propose(Command.MEMBER_ATTRIBUTES, attributes.SerializeToString(), lambda outcome: None)
-        member = desk.ask("Cluster/MemberList", rpc.MemberListRequest(linearizable=True)).members[0]
+        harness.member.propose(
+            Command.MEMBER_ATTRIBUTES, attributes.SerializeToString(), lambda outcome: None
+        )
+        member = harness.request("Cluster/MemberList", rpc.MemberListRequest(linearizable=True)).members[0]
         assert (member.name, list(member.clientURLs)) == ("n1", ["http://c"])
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_status_reports_the_leader_and_errors() -> None:
-    async def test(desk: Desk) -> None:
-        desk.put(b"k")
-        status = desk.ask("Maintenance/Status", rpc.StatusRequest())
+    async def test(harness: ServiceHarness) -> None:
+        harness.put(b"k")
+        status = harness.request("Maintenance/Status", rpc.StatusRequest())
         assert (status.version, status.leader, status.raftTerm, status.raftIndex) == ("3.4.35", 101, 3, 1)
         assert status.dbSize >= status.dbSizeInUse > 0 and not status.errors
         raised = rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, memberID=101, alarm=rpc.NOSPACE)
-        assert not desk.ask("Maintenance/Alarm", raised).HasField("header")
-        desk.member.change_leader(0)
-        status = desk.ask("Maintenance/Status", rpc.StatusRequest())
+        assert not harness.request("Maintenance/Alarm", raised).HasField("header")
+        harness.member.change_leader(0)
+        status = harness.request("Maintenance/Status", rpc.StatusRequest())
         assert list(status.errors) == ["etcdserver: no leader", "memberID:101 alarm:NOSPACE "]
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_hash_kv_matches_etcd() -> None:
-    async def test(desk: Desk) -> None:
-        response = desk.ask("Maintenance/HashKV", rpc.HashKVRequest())
+    async def test(harness: ServiceHarness) -> None:
+        response = harness.request("Maintenance/HashKV", rpc.HashKVRequest())
         assert (response.hash, response.compact_revision, response.header.revision) == (1084519789, -1, 1)
-        call = desk.call("Maintenance/HashKV", rpc.HashKVRequest(revision=100))
+        call = harness.call("Maintenance/HashKV", rpc.HashKVRequest(revision=100))
         assert call.status == (11, "etcdserver: mvcc: required revision is a future revision")
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_every_method_has_a_handler() -> None:
     """The Auth service is not covered here."""
 
-    async def test(desk: Desk) -> None:
+    async def test(harness: ServiceHarness) -> None:
         for path, method in METHODS.items():
             if path.startswith("/etcdserverpb.Auth/"):
                 continue
             streaming = method.client_streaming or method.server_streaming
-            in_task = path in desk.services.stream  # blocking unary methods also run as tasks
-            assert in_task if streaming else in_task or path in desk.services.unary
+            in_task = path in harness.services.stream  # blocking unary methods also run as tasks
+            assert in_task if streaming else in_task or path in harness.services.unary
 
-    with_desk(test)
+    with_harness(test)

@@ -13,299 +13,301 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 
-from ..service_harness import Desk, FakeCall
+from ..service_harness import FakeCall, ServiceHarness
 
-Test = Callable[[Desk, trio.Nursery], Awaitable[None]]
+Test = Callable[[ServiceHarness, trio.Nursery], Awaitable[None]]
 
 
-def with_desk(test: Test, **options: Any) -> None:
+def with_harness(test: Test, **options: Any) -> None:
     """Run ``test`` with the services' background tasks running."""
 
     async def run(world: World) -> None:
-        desk = Desk(world, **options)
+        harness = ServiceHarness(world, **options)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(desk.services.run)
+            nursery.start_soon(harness.services.run)
             await world.clock.sleep(0.01)
-            await test(desk, nursery)
+            await test(harness, nursery)
             nursery.cancel_scope.cancel()
 
     run_in_world(run)
 
 
-def grant(desk: Desk, ttl: int, lease_id: int = 0) -> rpc.LeaseGrantResponse:
+def grant(harness: ServiceHarness, ttl: int, lease_id: int = 0) -> rpc.LeaseGrantResponse:
     request = rpc.LeaseGrantRequest(TTL=ttl, ID=lease_id)
-    response: rpc.LeaseGrantResponse = desk.ask("Lease/LeaseGrant", request)
+    response: rpc.LeaseGrantResponse = harness.request("Lease/LeaseGrant", request)
     return response
 
 
-async def answered(desk: Desk, call: FakeCall, within: float = 20) -> FakeCall:
+async def wait_for_response(harness: ServiceHarness, call: FakeCall, within: float = 20) -> FakeCall:
     for _ in range(int(within / 0.05)):
         if call.status is not None:
             return call
-        await desk.world.clock.sleep(0.05)
+        await harness.world.clock.sleep(0.05)
     raise AssertionError("the call got no response")
 
 
-async def time_to_live(desk: Desk, lease_id: int, *, keys: bool = False) -> rpc.LeaseTimeToLiveResponse:
-    call = desk.call("Lease/LeaseTimeToLive", rpc.LeaseTimeToLiveRequest(ID=lease_id, keys=keys))
-    await answered(desk, call)
+async def time_to_live(
+    harness: ServiceHarness, lease_id: int, *, keys: bool = False
+) -> rpc.LeaseTimeToLiveResponse:
+    call = harness.call("Lease/LeaseTimeToLive", rpc.LeaseTimeToLiveRequest(ID=lease_id, keys=keys))
+    await wait_for_response(harness, call)
     assert call.status == (0, "")
-    return rpc.LeaseTimeToLiveResponse.FromString(call.answer)
+    return rpc.LeaseTimeToLiveResponse.FromString(call.response)
 
 
-def exists(desk: Desk, key: bytes) -> bool:
-    response: rpc.RangeResponse = desk.ask("KV/Range", rpc.RangeRequest(key=key))
+def exists(harness: ServiceHarness, key: bytes) -> bool:
+    response: rpc.RangeResponse = harness.request("KV/Range", rpc.RangeRequest(key=key))
     return response.count == 1
 
 
 def test_grant_generates_an_id_and_raises_a_short_ttl() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        first, second = grant(desk, 0), grant(desk, -5)
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        first, second = grant(harness, 0), grant(harness, -5)
         assert first.ID > 0 and second.ID > 0 and first.ID != second.ID
         assert (first.TTL, second.TTL, first.header.revision) == (2, 2, 1)
-        assert grant(desk, 100, 777).ID == 777
-        call = desk.call("Lease/LeaseGrant", rpc.LeaseGrantRequest(TTL=100, ID=777))
+        assert grant(harness, 100, 777).ID == 777
+        call = harness.call("Lease/LeaseGrant", rpc.LeaseGrantRequest(TTL=100, ID=777))
         assert call.status == (9, "etcdserver: lease already exists")
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_lease_expiry_deletes_its_keys_no_earlier_than_the_ttl() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        lease = grant(desk, 5)
-        desk.put(b"k", lease=lease.ID)
-        await desk.world.clock.sleep(4.9)
-        assert exists(desk, b"k")
-        await desk.world.clock.sleep(0.7)
-        assert not exists(desk, b"k")
-        assert desk.member.machine.revision == 3
-        assert (await time_to_live(desk, lease.ID)).TTL == -1
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        lease = grant(harness, 5)
+        harness.put(b"k", lease=lease.ID)
+        await harness.world.clock.sleep(4.9)
+        assert exists(harness, b"k")
+        await harness.world.clock.sleep(0.7)
+        assert not exists(harness, b"k")
+        assert harness.member.machine.revision == 3
+        assert (await time_to_live(harness, lease.ID)).TTL == -1
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_keepalive_preserves_the_keys_of_a_lease() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        lease = grant(desk, 3)
-        desk.put(b"k", lease=lease.ID)
-        stream = desk.open(nursery, "Lease/LeaseKeepAlive")
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        lease = grant(harness, 3)
+        harness.put(b"k", lease=lease.ID)
+        stream = harness.open(nursery, "Lease/LeaseKeepAlive")
         for _ in range(10):
             stream.request(rpc.LeaseKeepAliveRequest(ID=lease.ID))
             response = await stream.response()
             assert (response.ID, response.TTL, response.header.revision) == (lease.ID, 3, 2)
-            await desk.world.clock.sleep(2)
-        assert exists(desk, b"k")
-        await desk.world.clock.sleep(3)
-        assert not exists(desk, b"k")
+            await harness.world.clock.sleep(2)
+        assert exists(harness, b"k")
+        await harness.world.clock.sleep(3)
+        assert not exists(harness, b"k")
         stream.request(rpc.LeaseKeepAliveRequest(ID=lease.ID))
         assert (await stream.response()).TTL == 0
         stream.half_close()
         await stream.finished.wait()
         assert stream.status == (0, "")
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_time_to_live_returns_the_remaining_ttl_and_keys() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        grant(desk, 100, 7)
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        grant(harness, 100, 7)
         for key in (b"b", b"a"):
-            desk.put(key, lease=7)
-        await desk.world.clock.sleep(10.5)
-        response = await time_to_live(desk, 7, keys=True)
+            harness.put(key, lease=7)
+        await harness.world.clock.sleep(10.5)
+        response = await time_to_live(harness, 7, keys=True)
         assert (response.ID, response.grantedTTL, list(response.keys)) == (7, 100, [b"a", b"b"])
         assert response.TTL == 89
-        response = await time_to_live(desk, 8)
+        response = await time_to_live(harness, 8)
         assert (response.ID, response.TTL, response.grantedTTL) == (8, -1, 0)
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_leases_are_sorted_by_deadline_on_the_leader_and_by_id_elsewhere() -> None:
-    async def test(desk: Desk, _: trio.Nursery) -> None:
+    async def test(harness: ServiceHarness, _: trio.Nursery) -> None:
         for lease_id, ttl in ((3, 50), (9, 20), (4, 100), (1, 50)):
-            grant(desk, ttl, lease_id)
-        await desk.world.clock.sleep(1)
+            grant(harness, ttl, lease_id)
+        await harness.world.clock.sleep(1)
 
         def listed() -> list[int]:
-            response: rpc.LeaseLeasesResponse = desk.ask("Lease/LeaseLeases", rpc.LeaseLeasesRequest())
+            response: rpc.LeaseLeasesResponse = harness.request("Lease/LeaseLeases", rpc.LeaseLeasesRequest())
             return [lease.ID for lease in response.leases]
 
         assert listed() == [9, 1, 3, 4]
-        desk.member.leader_id = 0
+        harness.member.leader_id = 0
         assert listed() == [1, 3, 4, 9]
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_revoked_lease_is_not_found() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        grant(desk, 100, 7)
-        grant(desk, 100, 5)
-        listed = desk.ask("Lease/LeaseLeases", rpc.LeaseLeasesRequest())
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        grant(harness, 100, 7)
+        grant(harness, 100, 5)
+        listed = harness.request("Lease/LeaseLeases", rpc.LeaseLeasesRequest())
         assert [lease.ID for lease in listed.leases] == [5, 7]
-        desk.ask("Lease/LeaseRevoke", rpc.LeaseRevokeRequest(ID=7))
-        call = desk.call("Lease/LeaseRevoke", rpc.LeaseRevokeRequest(ID=7))
+        harness.request("Lease/LeaseRevoke", rpc.LeaseRevokeRequest(ID=7))
+        call = harness.call("Lease/LeaseRevoke", rpc.LeaseRevokeRequest(ID=7))
         assert call.status == (5, "etcdserver: requested lease not found")
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_follower_does_not_expire_leases() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        grant(desk, 3, 7)
-        desk.member.change_leader(999)
-        await desk.world.clock.sleep(30)
-        assert Command.LEASE_EXPIRE not in desk.member.proposed
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        grant(harness, 3, 7)
+        harness.member.change_leader(999)
+        await harness.world.clock.sleep(30)
+        assert Command.LEASE_EXPIRE not in harness.member.proposed
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_new_leader_restarts_each_ttl_plus_an_election_timeout() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        grant(desk, 5, 7)
-        desk.member.change_leader(999)
-        await desk.world.clock.sleep(4)
-        desk.member.change_leader(101)
-        assert (await time_to_live(desk, 7)).TTL == 5
-        await desk.world.clock.sleep(5.8)
-        assert 7 in desk.member.machine.lessor
-        await desk.world.clock.sleep(1)
-        assert 7 not in desk.member.machine.lessor
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        grant(harness, 5, 7)
+        harness.member.change_leader(999)
+        await harness.world.clock.sleep(4)
+        harness.member.change_leader(101)
+        assert (await time_to_live(harness, 7)).TTL == 5
+        await harness.world.clock.sleep(5.8)
+        assert 7 in harness.member.machine.lessor
+        await harness.world.clock.sleep(1)
+        assert 7 not in harness.member.machine.lessor
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_lease_granted_by_the_new_leader_gets_no_grace_period() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        grant(desk, 5, 7)
-        desk.member.change_leader(999)
-        desk.member.change_leader(101, applied=False)
-        grant(desk, 5, 8)
-        await desk.world.clock.sleep(0.1)
-        assert (await time_to_live(desk, 7)).TTL == 5
-        assert (await time_to_live(desk, 8)).TTL == 4
-        await desk.world.clock.sleep(5.5)
-        assert 8 not in desk.member.machine.lessor
-        assert 7 in desk.member.machine.lessor
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        grant(harness, 5, 7)
+        harness.member.change_leader(999)
+        harness.member.change_leader(101, applied=False)
+        grant(harness, 5, 8)
+        await harness.world.clock.sleep(0.1)
+        assert (await time_to_live(harness, 7)).TTL == 5
+        assert (await time_to_live(harness, 8)).TTL == 4
+        await harness.world.clock.sleep(5.5)
+        assert 8 not in harness.member.machine.lessor
+        assert 7 in harness.member.machine.lessor
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_checkpoints_bound_a_long_lease_across_leader_changes() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        grant(desk, 1000, 7)
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        grant(harness, 1000, 7)
         for _ in range(3):
-            await desk.world.clock.sleep(301)
-            desk.member.change_leader(999)
-            desk.member.change_leader(101)
-        assert (await time_to_live(desk, 7)).TTL < 200
-        desk.member.proposed.clear()
-        stream = desk.open(nursery, "Lease/LeaseKeepAlive")
+            await harness.world.clock.sleep(301)
+            harness.member.change_leader(999)
+            harness.member.change_leader(101)
+        assert (await time_to_live(harness, 7)).TTL < 200
+        harness.member.proposed.clear()
+        stream = harness.open(nursery, "Lease/LeaseKeepAlive")
         stream.request(rpc.LeaseKeepAliveRequest(ID=7))
         assert (await stream.response()).TTL == 1000
-        lease = desk.member.machine.lessor.get(7)
+        lease = harness.member.machine.lessor.get(7)
         assert lease is not None and lease.remaining == 0
-        assert desk.member.proposed == [Command.LEASE_CHECKPOINT]
+        assert harness.member.proposed == [Command.LEASE_CHECKPOINT]
         stream.request(rpc.LeaseKeepAliveRequest(ID=7))
         assert (await stream.response()).TTL == 1000
-        assert len(desk.member.proposed) == 1
+        assert len(harness.member.proposed) == 1
 
-    with_desk(test, enable_lease_checkpoint=True)
+    with_harness(test, enable_lease_checkpoint=True)
 
 
 def test_without_checkpoints_each_leader_restarts_the_full_ttl() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        grant(desk, 1000, 7)
-        await desk.world.clock.sleep(901)
-        desk.member.change_leader(999)
-        desk.member.change_leader(101)
-        assert (await time_to_live(desk, 7)).TTL == 1000
-        assert Command.LEASE_CHECKPOINT not in desk.member.proposed
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        grant(harness, 1000, 7)
+        await harness.world.clock.sleep(901)
+        harness.member.change_leader(999)
+        harness.member.change_leader(101)
+        assert (await time_to_live(harness, 7)).TTL == 1000
+        assert Command.LEASE_CHECKPOINT not in harness.member.proposed
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_checkpoint_interval_applies_to_leases_with_a_longer_ttl() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        grant(desk, 20, 7)
-        grant(desk, 5, 8)
-        await desk.world.clock.sleep(5.8)
-        long = desk.member.machine.lessor.get(7)
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        grant(harness, 20, 7)
+        grant(harness, 5, 8)
+        await harness.world.clock.sleep(5.8)
+        long = harness.member.machine.lessor.get(7)
         assert long is not None and 14 <= long.remaining <= 16
-        assert desk.member.machine.lessor.get(8) is None
-        desk.member.change_leader(999)
-        desk.member.change_leader(101)
-        assert (await time_to_live(desk, 7)).TTL <= 17
+        assert harness.member.machine.lessor.get(8) is None
+        harness.member.change_leader(999)
+        harness.member.change_leader(101)
+        assert (await time_to_live(harness, 7)).TTL <= 17
 
-    with_desk(test, enable_lease_checkpoint=True, lease_checkpoint_interval=5.0)
+    with_harness(test, enable_lease_checkpoint=True, lease_checkpoint_interval=5.0)
 
 
 def test_new_leader_tracks_leases_only_after_applying_earlier_terms() -> None:
     """Otherwise it could resume from a checkpoint that an unapplied renewal has cleared."""
 
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        grant(desk, 1000, 7)
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        grant(harness, 1000, 7)
         checkpoint = rpc.LeaseCheckpoint(ID=7, remaining_TTL=1)
-        desk.member.propose(
+        harness.member.propose(
             Command.LEASE_CHECKPOINT,
             rpc.LeaseCheckpointRequest(checkpoints=[checkpoint]).SerializeToString(),
             lambda _: None,
         )
-        desk.member.change_leader(999)
-        desk.member.change_leader(101, applied=False)
-        await desk.world.clock.sleep(10)
-        assert 7 in desk.member.machine.lessor
+        harness.member.change_leader(999)
+        harness.member.change_leader(101, applied=False)
+        await harness.world.clock.sleep(10)
+        assert 7 in harness.member.machine.lessor
         cleared = rpc.LeaseCheckpointRequest(checkpoints=[rpc.LeaseCheckpoint(ID=7)])
-        desk.member.propose(Command.LEASE_CHECKPOINT, cleared.SerializeToString(), lambda _: None)
-        assert (await time_to_live(desk, 7)).TTL == 1000
+        harness.member.propose(Command.LEASE_CHECKPOINT, cleared.SerializeToString(), lambda _: None)
+        assert (await time_to_live(harness, 7)).TTL == 1000
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_renewal_fails_if_leadership_cannot_be_confirmed() -> None:
     """A partitioned leader must not acknowledge, because its successor may have expired the lease."""
 
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        grant(desk, 60, 7)
-        desk.member.read_error = rpc_errors.TIMEOUT
-        stream = desk.open(nursery, "Lease/LeaseKeepAlive")
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        grant(harness, 60, 7)
+        harness.member.read_error = rpc_errors.TIMEOUT
+        stream = harness.open(nursery, "Lease/LeaseKeepAlive")
         stream.request(rpc.LeaseKeepAliveRequest(ID=7))
         await stream.finished.wait()
         assert stream.status == (14, "etcdserver: request timed out")
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_time_to_live_is_retried_until_a_leader_responds() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        asked: list[str] = []
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        methods: list[str] = []
 
-        async def elsewhere(method: str, payload: bytes) -> bytes:
-            asked.append(method)
-            if len(asked) < 3:
+        async def remote_leader(method: str, payload: bytes) -> bytes:
+            methods.append(method)
+            if len(methods) < 3:
                 raise rpc_errors.NOT_LEADER.with_traceback(None)
             return rpc.LeaseTimeToLiveResponse(ID=7, TTL=42, grantedTTL=60).SerializeToString()
 
-        desk.member.change_leader(0)
-        call = desk.call("Lease/LeaseTimeToLive", rpc.LeaseTimeToLiveRequest(ID=7))
-        await desk.world.clock.sleep(1)
+        harness.member.change_leader(0)
+        call = harness.call("Lease/LeaseTimeToLive", rpc.LeaseTimeToLiveRequest(ID=7))
+        await harness.world.clock.sleep(1)
         assert call.status is None
-        desk.member.elsewhere = elsewhere
-        desk.member.change_leader(999)
-        await answered(desk, call)
-        response = rpc.LeaseTimeToLiveResponse.FromString(call.answer)
+        harness.member.remote_leader = remote_leader
+        harness.member.change_leader(999)
+        await wait_for_response(harness, call)
+        response = rpc.LeaseTimeToLiveResponse.FromString(call.response)
         assert (response.TTL, response.header.member_id) == (42, 101)
-        assert asked == ["lease/time-to-live"] * 3
+        assert methods == ["lease/time-to-live"] * 3
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_time_to_live_times_out_without_a_leader() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        desk.member.change_leader(0)
-        call = desk.call("Lease/LeaseTimeToLive", rpc.LeaseTimeToLiveRequest(ID=7))
-        await answered(desk, call)
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        harness.member.change_leader(0)
+        call = harness.call("Lease/LeaseTimeToLive", rpc.LeaseTimeToLiveRequest(ID=7))
+        await wait_for_response(harness, call)
         assert call.status == (14, "etcdserver: request timed out")
 
-    with_desk(test)
+    with_harness(test)

@@ -15,7 +15,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 
-from ..service_harness import Desk, FakeCall
+from ..service_harness import FakeCall, ServiceHarness
 
 OWN, N2, N3, LEARNER = 101, 102, 103, 104
 BAD_URLS = (3, "etcdserver: given member URLs are invalid")
@@ -32,34 +32,34 @@ def view(member_id: int, name: str = "n", *, learner: bool = False) -> MemberVie
     return MemberView(member_id, name, (f"http://n{member_id}:2380",), (), learner)
 
 
-def at_desk(test: Callable[[Desk], Awaitable[None]], **options: Any) -> None:
+def with_harness(test: Callable[[ServiceHarness], Awaitable[None]], **options: Any) -> None:
     """Run ``test`` on the leader of 3 started voters that have been connected for 10 seconds."""
 
     async def run(world: World) -> None:
         await world.clock.sleep(20)
-        desk = Desk(world, **options)
-        desk.member.machine.members.load([view(OWN), view(N2), view(N3)], [])
-        desk.member.connected = dict.fromkeys((N2, N3), world.clock.monotonic() - 10)
+        harness = ServiceHarness(world, **options)
+        harness.member.machine.members.load([view(OWN), view(N2), view(N3)], [])
+        harness.member.connected = dict.fromkeys((N2, N3), world.clock.monotonic() - 10)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(desk.services.run)
+            nursery.start_soon(harness.services.run)
             await world.clock.sleep(0.01)
-            await test(desk)
+            await test(harness)
             nursery.cancel_scope.cancel()
 
     run_in_world(run)
 
 
-async def call(desk: Desk, method: str, request: Message) -> FakeCall:
+async def call(harness: ServiceHarness, method: str, request: Message) -> FakeCall:
     """Make a call and wait for it to complete."""
-    found = desk.call(f"Cluster/{method}", request)
+    found = harness.call(f"Cluster/{method}", request)
     while found.status is None:
-        await desk.world.clock.sleep(0.01)
+        await harness.world.clock.sleep(0.01)
     return found
 
 
-async def status(desk: Desk, method: str, request: Message) -> tuple[int, str]:
+async def status(harness: ServiceHarness, method: str, request: Message) -> tuple[int, str]:
     try:
-        found = await call(desk, method, request)
+        found = await call(harness, method, request)
     except RpcError as error:
         return int(error.code), error.message
     assert found.status is not None
@@ -72,12 +72,14 @@ def add(url: str = "http://new:2380", *, learner: bool = False) -> rpc.MemberAdd
 
 @pytest.mark.parametrize(("most", "added"), [(0, 0), (1, 1), (2, 2)])
 def test_max_learners_limits_the_number_of_learners(most: int, added: int) -> None:
-    async def test(desk: Desk) -> None:
-        answers = [await status(desk, "MemberAdd", add(f"http://l{i}:2380", learner=True)) for i in range(3)]
-        refused = (9, "etcdserver: too many learner members in cluster")
-        assert answers == [(0, "")] * added + [refused] * (3 - added)
+    async def test(harness: ServiceHarness) -> None:
+        statuses = [
+            await status(harness, "MemberAdd", add(f"http://l{i}:2380", learner=True)) for i in range(3)
+        ]
+        rejected = (9, "etcdserver: too many learner members in cluster")
+        assert statuses == [(0, "")] * added + [rejected] * (3 - added)
 
-    at_desk(test, max_learners=most)
+    with_harness(test, max_learners=most)
 
 
 @pytest.mark.parametrize(
@@ -101,154 +103,154 @@ def test_max_learners_limits_the_number_of_learners(most: int, added: int) -> No
 def test_invalid_membership_changes_are_rejected(
     method: str, request_message: Message, expected: tuple[int, str]
 ) -> None:
-    async def test(desk: Desk) -> None:
-        assert await status(desk, method, request_message) == expected
+    async def test(harness: ServiceHarness) -> None:
+        assert await status(harness, method, request_message) == expected
 
-    at_desk(test)
+    with_harness(test)
 
 
 def test_add_and_remove_return_the_member_list_without_a_revision() -> None:
-    async def test(desk: Desk) -> None:
-        made = rpc.MemberAddResponse.FromString((await call(desk, "MemberAdd", add())).answer)
+    async def test(harness: ServiceHarness) -> None:
+        made = rpc.MemberAddResponse.FromString((await call(harness, "MemberAdd", add())).response)
         assert made.header.member_id == OWN and made.header.revision == 0 and made.header.raft_term == 3
         assert (list(made.member.peerURLs), made.member.name) == (["http://new:2380"], "")
-        everybody = sorted([OWN, N2, N3, made.member.ID])
-        assert [member.ID for member in made.members] == everybody
+        all_ids = sorted([OWN, N2, N3, made.member.ID])
+        assert [member.ID for member in made.members] == all_ids
         removal = rpc.MemberRemoveRequest(ID=made.member.ID)
-        gone = rpc.MemberRemoveResponse.FromString((await call(desk, "MemberRemove", removal)).answer)
+        gone = rpc.MemberRemoveResponse.FromString((await call(harness, "MemberRemove", removal)).response)
         assert [member.ID for member in gone.members] == [OWN, N2, N3]
-        assert await status(desk, "MemberRemove", removal) == NOT_FOUND
+        assert await status(harness, "MemberRemove", removal) == NOT_FOUND
 
-    at_desk(test)
+    with_harness(test)
 
 
 def test_add_requires_a_quorum_connected_for_five_seconds() -> None:
-    async def test(desk: Desk) -> None:
-        now = desk.world.clock.monotonic()
+    async def test(harness: ServiceHarness) -> None:
+        now = harness.world.clock.monotonic()
         for connected in ({}, {N2: now - 4}, {N2: now - 4, N3: now - 4}):
-            desk.member.connected = connected
+            harness.member.connected = connected
             for request in (add(), add(learner=True)):
-                assert await status(desk, "MemberAdd", request) == UNHEALTHY
-        assert desk.member.proposed == []
-        desk.member.connected = {N2: now - 10}
-        assert await status(desk, "MemberAdd", add()) == UNHEALTHY  # 2 of 4 is not a quorum
-        assert await status(desk, "MemberAdd", add(learner=True)) == (0, "")
+                assert await status(harness, "MemberAdd", request) == UNHEALTHY
+        assert harness.member.proposed == []
+        harness.member.connected = {N2: now - 10}
+        assert await status(harness, "MemberAdd", add()) == UNHEALTHY  # 2 of 4 is not a quorum
+        assert await status(harness, "MemberAdd", add(learner=True)) == (0, "")
 
-    at_desk(test)
+    with_harness(test)
 
 
 def test_sixth_member_can_be_added_while_one_of_five_is_down() -> None:
-    async def test(desk: Desk) -> None:
-        desk.member.machine.members.load([view(id_) for id_ in (OWN, N2, N3, 104, 105)], [])
-        now = desk.world.clock.monotonic()
-        desk.member.connected = dict.fromkeys((N2, N3, 104), now - 10)
-        assert await status(desk, "MemberAdd", add()) == (0, "")
+    async def test(harness: ServiceHarness) -> None:
+        harness.member.machine.members.load([view(id_) for id_ in (OWN, N2, N3, 104, 105)], [])
+        now = harness.world.clock.monotonic()
+        harness.member.connected = dict.fromkeys((N2, N3, 104), now - 10)
+        assert await status(harness, "MemberAdd", add()) == (0, "")
 
-    at_desk(test)
+    with_harness(test)
 
 
 def test_add_requires_enough_started_voters_except_for_the_second() -> None:
-    async def test(desk: Desk) -> None:
-        members = desk.member.machine.members
+    async def test(harness: ServiceHarness) -> None:
+        members = harness.member.machine.members
         members.load([view(OWN), view(N2, "")], [])
-        assert await status(desk, "MemberAdd", add()) == NOT_STARTED
+        assert await status(harness, "MemberAdd", add()) == NOT_STARTED
         members.load([view(OWN)], [])
-        assert await status(desk, "MemberAdd", add()) == (0, "")
+        assert await status(harness, "MemberAdd", add()) == (0, "")
 
-    at_desk(test)
+    with_harness(test)
 
 
 def test_remove_allows_a_down_member_but_protects_the_quorum() -> None:
-    async def test(desk: Desk) -> None:
-        members = desk.member.machine.members
-        del desk.member.connected[N3]
-        assert await status(desk, "MemberRemove", rpc.MemberRemoveRequest(ID=N2)) == UNHEALTHY
-        assert await status(desk, "MemberRemove", rpc.MemberRemoveRequest(ID=N3)) == (0, "")
+    async def test(harness: ServiceHarness) -> None:
+        members = harness.member.machine.members
+        del harness.member.connected[N3]
+        assert await status(harness, "MemberRemove", rpc.MemberRemoveRequest(ID=N2)) == UNHEALTHY
+        assert await status(harness, "MemberRemove", rpc.MemberRemoveRequest(ID=N3)) == (0, "")
         members.load([view(OWN), view(N2, "")], [])
-        assert await status(desk, "MemberRemove", rpc.MemberRemoveRequest(ID=OWN)) == NOT_STARTED
+        assert await status(harness, "MemberRemove", rpc.MemberRemoveRequest(ID=OWN)) == NOT_STARTED
         members.load([view(OWN)], [])
-        assert await status(desk, "MemberRemove", rpc.MemberRemoveRequest(ID=OWN)) == NOT_STARTED
+        assert await status(harness, "MemberRemove", rpc.MemberRemoveRequest(ID=OWN)) == NOT_STARTED
 
-    at_desk(test)
+    with_harness(test)
 
 
 def test_disabling_strict_reconfig_skips_the_health_checks() -> None:
-    async def test(desk: Desk) -> None:
-        desk.member.connected = {}
-        assert await status(desk, "MemberAdd", add()) == (0, "")
-        assert await status(desk, "MemberRemove", rpc.MemberRemoveRequest(ID=N2)) == (0, "")
+    async def test(harness: ServiceHarness) -> None:
+        harness.member.connected = {}
+        assert await status(harness, "MemberAdd", add()) == (0, "")
+        assert await status(harness, "MemberRemove", rpc.MemberRemoveRequest(ID=N2)) == (0, "")
 
-    at_desk(test, strict_reconfig_check=False)
+    with_harness(test, strict_reconfig_check=False)
 
 
 def test_learner_is_promoted_once_it_has_90_percent_of_the_log() -> None:
-    async def test(desk: Desk) -> None:
-        members, promotion = desk.member.machine.members, rpc.MemberPromoteRequest(ID=LEARNER)
+    async def test(harness: ServiceHarness) -> None:
+        members, promotion = harness.member.machine.members, rpc.MemberPromoteRequest(ID=LEARNER)
         members.load([view(OWN), view(N2), view(N3), view(LEARNER, learner=True)], [])
-        desk.member.matches = {OWN: 100, LEARNER: 89}
-        assert await status(desk, "MemberPromote", promotion) == NOT_READY
-        desk.member.matches[LEARNER] = 90
-        assert await status(desk, "MemberPromote", promotion) == (0, "")
+        harness.member.matches = {OWN: 100, LEARNER: 89}
+        assert await status(harness, "MemberPromote", promotion) == NOT_READY
+        harness.member.matches[LEARNER] = 90
+        assert await status(harness, "MemberPromote", promotion) == (0, "")
         promoted = members.get(LEARNER)
         assert promoted is not None and not promoted.is_learner
-        assert await status(desk, "MemberPromote", promotion) == VOTES
+        assert await status(harness, "MemberPromote", promotion) == VOTES
 
-    at_desk(test)
+    with_harness(test)
 
 
 def test_promotion_times_out_without_a_leader() -> None:
-    async def test(desk: Desk) -> None:
-        desk.member.change_leader(0)
-        found = await status(desk, "MemberPromote", rpc.MemberPromoteRequest(ID=N2))
+    async def test(harness: ServiceHarness) -> None:
+        harness.member.change_leader(0)
+        found = await status(harness, "MemberPromote", rpc.MemberPromoteRequest(ID=N2))
         assert found == (14, "etcdserver: request timed out")
 
-    at_desk(test)
+    with_harness(test)
 
 
 def test_learner_serves_only_status_defragment_and_serializable_reads() -> None:
-    async def test(desk: Desk) -> None:
-        desk.member.is_learner = True
+    async def test(harness: ServiceHarness) -> None:
+        harness.member.is_learner = True
         for method, request in [
             ("Cluster/MemberList", rpc.MemberListRequest()), ("Cluster/MemberAdd", add()),
             ("Lease/LeaseGrant", rpc.LeaseGrantRequest(TTL=5)), ("KV/Txn", rpc.TxnRequest()),
             ("KV/Compact", rpc.CompactionRequest()), ("Maintenance/HashKV", rpc.HashKVRequest()),
         ]:  # fmt: skip
-            with pytest.raises(RpcError) as refused:
-                desk.call(method, request)
-            assert (int(refused.value.code), refused.value.message) == FOR_LEARNER
-        assert desk.ask("Maintenance/Status", rpc.StatusRequest()).isLearner
-        assert desk.ask("KV/Range", rpc.RangeRequest(key=b"k", serializable=True)).count == 0
+            with pytest.raises(RpcError) as rejected:
+                harness.call(method, request)
+            assert (int(rejected.value.code), rejected.value.message) == FOR_LEARNER
+        assert harness.request("Maintenance/Status", rpc.StatusRequest()).isLearner
+        assert harness.request("KV/Range", rpc.RangeRequest(key=b"k", serializable=True)).count == 0
         async with trio.open_nursery() as nursery:
-            stream = desk.open(nursery, "Watch/Watch")
+            stream = harness.open(nursery, "Watch/Watch")
             await stream.finished.wait()
             assert stream.status == FOR_LEARNER
-            stream = desk.open(nursery, "Maintenance/Defragment")
+            stream = harness.open(nursery, "Maintenance/Defragment")
             stream.request(rpc.DefragmentRequest())
             await stream.finished.wait()
             assert stream.status == (0, "")
 
-    at_desk(test)
+    with_harness(test)
 
 
 def test_move_leader_requires_the_leader_and_a_voting_target() -> None:
-    async def test(desk: Desk) -> None:
-        members = desk.member.machine.members
+    async def test(harness: ServiceHarness) -> None:
+        members = harness.member.machine.members
         members.load([view(OWN), view(N2), view(LEARNER, learner=True)], [])
 
         async def move(target: int) -> tuple[int, str] | None:
             async with trio.open_nursery() as nursery:
-                stream = desk.open(nursery, "Maintenance/MoveLeader")
+                stream = harness.open(nursery, "Maintenance/MoveLeader")
                 stream.request(rpc.MoveLeaderRequest(targetID=target))
                 await stream.finished.wait()
             return stream.status
 
         bad = (9, "etcdserver: bad leader transferee")
         assert await move(1234) == await move(LEARNER) == bad
-        assert await move(OWN) == (0, "") and desk.member.moved_to == []
-        assert await move(N2) == (0, "") and desk.member.moved_to == [N2]
+        assert await move(OWN) == (0, "") and harness.member.moved_to == []
+        assert await move(N2) == (0, "") and harness.member.moved_to == [N2]
         assert await move(OWN) == (9, "etcdserver: not leader")
 
-    at_desk(test)
+    with_harness(test)
 
 
 def test_member_command_numbers_are_stable() -> None:

@@ -9,23 +9,23 @@ import pytest
 import trio
 
 from tercet.core.mvcc.incremental import finish
-from tercet.core.mvcc.pagination import answer_in_pages
+from tercet.core.mvcc.pagination import serve_range_in_pages
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 
-from ..service_harness import Desk, FakeStream
+from ..service_harness import FakeStream, ServiceHarness
 
 KEYS, VALUE = 60, 100_000
 
 
-def with_large_values(test: Callable[[Desk, trio.Nursery], Awaitable[None]]) -> None:
+def with_large_values(test: Callable[[ServiceHarness, trio.Nursery], Awaitable[None]]) -> None:
     async def run(world: World) -> None:
-        desk = Desk(world)
+        harness = ServiceHarness(world)
         for number in range(KEYS):
-            desk.put(b"/big/%03d" % number, bytes(VALUE))
+            harness.put(b"/big/%03d" % number, bytes(VALUE))
         async with trio.open_nursery() as nursery:
-            await test(desk, nursery)
+            await test(harness, nursery)
             nursery.cancel_scope.cancel()
 
     run_in_world(run)
@@ -35,8 +35,8 @@ def everything(**fields: Any) -> rpc.RangeRequest:
     return rpc.RangeRequest(key=b"/big/", range_end=b"/big0", **fields)
 
 
-def begin(desk: Desk, nursery: trio.Nursery, request: rpc.RangeRequest) -> FakeStream:
-    stream = desk.open(nursery, "KV/RangeStream", window=0)
+def begin(harness: ServiceHarness, nursery: trio.Nursery, request: rpc.RangeRequest) -> FakeStream:
+    stream = harness.open(nursery, "KV/RangeStream", window=0)
     stream.request(request)
     return stream
 
@@ -47,17 +47,17 @@ def begin(desk: Desk, nursery: trio.Nursery, request: rpc.RangeRequest) -> FakeS
     {"sort_order": rpc.RangeRequest.ASCEND}, {"sort_target": rpc.RangeRequest.VERSION},
 ])  # fmt: skip
 def test_merged_messages_equal_the_range_despite_concurrent_writes(fields: dict[str, Any]) -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
         request = everything(**fields)
-        header = desk.put(b"/other").header
-        body = b"".join(finish(answer_in_pages(desk.member.machine.store, request)))
-        stream = begin(desk, nursery, request)
+        header = harness.put(b"/other").header
+        body = b"".join(finish(serve_range_in_pages(harness.member.machine.store, request)))
+        stream = begin(harness, nursery, request)
         parts: list[rpc.RangeResponse] = []
         while not parts or not parts[-1].HasField("header"):
             parts.append((await stream.response()).range_response)
-            newest = desk.put(b"/big/000", b"later").header.revision
-            desk.ask("KV/Compact", rpc.CompactionRequest(revision=newest))
-            desk.member.machine.scrub(1000)
+            newest = harness.put(b"/big/000", b"later").header.revision
+            harness.request("KV/Compact", rpc.CompactionRequest(revision=newest))
+            harness.member.machine.scrub(1000)
         await stream.finished.wait()
         assert stream.status == (0, "")
         merged = rpc.RangeResponse()
@@ -75,15 +75,15 @@ def test_merged_messages_equal_the_range_despite_concurrent_writes(fields: dict[
 
 
 def test_slow_client_limits_how_much_is_read() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        asked: list[int] = []
-        store = desk.member.machine.store
-        read = store.resident.data_of_all
-        desk.member.machine.store.resident = _Counting(store.resident, asked, read)  # type: ignore[assignment]
-        stream = begin(desk, nursery, everything())
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        counts: list[int] = []
+        store = harness.member.machine.store
+        read = store.value_cache.data_of_all
+        harness.member.machine.store.value_cache = _Counting(store.value_cache, counts, read)  # type: ignore[assignment]
+        stream = begin(harness, nursery, everything())
         await stream.response()
         await trio.testing.wait_all_tasks_blocked()
-        assert sum(asked) < KEYS
+        assert sum(counts) < KEYS
 
     with_large_values(test)
 
@@ -91,14 +91,14 @@ def test_slow_client_limits_how_much_is_read() -> None:
 class _Counting:
     """Counts the records that are read."""
 
-    def __init__(self, inner: Any, asked: list[int], read: Callable[..., list[bytes]]) -> None:
-        self._inner, self._asked, self._read = inner, asked, read
+    def __init__(self, inner: Any, counts: list[int], read: Callable[..., list[bytes]]) -> None:
+        self._inner, self._entry_queue, self._read = inner, counts, read
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._inner, name)
 
     def data_of_all(self, records: Any) -> list[bytes]:
-        self._asked.append(len(records))
+        self._entry_queue.append(len(records))
         return self._read(records)
 
 
@@ -115,8 +115,8 @@ class _Counting:
 def test_unsupported_request_is_rejected_before_any_response(
     request_: rpc.RangeRequest, status: tuple[int, str]
 ) -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        stream = begin(desk, nursery, request_)
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        stream = begin(harness, nursery, request_)
         await stream.finished.wait()
         assert stream.status == status
 

@@ -26,7 +26,7 @@ def _services() -> Services:
 
 
 async def test_generic_client_discovers_every_service_and_method() -> None:
-    def look(address: str) -> dict[str, Any]:
+    def discover(address: str) -> dict[str, Any]:
         with grpc.insecure_channel(address, options=[("grpc.use_local_subchannel_pool", 1)]) as channel:
             database = ProtoReflectionDescriptorDatabase(channel)
             pool = DescriptorPool(database)
@@ -34,7 +34,7 @@ async def test_generic_client_discovers_every_service_and_method() -> None:
             return {name: pool.FindServiceByName(name) for name in names}
 
     async with serving(_services()) as (_, address):
-        found = await trio.to_thread.run_sync(look, address)
+        found = await trio.to_thread.run_sync(discover, address)
     paths = {f"/{name}/{method.name}" for name, service in found.items() for method in service.methods}
     assert paths == set(METHODS)
     put = found["etcdserverpb.KV"].methods_by_name["Put"].input_type
@@ -49,7 +49,7 @@ async def test_generic_client_discovers_every_service_and_method() -> None:
 @pytest.mark.parametrize("path", PATHS)
 async def test_every_request_kind_gets_a_response(path: str) -> None:
     service = ReflectionService()
-    questions = [
+    requests = [
         reflection.ServerReflectionRequest(host="h", file_containing_symbol="mvccpb.KeyValue.key"),
         reflection.ServerReflectionRequest(file_by_filename="no.proto"),
         reflection.ServerReflectionRequest(all_extension_numbers_of_type="mvccpb.Event"),
@@ -59,11 +59,11 @@ async def test_every_request_kind_gets_a_response(path: str) -> None:
         ),
         reflection.ServerReflectionRequest(),
     ]
-    stream = _Stream(questions)
+    stream = _Stream(requests)
     await service.stream()[path](stream)
-    first, missing, numbers, no_type, extension, empty = stream.answers
+    first, missing, numbers, no_type, extension, empty = stream.responses
     assert first.valid_host == "h"
-    assert first.original_request == questions[0]
+    assert first.original_request == requests[0]
     assert len(first.file_descriptor_response.file_descriptor_proto) == 1
     assert (missing.error_response.error_code, missing.error_response.error_message) == (
         5, "not found: no.proto",
@@ -74,17 +74,17 @@ async def test_every_request_kind_gets_a_response(path: str) -> None:
 
 
 class _Stream:
-    def __init__(self, questions: list[reflection.ServerReflectionRequest]) -> None:
+    def __init__(self, requests: list[reflection.ServerReflectionRequest]) -> None:
         self.metadata: dict[str, str] = {}
         self.client_common_name = ""
-        self._questions = [question.SerializeToString() for question in questions]
-        self.answers: list[reflection.ServerReflectionResponse] = []
+        self._requests = [request.SerializeToString() for request in requests]
+        self.responses: list[reflection.ServerReflectionResponse] = []
 
     async def receive(self) -> bytes | None:
-        return self._questions.pop(0) if self._questions else None
+        return self._requests.pop(0) if self._requests else None
 
     async def send(self, message: bytes) -> None:
-        self.answers.append(reflection.ServerReflectionResponse.FromString(message))
+        self.responses.append(reflection.ServerReflectionResponse.FromString(message))
 
     def finish(self, code: int = 0, message: str = "") -> None:
         raise AssertionError(f"finished early: {code} {message}")

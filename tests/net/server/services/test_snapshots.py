@@ -18,24 +18,26 @@ from tercet.net.server.services.snapshots import SNAPSHOT_CHUNK_BYTES
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 
-from ..service_harness import Desk
+from ..service_harness import ServiceHarness
 
-Test = Callable[[Desk, trio.Nursery], Awaitable[None]]
+Test = Callable[[ServiceHarness, trio.Nursery], Awaitable[None]]
 
 
-def with_desk(test: Test) -> None:
+def with_harness(test: Test) -> None:
     async def run(world: World) -> None:
-        desk = Desk(world)
+        harness = ServiceHarness(world)
         async with trio.open_nursery() as nursery:
-            await test(desk, nursery)
+            await test(harness, nursery)
             nursery.cancel_scope.cancel()
 
     run_in_world(run)
 
 
-async def snapshot(desk: Desk, nursery: trio.Nursery, between: Callable[[], object] = list) -> list[Record]:
+async def snapshot(
+    harness: ServiceHarness, nursery: trio.Nursery, between: Callable[[], object] = list
+) -> list[Record]:
     """Stream a snapshot and return its records. ``between`` is called before each chunk is read."""
-    stream = desk.open(nursery, "Maintenance/Snapshot", window=0)
+    stream = harness.open(nursery, "Maintenance/Snapshot", window=0)
     stream.request(rpc.SnapshotRequest())
     data = blob = b""
     left: list[int] = []
@@ -57,53 +59,57 @@ async def snapshot(desk: Desk, nursery: trio.Nursery, between: Callable[[], obje
 
 
 def test_snapshot_is_streamed_in_chunks_followed_by_its_hash() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
         for number in range(400):
-            desk.put(b"key-%d" % (number % 90), b"v" * number)
-        desk.ask("KV/DeleteRange", rpc.DeleteRangeRequest(key=b"key-1"))
-        records = await snapshot(desk, nursery)
+            harness.put(b"key-%d" % (number % 90), b"v" * number)
+        harness.request("KV/DeleteRange", rpc.DeleteRangeRequest(key=b"key-1"))
+        records = await snapshot(harness, nursery)
         assert [record.mod_revision for record in records] == list(range(2, 403))
         assert records[-1].version == 0
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_snapshot_excludes_concurrent_writes() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
         for number in range(300):
-            desk.put(b"key-%d" % number, b"v" * 1000)
-        first = desk.member.machine.revision
+            harness.put(b"key-%d" % number, b"v" * 1000)
+        first = harness.member.machine.revision
 
         def between() -> None:
-            desk.put(b"key-0", b"later")
-            desk.ask("KV/DeleteRange", rpc.DeleteRangeRequest(key=b"key-1"))
+            harness.put(b"key-0", b"later")
+            harness.request("KV/DeleteRange", rpc.DeleteRangeRequest(key=b"key-1"))
 
-        records = await snapshot(desk, nursery, between)
-        assert desk.member.machine.revision > first + 10
+        records = await snapshot(harness, nursery, between)
+        assert harness.member.machine.revision > first + 10
         assert len(records) <= 302  # writes before the first chunk may be included
         assert all(record.mod_revision <= first + 2 for record in records)
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_hash_depends_only_on_the_state() -> None:
-    async def asked(desk: Desk, nursery: trio.Nursery) -> int:
-        stream = desk.open(nursery, "Maintenance/Hash")
+    async def get_hash(harness: ServiceHarness, nursery: trio.Nursery) -> int:
+        stream = harness.open(nursery, "Maintenance/Hash")
         stream.request(rpc.HashRequest())
         response = await stream.response()
-        assert response.header.revision == desk.member.machine.revision
+        assert response.header.revision == harness.member.machine.revision
         number: int = response.hash
         return number
 
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        other = Desk(desk.world)
-        for one in (desk, other):
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        other = ServiceHarness(harness.world)
+        for one in (harness, other):
             one.put(b"k", b"1")
-        assert await asked(desk, nursery) == await asked(other, nursery) == await asked(desk, nursery)
+        assert (
+            await get_hash(harness, nursery)
+            == await get_hash(other, nursery)
+            == await get_hash(harness, nursery)
+        )
         other.put(b"k", b"2")
-        assert await asked(desk, nursery) != await asked(other, nursery)
+        assert await get_hash(harness, nursery) != await get_hash(other, nursery)
 
-    with_desk(test)
+    with_harness(test)
 
 
 _INVALID = (3, "etcdserver: invalid downgrade target version")
@@ -125,47 +131,47 @@ _FORMAT = (3, "etcdserver: wrong downgrade target version format")
     ],
 )
 def test_downgrade_validation_matches_etcd(action: str, version: str, answer: tuple[int, str]) -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
         if answer[0] != 9:
-            unknown = desk.call("Maintenance/Downgrade", rpc.DowngradeRequest(version="3.3.0"))
+            unknown = harness.call("Maintenance/Downgrade", rpc.DowngradeRequest(version="3.3.0"))
             assert unknown.status == (14, "etcdserver: cluster version not found during downgrade")
-        decide(desk)
-        assert downgrade(desk, action, version) == (answer, "" if answer[0] else "3.4.0")
-        assert desk.member.machine.downgrade == ("3.3.0" if (action, answer[0]) == ("ENABLE", 0) else "")
+        set_cluster_version(harness)
+        assert downgrade(harness, action, version) == (answer, "" if answer[0] else "3.4.0")
+        assert harness.member.machine.downgrade == ("3.3.0" if (action, answer[0]) == ("ENABLE", 0) else "")
 
-    with_desk(test)
+    with_harness(test)
 
 
-def decide(desk: Desk) -> None:
+def set_cluster_version(harness: ServiceHarness) -> None:
     version = internal.ClusterVersion(version="3.4.0").SerializeToString()
-    desk.member.propose(Command.CLUSTER_VERSION, version, lambda _: None)
+    harness.member.propose(Command.CLUSTER_VERSION, version, lambda _: None)
 
 
-def downgrade(desk: Desk, action: str, version: str = "") -> tuple[tuple[int, str] | None, str]:
+def downgrade(harness: ServiceHarness, action: str, version: str = "") -> tuple[tuple[int, str] | None, str]:
     """Return the call's status and the version in its response."""
     kind = rpc.DowngradeRequest.DowngradeAction.Value(action)
-    call = desk.call("Maintenance/Downgrade", rpc.DowngradeRequest(action=kind, version=version))
-    return call.status, rpc.DowngradeResponse.FromString(call.answer or b"").version
+    call = harness.call("Maintenance/Downgrade", rpc.DowngradeRequest(action=kind, version=version))
+    return call.status, rpc.DowngradeResponse.FromString(call.response or b"").version
 
 
 def test_only_one_downgrade_runs_at_a_time_and_it_can_be_cancelled() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        decide(desk)
-        assert downgrade(desk, "ENABLE", "3.3.0") == ((0, ""), "3.4.0")
-        under_way = (9, "etcdserver: cluster has a downgrade job in progress")
-        assert downgrade(desk, "ENABLE", "3.3.0") == (under_way, "")
-        assert downgrade(desk, "VALIDATE", "3.3.0") == (under_way, "")
-        assert downgrade(desk, "CANCEL") == ((0, ""), "3.4.0")
-        assert downgrade(desk, "ENABLE", "3.3") == ((0, ""), "3.4.0")
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        set_cluster_version(harness)
+        assert downgrade(harness, "ENABLE", "3.3.0") == ((0, ""), "3.4.0")
+        in_progress = (9, "etcdserver: cluster has a downgrade job in progress")
+        assert downgrade(harness, "ENABLE", "3.3.0") == (in_progress, "")
+        assert downgrade(harness, "VALIDATE", "3.3.0") == (in_progress, "")
+        assert downgrade(harness, "CANCEL") == ((0, ""), "3.4.0")
+        assert downgrade(harness, "ENABLE", "3.3") == ((0, ""), "3.4.0")
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_downgrade_requires_read_index() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        decide(desk)
-        desk.member.read_error = TIMEOUT
-        assert downgrade(desk, "ENABLE", "3.3.0") == ((14, "etcdserver: request timed out"), "")
-        assert desk.member.machine.downgrade == ""
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        set_cluster_version(harness)
+        harness.member.read_error = TIMEOUT
+        assert downgrade(harness, "ENABLE", "3.3.0") == ((14, "etcdserver: request timed out"), "")
+        assert harness.member.machine.downgrade == ""
 
-    with_desk(test)
+    with_harness(test)

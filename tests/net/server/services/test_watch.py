@@ -14,29 +14,29 @@ from tercet.core.mvcc import store as stores
 from tercet.core.mvcc.record import Event, make_record
 from tercet.core.wire.proto import kv_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.server.fanout import TOLD_AT_ONCE
+from tercet.net.server.fanout import BATCH_SIZE
 from tercet.net.server.services import watch as watches
 from tercet.net.server.services import watch_hub
 from tercet.net.server.services.watcher import cut_at_revision
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 
-from ..service_harness import Desk, FakeStream, Shelf
+from ..service_harness import FakeStream, FakeValueBackend, ServiceHarness
 
-Test = Callable[[Desk, trio.Nursery], Awaitable[None]]
+Test = Callable[[ServiceHarness, trio.Nursery], Awaitable[None]]
 
 
-def with_desk(test: Test, **options: Any) -> None:
+def with_harness(test: Test, **options: Any) -> None:
     """Run ``test`` with the services and a nursery that is cancelled afterwards."""
 
     async def run(world: World) -> None:
-        desk = Desk(world, **options)
+        harness = ServiceHarness(world, **options)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(desk.services.watch.crowd.run)
-            await test(desk, nursery)
+            nursery.start_soon(harness.services.watch.fanout.run)
+            await test(harness, nursery)
             nursery.cancel_scope.cancel()
-        assert not desk.services.watch.hub.streams
-        assert desk.services.watch.hub.watcher_count == 0
+        assert not harness.services.watch.hub.streams
+        assert harness.services.watch.hub.watcher_count == 0
 
     run_in_world(run)
 
@@ -52,8 +52,8 @@ def cancel(watch_id: int) -> rpc.WatchRequest:
 PROGRESS = rpc.WatchRequest(progress_request=rpc.WatchProgressRequest())
 
 
-def delete(desk: Desk, key: bytes) -> None:
-    desk.ask("KV/DeleteRange", rpc.DeleteRangeRequest(key=key))
+def delete(harness: ServiceHarness, key: bytes) -> None:
+    harness.request("KV/DeleteRange", rpc.DeleteRangeRequest(key=key))
 
 
 async def started(stream: FakeStream, request: rpc.WatchRequest) -> Any:
@@ -63,119 +63,119 @@ async def started(stream: FakeStream, request: rpc.WatchRequest) -> Any:
     return response
 
 
-def told(response: rpc.WatchResponse) -> list[tuple[bytes, int, bool]]:
+def events_of(response: rpc.WatchResponse) -> list[tuple[bytes, int, bool]]:
     return [(e.kv.key, e.kv.mod_revision, e.type == kv_pb2.Event.PUT) for e in response.events]
 
 
 def test_watch_receives_all_changes_of_its_key_and_no_others() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        stream = desk.open(nursery, "Watch/Watch")
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        stream = harness.open(nursery, "Watch/Watch")
         response = await started(stream, create())
         assert (response.watch_id, response.header.revision) == (0, 1)
-        desk.put(b"k")
+        harness.put(b"k")
         response = await stream.response()
-        assert (told(response), response.header.revision) == ([(b"k", 2, True)], 2)
-        desk.put(b"other")
-        delete(desk, b"k")
-        assert told(await stream.response()) == [(b"k", 4, False)]
+        assert (events_of(response), response.header.revision) == ([(b"k", 2, True)], 2)
+        harness.put(b"other")
+        delete(harness, b"k")
+        assert events_of(await stream.response()) == [(b"k", 4, False)]
         assert stream.unread() == 0
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_watch_from_a_past_revision_replays_history_then_live_events() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
         for _ in range(3):
-            desk.put(b"k")
-        stream = desk.open(nursery, "Watch/Watch")
+            harness.put(b"k")
+        stream = harness.open(nursery, "Watch/Watch")
         await started(stream, create(start_revision=3))
         response = await stream.response()
-        assert (told(response), response.header.revision) == ([(b"k", 3, True), (b"k", 4, True)], 4)
-        desk.put(b"k")
-        assert told(await stream.response()) == [(b"k", 5, True)]
+        assert (events_of(response), response.header.revision) == ([(b"k", 3, True), (b"k", 4, True)], 4)
+        harness.put(b"k")
+        assert events_of(await stream.response()) == [(b"k", 5, True)]
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_watch_from_a_future_revision_skips_earlier_events() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        stream = desk.open(nursery, "Watch/Watch")
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        stream = harness.open(nursery, "Watch/Watch")
         await started(stream, create(start_revision=4))
         for _ in range(3):
-            desk.put(b"k")
-        assert told(await stream.response()) == [(b"k", 4, True)]
+            harness.put(b"k")
+        assert events_of(await stream.response()) == [(b"k", 4, True)]
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_prev_kv_is_included_unless_compacted() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
         for value in (b"1", b"2", b"3"):
-            desk.put(b"k", value)
-        desk.ask("KV/Compact", rpc.CompactionRequest(revision=3))
-        stream = desk.open(nursery, "Watch/Watch")
+            harness.put(b"k", value)
+        harness.request("KV/Compact", rpc.CompactionRequest(revision=3))
+        stream = harness.open(nursery, "Watch/Watch")
         await started(stream, create(start_revision=3, prev_kv=True))
         first, second = (await stream.response()).events
         assert not first.HasField("prev_kv")
         assert second.prev_kv.value == b"2"
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_filters_exclude_puts_or_deletions() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        stream = desk.open(nursery, "Watch/Watch")
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        stream = harness.open(nursery, "Watch/Watch")
         await started(stream, create(filters=[rpc.WatchCreateRequest.NOPUT]))
         await started(stream, create(filters=[rpc.WatchCreateRequest.NODELETE]))
-        desk.put(b"k")
-        delete(desk, b"k")
+        harness.put(b"k")
+        delete(harness, b"k")
         found = {}
         for _ in range(2):
             response = await stream.response()
-            found[response.watch_id] = told(response)
+            found[response.watch_id] = events_of(response)
         assert found == {0: [(b"k", 3, False)], 1: [(b"k", 2, True)]}
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_compacted_start_revision_cancels_with_the_compact_revision() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
         for _ in range(5):
-            desk.put(b"k")
-        desk.ask("KV/Compact", rpc.CompactionRequest(revision=5))
-        stream = desk.open(nursery, "Watch/Watch")
+            harness.put(b"k")
+        harness.request("KV/Compact", rpc.CompactionRequest(revision=5))
+        stream = harness.open(nursery, "Watch/Watch")
         await started(stream, create(start_revision=2))
         response = await stream.response()
         assert (response.canceled, response.compact_revision, response.watch_id) == (True, 5, 0)
         assert response.header.revision == 0 and response.header.raft_term == 3
         await started(stream, create(start_revision=5))
-        assert told(await stream.response()) == [(b"k", 5, True), (b"k", 6, True)]
+        assert events_of(await stream.response()) == [(b"k", 5, True), (b"k", 6, True)]
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_compacted_watch_keeps_its_id_until_cancelled() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
         for _ in range(5):
-            desk.put(b"k")
-        desk.ask("KV/Compact", rpc.CompactionRequest(revision=5))
-        stream = desk.open(nursery, "Watch/Watch")
+            harness.put(b"k")
+        harness.request("KV/Compact", rpc.CompactionRequest(revision=5))
+        stream = harness.open(nursery, "Watch/Watch")
         await started(stream, create(start_revision=2, watch_id=7))
         assert (await stream.response()).compact_revision == 5
-        refused = await started(stream, create(watch_id=7))
-        assert refused.cancel_reason == "mvcc: duplicate watch ID provided on the WatchStream"
+        rejected = await started(stream, create(watch_id=7))
+        assert rejected.cancel_reason == "mvcc: duplicate watch ID provided on the WatchStream"
         stream.request(cancel(7))
         response = await stream.response()
         assert (response.watch_id, response.canceled, response.compact_revision) == (7, True, 0)
         stream.request(cancel(7))
         assert (await started(stream, create(watch_id=7))).watch_id == 7
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_invalid_create_request_is_reported_as_created_and_cancelled() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        stream = desk.open(nursery, "Watch/Watch")
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        stream = harness.open(nursery, "Watch/Watch")
         await started(stream, create(watch_id=7))
         for request, reason in [
             (create(b"b", range_end=b"a"), "mvcc: watcher range is empty"),
@@ -190,107 +190,107 @@ def test_invalid_create_request_is_reported_as_created_and_cancelled() -> None:
         assert (await stream.response()).canceled
         assert not (await started(stream, create(watch_id=7))).canceled
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_generated_watch_ids_skip_client_chosen_ones() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        stream = desk.open(nursery, "Watch/Watch")
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        stream = harness.open(nursery, "Watch/Watch")
         await started(stream, create(watch_id=1))
         assert [(await started(stream, create())).watch_id for _ in range(3)] == [0, 2, 3]
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_cancelled_watch_receives_no_further_events() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        stream = desk.open(nursery, "Watch/Watch")
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        stream = harness.open(nursery, "Watch/Watch")
         await started(stream, create())
         await started(stream, create(b"", range_end=b"\0"))
         stream.request(cancel(0))
         response = await stream.response()
         assert (response.canceled, response.watch_id) == (True, 0)
         stream.request(cancel(99))  # unknown ID: no response
-        desk.put(b"k")
+        harness.put(b"k")
         response = await stream.response()
-        assert (response.watch_id, told(response)) == (1, [(b"k", 2, True)])
+        assert (response.watch_id, events_of(response)) == (1, [(b"k", 2, True)])
         assert stream.unread() == 0
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_events_of_a_transaction_arrive_in_one_response() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        stream = desk.open(nursery, "Watch/Watch")
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        stream = harness.open(nursery, "Watch/Watch")
         await started(stream, create(b"m", range_end=b"n"))
         puts = [rpc.RequestOp(request_put=rpc.PutRequest(key=key)) for key in (b"m1", b"m2", b"x")]
-        desk.ask("KV/Txn", rpc.TxnRequest(success=puts))
-        assert told(await stream.response()) == [(b"m1", 2, True), (b"m2", 2, True)]
+        harness.request("KV/Txn", rpc.TxnRequest(success=puts))
+        assert events_of(await stream.response()) == [(b"m1", 2, True), (b"m2", 2, True)]
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_slow_client_uses_bounded_memory_and_misses_no_event() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        stream = desk.open(nursery, "Watch/Watch", window=1)
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        stream = harness.open(nursery, "Watch/Watch", window=1)
         await started(stream, create())
         for _ in range(5000):
-            desk.put(b"k", b"v" * 500)
+            harness.put(b"k", b"v" * 500)
             await trio.lowlevel.checkpoint()
-        assert desk.services.watch.hub.watcher_count == 0  # lagging: it reads from the store
+        assert harness.services.watch.hub.watcher_count == 0  # lagging: it reads from the store
         revisions: list[int] = []
         while len(revisions) < 5000:
-            revisions += [revision for _, revision, _ in told(await stream.response())]
+            revisions += [revision for _, revision, _ in events_of(await stream.response())]
         assert revisions == list(range(2, 5002))
-        await desk.world.clock.sleep(0.1)
-        assert desk.services.watch.hub.watcher_count == 1
-        desk.put(b"k")
-        assert told(await stream.response()) == [(b"k", 5002, True)]
+        await harness.world.clock.sleep(0.1)
+        assert harness.services.watch.hub.watcher_count == 1
+        harness.put(b"k")
+        assert events_of(await stream.response()) == [(b"k", 5002, True)]
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_fanout_to_many_streams_is_batched_and_misses_no_event() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        streams = [desk.open(nursery, "Watch/Watch") for _ in range(TOLD_AT_ONCE + 20)]
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        streams = [harness.open(nursery, "Watch/Watch") for _ in range(BATCH_SIZE + 20)]
         for stream in streams:
             await started(stream, create())
-        desk.put(b"k")
+        harness.put(b"k")
         await trio.lowlevel.checkpoint()
-        assert 0 < sum(stream.unread() for stream in streams) <= TOLD_AT_ONCE
-        desk.put(b"k")
+        assert 0 < sum(stream.unread() for stream in streams) <= BATCH_SIZE
+        harness.put(b"k")
         for stream in streams:
-            found = told(await stream.response())
+            found = events_of(await stream.response())
             while len(found) < 2:
-                found += told(await stream.response())
+                found += events_of(await stream.response())
             assert [revision for _, revision, _ in found] == [2, 3]
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_catching_up_does_not_starve_the_other_watches_of_a_stream() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
         for _ in range(6000):
-            desk.put(b"k", b"v" * 500)
-        stream = desk.open(nursery, "Watch/Watch", window=0)
+            harness.put(b"k", b"v" * 500)
+        stream = harness.open(nursery, "Watch/Watch", window=0)
         await started(stream, create(start_revision=1))
         stream.request(create(b"live", watch_id=9))
         while (await stream.response()).watch_id != 9:
             pass
-        desk.put(b"live")
+        harness.put(b"live")
         before = 0
         while (await stream.response()).watch_id != 9:
             before += 1
         assert 0 < before < 3
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_progress_is_never_ahead_of_events() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
         for _ in range(3000):
-            desk.put(b"k", b"v" * 500)
-        stream = desk.open(nursery, "Watch/Watch", window=0)
+            harness.put(b"k", b"v" * 500)
+        stream = harness.open(nursery, "Watch/Watch", window=0)
         await started(stream, create(start_revision=1))
         stream.request(PROGRESS)
         seen = 0
@@ -301,49 +301,49 @@ def test_progress_is_never_ahead_of_events() -> None:
             seen = response.events[-1].kv.mod_revision
         assert (response.watch_id, response.header.revision, seen) == (-1, 3001, 3001)
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_idle_watch_gets_periodic_progress_if_requested() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        nursery.start_soon(desk.services.watch.run, 10.0)
-        stream = desk.open(nursery, "Watch/Watch")
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        nursery.start_soon(harness.services.watch.run, 10.0)
+        stream = harness.open(nursery, "Watch/Watch")
         await started(stream, create(progress_notify=True))
         await started(stream, create(b"other"))
-        await desk.world.clock.sleep(9)
-        desk.put(b"k")
+        await harness.world.clock.sleep(9)
+        harness.put(b"k")
         await stream.response()
-        desk.put(b"x")
-        await desk.world.clock.sleep(2)
+        harness.put(b"x")
+        await harness.world.clock.sleep(2)
         assert stream.unread() == 0  # it received an event in this interval
         response = await stream.response()
         assert (response.watch_id, response.header.revision, len(response.events)) == (0, 3, 0)
 
-    with_desk(test)
+    with_harness(test)
 
 
 @pytest.mark.parametrize("periodic", [False, True])
 def test_progress_is_withheld_until_the_store_reaches_the_start_revision(periodic: bool) -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        nursery.start_soon(desk.services.watch.run, 10.0)
-        stream = desk.open(nursery, "Watch/Watch")
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        nursery.start_soon(harness.services.watch.run, 10.0)
+        stream = harness.open(nursery, "Watch/Watch")
         await started(stream, create(b"other"))  # a requested notification covers both watches
         await started(stream, create(start_revision=4, progress_notify=periodic))
         for revision in (2, 3, 4):
-            desk.put(b"x")
+            harness.put(b"x")
             if not periodic:
                 stream.request(PROGRESS)
-            await desk.world.clock.sleep(11)
+            await harness.world.clock.sleep(11)
             assert stream.unread() == (revision == 4)
         response = await stream.response()
         assert (response.watch_id, response.header.revision) == (1 if periodic else -1, 4)
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_requested_progress_resumes_when_the_future_watch_is_cancelled() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        stream = desk.open(nursery, "Watch/Watch")
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        stream = harness.open(nursery, "Watch/Watch")
         await started(stream, create())
         await started(stream, create(start_revision=9))
         stream.request(cancel(1))
@@ -351,14 +351,14 @@ def test_requested_progress_resumes_when_the_future_watch_is_cancelled() -> None
         stream.request(PROGRESS)
         assert (await stream.response()).header.revision == 1
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_large_responses_are_fragmented_only_if_allowed() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
         puts = [rpc.RequestOp(request_put=rpc.PutRequest(key=b"k%d" % n, value=b"v" * 300)) for n in range(9)]
-        desk.ask("KV/Txn", rpc.TxnRequest(success=puts))
-        stream = desk.open(nursery, "Watch/Watch")
+        harness.request("KV/Txn", rpc.TxnRequest(success=puts))
+        stream = harness.open(nursery, "Watch/Watch")
         await started(stream, create(range_end=b"l", start_revision=1))
         assert len((await stream.response()).events) == 9
         await started(stream, create(range_end=b"l", start_revision=1, fragment=True))
@@ -366,62 +366,62 @@ def test_large_responses_are_fragmented_only_if_allowed() -> None:
         assert [(len(piece.events), piece.fragment) for piece in pieces] == [(3, True), (3, True), (3, False)]
         assert {piece.watch_id for piece in pieces} == {1}
 
-    with_desk(test, max_request_bytes=1100)
+    with_harness(test, max_request_bytes=1100)
 
 
 def test_undecodable_request_ends_the_stream() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        stream = desk.open(nursery, "Watch/Watch")
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        stream = harness.open(nursery, "Watch/Watch")
         stream.request_bytes(b"\xff\xff")
         await stream.finished.wait()
         assert stream.status is not None and stream.status[0] == 13
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_half_closed_client_still_receives_events() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        stream = desk.open(nursery, "Watch/Watch")
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        stream = harness.open(nursery, "Watch/Watch")
         await started(stream, create())
         stream.half_close()
-        await desk.world.clock.sleep(1)
-        desk.put(b"k")
-        assert told(await stream.response()) == [(b"k", 2, True)]
+        await harness.world.clock.sleep(1)
+        harness.put(b"k")
+        assert events_of(await stream.response()) == [(b"k", 2, True)]
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_hasleader_stream_ends_when_the_leader_is_lost() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        insisting = desk.open(nursery, "Watch/Watch", hasleader="true")
-        patient = desk.open(nursery, "Watch/Watch")
-        await started(insisting, create())
-        await started(patient, create())
-        desk.member.change_leader(0)
-        await desk.world.clock.sleep(1.5)
-        desk.member.change_leader(101)
-        await desk.world.clock.sleep(10)
-        assert insisting.status is None
-        desk.member.change_leader(0)
-        await insisting.finished.wait()
-        assert insisting.status == (14, "etcdserver: no leader")
-        late = desk.open(nursery, "Watch/Watch", hasleader="true")
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        with_hasleader = harness.open(nursery, "Watch/Watch", hasleader="true")
+        without_hasleader = harness.open(nursery, "Watch/Watch")
+        await started(with_hasleader, create())
+        await started(without_hasleader, create())
+        harness.member.change_leader(0)
+        await harness.world.clock.sleep(1.5)
+        harness.member.change_leader(101)
+        await harness.world.clock.sleep(10)
+        assert with_hasleader.status is None
+        harness.member.change_leader(0)
+        await with_hasleader.finished.wait()
+        assert with_hasleader.status == (14, "etcdserver: no leader")
+        late = harness.open(nursery, "Watch/Watch", hasleader="true")
         await late.finished.wait()
         assert late.status == (14, "etcdserver: no leader")
-        assert patient.status is None
+        assert without_hasleader.status is None
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_shutdown_ends_streams_with_server_stopped() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        stream = desk.open(nursery, "Watch/Watch")
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        stream = harness.open(nursery, "Watch/Watch")
         await started(stream, create())
-        desk.services.shut()
+        harness.services.shutdown()
         await stream.finished.wait()
         assert stream.status == (14, "etcdserver: server stopped")
 
-    with_desk(test)
+    with_harness(test)
 
 
 KEYS = st.sampled_from([b"a", b"b", b"ab"])
@@ -444,28 +444,28 @@ KEYS = st.sampled_from([b"a", b"b", b"ab"])
 def test_events_are_ordered_unique_and_complete_for_any_read_pattern(
     steps: list[tuple[str, bytes]], start: int, window: int
 ) -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        stream = desk.open(nursery, "Watch/Watch", window=window)
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        stream = harness.open(nursery, "Watch/Watch", window=window)
         await started(stream, create(b"a", range_end=b"b", start_revision=start))
         expected, found = [], []
         for step, key in steps:
-            before = desk.member.machine.revision
+            before = harness.member.machine.revision
             if step == "put":
-                desk.put(key)
+                harness.put(key)
             elif step == "delete":
-                delete(desk, key)
+                delete(harness, key)
             elif step == "rest":
-                await desk.world.clock.sleep(0.01)
+                await harness.world.clock.sleep(0.01)
             elif len(found) < len(expected):
-                found += told(await stream.response())
-            after = desk.member.machine.revision
+                found += events_of(await stream.response())
+            after = harness.member.machine.revision
             if after > before and after >= start and key != b"b":
                 expected.append((key, after, step == "put"))
         while len(found) < len(expected):
-            found += told(await stream.response())
+            found += events_of(await stream.response())
         assert found == expected
 
-    with_desk(test)
+    with_harness(test)
 
 
 @given(st.lists(st.tuples(st.integers(2, 6), st.integers(0, 50)), max_size=20), st.integers(0, 100))
@@ -485,17 +485,17 @@ def test_watch_without_start_revision_begins_after_the_created_revision() -> Non
     See the mutation watch-resumes-from-now.
     """
 
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        desk.put(b"k", b"before")
-        stream = desk.open(nursery, "Watch/Watch")
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        harness.put(b"k", b"before")
+        stream = harness.open(nursery, "Watch/Watch")
         stream.request(create())
-        desk.put(b"k", b"before the request was read")
+        harness.put(b"k", b"before the request was read")
         response = await stream.response()
         assert (response.created, response.header.revision) == (True, 3)
-        desk.put(b"k", b"after")
-        assert told(await stream.response()) == [(b"k", 4, True)]
+        harness.put(b"k", b"after")
+        assert events_of(await stream.response()) == [(b"k", 4, True)]
 
-    with_desk(test)
+    with_harness(test)
 
 
 @settings(max_examples=60, deadline=None)
@@ -503,60 +503,60 @@ def test_watch_without_start_revision_begins_after_the_created_revision() -> Non
 def test_resuming_client_receives_every_event_exactly_once(steps: list[str], slow: bool) -> None:
     """The client resumes after the last revision of an event, a progress notification or the creation."""
 
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
         window = 0 if slow else 1000
-        stream = desk.open(nursery, "Watch/Watch", window=window)
+        stream = harness.open(nursery, "Watch/Watch", window=window)
         position = (await started(stream, create())).header.revision
         found: list[int] = []
         start = 0
 
         async def read() -> None:
             nonlocal position
-            if desk.member.machine.revision < start:  # no event and no progress yet
+            if harness.member.machine.revision < start:  # no event and no progress yet
                 return
             stream.request(PROGRESS)
             while (response := await stream.response()).events:
-                found.extend(revision for _, revision, _ in told(response))
+                found.extend(revision for _, revision, _ in events_of(response))
                 position = found[-1]
             assert response.header.revision >= position
             position = response.header.revision
 
         for step in steps:
             if step == "put":
-                desk.put(b"k")
+                harness.put(b"k")
             elif step == "read":
                 await read()
             elif step == "rest":
-                await desk.world.clock.sleep(0.01)
+                await harness.world.clock.sleep(0.01)
             else:
-                stream = desk.open(nursery, "Watch/Watch", window=window)
+                stream = harness.open(nursery, "Watch/Watch", window=window)
                 start = position + 1
                 await started(stream, create(start_revision=start))
         await read()
-        assert found == list(range(2, desk.member.machine.revision + 1))
+        assert found == list(range(2, harness.member.machine.revision + 1))
 
-    with_desk(test)
+    with_harness(test)
 
 
 def test_many_watches_on_one_stream_each_receive_their_own_key() -> None:
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        stream = desk.open(nursery, "Watch/Watch")
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        stream = harness.open(nursery, "Watch/Watch")
         for number in range(1000):
             assert (await started(stream, create(b"%d" % number))).watch_id == number
         for number in (999, 0, 500):
-            desk.put(b"%d" % number)
+            harness.put(b"%d" % number)
             response = await stream.response()
             assert (response.watch_id, response.events[0].kv.key) == (number, b"%d" % number)
         assert stream.unread() == 0
 
-    with_desk(test)
+    with_harness(test)
 
 
-def put_forty_at_once(desk: Desk) -> list[bytes]:
+def put_forty_keys(harness: ServiceHarness) -> list[bytes]:
     """Put 40 keys in one revision and return their names."""
     names = [b"k%02d" % number for number in range(40)]
     puts = [rpc.RequestOp(request_put=rpc.PutRequest(key=name)) for name in names]
-    desk.ask("KV/Txn", rpc.TxnRequest(success=puts))
+    harness.request("KV/Txn", rpc.TxnRequest(success=puts))
     return names
 
 
@@ -567,16 +567,16 @@ def test_large_revision_is_read_incrementally_and_delivered_whole(
     for module in (stores, watches):
         monkeypatch.setattr(module, "PAGE_KEYS", 4)
 
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        names = put_forty_at_once(desk)
-        desk.ask("KV/DeleteRange", rpc.DeleteRangeRequest(key=b"k", range_end=b"l"))
-        stream = desk.open(nursery, "Watch/Watch")
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        names = put_forty_keys(harness)
+        harness.request("KV/DeleteRange", rpc.DeleteRangeRequest(key=b"k", range_end=b"l"))
+        stream = harness.open(nursery, "Watch/Watch")
         stream.request(create(range_end=b"l", start_revision=2))
         for _ in range(turns):
             await trio.lowlevel.checkpoint()
-        revision = desk.put(b"k-last").header.revision
-        desk.ask("KV/Compact", rpc.CompactionRequest(revision=revision))
-        desk.member.machine.scrub(1000)
+        revision = harness.put(b"k-last").header.revision
+        harness.request("KV/Compact", rpc.CompactionRequest(revision=revision))
+        harness.member.machine.scrub(1000)
         assert (await stream.response()).created
         found: list[tuple[bytes, int, bool]] = []
         while len(found) < 81:
@@ -584,14 +584,14 @@ def test_large_revision_is_read_incrementally_and_delivered_whole(
             if response.canceled:
                 assert response.compact_revision == revision
                 break
-            found += told(response)
+            found += events_of(response)
         expected = [(name, 2, True) for name in names] + [(name, 3, False) for name in names]
         expected.append((b"k-last", 4, True))
         assert found == expected[: len(found)] and len(found) in (0, 80, 81)
         await trio.lowlevel.checkpoint()
-        assert desk.member.machine.store.scrub(1000), "no revision may remain pinned"
+        assert harness.member.machine.store.scrub(1000), "no revision may remain pinned"
 
-    with_desk(test)
+    with_harness(test)
 
 
 @pytest.mark.parametrize("many", [0, 1, 9, 1000])
@@ -600,16 +600,16 @@ def test_large_batch_is_delivered_to_exactly_the_matching_watches(
 ) -> None:
     monkeypatch.setattr(watch_hub, "_MANY_EVENTS", many)
 
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        stream = desk.open(nursery, "Watch/Watch")
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        stream = harness.open(nursery, "Watch/Watch")
         ranges = [(b"b", b"c"), (b"b05", b""), (b"a", b"b"), (b"c", b"\0"), (b"b04", b"b06"), (b"a", b"\0")]
         for key, end in ranges:
             await started(stream, create(key, range_end=end))
-        desk.put(b"b99")  # still queued when the batch arrives
+        harness.put(b"b99")  # still queued when the batch arrives
         names = [b"b%02d" % number for number in range(10)]
         puts = [rpc.RequestOp(request_put=rpc.PutRequest(key=name)) for name in reversed(names)]
-        desk.ask("KV/Txn", rpc.TxnRequest(success=puts))
-        desk.put(b"a-last")
+        harness.request("KV/Txn", rpc.TxnRequest(success=puts))
+        harness.put(b"a-last")
         found: dict[int, list[bytes]] = {}
         for _ in range(3000):
             await trio.lowlevel.checkpoint()
@@ -621,38 +621,38 @@ def test_large_batch_is_delivered_to_exactly_the_matching_watches(
             last = key + b"\0" if not end else b"\xff" if end == b"\0" else end
             assert found.get(number, []) == [name for name in events if key <= name < last], number
 
-    with_desk(test)
+    with_harness(test)
 
 
-def overwrite_and_compact(desk: Desk, shelf: Shelf, *keys: bytes) -> int:
+def overwrite_and_compact(harness: ServiceHarness, backend: FakeValueBackend, *keys: bytes) -> int:
     """Overwrite these keys, compact away their old records, and return the compaction revision."""
     for key in keys:
-        revision: int = desk.put(key).header.revision
-    desk.ask("KV/Compact", rpc.CompactionRequest(revision=revision))
-    shelf.commit()
+        revision: int = harness.put(key).header.revision
+    harness.request("KV/Compact", rpc.CompactionRequest(revision=revision))
+    backend.commit()
     return revision
 
 
 def test_slow_watch_is_cancelled_if_any_pending_value_is_compacted() -> None:
     """This holds even if the first pending value is cached because another request read it."""
 
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        shelf = Shelf(desk.member.machine.store, resident_bytes=300)
-        stream = desk.open(nursery, "Watch/Watch", window=0)
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        backend = FakeValueBackend(harness.member.machine.store, resident_bytes=300)
+        stream = harness.open(nursery, "Watch/Watch", window=0)
         await started(stream, create(range_end=b"l"))
-        desk.put(b"k0")
-        await desk.world.clock.sleep(0.01)  # its response blocks until the client reads
+        harness.put(b"k0")
+        await harness.world.clock.sleep(0.01)  # its response blocks until the client reads
         for key in (b"k1", b"k2"):
-            desk.put(key, b"v" * 200)
-        shelf.commit()
+            harness.put(key, b"v" * 200)
+        backend.commit()
         is_there = rpc.Compare(key=b"k1", target=rpc.Compare.VALUE, value=b"v" * 200)
-        assert desk.ask("KV/Txn", rpc.TxnRequest(compare=[is_there])).succeeded
-        revision = overwrite_and_compact(desk, shelf, b"k1", b"k2")
-        assert told(await stream.response()) == [(b"k0", 2, True)]
+        assert harness.request("KV/Txn", rpc.TxnRequest(compare=[is_there])).succeeded
+        revision = overwrite_and_compact(harness, backend, b"k1", b"k2")
+        assert events_of(await stream.response()) == [(b"k0", 2, True)]
         response = await stream.response()
         assert (response.canceled, response.compact_revision) == (True, revision)
 
-    with_desk(test)
+    with_harness(test)
 
 
 @pytest.mark.parametrize("turns", range(12))
@@ -661,21 +661,21 @@ def test_compaction_during_delivery_cannot_corrupt_a_response(
 ) -> None:
     monkeypatch.setattr(watches, "PAGE_KEYS", 4)
 
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        shelf = Shelf(desk.member.machine.store)
-        stream = desk.open(nursery, "Watch/Watch")
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        backend = FakeValueBackend(harness.member.machine.store)
+        stream = harness.open(nursery, "Watch/Watch")
         await started(stream, create(range_end=b"l"))
         names = [b"k%02d" % number for number in range(20)]
         for name in names:
-            desk.put(name)
-        shelf.commit()
+            harness.put(name)
+        backend.commit()
         for _ in range(turns):
             await trio.lowlevel.checkpoint()
-        overwrite_and_compact(desk, shelf, *names)
+        overwrite_and_compact(harness, backend, *names)
         response = await stream.response()
-        assert response.canceled or [key for key, _, _ in told(response)] == names
+        assert response.canceled or [key for key, _, _ in events_of(response)] == names
 
-    with_desk(test)
+    with_harness(test)
 
 
 @pytest.mark.parametrize("turns", range(40))
@@ -683,29 +683,29 @@ def test_snapshot_install_during_catch_up_loses_no_event(turns: int, monkeypatch
     for module in (stores, watches):
         monkeypatch.setattr(module, "PAGE_KEYS", 4)
 
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        member, leader = desk.member, Desk(desk.world)
-        shelf = Shelf(member.machine.store)
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        member, leader = harness.member, ServiceHarness(harness.world)
+        backend = FakeValueBackend(member.machine.store)
         names = [b"k%02d" % number for number in range(40)]
         puts = rpc.TxnRequest(success=[rpc.RequestOp(request_put=rpc.PutRequest(key=key)) for key in names])
-        for one in (desk, leader):
-            one.ask("KV/Txn", puts)
-        shelf.commit()
-        stream = desk.open(nursery, "Watch/Watch")
+        for one in (harness, leader):
+            one.request("KV/Txn", puts)
+        backend.commit()
+        stream = harness.open(nursery, "Watch/Watch")
         await started(stream, create(range_end=b"l", start_revision=2))
         for _ in range(turns):
             await trio.lowlevel.checkpoint()
         leader.put(b"k-missed")
         before, member.machine = member.machine.revision, leader.member.machine
-        shelf.close()
+        backend.close()
         for listener in member.on_installed:
             listener(before)
         found: list[tuple[bytes, int, bool]] = []
         while len(found) < 41:
-            found += told(await stream.response())
+            found += events_of(await stream.response())
         assert found == [*((name, 2, True) for name in names), (b"k-missed", 3, True)]
 
-    with_desk(test)
+    with_harness(test)
 
 
 @pytest.mark.parametrize("turns", range(30))
@@ -715,9 +715,9 @@ def test_watch_that_reuses_a_cancelled_id_gets_only_its_own_events(
     for module in (stores, watches):
         monkeypatch.setattr(module, "PAGE_KEYS", 4)
 
-    async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        put_forty_at_once(desk)
-        stream = desk.open(nursery, "Watch/Watch")
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        put_forty_keys(harness)
+        stream = harness.open(nursery, "Watch/Watch")
         await started(stream, create(range_end=b"l", start_revision=2, watch_id=7))
         for _ in range(turns):
             await trio.lowlevel.checkpoint()
@@ -725,9 +725,9 @@ def test_watch_that_reuses_a_cancelled_id_gets_only_its_own_events(
         stream.request(create(b"m", watch_id=7))
         while not (await stream.response()).created:
             pass
-        await desk.world.clock.sleep(0.01)
-        desk.put(b"k00")
-        desk.put(b"m")
-        assert told(await stream.response()) == [(b"m", 4, True)]
+        await harness.world.clock.sleep(0.01)
+        harness.put(b"k00")
+        harness.put(b"m")
+        assert events_of(await stream.response()) == [(b"m", 4, True)]
 
-    with_desk(test)
+    with_harness(test)

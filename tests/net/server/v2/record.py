@@ -17,39 +17,48 @@ import time
 from pathlib import Path
 from typing import Any
 
-ANSWERS = Path(__file__).parent / "answers.jsonl"
-KEPT = ("content-type", "x-etcd-index", "allow", "location", "transfer-encoding", "x-content-type-options")
+RECORDING = Path(__file__).parent / "answers.jsonl"
+RECORDED_HEADERS = (
+    "content-type",
+    "x-etcd-index",
+    "allow",
+    "location",
+    "transfer-encoding",
+    "x-content-type-options",
+)
 PORT = 2379
 
 
-def ask(asked: dict[str, Any]) -> dict[str, Any]:
+def send_request(asked: dict[str, Any]) -> dict[str, Any]:
     """Send one request on a new connection."""
     connection = http.client.HTTPConnection("127.0.0.1", PORT, timeout=10)
     try:
         connection.request(asked["method"], asked["path"], asked.get("body"), asked.get("headers", {}))
         response = connection.getresponse()
-        headers = {name.lower(): value for name, value in response.getheaders() if name.lower() in KEPT}
+        headers = {
+            name.lower(): value for name, value in response.getheaders() if name.lower() in RECORDED_HEADERS
+        }
         return {"status": response.status, "headers": headers, "answer": response.read().decode()}
     finally:
         connection.close()
 
 
 def main() -> None:
-    asked = [json.loads(line)["asked"] for line in ANSWERS.read_text().splitlines()]
+    asked = [json.loads(line)["asked"] for line in RECORDING.read_text().splitlines()]
     program = sys.argv[1] if len(sys.argv) > 1 else "etcd"
-    with tempfile.TemporaryDirectory() as folder:
-        server = subprocess.Popen([program, "--enable-v2", "--data-dir", f"{folder}/data"])
+    with tempfile.TemporaryDirectory() as directory:
+        server = subprocess.Popen([program, "--enable-v2", "--data-dir", f"{directory}/data"])
         try:
             time.sleep(3)  # until etcd has published its name and the cluster version
             lines = []
             for one in asked:
-                lines.append(json.dumps({"asked": one, "told": ask(one)}, ensure_ascii=False))
+                lines.append(json.dumps({"asked": one, "told": send_request(one)}, ensure_ascii=False))
                 if "ttl=0" in one.get("body", ""):
                     time.sleep(1.5)
         finally:
             server.terminate()
             server.wait()
-    ANSWERS.write_text("\n".join(lines) + "\n")
+    RECORDING.write_text("\n".join(lines) + "\n")
 
 
 if __name__ == "__main__":

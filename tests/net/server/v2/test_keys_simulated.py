@@ -42,9 +42,9 @@ def client(sim: SimWorld, member: str) -> V2Client:
 def test_write_is_readable_on_other_members() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with client(sim, "n1") as one, client(sim, "n3") as other:
-            written = await one.ask("PUT", "/a/b", value="1 + 1 = ü")
+            written = await one.request("PUT", "/a/b", value="1 + 1 = ü")
             assert (written.status, written.body["action"]) == (201, "set")
-            read = await other.ask("GET", "/a", quorum="true")
+            read = await other.request("GET", "/a", quorum="true")
             assert read.index == written.index
             assert [node["value"] for node in read.node["nodes"]] == ["1 + 1 = ü"]
 
@@ -53,24 +53,24 @@ def test_write_is_readable_on_other_members() -> None:
 
 def test_watcher_on_other_member_sees_writes_and_expiry() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
-        told: list[V2Reply] = []
+        events: list[V2Reply] = []
 
         async def watch() -> None:
             async with client(sim, "n2") as watcher:
                 await watcher.begin("GET", "/", wait="true", stream="true", recursive="true")
-                while len(told) < 3:
+                while len(events) < 3:
                     reply = await watcher.next()
                     assert reply is not None
-                    told.append(reply)
+                    events.append(reply)
 
         async with trio.open_nursery() as nursery, client(sim, "n1") as one:
             nursery.start_soon(watch)
             await sim.sleep(1)
             before = sim.engine.now
-            await one.ask("PUT", "/_hidden", value="x")
-            await one.ask("PUT", "/a", value="x", ttl=3)
-            await one.ask("PUT", "/b", value="x")
-        assert [(reply.body["action"], reply.node["key"]) for reply in told] == [
+            await one.request("PUT", "/_hidden", value="x")
+            await one.request("PUT", "/a", value="x", ttl=3)
+            await one.request("PUT", "/b", value="x")
+        assert [(reply.body["action"], reply.node["key"]) for reply in events] == [
             ("set", "/a"), ("set", "/b"), ("expire", "/a"),
         ]  # fmt: skip
         assert 3.0 <= (sim.engine.now - before) / 1e9 < 3.5
@@ -83,13 +83,13 @@ def test_offloaded_listing_equals_inline_listing(monkeypatch: pytest.MonkeyPatch
         async with client(sim, "n1") as one:
             await sim.sleep(3)  # until all members have published their names
             for number in range(12):
-                await one.ask("PUT", f"/d{number % 3}/{number}", value="x", ttl=99 + number)
-            asked = product(("/", "/d1", "/d1/4", "/none"), ("true", "false"), ("true", "false"))
-            for path, recursive, in_order in asked:
+                await one.request("PUT", f"/d{number % 3}/{number}", value="x", ttl=99 + number)
+            requests = product(("/", "/d1", "/d1/4", "/none"), ("true", "false"), ("true", "false"))
+            for path, recursive, in_order in requests:
                 fields = {"recursive": recursive, "sorted": in_order, "quorum": "true"}
-                found = [await one.ask("GET", path, **fields)]
+                found = [await one.request("GET", path, **fields)]
                 monkeypatch.setattr("tercet.net.server.v2.keys.LONG_NODES", 1)
-                found.append(await one.ask("GET", path, **fields))
+                found.append(await one.request("GET", path, **fields))
                 monkeypatch.undo()
                 assert found[0] == found[1]
 
@@ -113,17 +113,17 @@ def test_concurrent_large_listings_hold_one_tree_copy(
         await trio.sleep(0.1)
         return function()
 
-    async def ask(sim: SimWorld) -> None:
+    async def list_directory(sim: SimWorld) -> None:
         async with client(sim, "n1") as one:
-            assert len((await one.ask("GET", "/d")).node["nodes"]) == 3
+            assert len((await one.request("GET", "/d")).node["nodes"]) == 3
 
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with client(sim, "n1") as one:
             for number in range(3):
-                await one.ask("PUT", f"/d/{number}", value="x")
+                await one.request("PUT", f"/d/{number}", value="x")
         async with trio.open_nursery() as nursery:
             for _ in range(9):
-                nursery.start_soon(ask, sim)
+                nursery.start_soon(list_directory, sim)
 
     monkeypatch.setattr("tercet.net.server.v2.keys.LONG_NODES", 1)
     monkeypatch.setattr(Tree, "copy", counted)
@@ -140,13 +140,13 @@ def test_key_expires_on_time_after_leader_crash(seed: int) -> None:
         assert leader is not None
         other = next(name for name in cluster.names if name != leader)
         async with client(sim, other) as one:
-            await one.ask("PUT", "/a", value="x", ttl=5)
+            await one.request("PUT", "/a", value="x", ttl=5)
             await sim.sleep(0.2)  # until all members learn of the commit, which starts their TTL timers
             sim.kill(leader)
             await sim.sleep(4.3)
-            assert (await one.ask("GET", "/a", quorum="true")).status == 200
+            assert (await one.request("GET", "/a", quorum="true")).status == 200
             await sim.sleep(1)
-            assert (await one.ask("GET", "/a", quorum="true")).status == 404
+            assert (await one.request("GET", "/a", quorum="true")).status == 404
 
     in_cluster(test, seed)
 
@@ -157,9 +157,9 @@ async def put_raw(sim: SimWorld, target: str, head: str, body: str) -> int:
     data = body.encode()
     lines = f"PUT {target} HTTP/1.1\r\nHost: n1\r\n{head}Content-Length: {len(data)}\r\n\r\n"
     await connection.send_all(lines.encode() + data)
-    answer = await connection.receive(65_536)
+    response = await connection.receive(65_536)
     connection.close()
-    return int(answer[9:12] or 0)
+    return int(response[9:12] or 0)
 
 
 @pytest.mark.parametrize(
@@ -169,7 +169,7 @@ def test_form_content_type_variants_are_accepted(kind: str) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         await put_raw(sim, "/v2/keys/a", f"Content-Type: {kind}\r\n", "value=x")
         async with client(sim, "n1") as one:
-            assert (await one.ask("GET", "/a")).node["value"] == "x"
+            assert (await one.request("GET", "/a")).node["value"] == "x"
 
     in_cluster(test)
 
@@ -180,7 +180,7 @@ def test_unescaped_utf8_in_url_is_preserved() -> None:
         assert await put_raw(sim, "/v2/keys/größe?value=ü", "", "") == 201
         async with client(sim, "n1") as one:
             for key in ("/a", "/größe"):
-                assert (await one.ask("GET", key)).node["value"] == "ü"
+                assert (await one.request("GET", key)).node["value"] == "ü"
 
     in_cluster(test)
 
@@ -189,7 +189,7 @@ def test_last_of_concurrent_writes_determines_ttl() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async def put(path: str, ttl: int) -> None:
             async with client(sim, "n1") as one:
-                await one.ask("PUT", path, value=str(ttl), ttl=ttl)
+                await one.request("PUT", path, value=str(ttl), ttl=ttl)
 
         paths = [f"/{number}" for number in range(8)]
         async with trio.open_nursery() as nursery:
@@ -197,10 +197,10 @@ def test_last_of_concurrent_writes_determines_ttl() -> None:
                 nursery.start_soon(put, path, 2)
                 nursery.start_soon(put, path, 60)
         async with client(sim, "n1") as one:
-            ends = {path: int((await one.ask("GET", path)).node["value"]) for path in paths}
+            ends = {path: int((await one.request("GET", path)).node["value"]) for path in paths}
             assert set(ends.values()) == {2, 60}
             await sim.sleep(5)
-            left = [path for path in paths if (await one.ask("GET", path)).status == 200]
+            left = [path for path in paths if (await one.request("GET", path)).status == 200]
             assert left == [path for path in paths if ends[path] == 60]
 
     in_cluster(test)
@@ -240,7 +240,7 @@ def test_keys_expire_when_their_paths_exceed_request_limit() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with client(sim, "n1") as one:
             for number in range(30):
-                await one.ask("PUT", f"/{number:0200}", value="x", ttl=5)
+                await one.request("PUT", f"/{number:0200}", value="x", ttl=5)
         for name in cluster.names:
             sim.kill(name)
         await sim.sleep(10)
@@ -249,7 +249,7 @@ def test_keys_expire_when_their_paths_exceed_request_limit() -> None:
             await sim.sleep(0.05)
         await sim.sleep(5)
         async with client(sim, "n1") as one:
-            assert "nodes" not in (await one.ask("GET", "/", quorum="true")).node
+            assert "nodes" not in (await one.request("GET", "/", quorum="true")).node
 
     in_cluster(test, max_request_bytes=2000)
 
@@ -266,13 +266,13 @@ def test_repeated_get_never_returns_stale_cached_response() -> None:
         async with client(sim, "n1") as other:
             read = await sim.world_for("client").net.connect("n1", 2379)
             for value in ("1", "2", "a&b", ""):
-                await other.ask("PUT", "/a", value=value)
+                await other.request("PUT", "/a", value=value)
                 for _ in range(2):
                     found = await _exchange(read, "GET /v2/keys/a")
                     assert found.startswith("200") and f'"value":"{value}"'.replace("&", "\\u0026") in found
-            await other.ask("DELETE", "/a")
+            await other.request("DELETE", "/a")
             assert (await _exchange(read, "GET /v2/keys/a")).startswith("404")
-            await other.ask("PUT", "/a", value="x", ttl=9)
+            await other.request("PUT", "/a", value="x", ttl=9)
             assert '"ttl":9' in await _exchange(read, "GET /v2/keys/a")
             await sim.sleep(3)
             assert '"ttl":6' in await _exchange(read, "GET /v2/keys/a")
@@ -288,14 +288,14 @@ def test_enabling_auth_rejects_existing_anonymous_connection() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         guest = await sim.world_for("client").net.connect("n1", 2379)
         form = "Content-Type: application/x-www-form-urlencoded\r\n"
-        asked = (("PUT /v2/keys/a", form, "value=1"), ("GET /v2/keys/a", "", ""))
-        for line, headers, body in asked * 2:
+        requests = (("PUT /v2/keys/a", form, "value=1"), ("GET /v2/keys/a", "", ""))
+        for line, headers, body in requests * 2:
             assert (await _exchange(guest, line, headers, body))[0] == "2"
         user = await _exchange(guest, "PUT /v2/auth/users/root", "", '{"user":"root","password":"r"}')
         assert user.startswith("201")
         assert (await _exchange(guest, "PUT /v2/auth/enable")).startswith("200")
         assert (await _exchange(guest, "PUT /v2/auth/roles/guest", root, nothing)).startswith("200")
-        for line, headers, body in asked:
+        for line, headers, body in requests:
             assert (await _exchange(guest, line, headers, body)).startswith("401")
         guest.close()
 
