@@ -131,7 +131,7 @@ class Handlers:
         self.config = config
         self._health = HealthChecks(node, gate)
         console: Any = getattr(methods, "console", None)
-        self._console: Callable[[World, Request], Awaitable[Response]] | None = console and console.answer
+        self._console: Callable[[World, Request], Awaitable[Response]] | None = console and console.handle
         self._metrics: Metrics | None = None
         self._scrapes = 0  # in flight
         streams = config.max_concurrent_streams
