@@ -19,6 +19,21 @@ import pytest
 #: These tests run documented commands verbatim on fixed ports, so they must not run concurrently.
 FIXED_PORT_TESTS = ("test_readme.py", "test_runbooks.py")
 
+#: Marker -> description and the path prefixes of its tests. Tests with ``needs`` are also marked ``e2e``.
+MARKERS = {
+    "sim": ("tests of the simulator and campaigns", ("tests/sim/", "tests/jepsen_like/", "examples/")),
+    "e2e": (
+        "tests that start real servers, command-line programs or a browser",
+        ("tests/e2e/", "tests/golden/", "tests/upstream/", "tests/test_readme.py", "tests/test_runbooks.py"),
+    ),
+    "slow": (
+        "other test files that take more than a few seconds",
+        (
+            "tests/reports/",
+        ),
+    ),
+}
+
 hypothesis.settings.register_profile(
     "tercet",
     deadline=None,
@@ -35,11 +50,17 @@ def pytest_configure(config: pytest.Config) -> None:
     # Background jobs of a shell ignore SIGINT, and child processes would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     config.addinivalue_line("markers", "needs(*programs): skip the test when one of the programs is missing")
+    for name, (description, _) in MARKERS.items():
+        config.addinivalue_line("markers", f"{name}: {description}")
 
 
+@pytest.hookimpl(tryfirst=True)  # before -m selects tests
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Group tests by file for pytest-xdist, because the tests of a file share fixtures."""
+    """Apply ``MARKERS``, and group tests by file for pytest-xdist, because they share fixtures."""
     for item in items:
+        for name, (_, prefixes) in MARKERS.items():
+            if item.nodeid.startswith(prefixes) or (name == "e2e" and item.get_closest_marker("needs")):
+                item.add_marker(name)
         group = "usual ports" if item.path.name in FIXED_PORT_TESTS else str(item.path)
         item.add_marker(pytest.mark.xdist_group(group))
 

@@ -84,7 +84,7 @@ def _run_twice(function: Callable[..., Any]) -> Callable[..., Any]:
     def act(machine: StateMachine, *arguments: Any, **named: Any) -> Any:
         with suppress(Exception):  # the second run raises it again
             function(machine, *arguments, **named)
-        machine._state.forget()
+        machine._state.discard_changes()
         return function(machine, *arguments, **named)
 
     return act
