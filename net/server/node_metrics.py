@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
 
 from tercet.core.apply_version import SUPPORTED
 from tercet.core.data_format import DATA_FORMAT
+from tercet.net.node.node import Node
 
 from ..config import MemberConfig
 from ..storage.quota import DEFAULT_QUOTA_BYTES
@@ -16,7 +16,7 @@ from ..telemetry.metrics import HistogramSample, Sample
 __all__ = ["node_samples"]
 
 
-def node_samples(node: Any, config: MemberConfig) -> Iterator[Sample | HistogramSample]:
+def node_samples(node: Node, config: MemberConfig) -> Iterator[Sample | HistogramSample]:
     """Yield the current metrics of a ``net.node.node.Node``."""
     machine = node.machine
     yield Sample("etcd_server_has_leader", float(bool(node.leader_id)))

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 import trio
 
 from tercet.core.rpc_errors import RpcError
 from tercet.net.config import MemberConfig
+from tercet.net.node.node import Node
 from tercet.net.storage.quota import DEFAULT_QUOTA_BYTES
 from tercet.net.world import World
 
@@ -68,7 +69,7 @@ class ClusterView(msgspec.Struct):
     members: list[MemberView]
 
 
-def own_state(node: Any, config: MemberConfig) -> MemberState:
+def own_state(node: Node, config: MemberConfig) -> MemberState:
     """Return this member's state."""
     size, in_use = node.database_size()
     quota = config.quota_backend_bytes or DEFAULT_QUOTA_BYTES
@@ -86,7 +87,7 @@ def own_state(node: Any, config: MemberConfig) -> MemberState:
 class Overview:
     """Collects the state of all members. Create one per node: it registers a peer call handler."""
 
-    def __init__(self, node: Any, config: MemberConfig) -> None:
+    def __init__(self, node: Node, config: MemberConfig) -> None:
         self._node = node
         self._config = config
         self._cached = b""

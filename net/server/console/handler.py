@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import cache, partial
 from importlib import resources
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -19,6 +19,7 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.trace import write_trace
 from tercet.net.auth.authenticator import Authenticator
 from tercet.net.config import MemberConfig
+from tercet.net.node.node import Node
 from tercet.net.world import World
 
 from ..gateway.errors import HTTP_STATUS, error_body
@@ -67,7 +68,7 @@ class Call(msgspec.Struct):
 class Console:
     """The console of one member. Create one per node: it registers peer call handlers."""
 
-    def __init__(self, world: World, node: Any, config: MemberConfig, authenticator: Authenticator) -> None:
+    def __init__(self, world: World, node: Node, config: MemberConfig, authenticator: Authenticator) -> None:
         self._node = node
         self._authenticator = authenticator
         self._enabled = config.enable_ui

@@ -7,7 +7,7 @@ its last steps are usually the most interesting.
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 import msgspec
 import trio
@@ -16,6 +16,7 @@ from tercet.core import rpc_errors
 from tercet.core.raft.types import Message, Receive
 from tercet.core.rpc_errors import RpcError
 from tercet.core.trace import Header, Note, Record, Step, Trace
+from tercet.net.node.node import Node
 from tercet.net.telemetry.flight_recorder import STEPS_MAX, FlightRecorder, is_heartbeat
 from tercet.net.world import World
 
@@ -71,7 +72,7 @@ class _MemberRecording:
 class Recordings:
     """The recordings of all members. Create one per node: it registers a peer call handler."""
 
-    def __init__(self, world: World, node: Any) -> None:
+    def __init__(self, world: World, node: Node) -> None:
         self._world = world
         self._node = node
         self._known: dict[int, _MemberRecording] = {}

@@ -19,6 +19,7 @@ import trio
 
 from tercet.core.rpc_errors import NOT_READY
 from tercet.net.config import MemberConfig
+from tercet.net.node.node import Node
 from tercet.net.world import Connection, World
 
 from ..call import Methods
@@ -67,7 +68,7 @@ _FROM_GRPC: Final = ("Grpc-Metadata-Content-Type", "application/grpc")
 
 
 def make_http1_handler(
-    node: Any,
+    node: Node,
     config: MemberConfig,
     methods: Methods | None,
     v2: V2Handlers | None = None,
@@ -76,7 +77,7 @@ def make_http1_handler(
     """Return the handler for HTTP/1.1 connections.
 
     Args:
-        node: The member's ``net.node.node.Node``.
+        node: The member's node.
         config: The member's configuration.
         methods: The services behind the gateway. None selects the peer port's handler, which serves only the
             version and the member list.
@@ -92,7 +93,7 @@ def make_http1_handler(
     return make_router_handler(handlers, fast, gate)
 
 
-def make_metrics_handler(node: Any, config: MemberConfig, gate: StartupGate | None = None) -> Http1Handler:
+def make_metrics_handler(node: Node, config: MemberConfig, gate: StartupGate | None = None) -> Http1Handler:
     """Like ``make_http1_handler``, for a listener that serves only metrics and health checks."""
     return make_router_handler(MetricsHandler(node, config, None, gate=gate))
 

@@ -5,10 +5,9 @@ etcd's ``/debug/vars`` also includes Go memory statistics, which have no equival
 
 from __future__ import annotations
 
-from typing import Any
-
 import msgspec
 
+from tercet.net.node.node import Node
 from tercet.net.telemetry.log import LEVELS
 from tercet.net.world import Probe
 
@@ -25,7 +24,7 @@ class _Level(msgspec.Struct):
     Level: str = ""
 
 
-def variables(node: Any) -> bytes:
+def variables(node: Node) -> bytes:
     """Return the JSON body of ``/debug/vars``."""
     state = "StateLeader" if node.is_leader else "StateLearner" if node.is_learner else "StateFollower"
     raft = {

@@ -13,6 +13,7 @@ from urllib.parse import parse_qs, unquote
 import h11
 
 from tercet.net.config import UNBOUNDED_STREAMS, MemberConfig
+from tercet.net.node.node import Node
 from tercet.net.telemetry.metrics import CONTENT_TYPE, Metrics
 from tercet.net.world import World
 
@@ -120,7 +121,7 @@ class Handlers:
 
     def __init__(
         self,
-        node: Any,
+        node: Node,
         config: MemberConfig,
         methods: Methods | None,
         v2: V2Handlers | None = None,

@@ -7,12 +7,13 @@ the process can serve local reads. ``/readyz`` checks whether the member should 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any, Final
+from typing import Final
 
 import trio
 
 from tercet.core.rpc_errors import NOT_READY, RpcError
 from tercet.net.config import MemberConfig
+from tercet.net.node.node import Node
 from tercet.net.world import World
 
 from ..startup_gate import StartupGate
@@ -32,7 +33,7 @@ CHECKS: Final = {
 class HealthChecks:
     """The health checks of one member. Each returns "" on success, or the reason for the failure."""
 
-    def __init__(self, node: Any, gate: StartupGate | None) -> None:
+    def __init__(self, node: Node, gate: StartupGate | None) -> None:
         self._node = node
         self._gate = gate
 

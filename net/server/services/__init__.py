@@ -6,6 +6,7 @@ import trio
 
 from tercet.net.auth.authenticator import Authenticator
 from tercet.net.background.lease_expiry import LeaseExpirer
+from tercet.net.node.node import Node
 
 from ...auth.passwords import Passwords
 from ...auth.tokens import open_tokens
@@ -47,7 +48,7 @@ class Services:
     and blocked calls gracefully.
     """
 
-    def __init__(self, node: Member, world: World, config: MemberConfig) -> None:
+    def __init__(self, node: Node, world: World, config: MemberConfig) -> None:
         responses = ResponseWriter(node)
         election_timeout = config.election_timeout_ms / 1000
         self.leases = LeaseExpirer(
@@ -146,6 +147,6 @@ class Services:
         self._health.stop()
 
 
-def build_methods(node: Member, world: World, config: MemberConfig) -> Services:
+def build_methods(node: Node, world: World, config: MemberConfig) -> Services:
     """Return the services of ``node``. Call it once per node, because it registers handlers."""
     return Services(node, world, config)
