@@ -18,13 +18,14 @@ ETCD_35 := 3.5.36
 ETCD_36 := 3.6.17
 ETCD_37 := 3.7.4
 
-.PHONY: help install cluster fast test docs check lint types unit client-matrix debian tools bench zoo etcd-suite proto clean
+.PHONY: help install cluster fast test test-wheel docs check lint types unit client-matrix debian tools bench zoo etcd-suite proto clean
 
 help:
 	@echo "make install        install into .venv; then run: . .venv/bin/activate"
 	@echo "make cluster        run a three-member cluster on client ports 2379, 22379 and 32379"
 	@echo "make fast           lint and the quick tests: Python only, under a minute"
 	@echo "make test           install all test dependencies, then lint, type-check, build the docs and test"
+	@echo "make test-wheel     run the tests against a built and installed wheel instead of the checkout"
 	@echo "make check          lint and type-check only"
 	@echo "make unit           run tests only; select with PYTEST_ARGS='-k wal' or PYTEST_ARGS='-m sim'"
 	@echo "make docs           build the documentation site into build/site"
@@ -45,6 +46,11 @@ test: $(VENV)/.dev-installed debian tools check docs unit
 fast: $(VENV)/.dev-installed
 	$(BIN)/ruff check .
 	$(BIN)/pytest -q -n $(WORKERS) -m 'not (sim or e2e or slow)' tests/core tests/net $(PYTEST_ARGS)
+
+test-wheel:
+	rm -rf build/wheel && $(PYTHON) -m venv build/wheel
+	build/wheel/bin/python -m pip install --quiet --disable-pip-version-check '.[dev]'
+	build/wheel/bin/pytest -n $(WORKERS) --dist loadgroup -o pythonpath=examples $(PYTEST_ARGS)
 
 docs: $(VENV)/.dev-installed
 	$(BIN)/mkdocs build

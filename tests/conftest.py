@@ -28,9 +28,7 @@ MARKERS = {
     ),
     "slow": (
         "other test files that take more than a few seconds",
-        (
-            "tests/reports/",
-        ),
+        ("tests/reports/",),
     ),
 }
 

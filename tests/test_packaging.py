@@ -9,6 +9,7 @@ import re
 import shlex
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -147,3 +148,35 @@ def test_backup_service_saves_a_snapshot_and_keeps_the_last_48(tmp_path: Path) -
 @pytest.mark.parametrize("name", FILES)
 def test_readme_describes_every_file(name: str) -> None:
     assert f"[`{name}`]({name})" in (PACKAGING / "README.md").read_text()
+
+
+def test_package_data_covers_every_tracked_resource() -> None:
+    root = PACKAGING.parent
+    declared = tomllib.loads((root / "pyproject.toml").read_text())["tool"]["setuptools"]["package-data"]
+    packaged = {
+        path
+        for package, patterns in declared.items()
+        for pattern in patterns
+        for path in root.joinpath(*package.split(".")[1:]).glob(pattern)
+    }
+    directories = ("core", "net", "sim", "jepsen_like", "reports", ":!reports/gallery", ":!*.py", ":!*.md")
+    tracked = subprocess.check_output(["git", "ls-files", *directories], cwd=root, text=True).split()
+    assert [name for name in tracked if root / name not in packaged] == []
+
+
+def run_without_testing_extra(*arguments: str) -> subprocess.CompletedProcess[str]:
+    hide = "import sys; sys.modules.update(dict.fromkeys(['hpack', 'hypothesis', 'time_machine']))"
+    program = f"{hide}; import tercet; tercet.connect; from tercet.__main__ import main; main()"
+    return subprocess.run([sys.executable, "-c", program, *arguments], capture_output=True, text=True)
+
+
+@pytest.mark.parametrize("arguments", [("--version",), ("cluster", "--help")])
+def test_server_and_client_load_without_the_testing_extra(arguments: tuple[str, ...]) -> None:
+    done = run_without_testing_extra(*arguments)
+    assert done.returncode == 0, done.stderr
+
+
+def test_command_that_needs_the_testing_extra_names_it() -> None:
+    done = run_without_testing_extra("fuzz", "--help")
+    assert done.returncode == 2
+    assert "install Tercet with the 'testing' extra" in done.stderr

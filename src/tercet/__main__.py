@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 __all__ = ["COMMANDS", "SIM_COMMANDS", "main"]
 
 INTERRUPTED: Final = 130
+#: Modules that only ``pip install '.[testing]'`` provides.
+_TESTING_EXTRA: Final = ("hpack", "hypothesis", "time_machine")
 
 #: Maps each command to its module and click object. The subcommands of ``sim`` are listed separately.
 COMMANDS: Final[Mapping[str, tuple[str, str]]] = {
@@ -101,7 +103,13 @@ def _click(module: str, name: str, args: list[str], prog_name: str) -> NoReturn:
     from tercet.core.errors import TercetError
     from tercet.net.exception_groups import only_leaf
 
-    command: click.Command = getattr(import_module(module), name)
+    try:
+        command: click.Command = getattr(import_module(module), name)
+    except ModuleNotFoundError as missing:
+        if missing.name not in _TESTING_EXTRA:
+            raise
+        sys.stderr.write(f"{prog_name} needs {missing.name}: install Tercet with the 'testing' extra\n")
+        sys.exit(2)
     try:
         status = command.main(args, prog_name, obj=_write_report, standalone_mode=False)
     except click.ClickException as error:
