@@ -12,16 +12,16 @@ __all__ = ["WITHOUT", "without"]
 
 #: Rule name -> (module in ``jepsen_like.mutations``, name of the planted bug that disables the rule).
 WITHOUT: Final[dict[str, tuple[str, str]]] = {
-    "one vote in a term": ("raft_votes", "double-vote"),
-    "votes on disk before they are given": ("raft_votes", "vote-before-fsync"),
-    "the newer log wins": ("raft_votes", "vote-ignores-last-term"),
-    "old terms are not counted": ("raft_logs", "commit-old-term"),
-    "entries on disk before they are confirmed": ("raft_logs", "ack-before-fsync"),
-    "an old append cuts nothing": ("raft_logs", "truncate-without-conflict"),
-    "no change before the new leader has committed": ("raft_members", "overlapping-conf-change"),
-    "both majorities of a joint change": ("raft_members", "joint-single-majority"),
-    "a leader asks a majority before it reads": ("raft_reads", "read-without-quorum"),
-    "a lease is shorter than the voters' promise": ("raft_reads", "leader-lease-too-long"),
+    "one vote per term": ("raft_votes", "double-vote"),
+    "fsync before voting": ("raft_votes", "vote-before-fsync"),
+    "election restriction": ("raft_votes", "vote-ignores-last-term"),
+    "current-term commit rule": ("raft_logs", "commit-old-term"),
+    "fsync before acknowledging": ("raft_logs", "ack-before-fsync"),
+    "truncation only on conflict": ("raft_logs", "truncate-without-conflict"),
+    "current-term commit before reconfiguration": ("raft_members", "overlapping-conf-change"),
+    "joint quorum": ("raft_members", "joint-single-majority"),
+    "ReadIndex quorum check": ("raft_reads", "read-without-quorum"),
+    "lease shorter than election timeout": ("raft_reads", "leader-lease-too-long"),
 }
 
 

@@ -101,7 +101,7 @@ def check_command(names: tuple[str, ...]) -> None:
     """Run lessons without displaying them. Every command must succeed and every expectation must hold."""
     for each in _select_lessons(names):
         played = _run_lesson(each)
-        click.echo(f"{each.name}: {len(each.scenes)} scenes, {len(played.trace.records)} steps, as expected")
+        click.echo(f"{each.name}: {len(each.stages)} stages, {len(played.trace.records)} steps, as expected")
 
 
 @lesson.command("export", short_help="Export lessons as an offline HTML page.")

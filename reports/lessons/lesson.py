@@ -1,4 +1,4 @@
-"""The lesson file format: a YAML list of scenes, each with commands, a caption and an optional question.
+"""The lesson file format: a YAML list of stages, each with commands, a caption and an optional question.
 
 Every text field is a string or a mapping from language to string.
 """
@@ -15,12 +15,12 @@ from tercet.core.suggest import unknown_name_message
 from tercet.reports.player.page import LocalizedText
 
 __all__ = [
-    "BadLesson", "Lesson", "Scene", "course", "in_language", "load_lesson", "parse_lesson",
+    "BadLesson", "Lesson", "Stage", "course", "in_language", "load_lesson", "parse_lesson",
 ]  # fmt: skip
 
 
 class _Loader(yaml.BaseLoader):
-    """A YAML loader that keeps every scalar as a string, so that ``2`` and ``no`` are valid answers."""
+    """A YAML loader that keeps every scalar as a string, so that ``2`` and ``no`` are valid choices."""
 
 
 def in_language(text: LocalizedText, language: str = "en") -> str:
@@ -37,18 +37,18 @@ class BadLesson(ValueError):
     """The lesson is malformed or cannot be run. The message says what to change."""
 
 
-class Scene(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Stage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A group of steps with one caption."""
 
     chapter: LocalizedText = ""  # starts a chapter with this title
-    say: LocalizedText = ""  # caption, shown for all steps of the scene
+    caption: LocalizedText = ""  # shown for all steps of the stage
     do: str | tuple[str, ...] = ""  # transcript commands, one per line; a tuple is concatenated
     quiet: bool = False  # show only the resulting state, not each step
-    expect: str = ""  # expected state after the scene, one member per line: "1: leader term=2"
-    ask: LocalizedText = ""  # question, shown before the commands run
-    right: LocalizedText = ""
-    wrong: tuple[LocalizedText, ...] = ()
-    because: LocalizedText = ""  # explanation, shown with the answer
+    expect: str = ""  # expected state after the stage, one member per line: "1: leader term=2"
+    question: LocalizedText = ""  # shown before the commands run
+    correct: LocalizedText = ""
+    incorrect: tuple[LocalizedText, ...] = ()
+    explanation: LocalizedText = ""  # shown after the reader has chosen
 
 
 class Lesson(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -57,7 +57,7 @@ class Lesson(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     title: LocalizedText
     about: LocalizedText  # one-sentence summary for the lesson list
     source: str = ""  # further reading, e.g. "Raft 5.2"
-    scenes: tuple[Scene, ...]
+    stages: tuple[Stage, ...]
     notes: LocalizedText = ""  # speaker notes
     exercises: tuple[LocalizedText, ...] = ()
     name: str = ""  # name on the command line; defaults to the file name
@@ -76,13 +76,13 @@ def parse_lesson(text: str, name: str = "") -> Lesson:
         raise BadLesson(f"invalid lesson: YAML error on line {line}, {problem.problem}; {_GUIDE}") from None
     except (yaml.YAMLError, msgspec.ValidationError) as problem:
         raise BadLesson(f"invalid lesson: {problem}; {_GUIDE}") from None
-    for number, scene in enumerate(found.scenes, 1):
-        if scene.ask and not (scene.right and scene.wrong):
-            raise BadLesson(f"the question in scene {number} needs a `right` answer and `wrong` answers")
-        if (scene.right or scene.wrong or scene.because) and not scene.ask:
-            raise BadLesson(f"scene {number} has answers but no `ask` field")
-    if not any(scene.do for scene in found.scenes):
-        raise BadLesson("no scene has a `do` field; add commands such as `cluster 1 2 3`")
+    for number, stage in enumerate(found.stages, 1):
+        if stage.question and not (stage.correct and stage.incorrect):
+            raise BadLesson(f"the question in stage {number} needs `correct` and `incorrect` choices")
+        if (stage.correct or stage.incorrect or stage.explanation) and not stage.question:
+            raise BadLesson(f"stage {number} has choices but no `question` field")
+    if not any(stage.do for stage in found.stages):
+        raise BadLesson("no stage has a `do` field; add commands such as `cluster 1 2 3`")
     return msgspec.structs.replace(found, name=found.name or name)
 
 

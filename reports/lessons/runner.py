@@ -1,4 +1,4 @@
-"""Run a lesson on the production Raft core, recording a trace and the steps that each scene shows."""
+"""Run a lesson on the production Raft core, recording a trace and the steps that each stage shows."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ import msgspec
 
 from tercet.core.trace import Header, Trace
 from tercet.reports.ablations import without
-from tercet.reports.player.page import LocalizedText, Play, QuizAnswer, SceneView, packed
+from tercet.reports.player.page import Choice, LocalizedText, Play, StageView, packed
 from tercet.reports.trace.view import STATE_CHANGE, StepView, view_of
 from tercet.sim.model.transcript import BadCommand, InteractionEnv, Transcript
 from tercet.sim.model.transcript.fork import TRANSCRIPT_WORLD
 
-from .lesson import BadLesson, Lesson, Scene, in_language
+from .lesson import BadLesson, Lesson, Stage, in_language
 
 __all__ = ["LessonRun", "Span", "play_lesson", "play_view"]
 
 
 class Span(msgspec.Struct, frozen=True):
-    """The records ``[first, end)`` of one scene. The ranges in ``quiet`` are not shown step by step."""
+    """The records ``[first, end)`` of one stage. The ranges in ``quiet`` are not shown step by step."""
 
     first: int
     end: int
@@ -32,24 +32,24 @@ class LessonRun(msgspec.Struct, frozen=True):
 
     lesson: Lesson
     trace: Trace
-    spans: tuple[Span, ...]  # one per scene
+    spans: tuple[Span, ...]  # one per stage
 
 
 def play_lesson(lesson: Lesson) -> LessonRun:
-    """Run all scenes and check their expectations.
+    """Run all stages and check their expectations.
 
     Raises:
         BadLesson: A command failed or an expectation does not hold.
     """
     transcript = Transcript(InteractionEnv(watch=True), without)
     spans = []
-    for number, scene in enumerate(lesson.scenes, 1):
+    for number, stage in enumerate(lesson.stages, 1):
         try:
-            spans.append(_play(transcript, scene))
+            spans.append(_play(transcript, stage))
         except BadCommand as problem:
-            raise BadLesson(f"scene {number}: {problem}") from None
-        for line in _failed_expectations(transcript, scene):
-            raise BadLesson(f"scene {number}: {line}")
+            raise BadLesson(f"stage {number}: {problem}") from None
+        for line in _failed_expectations(transcript, stage):
+            raise BadLesson(f"stage {number}: {line}")
     env = transcript.env
     numbers = sorted({record.node for record in env.records} - {0})
     members = tuple((node, env.name(node)) for node in numbers)
@@ -57,14 +57,14 @@ def play_lesson(lesson: Lesson) -> LessonRun:
     return LessonRun(lesson, Trace(header, tuple(env.records), False), tuple(spans))
 
 
-def _play(transcript: Transcript, iteration: Scene) -> Span:
+def _play(transcript: Transcript, stage: Stage) -> Span:
     records = transcript.env.records
     first, quiet = len(records), []
-    parts = (iteration.do,) if isinstance(iteration.do, str) else iteration.do
+    parts = (stage.do,) if isinstance(stage.do, str) else stage.do
     for command in _commands("\n".join(parts)):
         before = len(records)
         transcript.run([command])
-        if iteration.quiet or command.startswith(("quietly ", "cluster ")):
+        if stage.quiet or command.startswith(("quietly ", "cluster ")):
             quiet.append((before, len(records)))
     return Span(first, len(records), tuple(quiet))
 
@@ -76,10 +76,10 @@ def _commands(text: str) -> Iterator[str]:
             yield command
 
 
-def _failed_expectations(transcript: Transcript, scene: Scene) -> Iterator[str]:
-    """Yield a message for each expectation of the scene that does not hold."""
+def _failed_expectations(transcript: Transcript, stage: Stage) -> Iterator[str]:
+    """Yield a message for each expectation of the stage that does not hold."""
     now = {line.partition(":")[0]: line for line in transcript.run(["state"]).splitlines()}
-    for line in _commands(scene.expect):
+    for line in _commands(stage.expect):
         member, _, words = line.partition(":")
         found = now.get(member.strip().removeprefix("n"), "no such member")
         if member == "broken":
@@ -92,22 +92,22 @@ def _failed_expectations(transcript: Transcript, scene: Scene) -> Iterator[str]:
 def play_view(lesson_run: LessonRun) -> Play:
     """Convert a lesson run to the player's input."""
     lesson, view = lesson_run.lesson, view_of(lesson_run.trace, title=in_language(lesson_run.lesson.title))
-    pairs = zip(lesson.scenes, lesson_run.spans, strict=True)
-    scenes = [_scene(scene, span, view.steps) for scene, span in pairs]
+    pairs = zip(lesson.stages, lesson_run.spans, strict=True)
+    stages = [_stage(stage, span, view.steps) for stage, span in pairs]
     return Play(
         name=lesson.name, title=lesson.title, about=lesson.about, source=lesson.source, view=view,
-        trace=packed(lesson_run.trace), scenes=tuple(scenes), exercises=lesson.exercises, notes=lesson.notes,
+        trace=packed(lesson_run.trace), stages=tuple(stages), exercises=lesson.exercises, notes=lesson.notes,
     )  # fmt: skip
 
 
-def _scene(scene: Scene, span: Span, steps: tuple[StepView, ...]) -> SceneView:
+def _stage(stage: Stage, span: Span, steps: tuple[StepView, ...]) -> StageView:
     stops = [step for step in range(span.first, span.end) if _is_stop(steps, step, span)]
     last, picture = span.end - 1, -1
     if not stops or any(first <= last < end for first, end in span.quiet):
         stops.append(picture := last)  # show the resulting state, which is unchanged without commands
-    return SceneView(
-        chapter=scene.chapter, say=scene.say, ask=scene.ask, answers=_answers(scene), because=scene.because,
-        first=span.first, stops=tuple(stops), picture=picture,
+    return StageView(
+        chapter=stage.chapter, caption=stage.caption, question=stage.question, choices=_choices(stage),
+        explanation=stage.explanation, first=span.first, stops=tuple(stops), picture=picture,
     )  # fmt: skip
 
 
@@ -118,12 +118,12 @@ def _is_stop(steps: tuple[StepView, ...], at: int, span: Span) -> bool:
     return not (steps[at].kind == "lost" and at + 1 < span.end and steps[at + 1].kind == "lost")
 
 
-def _answers(scene: Scene) -> tuple[QuizAnswer, ...]:
-    """Return the answers in a deterministic order that does not reveal the correct one."""
-    if not scene.ask:
+def _choices(stage: Stage) -> tuple[Choice, ...]:
+    """Return the choices in a deterministic order that does not reveal the correct one."""
+    if not stage.question:
         return ()
-    answers = [QuizAnswer(scene.right, True), *(QuizAnswer(text, False) for text in scene.wrong)]
-    return tuple(sorted(answers, key=lambda answer: blake2b(_key(answer.text)).digest()))
+    choices = [Choice(stage.correct, True), *(Choice(text, False) for text in stage.incorrect)]
+    return tuple(sorted(choices, key=lambda choice: blake2b(_key(choice.text)).digest()))
 
 
 def _key(text: LocalizedText) -> bytes:

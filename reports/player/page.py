@@ -1,6 +1,6 @@
 """The trace player: a self-contained HTML page that shows traces step by step.
 
-A ``Play`` is a trace, optionally with the scenes of a lesson. ``render_page`` combines plays with the style
+A ``Play`` is a trace, optionally with the stages of a lesson. ``render_page`` combines plays with the style
 sheet and scripts in ``static/``. The page loads no external resources, so it can be mailed, archived and
 opened offline.
 
@@ -29,10 +29,10 @@ from ..i18n import LANGUAGES, Phrase, catalog, render_phrase
 from ..trace.view import View, view_of
 
 __all__ = [
+    "Choice",
     "LocalizedText",
     "Play",
-    "QuizAnswer",
-    "SceneView",
+    "StageView",
     "packed",
     "play_of",
     "render_page",
@@ -48,21 +48,21 @@ _SCRIPTS = (
 )  # fmt: skip
 
 
-class QuizAnswer(msgspec.Struct, frozen=True):
+class Choice(msgspec.Struct, frozen=True):
     """One choice of a multiple-choice question."""
 
     text: LocalizedText
-    right: bool
+    correct: bool
 
 
-class SceneView(msgspec.Struct, frozen=True, kw_only=True):
-    """The caption and question of a scene. Steps are 0-based positions in the trace."""
+class StageView(msgspec.Struct, frozen=True, kw_only=True):
+    """The caption and question of a stage. Steps are 0-based positions in the trace."""
 
     chapter: LocalizedText = ""  # starts a chapter with this title
-    say: LocalizedText = ""
-    ask: LocalizedText = ""
-    answers: tuple[QuizAnswer, ...] = ()  # in display order
-    because: LocalizedText = ""
+    caption: LocalizedText = ""
+    question: LocalizedText = ""
+    choices: tuple[Choice, ...] = ()  # in display order
+    explanation: LocalizedText = ""
     first: int = 0
     stops: tuple[int, ...] = ()  # the steps shown; never empty
     picture: int = -1  # the stop that shows the result of hidden steps; it has no step description
@@ -77,8 +77,8 @@ class Play(msgspec.Struct, frozen=True, kw_only=True):
     trace: str  # deflated trace file in base64, for what-if branches; "" disables them
     about: LocalizedText = ""
     source: str = ""
-    scenes: tuple[SceneView, ...] = ()
-    exercises: tuple[LocalizedText, ...] = ()  # shown after the last scene
+    stages: tuple[StageView, ...] = ()
+    exercises: tuple[LocalizedText, ...] = ()  # shown after the last stage
     notes: LocalizedText = ""  # speaker notes, shown on request
 
 
@@ -90,12 +90,12 @@ class _Page(msgspec.Struct, frozen=True):
     phrases: dict[str, dict[str, str]]
     rules: tuple[str, ...]
     language: str  # "" uses the browser's language
-    ask: str  # URL of the what-if endpoint; "" uses the in-browser core
+    what_if_url: str  # URL of the what-if endpoint; "" uses the in-browser core
     core: str  # file next to the page that contains the in-browser core; "" if none
 
 
 def play_of(trace: Trace, *, name: str = "trace", title: str = "") -> Play:
-    """Return a play without scenes. An empty ``title`` is derived from the trace header."""
+    """Return a play without stages. An empty ``title`` is derived from the trace header."""
     replayable = trace.header.world != LAB_WORLD
     return Play(
         name=name, title=title, view=view_of(trace, title=title), trace=packed(trace) if replayable else ""
@@ -122,7 +122,7 @@ def render_page(
     *,
     title: LocalizedText = "",
     language: str = "",
-    ask: str = "",
+    what_if_url: str = "",
     core: str = "",
     inside: str = "",
 ) -> str:
@@ -132,12 +132,12 @@ def render_page(
         plays: At least one play.
         title: The heading of the list.
         language: "en" or "zh"; "" uses the browser's language.
-        ask: URL of the what-if endpoint (``reports.player.what_if``); "" uses the in-browser core.
+        what_if_url: The what-if endpoint (``reports.player.what_if``); "" uses the in-browser core.
         core: Name of a file next to the page that contains ``pyodide_bundle.core_script``, loaded on demand.
         inside: The same script, to embed in the page.
     """
     phrases = {other: catalog(other) for other in LANGUAGES if other != "en"}
-    page = _Page(title, plays, phrases, tuple(WITHOUT), language, ask, core)
+    page = _Page(title, plays, phrases, tuple(WITHOUT), language, what_if_url, core)
     heading: Phrase = _first(title) or _first(plays[0].title) or plays[0].view.title
     # Escape "<" so that text in the trace cannot close the script element.
     data = msgspec.json.encode(page).decode().replace("<", "\\u003c")

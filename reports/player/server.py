@@ -49,7 +49,7 @@ class PlayerServer(ThreadingHTTPServer):
         title: LocalizedText = "",
         language: str = "",
     ) -> None:
-        self.page = render_page(plays, title=title, language=language, ask=_WHAT_IF_PATH).encode()
+        self.page = render_page(plays, title=title, language=language, what_if_url=_WHAT_IF_PATH).encode()
         self.traces = traces
         self.lock = Lock()  # disabling a rule affects the whole process, so requests are serialized
         super().__init__(("127.0.0.1", port), _Handler)

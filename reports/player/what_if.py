@@ -17,7 +17,7 @@ from ..ablations import without
 from ..trace.notes import down_at
 from ..trace.view import View, view_of
 
-__all__ = ["Branch", "WhatIfRequest", "WhatIfResponse", "answer_packed", "handle_request", "what_if"]
+__all__ = ["Branch", "WhatIfRequest", "WhatIfResponse", "handle_packed", "handle_request", "what_if"]
 
 #: Maximum number of branches per request, and of commands per branch.
 MAX_BRANCHES = 100
@@ -70,7 +70,7 @@ def handle_request(trace: Trace, request: WhatIfRequest) -> WhatIfResponse:
     return WhatIfResponse(view=view_of(found), trace=base64.b64encode(write_trace(found)).decode())
 
 
-def answer_packed(trace: str, request: str) -> str:
+def handle_packed(trace: str, request: str) -> str:
     """Handle a JSON request for a trace encoded by ``reports.player.page.packed``. Return JSON."""
     decoded = read_trace(zlib.decompress(base64.b64decode(trace)))
     return msgspec.json.encode(

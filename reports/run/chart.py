@@ -21,8 +21,8 @@ class Bar(msgspec.Struct, frozen=True, kw_only=True):
 
     begin: float
     end: float | None
-    look: str = ""  # CSS class
-    words: str = ""  # label inside the bar, shown if it fits
+    css_class: str = ""
+    label: str = ""  # text inside the bar, shown if it fits
     title: str = ""
     step: int = -1  # trace step that a click opens; -1 if none
 
@@ -30,9 +30,9 @@ class Bar(msgspec.Struct, frozen=True, kw_only=True):
 class Row(msgspec.Struct, frozen=True, kw_only=True):
     """A labeled track of bars for one operation, fault or member."""
 
-    words: str
+    label: str
     bars: Sequence[Bar]
-    look: str = ""
+    css_class: str = ""
     small: str = ""  # secondary label
     step: int = -1
 
@@ -77,8 +77,8 @@ def draw_chart(window: Window, rows: Iterable[Row], bands: Sequence[Bar] = ()) -
         if shown:
             bars = "".join(_bar(window, bar) for bar in shown)
             parts.append(
-                f'<div class="row {row.look}">'
-                f"<p>{_link(escape(shortened(row.words, _MAX_LABEL_CHARS)), row.step)}"
+                f'<div class="row {row.css_class}">'
+                f"<p>{_link(escape(shortened(row.label, _MAX_LABEL_CHARS)), row.step)}"
                 f"{f' <small>{escape(row.small)}</small>' if row.small else ''}</p>"
                 f'<div class="track">{under}{ticks}{bars}</div></div>'
             )
@@ -99,8 +99,8 @@ def _link(text: str, step: int) -> str:
 def _bar(window: Window, bar: Bar) -> str:
     left = window.percent(bar.begin)
     width = window.percent(window.end if bar.end is None else bar.end) - left
-    css_class = f"{bar.look} open" if bar.end is None else bar.look
+    css_class = f"{bar.css_class} open" if bar.end is None else bar.css_class
     step_attribute = f' data-step="{bar.step}"' if bar.step >= 0 else ""
     title = f' title="{escape(bar.title)}"' if bar.title else ""
     style = f"left:{left}%;width:{width:.3f}%"
-    return f'<i class="{css_class}" style="{style}"{title}{step_attribute}>{escape(bar.words)}</i>'
+    return f'<i class="{css_class}" style="{style}"{title}{step_attribute}>{escape(bar.label)}</i>'

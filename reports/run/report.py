@@ -148,7 +148,9 @@ def _suspect_operations(run: StoredRun) -> Sequence[Operation]:
 
 def _zoom_window(calls: list[Row], whole: Window) -> Window | None:
     """Return a window around the suspect operations, or None unless they span a small part of the run."""
-    bars = [bar for row in calls for bar in row.bars if bar.look != "watch" and bar.look != "told"]
+    bars = [
+        bar for row in calls for bar in row.bars if bar.css_class != "watch" and bar.css_class != "delivery"
+    ]
     if not bars:
         return None
     begin = min(bar.begin for bar in bars)

@@ -75,9 +75,9 @@ def failure_rows(problems: Sequence[str], steps: Steps | None) -> list[Row]:
         if ended is not None:
             when = float(ended[2])
             step = -1 if steps is None else steps.at_seconds(when)
-            bar = Bar(begin=when, end=when, look="told wrong", title=problem, step=step)
+            bar = Bar(begin=when, end=when, css_class="delivery wrong", title=problem, step=step)
             rows.append(
-                Row(words=f"{ended[1]} exited with an error", small=f"at {when} s", bars=(bar,), step=step)
+                Row(label=f"{ended[1]} exited with an error", small=f"at {when} s", bars=(bar,), step=step)
             )
     return rows
 
@@ -89,15 +89,17 @@ def fault_rows(bands: Sequence[FaultInterval], steps: Steps | None) -> list[Row]
         kind = KINDS[band.kind]
         amount = f" ({band.amount} {kind.unit})" if kind.unit else ""
         on = f" on {', '.join(band.targets)}" if band.targets else ""
-        words, step = f"{band.kind}{on}", -1 if steps is None else steps.at_seconds(band.begin)
-        bar = Bar(begin=band.begin, end=band.end, look="fault", title=words, step=step)
-        rows.append(Row(words=words, small=f"{kind.summary}{amount}", bars=(bar,), look="fault", step=step))
+        label, step = f"{band.kind}{on}", -1 if steps is None else steps.at_seconds(band.begin)
+        bar = Bar(begin=band.begin, end=band.end, css_class="fault", title=label, step=step)
+        rows.append(
+            Row(label=label, small=f"{kind.summary}{amount}", bars=(bar,), css_class="fault", step=step)
+        )
     return rows
 
 
 def member_rows(view: View, failures: Sequence[Row]) -> list[Row]:
     """Return one row per member with its roles over time. Members in ``failures`` are shown as down."""
-    ends = {row.words.partition(" ")[0]: row.bars[0].begin * _SECOND for row in failures}
+    ends = {row.label.partition(" ")[0]: row.bars[0].begin * _SECOND for row in failures}
     histories = [[(0.0, "down", 0, 0)] for _ in view.nodes]
     known: list[dict[str, int]] = [{"up": 0, "role": 0, "term": 0} for _ in view.nodes]
     for place, step in enumerate(view.steps):
@@ -116,7 +118,7 @@ def member_rows(view: View, failures: Sequence[Row]) -> list[Row]:
                 histories[node].append((step.time_ns / _SECOND, state, facts["term"], place))
     last = view.steps[-1].time_ns / _SECOND if view.steps else 0.0
     return [
-        Row(words=name, bars=tuple(_role_bars(roles, last)), look="member")
+        Row(label=name, bars=tuple(_role_bars(roles, last)), css_class="member")
         for (name, _), roles in zip(view.nodes, histories, strict=True)
     ]
 
@@ -124,23 +126,23 @@ def member_rows(view: View, failures: Sequence[Row]) -> list[Row]:
 def _role_bars(roles: list[tuple[float, str, int, int]], last: float) -> Iterator[Bar]:
     ends = [*(begin for begin, *_ in roles[1:]), last]
     for (begin, state, term, step), end in zip(roles, ends, strict=True):
-        words = state if state == "down" else f"{state}, term {term}"
-        since = f"{words}, from {begin:.3f} s"
-        shown = "" if state == "follower" else words
-        yield Bar(begin=begin, end=end, look=state, words=shown, title=since, step=step)
+        label = state if state == "down" else f"{state}, term {term}"
+        since = f"{label}, from {begin:.3f} s"
+        shown = "" if state == "follower" else label
+        yield Bar(begin=begin, end=end, css_class=state, label=shown, title=since, step=step)
 
 
 def operation_rows(operations: Sequence[Operation], steps: Steps | None) -> list[Row]:
     """Return one row per operation, in invocation order."""
     rows = []
     for one in sorted(operations, key=lambda operation: operation.invoke):
-        words = describe(one).replace("->", "→")
+        label = describe(one).replace("->", "→")
         begin, end = one.invoke / _SECOND, None if one.returned is None else one.returned / _SECOND
         took = "no response" if end is None else f"completed in {_format_duration(end - begin)}"
         step = -1 if steps is None else steps.for_operation(one)
-        bar = Bar(begin=begin, end=end, look="call", title=f"{words}\n{begin:.6f} s, {took}", step=step)
+        bar = Bar(begin=begin, end=end, css_class="call", title=f"{label}\n{begin:.6f} s, {took}", step=step)
         small = f"at {begin:.3f} s, {took}"
-        rows.append(Row(words=f"client {one.process}: {words}", small=small, bars=(bar,), step=step))
+        rows.append(Row(label=f"client {one.process}: {label}", small=small, bars=(bar,), step=step))
     return rows
 
 
@@ -158,22 +160,28 @@ def watch_rows(watch: Watch, reason: str, steps: Steps | None) -> list[Row]:
     span = watch.key + (f"..{watch.range_end!r}" if watch.range_end else "")
     since = f" from revision {watch.start_revision}" if watch.start_revision else ""
     at = -1 if steps is None else steps.at(watch.invoke)
-    marks = [_response_marker(batch, "told", steps) for batch in watch.batches]
-    whole = Bar(begin=begin, end=end, look="watch", step=at)
+    marks = [_response_marker(batch, "delivery", steps) for batch in watch.batches]
+    whole = Bar(begin=begin, end=end, css_class="watch", step=at)
     times = "once" if len(watch.batches) == 1 else f"{len(watch.batches)} times"
     small = f"at {begin:.3f} s, notified {times}"
-    rows = [Row(words=f"{client} watches {span}{since}", small=small, bars=(whole, *marks), step=at)]
+    rows = [Row(label=f"{client} watches {span}{since}", small=small, bars=(whole, *marks), step=at)]
     for batch in relevant[:_MAX_BATCH_ROWS]:
-        bar = _response_marker(batch, "told wrong", steps)
-        words, small = f"{client} receives: {_describe_response(batch)}", f"at {bar.begin:.6f} s"
-        rows.append(Row(words=words, small=small, bars=(bar,), step=bar.step))
+        bar = _response_marker(batch, "delivery wrong", steps)
+        label, small = f"{client} receives: {_describe_response(batch)}", f"at {bar.begin:.6f} s"
+        rows.append(Row(label=label, small=small, bars=(bar,), step=bar.step))
     return rows
 
 
-def _response_marker(batch: WatchBatch, look: str, steps: Steps | None) -> Bar:
+def _response_marker(batch: WatchBatch, css_class: str, steps: Steps | None) -> Bar:
     when = batch.time / _SECOND
     step = -1 if steps is None else steps.at(batch.time)
-    return Bar(begin=when, end=when, look=look, title=f"{when:.6f} s: {_describe_response(batch)}", step=step)
+    return Bar(
+        begin=when,
+        end=when,
+        css_class=css_class,
+        title=f"{when:.6f} s: {_describe_response(batch)}",
+        step=step,
+    )
 
 
 def _revisions(batch: WatchBatch) -> set[int]:

@@ -12,7 +12,7 @@ from ..i18n import Phrase, extract_numbers
 __all__ = ["Links", "down_at", "find_crashes", "note_text"]
 
 #: Notes that end in a list of members or partition sides, such as "cut off: n1, n2".
-_TITLED = re.compile(r"(cut off|parted|hears nothing|from now on without|over): (.*)", re.DOTALL)
+_TITLED = re.compile(r"(cut off|partition|inbound links cut|rule disabled|over): (.*)", re.DOTALL)
 #: A violation of a property from figure 3, or of read linearizability (``sim.checkers.invariants``).
 _VIOLATION = re.compile(
     r"(election safety|leader append-only|log matching|leader completeness|state machine safety"
@@ -44,7 +44,7 @@ class Links:
     """Tracks the cut links while the notes of a trace are processed in order.
 
     Args:
-        places: The position of each member, by name.
+        positions: The position of each member, by name.
     """
 
     def __init__(self, positions: dict[str, int]) -> None:
@@ -59,7 +59,7 @@ class Links:
         elif note.kind == "heal":
             self._cut.pop(note.text, None)
         elif note.kind == "fault" and (pairs := self._pairs(note.text)):
-            if note.text.startswith(("cut off: ", "parted: ")):
+            if note.text.startswith(("cut off: ", "partition: ")):
                 self._cut.clear()  # a new partition replaces the previous one
             self._cut[note.text] = pairs
         return None if self.cut == before else self.cut
@@ -71,8 +71,8 @@ class Links:
 
     def _pairs(self, text: str) -> frozenset[tuple[int, int]]:
         kind, _, rest = text.partition(" ")
-        if text.startswith("parted: "):
-            sides = [self._named(side) for side in text.removeprefix("parted: ").split("|")]
+        if text.startswith("partition: "):
+            sides = [self._named(side) for side in text.removeprefix("partition: ").split("|")]
         elif kind in _PARTITION_FAULTS or text.startswith("cut off: "):
             isolated = self._named(rest)
             sides = [isolated, [place for place in self._positions.values() if place not in isolated]]

@@ -33,7 +33,8 @@ def lines_of(
         if names and name and name not in names:
             continue
         reasons = [
-            render_phrase(sentence) + (f" [{source}]" if source else "") for sentence, source in step.refused
+            render_phrase(sentence) + (f" [{source}]" if source else "")
+            for sentence, source in step.rejections
         ]
         text = " · ".join((render_phrase(step.title), *map(render_phrase, step.details), *reasons))
         line = f"{position:6d} {(step.time_ns - start) / 1e6:12.3f} ms  {name:{width}}  {text}"

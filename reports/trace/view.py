@@ -72,7 +72,7 @@ class StepView(msgspec.Struct, frozen=True, omit_defaults=True):
     weight: int = 0  # 0 invisible, 1 messages only, 2 state change, 3 role, term, fault or restart
     title: Phrase = "tick"
     details: tuple[Phrase, ...] = ()
-    refused: tuple[tuple[Phrase, str], ...] = ()  # rejections, as (explanation, source)
+    rejections: tuple[tuple[Phrase, str], ...] = ()  # rejections, as (explanation, source)
     change: dict[str, Any] = {}
     flight: int = -1  # index of the message received or lost
     mismatch: str = ""
@@ -290,7 +290,7 @@ class _ViewBuilder:
         lines = consequences(effects, self.name_of, node.known, now)
         if self.is_lab and isinstance(event, Receive) and event.message.term < node.known["term"]:
             lines.insert(0, ("stale message from term {0}", event.message.term))
-        refused = tuple([rejection_text(rejection, self.name_of) for rejection in effects.refusals])
+        rejections = tuple([rejection_text(rejection, self.name_of) for rejection in effects.refusals])
         change = self._change(node, effects, now)
         node.known = now
         flight = self._arrival(event.message) if isinstance(event, Receive) else -1
@@ -301,7 +301,7 @@ class _ViewBuilder:
         self._clock(node, change)
         return StepView(
             record.time_ns, node.index, type(event).__name__.lower(), weight,
-            self._headline(record, change), tuple(lines), refused, change, flight, mismatch,
+            self._headline(record, change), tuple(lines), rejections, change, flight, mismatch,
         )  # fmt: skip
 
     def _headline(self, record: Step, change: dict[str, Any]) -> Phrase:

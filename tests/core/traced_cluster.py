@@ -77,7 +77,7 @@ class TracedCluster:
 
     def deafen(self, *nodes: int) -> None:
         self.deaf = list(nodes)
-        self.note("fault", "hears nothing: " + ", ".join(self.names[node] for node in nodes))
+        self.note("fault", "inbound links cut: " + ", ".join(self.names[node] for node in nodes))
 
     def heal(self) -> None:
         self.cut, self.deaf = [], []

@@ -8,7 +8,7 @@
     const shapes = [...ring.querySelectorAll(".node .shape")].filter(visible), outer = ring.getBoundingClientRect();
     labels.forEach((label, at) => {
       const box = label.getBoundingClientRect();
-      if (box.left < outer.left - 1 || box.right > outer.right + 1 || box.top < outer.top - 1 || box.bottom > outer.bottom + 1) found.push(`${name(label)} leaves the stage`);
+      if (box.left < outer.left - 1 || box.right > outer.right + 1 || box.top < outer.top - 1 || box.bottom > outer.bottom + 1) found.push(`${name(label)} leaves the diagram`);
       for (const other of labels.slice(at + 1)) if (meet(box, other.getBoundingClientRect())) found.push(`${name(label)} covers ${name(other)}`);
       if (!label.closest(".badge")) for (const shape of shapes) if (meet(box, shape.getBoundingClientRect())) found.push(`${name(label)} covers the shape of ${shape.parentNode.dataset.node}`);
     });

@@ -33,7 +33,7 @@ def view_templates(view: View) -> Iterator[str]:
     for step in view.steps:
         for phrase in (step.title, *step.details):
             yield from templates(phrase)
-        for why, _ in step.refused:  # the details come from the core and are not translated
+        for why, _ in step.rejections:  # the details come from the core and are not translated
             yield str(why[1] if isinstance(why, tuple) else why)
     for flight in view.flights:
         yield from templates(flight.text)

@@ -24,11 +24,11 @@ PYODIDE_DIR = Path(__file__).parents[2] / ".tools" / "browser"
 _STANDALONE_SCRIPT = """
 import sys
 sys.path[:0] = sys.argv[1:3]
-from tercet.reports.player.what_if import answer_packed
+from tercet.reports.player.what_if import handle_packed
 from tercet.reports.ablations import WITHOUT, without
 for rule in WITHOUT:
     with without(rule): pass
-print(answer_packed(sys.stdin.read(), '{"turns": [{"at": 40, "do": ["go 5"]}]}')[:8])
+print(handle_packed(sys.stdin.read(), '{"turns": [{"at": 40, "do": ["go 5"]}]}')[:8])
 """
 
 

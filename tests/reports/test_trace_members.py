@@ -32,7 +32,9 @@ def view(trace: Trace) -> View:
 def first(view: View, text: str) -> int:
     """Return the first step whose title, details or rejections contain ``text``."""
     for place, step in enumerate(view.steps):
-        texts = map(render_phrase, (step.title, *step.details, *(sentence for sentence, _ in step.refused)))
+        texts = map(
+            render_phrase, (step.title, *step.details, *(sentence for sentence, _ in step.rejections))
+        )
         if any(text in each for each in texts):
             return place
     raise AssertionError(f"no step contains {text!r}")
@@ -88,7 +90,7 @@ def test_rejections_include_reason_and_source(view: View) -> None:
     texts = {
         render_phrase(sentence).split(" (")[0]: source
         for step in view.steps
-        for sentence, source in step.refused
+        for sentence, source in step.rejections
     }
     for rule in (
         "append/no-match",  # an append

@@ -69,7 +69,7 @@ def test_disabled_rule_reports_violated_property() -> None:
     commands += ", campaign 3, deliver 3->2, deliver 2->3"
     with pytest.raises(BadCommand, match="no message n2->n1"):
         branch_trace(played.trace, (start, commands))
-    ablated = Branch(start, ("without votes on disk before they are given", *commands.split(", ")))
+    ablated = Branch(start, ("without fsync before voting", *commands.split(", ")))
     reply = handle_request(played.trace, WhatIfRequest((ablated,)))
     assert reply.view is not None
     broken = [render_phrase(step.title) for step in reply.view.steps if step.kind == "broken"]
@@ -82,7 +82,7 @@ def test_disabled_rule_reports_violated_property() -> None:
     [
         (Branch(10**6, ("go 1",)), "there is no record 1000000"),
         (Branch(50, ("explode n1",)), "unknown command 'explode'"),
-        (Branch(50, ("without mercy",)), "unknown rule 'mercy'; valid rules: one vote in a term"),
+        (Branch(50, ("without mercy",)), "unknown rule 'mercy'; valid rules: one vote per term"),
         (Branch(50, ("go 1000000",)), "need 0 to 10000 times"),
     ],
 )

@@ -5,7 +5,7 @@ about:
   en: Figure 7 of the paper. A new leader repairs six followers whose logs differ from its own in different ways.
   zh: 论文的图 7。六个跟随者各以不同的方式与新领导者不一致，最后全部被修复。
 source: Raft 5.3, figure 7
-scenes:
+stages:
   - chapter: {en: Figure 7, zh: 图 7}
     do: |
       cluster 1 2 3 4 5 6 7 pre_vote=no check_quorum=no
@@ -16,24 +16,24 @@ scenes:
       quietly holds 5 1 1 1 4 4 5 5 6 6 6 7 7 in=7
       quietly holds 6 1 1 1 4 4 4 4 in=7
       quietly holds 7 1 1 1 2 2 2 3 3 3 3 3 in=7
-    say:
+    caption:
       en: A series of crashes has produced these logs. n1 is about to become leader; n2 to n7 are (a) to (f) in figure 7 of the paper. Each color is a term. A red line marks indexes at which the logs conflict.
       zh: 多次崩溃产生了这些日志。n1 即将成为领导者；n2 到 n7 对应论文图 7 的 (a) 到 (f)。每种颜色代表一个任期。红线标出日志冲突的索引。
-  - ask:
+  - question:
       en: Some logs are missing entries, some have extra entries, and n7 has both problems. Which log is authoritative?
       zh: 有的日志缺少条目，有的多出条目，n7 两者都有。以谁的日志为准？
-    right: {en: The leader's log, zh: 领导者的}
-    wrong:
+    correct: {en: The leader's log, zh: 领导者的}
+    incorrect:
       - {en: The longest log, zh: 最长的}
       - {en: The most common entry at each index, zh: 每个索引以最常见的条目为准}
-    because:
+    explanation:
       en: Committed entries are stored on a majority, and a leader needs votes from a majority, so its log contains all of them. Entries that it lacks were never committed.
       zh: 已提交的条目在一个多数派上，而领导者需要多数派的选票，所以它的日志包含所有已提交的条目。别人多出来的部分从未提交过。
     do: |
       campaign 1
       deliver 1->4
       deliver 1->5
-    say:
+    caption:
       en: n1 sends RequestVote for term 8. A member votes only for a candidate whose log is at least as up-to-date as its own, comparing lastLogTerm first and lastLogIndex second. n4 and n5 reject the request, because their last entries might be committed.
       zh: n1 发送任期 8 的 RequestVote。成员只投给日志至少和自己一样新的候选人：先比较 lastLogTerm，再比较 lastLogIndex。n4 和 n5 拒绝，因为它们最后的条目可能已经提交。
   - do: |
@@ -44,7 +44,7 @@ scenes:
       quietly deliver 2->1
       quietly deliver 3->1
       quietly deliver 6->1
-    say:
+    caption:
       en: The other four votes are enough. n1 becomes leader and appends entry 11 in its own term.
       zh: 另外四票就够了。n1 成为领导者，并追加一个自己任期的条目，即条目 11。
     expect: "1: leader term=8 last=11"
@@ -53,33 +53,33 @@ scenes:
       quietly deliver 7->1
       deliver 1->7
       deliver 7->1
-    say:
+    caption:
       en: The leader sends entry 11 with prevLogIndex=10 and prevLogTerm=6. Entry 10 of n7 has a different term, so n7 rejects the request and hints that its log has no term higher than 3.
       zh: 领导者发送条目 11，其中 prevLogIndex=10、prevLogTerm=6。n7 的条目 10 任期不同，所以它拒绝，并提示自己的日志中没有高于 3 的任期。
   - do: deliver 1->7
-    say:
+    caption:
       en: The hint lets the leader skip back to index 3, the last index at which the logs can match. n7 keeps entries 1 to 3, truncates the rest, and appends the leader's entries.
       zh: 根据提示，领导者直接回退到索引 3，即日志可能一致的最后位置。n7 保留条目 1 到 3，截断其余部分，并追加领导者的条目。
     expect: "7: last=11"
-  - ask:
+  - question:
       en: n7 has just discarded eight entries. Is that safe?
       zh: n7 刚刚丢弃了八个条目。这样安全吗？
-    right:
+    correct:
       en: Yes, none of them was committed
       zh: 安全，它们都没有提交
-    wrong:
+    incorrect:
       - en: No, they may have been acknowledged to clients
         zh: 不安全，它们可能已向客户端确认
       - en: Only after it asks the other members
         zh: 只有问过其他成员之后才行
-    because:
+    explanation:
       en: A committed entry would be stored on a majority. The leader won the votes of a majority, so it would have the entry too.
       zh: 如果其中有一个提交过，就会有一个多数派持有它，而需要多数派选票的领导者也会有。
     do: |
       quietly settle
       quietly tick 1
       quietly settle
-    say:
+    caption:
       en: The leader repairs the other followers in the same way. If two logs have an entry with the same index and term, they are identical up to that entry (Log Matching). All seven logs converge.
       zh: 领导者以同样的方式修复其他跟随者。如果两份日志有索引和任期都相同的条目，那么它们到该条目为止完全相同（日志匹配）。七份日志最终一致。
     expect: |

@@ -5,7 +5,7 @@ about:
   en: A member that forgets its vote in a crash can elect two leaders in one term.
   zh: 成员如果在崩溃后忘记自己的投票，就可能在一个任期选出两个领导者。
 source: Raft 5.1, figure 2; thesis 10.2
-scenes:
+stages:
   - chapter: {en: "Persist, then respond", zh: 先持久化再响应}
     do: |
       cluster 1 2 3 pre_vote=no check_quorum=no
@@ -13,27 +13,27 @@ scenes:
       campaign 1
       quietly drop 1->3
       deliver 1->2
-    say:
+    caption:
       en: n1 sends RequestVote. n2 grants its vote, but its disk is slow. It does not respond until the vote is persisted.
       zh: n1 发送 RequestVote。n2 同意投票，但它的磁盘很慢。选票持久化之前它不会响应。
-  - ask:
+  - question:
       en: Why does n2 not respond immediately and persist the vote later?
       zh: n2 为什么不立即响应、稍后再持久化？
-    right:
+    correct:
       en: If it crashed in between, it would forget its vote
       zh: 如果在两者之间崩溃，它会忘记自己的投票
-    wrong:
+    incorrect:
       - en: Disks are faster than networks
         zh: 磁盘比网络快
       - en: n1 would have to wait longer
         zh: n1 会等得更久
-    because:
+    explanation:
       en: A member must persist its state before it sends a response that depends on it. In Raft, that state is currentTerm, votedFor and the log.
       zh: 成员必须先持久化状态，再发送依赖该状态的响应。在 Raft 中，这些状态是 currentTerm、votedFor 和日志。
     do: |
       crash 2
       restart 2
-    say:
+    caption:
       en: n2 crashes before the write completes and loses the vote. This is safe, because the vote was never sent.
       zh: n2 在写入完成前崩溃，选票丢失。这是安全的，因为选票从未发出。
     expect: "2: vote=0"
@@ -41,7 +41,7 @@ scenes:
       campaign 3
       deliver 3->2
       deliver 2->3
-    say:
+    caption:
       en: n3 becomes a candidate in the same term, and n2 votes for it. n2 has sent only one vote, and the term has one leader.
       zh: n3 在同一任期成为候选人，n2 投票给它。n2 只发出过一票，该任期只有一个领导者。
     expect: |
@@ -50,13 +50,13 @@ scenes:
   - chapter: {en: Respond first, zh: 先响应}
     do: |
       cluster 1 2 3 pre_vote=no check_quorum=no
-      quietly without votes on disk before they are given
+      quietly without fsync before voting
       quietly disk hold 2
       quietly campaign 1
       quietly drop 1->3
       deliver 1->2
       deliver 2->1
-    say:
+    caption:
       en: Now the rule is disabled, and n2 responds before it persists the vote. n1 has two votes and becomes leader in term 1.
       zh: 现在禁用这条规则，n2 在持久化选票之前就响应。n1 得到两票，成为任期 1 的领导者。
     expect: "1: leader term=1"
@@ -66,7 +66,7 @@ scenes:
       quietly campaign 3
       deliver 3->2
       deliver 2->3
-    say:
+    caption:
       en: n2 crashes before the write completes and restarts without a record of its vote. It then grants a second vote to n3. Term 1 now has two leaders.
       zh: n2 在写入完成前崩溃，重启后没有投票记录，于是又投票给 n3。现在任期 1 有两个领导者。
     expect: |

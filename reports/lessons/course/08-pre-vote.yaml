@@ -5,14 +5,14 @@ about:
   en: A member that rejoins after a partition can depose a healthy leader, unless it first checks that it could win.
   zh: 分区后重新加入的成员可能迫使正常的领导者退位，除非它先确认自己能够当选。
 source: thesis 4.2.3; 9.6
-scenes:
+stages:
   - chapter: {en: A disruptive member, zh: 造成干扰的成员}
     do: |
       cluster 1 2 3 pre_vote=no check_quorum=no
       quietly campaign 1
       quietly settle
       cut 3
-    say:
+    caption:
       en: n1 is the leader of a healthy cluster. Then a network partition isolates n3.
       zh: n1 是领导者，集群运行正常。随后网络分区隔离了 n3。
   - do: |
@@ -22,22 +22,22 @@ scenes:
       quietly lose
       quietly campaign 3
       quietly lose
-    say:
+    caption:
       en: n3 receives no heartbeats and starts an election. It gets no responses and retries, incrementing its term each time.
       zh: n3 收不到心跳，于是发起选举。它得不到响应，不断重试，每次都递增任期。
     expect: "3: term=4"
-  - ask:
+  - question:
       en: The partition heals. n1 is still the leader in term 1, and n3 is in term 4. What happens when they communicate?
       zh: 分区恢复。n1 仍是任期 1 的领导者，而 n3 在任期 4。它们通信时会发生什么？
-    right:
+    correct:
       en: n1 steps down because it sees a higher term
       zh: n1 看到更高的任期，于是退位
-    wrong:
+    incorrect:
       - en: n3 abandons its election and follows n1
         zh: n3 放弃尝试，跟随 n1
       - en: n3 immediately becomes leader
         zh: n3 立刻成为领导者
-    because:
+    explanation:
       en: A higher term always takes precedence. That is how a stale leader learns that it was replaced, but here no member has replaced it.
       zh: 较新的任期总是优先，旧领导者就是这样得知自己已被取代的。而这里并没有人取代它。
     do: |
@@ -45,7 +45,7 @@ scenes:
       quietly tick 1
       deliver 1->3
       deliver 3->1
-    say:
+    caption:
       en: A healthy leader steps down because of a member that was merely disconnected. Writes are unavailable until the next election.
       zh: 正常的领导者仅因一个曾经断开的成员而退位。下一次选举完成之前无法写入。
     expect: "1: follower term=4"
@@ -56,7 +56,7 @@ scenes:
       quietly settle
       cut 3
       campaign 3
-    say:
+    caption:
       en: Here is the same scenario with PreVote. n3 first asks whether the others would vote for it, without incrementing its term.
       zh: 同样的场景，但启用了预投票。n3 先询问其他成员是否会投票给它，且不递增任期。
     expect: "3: pre_candidate term=1"
@@ -66,7 +66,7 @@ scenes:
       quietly campaign 3
       deliver 3->2
       deliver 2->3
-    say:
+    caption:
       en: The partition heals, and n3 sends PreVote again. n2 rejects it because it has an active leader. The term of n3 never increased, so it causes no disruption.
       zh: 分区恢复，n3 再次发送 PreVote。n2 有活跃的领导者，所以拒绝。n3 的任期从未增加，因此不会造成干扰。
     expect: |
@@ -76,7 +76,7 @@ scenes:
       quietly lose
       quietly tick 1
       quietly settle
-    say:
+    caption:
       en: The next heartbeat reaches n3, and it becomes a follower again. The cluster stayed available throughout.
       zh: 下一次心跳到达 n3，它重新成为跟随者。集群始终可用。
     expect: |

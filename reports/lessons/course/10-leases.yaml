@@ -5,7 +5,7 @@ about:
   en: A lease lets the leader serve reads locally, provided that all clocks run at about the same rate.
   zh: 租约让领导者可以在本地处理读请求，前提是所有时钟的速率大致相同。
 source: thesis 6.4.1
-scenes:
+stages:
   - chapter: {en: The leader lease, zh: 领导者租约}
     do: |
       cluster 1 2 3 read_only_lease=yes
@@ -20,29 +20,29 @@ scenes:
       quietly settle
       tick 1
       settle
-    say:
+    caption:
       en: The leader sends heartbeats. By responding, each follower promises not to vote for another candidate for a limited time. These promises form the leader's lease.
       zh: 领导者发送心跳。跟随者的响应意味着承诺在一段时间内不投票给其他候选人。这些承诺构成领导者的租约。
   - do: read 1 1
-    say:
+    caption:
       en: No other member can be elected while the lease is valid, so n1 serves a read immediately, without sending a message.
       zh: 租约有效期间不可能有其他成员当选，所以 n1 不发送任何消息就立即处理读请求。
-  - ask:
+  - question:
       en: Which new assumption does the lease add to Raft?
       zh: 租约给 Raft 增加了什么新假设？
-    right:
+    correct:
       en: The members' clocks run at about the same rate
       zh: 各成员的时钟速率大致相同
-    wrong:
+    incorrect:
       - en: No message is lost
         zh: 没有消息丢失
       - en: All clocks show the same time
         zh: 所有时钟显示相同的时间
-    because:
+    explanation:
       en: Members never compare timestamps, but the leader and the followers must measure the same duration. Clock drift must be bounded.
       zh: 成员从不比较时间戳，但领导者和跟随者测得的时长必须一致，即时钟漂移必须有界。
     do: cut 1 | 2 3
-    say:
+    caption:
       en: A partition isolates n1. That alone is safe, because its lease expires before the followers' promises do.
       zh: 网络分区隔离了 n1。仅此仍是安全的，因为它的租约先于跟随者的承诺到期。
   - chapter: {en: A paused host, zh: 暂停的主机}
@@ -52,14 +52,14 @@ scenes:
       quietly settle
       quietly propose 2 x=2
       quietly settle
-    say:
+    caption:
       en: Now the host of n1 pauses, as a virtual machine does during migration. The clocks of n2 and n3 keep running. Their promises expire, and they elect n2, which commits x=2.
       zh: 现在 n1 的主机暂停了，就像虚拟机迁移时那样。n2 和 n3 的时钟继续运行。它们的承诺到期，选出 n2，n2 提交了 x=2。
     expect: |
       1: leader term=1
       2: leader term=2
   - do: read 1 2
-    say:
+    caption:
       en: n1 resumes. Its clock has not advanced, so the lease appears valid, and it returns the stale value x=1. No rule is disabled here. Lease reads are only as reliable as the clocks.
       zh: n1 恢复运行。它的时钟没有前进，租约看起来仍然有效，于是返回过期的值 x=1。这里没有禁用任何规则。租约读的正确性取决于时钟。
     expect: "broken: read linearizability: node"

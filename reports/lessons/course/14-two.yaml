@@ -5,7 +5,7 @@ about:
   en: Two members tolerate no failure and fail twice as often as one. Use three.
   zh: 两个成员不能容忍任何故障，停机频率还是单个成员的两倍。应使用三个成员。
 source: etcd FAQ, What is failure tolerance
-scenes:
+stages:
   - chapter: {en: No fault tolerance, zh: 无法容错}
     do: |
       cluster 1 2 pre_vote=no check_quorum=no
@@ -13,25 +13,25 @@ scenes:
       quietly settle
       propose 1 x=1
       quietly settle
-    say:
+    caption:
       en: Two members store two copies, which sounds safer than one.
       zh: 两个成员，两份副本。听起来比一个安全。
     expect: "2: commit=2"
-  - ask:
+  - question:
       en: What is a majority of two members?
       zh: 两个成员中多少个是多数？
-    right: {en: Two, zh: 两个}
-    wrong:
+    correct: {en: Two, zh: 两个}
+    incorrect:
       - {en: One, zh: 一个}
       - {en: One and a half, zh: 一个半}
-    because:
+    explanation:
       en: A majority is more than half. One member is exactly half, and the other half could make a conflicting decision.
       zh: 多数派必须超过一半。一个成员恰好是一半，而另一半可能做出冲突的决定。
     do: |
       crash 2
       propose 1 x=2
       quietly settle
-    say:
+    caption:
       en: If either member crashes, writes are unavailable. A two-member cluster is therefore down twice as often as a single member, although it does keep a second copy of the data.
       zh: 任何一个成员崩溃都会导致无法写入。因此两成员集群的停机频率是单个成员的两倍，不过它确实多保存了一份数据。
     expect: "1: commit=2"
@@ -50,7 +50,7 @@ scenes:
       quietly settle
       quietly tick 1
       quietly settle
-    say:
+    caption:
       en: n2 restarts, and a third member joins. It can run on a small host at another site.
       zh: n2 重启，第三个成员加入。它可以运行在另一地点的小型主机上。
     expect: "3: leader=1"
@@ -58,7 +58,7 @@ scenes:
       crash 2
       propose 1 x=3
       quietly settle
-    say:
+    caption:
       en: Now the cluster tolerates the failure of n2. Two of three are a majority, so writes still commit.
       zh: 现在集群能容忍 n2 故障。三个中的两个是多数派，写入仍能提交。
 exercises:

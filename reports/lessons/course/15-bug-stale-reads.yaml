@@ -5,17 +5,17 @@ about:
   en: Early etcd served reads from any member that considered itself the leader. Jepsen found the bug in 2014.
   zh: 早期的 etcd 允许任何自认为是领导者的成员直接处理读请求。Jepsen 在 2014 年发现了这个缺陷。
 source: "etcd 0.4.1; Jepsen, etcd and Consul, 2014"
-scenes:
+stages:
   - chapter: {en: With the bug, zh: 有缺陷的版本}
     do: |
       cluster 1 2 3 pre_vote=no check_quorum=no
-      quietly without a leader asks a majority before it reads
+      quietly without ReadIndex quorum check
       quietly campaign 1
       quietly settle
       quietly propose 1 lock=free
       quietly settle
       cut 1 | 2 3
-    say:
+    caption:
       en: A partition isolates the leader n1. In this version, a leader serves reads from its local state.
       zh: 网络分区隔离了领导者 n1。在这个版本中，领导者直接用本地状态处理读请求。
   - do: |
@@ -24,7 +24,7 @@ scenes:
       quietly propose 2 lock=Bob
       quietly settle
       read 1 1
-    say:
+    caption:
       en: n2 becomes leader, and Bob acquires the lock. Ann reads from n1, sees "free", and enters the critical section too.
       zh: n2 成为领导者，鲍勃获得锁。安从 n1 读到“free”，也进入了临界区。
     expect: "broken: read linearizability: node"
@@ -42,7 +42,7 @@ scenes:
       quietly settle
       read 1 1
       quietly settle
-    say:
+    caption:
       en: In the same run with ReadIndex, n1 cannot confirm its leadership with a majority, so it does not respond. Ann retries on another member and reads the current value.
       zh: 同样的运行，但使用 ReadIndex。n1 无法通过多数派确认领导权，所以不响应。安向另一个成员重试，读到最新的值。
 exercises:

@@ -5,15 +5,15 @@ about:
   en: Joint consensus needs separate majorities of the old and new voters. Counting them together elects a second leader.
   zh: 联合共识需要新旧配置各自的多数派。把两者合并计数会选出第二个领导者。
 source: Raft 6; Howard et al., Smart Casual Verification of CCF, NSDI 2025
-scenes:
+stages:
   - chapter: {en: With the bug, zh: 有缺陷的版本}
     do: |
       cluster 1 2 3 pre_vote=no check_quorum=no
-      quietly without both majorities of a joint change
+      quietly without joint quorum
       quietly campaign 1
       quietly settle
       change 1 -2 -3
-    say:
+    caption:
       en: One change removes two of three members and leaves only n1. Until it completes, every decision needs a majority of the old configuration and of the new one, which is just n1.
       zh: 一次变更移除三个成员中的两个，只留下 n1。变更完成之前，每个决定都需要旧配置的多数派和新配置（只有 n1）的多数派。
   - do: |
@@ -25,29 +25,29 @@ scenes:
       quietly lose
       cut 1
       propose 1 x=1
-    say:
+    caption:
       en: n1 has left the joint configuration. As the only voter, it commits x=1 and responds to the client. n2 is still in the joint configuration.
       zh: n1 已离开联合配置。作为唯一的投票成员，它提交 x=1 并响应客户端。n2 仍处于联合配置。
     expect: "1: commit=4"
-  - ask:
+  - question:
       en: n2 times out and starts an election, and n3 votes for it. Can n2 become leader?
       zh: n2 超时并发起选举，n3 投票给它。n2 可以成为领导者吗？
-    right:
+    correct:
       en: No, it also needs a majority of the new configuration, which is n1
       zh: 不可以，它还需要新配置的多数派，也就是 n1
-    wrong:
+    incorrect:
       - en: Yes, two of three are a majority
         zh: 可以，三个中的两个是多数
       - en: Yes, because n1 is unreachable
         zh: 可以，因为 n1 不可达
-    because:
+    explanation:
       en: Two of three would be enough in a single configuration. A joint configuration has two sets of voters and needs a majority of each.
       zh: 在单一配置中，三个中的两个就够了。联合配置有两组投票成员，需要各自的多数派。
     do: |
       campaign 2
       deliver 2->3
       deliver 3->2
-    say:
+    caption:
       en: This version counts all voters together. n2 becomes leader without x=1, while n1 still serves clients.
       zh: 这个版本把所有投票成员合并计数。n2 在没有 x=1 的情况下成为领导者，而 n1 仍在为客户端服务。
     expect: |
@@ -70,7 +70,7 @@ scenes:
       quietly campaign 2
       deliver 2->3
       deliver 3->2
-    say:
+    caption:
       en: In the same run with the fix, n2 has two votes but never gets the vote of n1. n1 remains the only leader.
       zh: 同样的运行，但已修复。n2 有两票，却始终得不到 n1 的选票。n1 仍是唯一的领导者。
     expect: |

@@ -4,10 +4,10 @@ class Board {
     this.timeline = new Timeline(view);
     this.box = element(parent, "section", { class: "board" });
     this.heading = element(this.box, "h2", { hidden: "" });
-    const stage = element(this.box, "div", { class: "stage" });
+    const diagram = element(this.box, "div", { class: "diagram" });
     const svg = document.createElementNS("http://www.w3.org/2000/svg", "svg");
     svg.setAttribute("class", "ring");
-    stage.appendChild(svg);
+    diagram.appendChild(svg);
     this.logs = element(this.box, "div", { class: "logs" });
     this.ring = new Ring(svg, this.timeline, act);
     this.messages = new Messages(this.ring, this.timeline);

@@ -15,22 +15,22 @@ function drawCourse(open) {
 function drawChapters(play, stops, cursor, go) {
   const box = $("chapters");
   box.replaceChildren();
-  const starts = stops.map((stop, at) => (play.scenes[stop.scene]?.chapter && (!at || stops[at - 1].scene !== stop.scene) ? at : -1)).filter((at) => at >= 0);
+  const starts = stops.map((stop, at) => (play.stages[stop.stage]?.chapter && (!at || stops[at - 1].stage !== stop.stage) ? at : -1)).filter((at) => at >= 0);
   if (starts[0] !== 0) starts.unshift(0);
   starts.forEach((start, place) => {
     const end = starts[place + 1] ?? stops.length, done = Math.max(0, Math.min(1, (cursor - start + 1) / (end - start)));
-    const name = localize(play.scenes[stops[start].scene]?.chapter);
+    const name = localize(play.stages[stops[start].stage]?.chapter);
     const part = button(box, name, () => go(start), { class: `chapter${cursor >= start && cursor < end ? " current" : ""}`, style: `flex-grow:${end - start};--done:${done * 100}%`, title: name });
     part.setAttribute("aria-label", name);
   });
 }
 
-/* Return a lesson's stops: one for each question, before its scene, and one for each visible step. */
+/* Return a lesson's stops: one for each question, before its stage, and one for each visible step. */
 function stopsOf(play) {
   const stops = [];
-  play.scenes.forEach((scene, place) => {
-    if (scene.answers.length) stops.push({ step: scene.first - 1, scene: place, question: true });
-    for (const step of scene.stops) stops.push({ step, scene: place });
+  play.stages.forEach((stage, place) => {
+    if (stage.choices.length) stops.push({ step: stage.first - 1, stage: place, question: true });
+    for (const step of stage.stops) stops.push({ step, stage: place });
   });
   return stops;
 }

@@ -4,12 +4,12 @@ function drawLogs(box, timeline, state, index) {
   box.replaceChildren();
   const shown = state.map((node, place) => (node.started ? place : -1)).filter((place) => place >= 0);
   const longest = Math.max(0, ...state.map((node) => node.last));
-  const narrow = box.clientWidth < 560, least = box.clientWidth < 420 || shown.length > 5 ? 40 : 58, who = narrow ? 44 : 118;
-  const inner = box.clientWidth - 2 * Number.parseFloat(getComputedStyle(box).paddingLeft) - who - 18;
+  const narrow = box.clientWidth < 560, least = box.clientWidth < 420 || shown.length > 5 ? 40 : 58, nameWidth = narrow ? 44 : 118;
+  const inner = box.clientWidth - 2 * Number.parseFloat(getComputedStyle(box).paddingLeft) - nameWidth - 18;
   const room = Math.max(3, Math.floor(inner / (least + 4)));
   const first = Math.max(0, longest - room);
   const wide = Math.max(least, Math.min(104, Math.floor(inner / Math.max(1, longest - first)) - 4));
-  box.style.setProperty("--who", `${who - 4}px`);
+  box.style.setProperty("--member-width", `${nameWidth - 4}px`);
   box.classList.toggle("narrow", narrow);
   box.style.setProperty("--cell", `${wide}px`);
   box.classList.toggle("small", wide < (shown.length > 3 ? 92 : 54));
@@ -20,7 +20,7 @@ function drawLogs(box, timeline, state, index) {
   for (let entry = first; entry < longest; entry++) if (differs(entry)) conflicting.add(entry);
   for (const place of shown) {
     const node = state[place], row = element(box, "div", { class: `log${current.node === place ? " current" : ""}${node.up ? "" : " off"}` });
-    const name = element(row, "div", { class: "who" });
+    const name = element(row, "div", { class: "member" });
     element(name, "b", {}, timeline.nodes[place][0]);
     element(name, "span", {}, translate(node.last ? ["commit {0}", node.commit] : "empty log"));
     if (first > 0) element(row, "span", { class: "rest" }, "…");

@@ -1,6 +1,6 @@
 /* Player state and controls: the current play, a cursor over its stops, and keyboard and presenter remote input. */
 const player = { play: null, boards: [], stops: [], cursor: 0, turns: [], playing: false, frame: 0 };
-const isLesson = () => player.play.scenes.length > 0 && !player.turns.length;
+const isLesson = () => player.play.stages.length > 0 && !player.turns.length;
 const reducedMotion = () => matchMedia("(prefers-reduced-motion: reduce)").matches;
 
 function open(place, cursor = 0) {
@@ -74,7 +74,7 @@ function drawText(stop) {
   if (boards.length > 1) {
     drawStep(box, timeline, stop.step, translate("original run"));
     drawStep(box, boards[1].timeline, stop.other, translate("what if"));
-  } else if (!stop.question && !(lesson && play.scenes[stop.scene].picture === stop.step)) {
+  } else if (!stop.question && !(lesson && play.stages[stop.stage].picture === stop.step)) {
     drawStep(box, timeline, stop.step, lesson ? "" : `${clock(timeline.times[stop.step] - timeline.times[0])} · ${translate(["step {0} of {1}", stop.step + 1, timeline.steps.length])}`);
   }
   if (lesson) drawViolation(box, play, timeline, stop);
@@ -87,7 +87,7 @@ function drawText(stop) {
 /* Store the position in the URL. Debounced, because browsers rate-limit history updates. */
 let urlTimer = 0;
 function updateUrl(stop) {
-  const many = page.plays.length > 1 || player.play.scenes.length ? `${player.play.name}/` : "";
+  const many = page.plays.length > 1 || player.play.stages.length ? `${player.play.name}/` : "";
   const place = player.turns.length ? `?${encodeURI(chainText(player.turns))}` : isLesson() ? player.cursor + 1 : stop.step;
   clearTimeout(urlTimer);
   urlTimer = setTimeout(() => history.replaceState(null, "", `#${many}${place}`), 150);
@@ -157,8 +157,8 @@ async function addBranch(board, at, commands) {
 /* Compute and show the run that results from a chain of branches. */
 async function follow(turns, cursor) {
   const recorded = player.play.view;
-  $("what-if").dataset.state = "asking";
-  $("what-if").textContent = page.ask || coreRequested() ? translate("running the core …") : translate("loading the core, which takes a few seconds …");
+  $("what-if").dataset.state = "loading";
+  $("what-if").textContent = page.what_if_url || coreRequested() ? translate("running the core …") : translate("loading the core, which takes a few seconds …");
   let reply;
   try { reply = await requestBranch(player.play, turns); } catch (problem) { reply = { problem: problem.message }; }
   $("what-if").dataset.state = "";
@@ -182,7 +182,7 @@ function back() {
 
 function drawWhatIf(problem = "") {
   const box = $("what-if");
-  if (box.dataset.state === "asking") return;
+  if (box.dataset.state === "loading") return;
   box.replaceChildren();
   box.hidden = !player.play.trace;
   if (box.hidden) return;
@@ -217,7 +217,7 @@ function label() {
   $("title").textContent = play ? localize(play.title) || translate(play.view.title) : localize(page.title);
   document.title = $("title").textContent;
   $("facts").replaceChildren();
-  if (play && !play.scenes.length) for (const [name, value] of play.view.facts) {
+  if (play && !play.stages.length) for (const [name, value] of play.view.facts) {
     const row = element($("facts"), "div", { class: name === "replay" ? (String(value[0]).startsWith("differs") ? "bad" : "good") : name === "verdict" ? "bad" : "" });
     element(row, "dt", {}, translate(name));
     element(row, "dd", {}, translate(value));
@@ -280,7 +280,7 @@ document.addEventListener("keydown", (event) => {
   if (!player.play && event.key !== "l") return;
   if (event.shiftKey && event.key.startsWith("Arrow")) { event.preventDefault(); moved(event.key === "ArrowLeft" ? -10 : 10)(); return; }
   const act = KEYS[event.key];
-  if (act) { event.preventDefault(); act(); } else if (/^[1-9]$/.test(event.key)) document.querySelectorAll(".answer")[event.key - 1]?.click();
+  if (act) { event.preventDefault(); act(); } else if (/^[1-9]$/.test(event.key)) document.querySelectorAll(".choice")[event.key - 1]?.click();
 });
 addEventListener("hashchange", () => navigate());
 let resizing = 0;

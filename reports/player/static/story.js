@@ -1,13 +1,13 @@
 /* The text column: the lesson's caption and question, and the description of the current step. */
 function drawStory(play, stop, next) {
-  const box = $("story"), scene = play.scenes[stop.scene];
-  box.hidden = !scene;
-  if (!scene) return;
+  const box = $("story"), stage = play.stages[stop.stage];
+  box.hidden = !stage;
+  if (!stage) return;
   box.replaceChildren();
-  const chapter = play.scenes.slice(0, stop.scene + 1).reverse().find((each) => each.chapter);
+  const chapter = play.stages.slice(0, stop.stage + 1).reverse().find((each) => each.chapter);
   if (chapter) element(box, "h2", {}, localize(chapter.chapter));
-  if (stop.question) drawQuestion(box, scene, stop, next);
-  else for (const part of localize(scene.say).split(/\n\s*\n/)) if (part) element(box, "p", { class: "say" }, part);
+  if (stop.question) drawQuestion(box, stage, stop, next);
+  else for (const part of localize(stage.caption).split(/\n\s*\n/)) if (part) element(box, "p", { class: "caption" }, part);
   if (play.notes) element(box, "p", { class: "notes" }, localize(play.notes));
 }
 
@@ -22,18 +22,18 @@ function drawTasks(play, stop) {
   for (const task of play.exercises) element(list, "li", {}, localize(task));
 }
 
-function drawQuestion(box, scene, stop, next) {
-  element(box, "p", { class: "ask" }, localize(scene.ask));
-  const list = element(box, "div", { class: "answers" });
-  scene.answers.forEach((answer, place) => {
+function drawQuestion(box, stage, stop, next) {
+  element(box, "p", { class: "question" }, localize(stage.question));
+  const list = element(box, "div", { class: "choices" });
+  stage.choices.forEach((choice, place) => {
     const chosen = stop.chosen === place, open = stop.chosen !== undefined;
-    const mark = !open ? "" : answer.right ? " right" : chosen ? " wrong" : " other";
-    button(list, localize(answer.text), () => { stop.chosen = place; drawStory(player.play, stop, next); }, { class: `answer${mark}` });
+    const mark = !open ? "" : choice.correct ? " right" : chosen ? " wrong" : " other";
+    button(list, localize(choice.text), () => { stop.chosen = place; drawStory(player.play, stop, next); }, { class: `choice${mark}` });
   });
   if (stop.chosen === undefined) { element(box, "p", { class: "hint" }, translate("Choose an answer, or continue to see what happens.")); return; }
-  const right = scene.answers[stop.chosen].right;
+  const right = stage.choices[stop.chosen].correct;
   element(box, "p", { class: `verdict ${right ? "right" : "wrong"}` }, translate(right ? "Correct." : "Incorrect."));
-  if (scene.because) element(box, "p", { class: "say" }, localize(scene.because));
+  if (stage.explanation) element(box, "p", { class: "caption" }, localize(stage.explanation));
   button(box, translate("see it happen ▶"), next, { class: "primary" });
 }
 
@@ -44,9 +44,9 @@ function clock(ns) {
 
 /* Show the safety violation of this chapter once it has occurred. */
 function drawViolation(box, play, timeline, stop) {
-  let first = stop.scene;
-  while (first > 0 && !play.scenes[first].chapter) first--;
-  for (let at = stop.step; at >= Math.max(0, play.scenes[first].first); at--) {
+  let first = stop.stage;
+  while (first > 0 && !play.stages[first].chapter) first--;
+  for (let at = stop.step; at >= Math.max(0, play.stages[first].first); at--) {
     if (timeline.steps[at].kind !== "broken") continue;
     const callout = element(box, "p", { class: "broken" });
     element(callout, "b", {}, translate("Raft safety violation"));
@@ -62,14 +62,14 @@ const MEMBER_IS_SUBJECT = /^(receives|is|starts)\b/;
 function drawStep(box, timeline, index, when = "") {
   const step = timeline.steps[index];
   if (!step) return;
-  const who = step.node >= 0 && step.kind !== "lost" && !String(step.title[0]).startsWith("{0} ") ? timeline.nodes[step.node][0] : "";
+  const member = step.node >= 0 && step.kind !== "lost" && !String(step.title[0]).startsWith("{0} ") ? timeline.nodes[step.node][0] : "";
   if (when) element(box, "div", { class: "when" }, when);
-  element(box, "div", { class: "what" }, who ? translate([MEMBER_IS_SUBJECT.test(step.title) ? "{0} {1}" : "{0}: {1}", who, step.title]) : translate(step.title));
+  element(box, "div", { class: "what" }, member ? translate([MEMBER_IS_SUBJECT.test(step.title) ? "{0} {1}" : "{0}: {1}", member, step.title]) : translate(step.title));
   if (step.details) {
     const list = element(box, "ul");
     for (const line of step.details) element(list, "li", {}, translate(line));
   }
-  for (const [why, source] of step.refused || []) {
+  for (const [why, source] of step.rejections || []) {
     const callout = element(box, "p", { class: "why" }, translate(why));
     if (source) element(callout, "cite", {}, source);
   }
@@ -99,5 +99,5 @@ function drawEvent(box, timeline, step, act) {
   element(item, "span", { class: "n" }, step.node >= 0 ? timeline.nodes[step.node][0] : "");
   const text = element(item, "span", { class: "e" }, translate(step.title));
   if (step.details) element(text, "small", {}, step.details.map(translate).join(" · "));
-  for (const [why, source] of step.refused || []) element(text, "small", { class: "why" }, source ? `${translate(why)} [${source}]` : translate(why));
+  for (const [why, source] of step.rejections || []) element(text, "small", { class: "why" }, source ? `${translate(why)} [${source}]` : translate(why));
 }

@@ -55,8 +55,8 @@ function openMenu(event, title, rows, choose) {
 /* Send a what-if request to the local server, or to the in-browser core. */
 async function requestBranch(play, turns) {
   const question = JSON.stringify({ play: play.name, turns });
-  if (page.ask) {
-    const reply = await fetch(page.ask, { method: "POST", headers: { "content-type": "application/json" }, body: question });
+  if (page.what_if_url) {
+    const reply = await fetch(page.what_if_url, { method: "POST", headers: { "content-type": "application/json" }, body: question });
     return reply.json();
   }
   return JSON.parse(await (await browserCore())(play.trace, question));

@@ -318,7 +318,7 @@ class Transcript:
         named = [tuple(self.env.node(word) for word in side.split()) for side in sides]
         self.env.cut, self.env.sides = ((), tuple(named)) if len(named) > 1 else (named[0], ())
         text = " | ".join(", ".join(map(self.env.name, side)) for side in named)
-        self.env.note("fault", f"{'parted' if len(named) > 1 else 'cut off'}: {text}")
+        self.env.note("fault", f"{'partition' if len(named) > 1 else 'cut off'}: {text}")
 
     def _do_heal(self, args: list[str]) -> None:
         self.env.cut = self.env.sides = ()
@@ -357,7 +357,7 @@ class Transcript:
         rule = " ".join(args)
         with self._without(rule):
             self.disabled_rules[rule] = None
-        self.env.note("rule", f"from now on without: {rule}")
+        self.env.note("rule", f"rule disabled: {rule}")
 
     # --- inspection -------------------------------------------------------------------------------------
 

@@ -47,7 +47,7 @@ def test_no_label_overlaps_or_is_clipped(
     page.emulate(*size)
     set_language(page, language)
     stops, unreadable = page.evaluate(f"{_WALK}(() => {_FIND_OVERLAPS})")
-    assert stops == sum(len(scene.stops) + bool(scene.ask) for play in plays for scene in play.scenes)
+    assert stops == sum(len(stage.stops) + bool(stage.question) for play in plays for stage in play.stages)
     assert unreadable == []
     assert page.evaluate("problems") == []
 
@@ -66,10 +66,10 @@ def test_quiz_answer_is_graded_and_explained(page: Browser) -> None:
     set_language(page, "en")
     page.evaluate("tercet.go('#majority/4')")
     page.press("1")
-    page.evaluate("document.querySelectorAll('.answer').forEach(each => each.click())")
+    page.evaluate("document.querySelectorAll('.choice').forEach(each => each.click())")
     text = page.evaluate("document.getElementById('story').textContent")
     assert "Two of three are a majority" in text
-    assert page.evaluate("document.querySelectorAll('.answer.right').length") == 1
+    assert page.evaluate("document.querySelectorAll('.choice.right').length") == 1
 
 
 def test_presenter_remote_keys_navigate_lesson(page: Browser) -> None:

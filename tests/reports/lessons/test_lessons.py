@@ -22,11 +22,11 @@ COURSE = course()
 @pytest.mark.parametrize("lesson", COURSE, ids=[lesson.name for lesson in COURSE])
 def test_lesson_meets_its_expectations(lesson: Lesson) -> None:
     played = play_lesson(lesson)
-    assert len(played.spans) == len(lesson.scenes)
+    assert len(played.spans) == len(lesson.stages)
     assert verify(played.trace.records).steps > 0
 
 
-SMALL = "title: t\nabout: a\nscenes:\n  - do: cluster 1 2 3\n"
+SMALL = "title: t\nabout: a\nstages:\n  - do: cluster 1 2 3\n"
 
 
 @pytest.mark.parametrize(
@@ -34,9 +34,9 @@ SMALL = "title: t\nabout: a\nscenes:\n  - do: cluster 1 2 3\n"
     [
         ("{", "YAML error on line 1"),
         ("title: t", "missing required field `about`"),
-        (SMALL + "    sya: x\n", "unknown field `sya`"),
-        (SMALL.replace("do: cluster 1 2 3", "say: x"), "no scene has a `do` field"),
-        (SMALL + "    ask: who?\n    wrong: [n1]\n", "question in scene 1 needs a `right` answer"),
+        (SMALL + "    captoin: x\n", "unknown field `captoin`"),
+        (SMALL.replace("do: cluster 1 2 3", "caption: x"), "no stage has a `do` field"),
+        (SMALL + "    question: q\n    incorrect: [n1]\n", "question in stage 1 needs `correct`"),
     ],
 )
 def test_malformed_lesson_is_rejected_with_reason(text: str, message: str) -> None:
@@ -45,7 +45,7 @@ def test_malformed_lesson_is_rejected_with_reason(text: str, message: str) -> No
 
 
 @pytest.mark.parametrize(
-    ("scene", "message"),
+    ("stage", "message"),
     [
         ("do: delivr 1->2", "unknown command 'delivr'; did you mean deliver"),
         ("do: deliver 1->2", "no message n1->n2 is in flight"),
@@ -55,9 +55,9 @@ def test_malformed_lesson_is_rejected_with_reason(text: str, message: str) -> No
         ("expect: '1: leader'", "expected '1: leader', got '1: follower"),
     ],
 )
-def test_failing_scene_is_reported_with_number_and_reason(scene: str, message: str) -> None:
-    with pytest.raises(BadLesson, match="scene 2: .*" + message):
-        play_lesson(parse_lesson(SMALL + f"  - {scene}\n"))
+def test_failing_stage_is_reported_with_number_and_reason(stage: str, message: str) -> None:
+    with pytest.raises(BadLesson, match="stage 2: .*" + message):
+        play_lesson(parse_lesson(SMALL + f"  - {stage}\n"))
 
 
 def test_list_prints_course_in_order() -> None:
@@ -119,9 +119,9 @@ def test_guide_lists_lessons_in_order() -> None:
 
 def test_all_course_texts_exist_in_both_languages() -> None:
     for lesson in COURSE:
-        parts = [msgspec.structs.asdict(scene) for scene in lesson.scenes]
+        parts = [msgspec.structs.asdict(stage) for stage in lesson.stages]
         texts = [lesson.title, lesson.about, lesson.notes, *lesson.exercises]
         for part in parts:
-            texts += [part[name] for name in ("chapter", "say", "ask", "right", "because")]
-            texts += part["wrong"]
+            texts += [part[name] for name in ("chapter", "caption", "question", "correct", "explanation")]
+            texts += part["incorrect"]
         assert [each for each in texts if each and set(each) != {"en", "zh"}] == [], lesson.name

@@ -5,11 +5,11 @@ about:
   en: A follower acknowledges an entry before it is durable. Many databases have shipped this bug, some for years.
   zh: 跟随者在日志条目持久化之前就确认。许多数据库都发布过这个缺陷，有的持续多年。
 source: Raft 5.3; etcd issue 14370 and related bugs
-scenes:
+stages:
   - chapter: {en: With the bug, zh: 有缺陷的版本}
     do: |
       cluster 1 2 3 pre_vote=no check_quorum=no
-      quietly without entries on disk before they are confirmed
+      quietly without fsync before acknowledging
       quietly campaign 1
       quietly settle
       quietly cut 3
@@ -17,7 +17,7 @@ scenes:
       propose 1 pay=100
       deliver 1->2
       deliver 2->1
-    say:
+    caption:
       en: n3 is briefly disconnected. n2 acknowledges the payment while it is only in memory. The leader counts two of three, commits the entry, and responds to the client.
       zh: n3 暂时断开。付款条目还只在内存中，n2 就发出了确认。领导者计得三个中的两个，提交该条目并响应客户端。
     expect: "1: commit=2"
@@ -25,7 +25,7 @@ scenes:
       quietly lose
       crash 1
       crash 2
-    say:
+    caption:
       en: The power fails before the fsync on n2 completes.
       zh: n2 的 fsync 完成之前断电了。
   - do: |
@@ -33,7 +33,7 @@ scenes:
       restart 2
       quietly campaign 2
       quietly settle
-    say:
+    caption:
       en: n2 and n3 recover first. Neither has the payment, but they form a majority and continue. The acknowledged write is lost.
       zh: n2 和 n3 先恢复。两者都没有这笔付款，但它们构成多数派并继续工作。已确认的写入丢失了。
     expect: "broken: leader completeness:"
@@ -46,14 +46,14 @@ scenes:
       quietly disk hold 2
       propose 1 pay=100
       deliver 1->2
-    say:
+    caption:
       en: In the same run with the fix, n2 does not respond while the payment is only in memory. The client keeps waiting.
       zh: 同样的运行，但已修复。付款条目只在内存中时 n2 不响应，客户端继续等待。
     expect: "1: commit=1"
   - do: |
       disk release 2
       deliver 2->1
-    say:
+    caption:
       en: The fsync completes, and only then does n2 acknowledge the entry. An acknowledged write is durable on two disks.
       zh: fsync 完成后 n2 才确认该条目。已确认的写入已持久化在两块磁盘上。
     expect: "1: commit=2"

@@ -5,11 +5,11 @@ about:
   en: A duplicate of an old message makes a follower truncate committed entries.
   zh: 一条旧消息的副本使跟随者截断了已提交的日志条目。
 source: Raft 5.3; Howard et al., Smart Casual Verification of CCF, NSDI 2025
-scenes:
+stages:
   - chapter: {en: With the bug, zh: 有缺陷的版本}
     do: |
       cluster 1 2 3 pre_vote=no check_quorum=no
-      quietly without an old append cuts nothing
+      quietly without truncation only on conflict
       quietly campaign 1
       quietly settle
       quietly cut 3
@@ -19,33 +19,33 @@ scenes:
       quietly deliver 1->2
       quietly late 1->2
       deliver 1->2
-    say:
+    caption:
       en: The leader sends a, then b, and n2 appends both. The network duplicates the first AppendEntries and delays the copy.
       zh: 领导者先后发送 a 和 b，n2 追加了两者。网络复制了第一条 AppendEntries，并延迟了这个副本。
     expect: "2: last=3"
   - do: |
       deliver 2->1
       deliver 2->1
-    say:
+    caption:
       en: n2 acknowledges both entries, and the leader commits them.
       zh: n2 确认了两者，两者都已提交。
     expect: "1: commit=3"
-  - ask:
+  - question:
       en: Now the delayed copy arrives, with prevLogIndex=1 and entry a. What should n2 do?
       zh: 现在延迟的副本到达，其中 prevLogIndex=1，携带条目 a。n2 应该怎么做？
-    right:
+    correct:
       en: Nothing. It already has a, and b does not conflict with the request
       zh: 什么也不做。它已经有 a，而 b 与该请求并不冲突
-    wrong:
+    incorrect:
       - en: Truncate its log after a
         zh: 截断 a 之后的日志
       - en: Append a again
         zh: 再追加一次 a
-    because:
+    explanation:
       en: The paper says to delete entries only "if an existing entry conflicts with a new one". Many implementations omit this condition.
       zh: 论文规定只有“已有条目与新条目冲突时”才删除条目。许多实现漏掉了这个条件。
     do: deliver 1->2
-    say:
+    caption:
       en: This version truncates unconditionally. The log of n2 now ends with a, and the committed entry b is gone from it.
       zh: 这个版本无条件截断。n2 的日志现在以 a 结尾，已提交的条目 b 从中消失。
     expect: "2: last=2"
@@ -55,7 +55,7 @@ scenes:
       heal
       quietly campaign 2
       quietly settle
-    say:
+    caption:
       en: If the leader crashes now, n2 and n3 continue without b. The loss takes three faults, but such combinations do occur.
       zh: 如果领导者此时崩溃，n2 和 n3 会在没有 b 的情况下继续。这需要三个故障同时出现，但这种组合确实会发生。
     expect: "broken: leader completeness:"
@@ -74,7 +74,7 @@ scenes:
       quietly deliver 2->1
       quietly deliver 2->1
       deliver 1->2
-    say:
+    caption:
       en: In the same run with the fix, the delayed AppendEntries has no effect.
       zh: 同样的运行，但已修复。延迟的 AppendEntries 没有任何影响。
     expect: "2: last=3"
