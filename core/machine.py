@@ -75,7 +75,7 @@ class Machine:
     def __init__(self, custom: Iterable[Definition] = ()) -> None:
         self.store = Store()
         self.lessor = Lessor()
-        self.tally = Counters()  # local to this member, for metrics
+        self.counters = Counters()  # local to this member, for metrics
         #: Backend rows that changed since they were last taken. None marks a deleted row.
         self.changes: dict[tuple[str, bytes], bytes | None] = {}
         self._alarms = Alarms(self.change)
@@ -83,7 +83,7 @@ class Machine:
         self._leases = LeaseCommands(
             self.store,
             self.lessor,
-            self.tally,
+            self.counters,
             change=self.change,
             advance=self._advance_in_pages,
             term=lambda: self.applied_term,
@@ -116,7 +116,7 @@ class Machine:
         for kind, changes in COUNTED_BY_V2.items():
             self._handlers[kind] = self._counted(self._handlers[kind], changes)
 
-    def let_go(self) -> None:
+    def close(self) -> None:
         """Release the whole state. The machine is unusable afterwards.
 
         Its components form reference cycles, so only the garbage collector could free them, and it may never
@@ -159,7 +159,7 @@ class Machine:
         Raises:
             RpcError: FUTURE_REVISION or COMPACTED.
         """
-        self.tally.ranges += 1
+        self.counters.ranges += 1
         return self.store.revision, serve_range(self.store, request)
 
     def range_is_long(self, request: rpc.RangeRequest) -> bool:
@@ -168,13 +168,13 @@ class Machine:
 
     def range_in_pages(self, request: rpc.RangeRequest) -> Steps[tuple[int, list[bytes]]]:
         """Like ``range``, but read one page per step at the initial revision and return the body in parts."""
-        self.tally.ranges += 1
+        self.counters.ranges += 1
         revision = self.store.revision
         return revision, (yield from serve_range_in_pages(self.store, request))
 
     def range_in_slices(self, request: rpc.RangeRequest) -> Generator[list[bytes], None, None]:
         """Like ``range_in_pages``, but yield the parts of the body as they are produced."""
-        self.tally.ranges += 1
+        self.counters.ranges += 1
         return serve_range_in_slices(self.store, request)
 
     def read_txn(self, request: rpc.TxnRequest) -> Steps[tuple[int, list[bytes]]]:
@@ -182,7 +182,7 @@ class Machine:
         ``range_in_pages``.
         """
         revision = self.store.revision
-        body, delta = yield from evaluate_txn(self.store, request, self.lessor, self.tally, writes=False)
+        body, delta = yield from evaluate_txn(self.store, request, self.lessor, self.counters, writes=False)
         assert not delta
         return revision, body
 
@@ -304,16 +304,16 @@ class Machine:
         yield from self.store.advance_in_pages(delta)
 
     def _put(self, payload: bytes) -> tuple[bytes, Delta]:
-        return evaluate_put(self.store, rpc.PutRequest.FromString(payload), self.lessor, self.tally)
+        return evaluate_put(self.store, rpc.PutRequest.FromString(payload), self.lessor, self.counters)
 
     def _delete_range(self, payload: bytes) -> Handled:
         return self._apply_evaluation(
-            evaluate_delete(self.store, rpc.DeleteRangeRequest.FromString(payload), self.tally)
+            evaluate_delete(self.store, rpc.DeleteRangeRequest.FromString(payload), self.counters)
         )
 
     def _txn(self, payload: bytes) -> Handled:
         request = rpc.TxnRequest.FromString(payload)
-        return self._apply_evaluation(evaluate_txn(self.store, request, self.lessor, self.tally))
+        return self._apply_evaluation(evaluate_txn(self.store, request, self.lessor, self.counters))
 
     def _apply_evaluation(self, evaluation: Steps[tuple[list[bytes], Delta]]) -> Handled:
         """Return the evaluation's result directly if it is cheap and small, otherwise a generator."""

@@ -66,7 +66,7 @@ class ConnectionLimiter:
 
     Args:
         kind: Connection type for the log message, e.g. "client".
-        most: Maximum number of concurrent connections.
+        limit: Maximum number of concurrent connections.
     """
 
     def __init__(self, world: World, kind: str, limit: int) -> None:

@@ -285,7 +285,7 @@ class _Member:
             return HelloReject(f"member {sender:x} has been removed from the cluster", removed=True)
         known = self._peers.peers.get(sender)
         if known is not None:
-            known.said = urls
+            known.advertised_urls = urls
         if known is not None or (urls and self._peers.add_unknown(sender, urls)):
             return None
         return HelloReject(f"member {sender:x} is not part of this cluster")
@@ -299,7 +299,7 @@ class _Member:
         urls.update((member.id, member.peer_urls) for member in members.all())
         for gone in self._peers.peers:
             if gone not in urls and gone in members.removed:
-                self._peer_server.let_go(gone)
+                self._peer_server.disconnect(gone)
         self._peers.set_members(urls, members.removed)
 
     async def _run_tasks(

@@ -330,12 +330,12 @@ class _Run:
     async def _converge(self) -> bool:
         """Check that every member serves a linearizable read and a write after healing."""
         return await self._until(
-            lambda answers: all(response is not None for response in answers),
-            lambda answers: (
+            lambda responses: all(response is not None for response in responses),
+            lambda responses: (
                 "members unavailable: "
                 + ", ".join(
                     name
-                    for name, response in zip(self.cluster.names, answers, strict=True)
+                    for name, response in zip(self.cluster.names, responses, strict=True)
                     if response is None
                 )
             ),

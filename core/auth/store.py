@@ -56,7 +56,7 @@ class AuthStore:
     """The auth state of one member. Only applied entries modify it.
 
     Args:
-        note: Called with the bucket, key and value of each changed row. None deletes the row.
+        record_change: Called with the bucket, key and value of each changed row. None deletes the row.
     """
 
     def __init__(self, record_change: Callable[[str, bytes, bytes | None], None] = _discard_change) -> None:

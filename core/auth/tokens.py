@@ -56,7 +56,7 @@ class SimpleTokens:
     def __len__(self) -> int:
         return len(self._tokens)
 
-    def take(self, events: Iterable[TokenEvent], now: float) -> None:
+    def apply_events(self, events: Iterable[TokenEvent], now: float) -> None:
         """Apply token events from the auth store."""
         for event in events:
             if not event.name:

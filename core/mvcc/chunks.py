@@ -268,7 +268,7 @@ class ChunkMap:
         """Whether ``take_stale`` or ``take_gone`` has work to return."""
         return bool(self._stale or self._unsaved)
 
-    def wanted(self, first: RecordPosition) -> int:
+    def live_count(self, first: RecordPosition) -> int:
         """Return the number of live records in a chunk."""
         return self._counts[first] - len(self._gone.get(first, ()))
 
@@ -328,7 +328,7 @@ class ChunkMap:
             for member in run:
                 self._stale.pop(member, None)
             runs.append(run)
-            if self.wanted(first):
+            if self.live_count(first):
                 limit -= len(run)
         return runs
 
@@ -344,10 +344,10 @@ class ChunkMap:
             self._gone.pop(run[0], None)
 
     def _run_from(self, first: RecordPosition, taken: Mapping[RecordPosition, None]) -> list[RecordPosition]:
-        run, total = [first], self.wanted(first)
+        run, total = [first], self.live_count(first)
         index = bisect_right(self._firsts, first)
         while total and index < len(self._firsts):
-            total += self.wanted(self._firsts[index])
+            total += self.live_count(self._firsts[index])
             if total > CHUNK_RECORDS // 16 or self._firsts[index] in taken:
                 break
             run.append(self._firsts[index])
@@ -355,6 +355,6 @@ class ChunkMap:
         return run
 
     def _mark_if_stale(self, first: RecordPosition) -> None:
-        live_count = self.wanted(first)
+        live_count = self.live_count(first)
         if live_count * 2 < self._counts[first] or not live_count:
             self._stale[first] = None

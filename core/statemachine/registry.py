@@ -209,14 +209,14 @@ class Machines:
     def _call(self, payload: bytes) -> tuple[bytes, Delta]:
         request = rpc.CallRequest.FromString(payload)
         if request.machine == BATCH:
-            return self._call_together(calls_in(request)), ()
+            return self._call_batch(calls_in(request)), ()
         key = request.machine, request.method, request.version
         state, function = self._ready.get(key) or self._prepare(*key)
         result = state.command(function, request.arguments, self._log_index())
         self.result_bytes = len(result)
         return _body(result), ()
 
-    def _call_together(self, several: Sequence[rpc.Calls]) -> bytes:
+    def _call_batch(self, several: Sequence[rpc.Calls]) -> bytes:
         """Apply the calls in order, each succeeding or failing independently; return a ``CallManyResponse``
         body.
         """

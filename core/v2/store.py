@@ -66,7 +66,7 @@ class V2Store:
         #: Events not yet published to watchers.
         self.unpublished: deque[Event] = deque(maxlen=_UNPUBLISHED_MAX)
         #: This member's local counters, under etcd's names.
-        self.tally: defaultdict[str, int] = defaultdict(int)  # 3 times faster than a Counter
+        self.counters: defaultdict[str, int] = defaultdict(int)  # 3 times faster than a Counter
         self._saved_index = 0  # the index at the last ``take_rows``
         self._history = EventRows()
 
@@ -95,9 +95,9 @@ class V2Store:
             event = rule(tree, request, self.index + 1)
         except V2Error as error:
             error.index = self.index
-            self.tally[f"{name}Fail"] += 1
+            self.counters[f"{name}Fail"] += 1
             raise
-        self.tally[f"{name}Success"] += 1
+        self.counters[f"{name}Success"] += 1
         self.last_event = event
         if request.secret:
             self.index = event.node.modified
@@ -115,7 +115,7 @@ class V2Store:
             if tree.expirations.get(path) == end:
                 now = max(expiry.now, end)
                 self._record_event(remove(tree, tree.nodes[path], now, self.index + 1, "expire"))
-                self.tally["expireCount"] += 1
+                self.counters["expireCount"] += 1
 
     def _record_event(self, event: Event) -> None:
         self.events.append(event)

@@ -52,7 +52,7 @@ def _task() -> Callable[[bytes, int], tuple[str, bytes | str]]:
 class DaskPool:
     """A pool of all workers of the Dask scheduler at ``address``.
 
-    ``tell`` is called with a message for each unusable worker.
+    ``warn`` is called with a message for each unusable worker.
 
     Raises:
         NoWorkers: ``distributed`` is not installed, or the scheduler is unreachable.

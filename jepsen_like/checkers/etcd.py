@@ -75,8 +75,8 @@ def examine(history: History, limits: Limits | None = None) -> EtcdCheck:
         budget = Budget(limits)
         done = replay(facts, after, history.header, budget, failed)
     doubted: tuple[Watch, ...] = ()
-    if facts.told and done.contradiction is not None:
-        facts.told.clear()  # or a watch may have missed an event
+    if facts.watched and done.contradiction is not None:
+        facts.watched.clear()  # or a watch may have missed an event
         budget = Budget(msgspec.structs.replace(limits, steps=min(limits.steps, _UNGUIDED_STEPS)))
         unguided = replay(facts, after, history.header, budget, failed)
         if unguided.limit is None:

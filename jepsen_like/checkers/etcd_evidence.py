@@ -57,15 +57,15 @@ class Evidence:
         written: Revision -> the acknowledged write that created it.
         reads: Revision -> the completed operations whose responses must match the store at that revision.
         evidence: Gap revision -> the observed changes (key -> value, or None for a deletion).
-        told: Gap revision -> all its changes, if a watch on all keys covered it.
+        watched: Gap revision -> all its changes, if a watch on all keys covered it.
         listeners: The watches on all keys.
         by_key: Key -> its facts, sorted.
         shown: Revision of a known write -> its keys as watches reported them. Filled only if there are gaps.
     """
 
     __slots__ = (
-        "by_key", "evidence", "gaps", "known_by_key", "last", "listeners", "reads", "shown", "start", "told",
-        "unknown", "written",
+        "by_key", "evidence", "gaps", "known_by_key", "last", "listeners", "reads", "shown", "start",
+        "unknown", "watched", "written",
     )  # fmt: skip
 
     def __init__(self, start: int) -> None:
@@ -75,7 +75,7 @@ class Evidence:
         self.reads: dict[int, list[Operation]] = {}
         self.unknown: list[Operation] = []
         self.evidence: dict[int, dict[str, str | None]] = {}
-        self.told: dict[int, dict[str, Version | None]] = {}
+        self.watched: dict[int, dict[str, Version | None]] = {}
         self.listeners: list[Watch] = []
         self.by_key: dict[str, list[Fact]] = {}
         self.known_by_key: dict[str, list[int]] = {}
@@ -239,8 +239,8 @@ class _Observer:
                 facts.listeners.append(watch)
                 self._record_full_watch(watch)
         for revision, changes in facts.evidence.items():
-            if not changes.keys() <= facts.told.get(revision, changes).keys():
-                del facts.told[revision]  # the watch missed a change; the watch checker reports that
+            if not changes.keys() <= facts.watched.get(revision, changes).keys():
+                del facts.watched[revision]  # the watch missed a change; the watch checker reports that
 
     def _operation(self, operation: Operation, revision: int, *, wrote: bool) -> None:
         response = operation.result
@@ -314,7 +314,7 @@ class _Observer:
 
     def _record_full_watch(self, watch: Watch) -> None:
         """Record all changes in the gaps that a watch on all keys covered."""
-        told, gaps = self.facts.told, self.facts.gaps
+        watched, gaps = self.facts.watched, self.facts.gaps
         first = watch.start_revision or watch.created_revision + 1
         reached = 0
         for batch in watch.batches:
@@ -323,11 +323,11 @@ class _Observer:
                 if reached not in self.facts.written:
                     kv = event.kv
                     version = (kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
-                    told.setdefault(reached, {})[kv.key] = None if event.f == "delete" else version
+                    watched.setdefault(reached, {})[kv.key] = None if event.f == "delete" else version
             if not batch.events:
                 reached = max(reached, batch.revision)
         for revision in gaps[bisect_left(gaps, first) : bisect_left(gaps, reached + 1)]:
-            told.setdefault(revision, {})
+            watched.setdefault(revision, {})
 
 
 def _keys_put(operations: Iterable[Operation]) -> set[str]:

@@ -70,7 +70,7 @@ class WriteCandidates:
 
     def for_revision(self, revision: int) -> Iterator[Candidate]:
         """Yield the operations that may have created this revision, with their effects."""
-        reported = self.facts.told.get(revision)
+        reported = self.facts.watched.get(revision)
         if reported is not None:
             yield from self._matching_watch(revision, reported)
             return

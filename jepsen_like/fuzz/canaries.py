@@ -17,7 +17,7 @@ from tercet.core.wire.proto import auth_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc import RpcClient
 
-from .messages import PREFIX
+from .grpc_requests import PREFIX
 from .seed_corpus import ANONYMOUS, FuzzIdentity, FuzzTarget
 
 __all__ = ["FLAGS", "Canaries"]

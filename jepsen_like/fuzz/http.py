@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from tercet.net.server.gateway.gateway import PREFIXES, ROUTES
 
-from .messages import PREFIX
+from .grpc_requests import PREFIX
 from .mutate import mutate_bytes
 from .seed_corpus import FuzzIdentity, corpus_json_request
 from .v2 import v2_requests

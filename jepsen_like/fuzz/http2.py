@@ -11,7 +11,7 @@ from hpack import Encoder, HeaderTuple
 from tercet.core.wire.grpc import frame_message
 from tercet.core.wire.http2.frames import FRAME, PREFACE, settings_frame
 
-from .messages import destructive_request, garbage, safe_request
+from .grpc_requests import destructive_request, garbage, safe_request
 from .mutate import mutate_bytes, mutate_pieces
 from .seed_corpus import FuzzIdentity, corpus_request
 

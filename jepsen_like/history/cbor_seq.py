@@ -57,7 +57,7 @@ def read_sequence(data: bytes, format_: str, version: int, type_: Any) -> tuple[
     decoder = cbor2.CBORDecoder(stream)
     metadata = _next(decoder, 0)
     if not isinstance(metadata, dict) or metadata.get("format") != format_:
-        raise ValueError(f"need a sequence of format {format_}")
+        raise ValueError(f"not a CBOR sequence in the {format_} format")
     if metadata.get("version") != version:
         raise ValueError(f"version {metadata.get('version')} of {format_}: this program reads {version}")
     items: list[Any] = []

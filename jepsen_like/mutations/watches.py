@@ -19,7 +19,7 @@ from .mutation import Mutation, replaced
 
 __all__ = ["MUTATIONS"]
 
-_PROGRESS_REQUESTED = "_progress_asked"  # an attribute of the server's watch streams
+_PROGRESS_REQUESTED = "_progress_requested"  # an attribute of the server's watch streams
 _REPLAYED = 20  # revisions
 _open = Watch._open
 

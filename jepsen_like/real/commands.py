@@ -57,19 +57,21 @@ _VERDICTS: Final = {
 
 
 @click.command("real", short_help="Reconfigure a cluster of real processes under load.")
-@click.argument("scenes", nargs=-1, type=click.Choice(list(SCENARIOS)), metavar=f"[{'|'.join(SCENARIOS)}]...")
+@click.argument(
+    "scenarios", nargs=-1, type=click.Choice(list(SCENARIOS)), metavar=f"[{'|'.join(SCENARIOS)}]..."
+)
 @click.option("--seconds", default=60.0, show_default=True, type=click.FloatRange(1),
               help="Duration of the moves scenario.")  # fmt: skip
 @click.option("--megabytes", default=100, show_default=True, type=click.IntRange(1),
               help="Amount of data that the follower misses in catch-up.")  # fmt: skip
 @click.option("--largest", default=5, show_default=True, type=click.IntRange(2, 7),
-              help="Maximum cluster size in grow.")  # fmt: skip
+              help="Maximum cluster size of the grow scenario.")  # fmt: skip
 @click.option(
     "--etcdctl", default="etcdctl", show_default=True, help="The etcdctl binary for membership changes."
 )
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 def real(
-    scenes: tuple[str, ...], seconds: float, megabytes: int, largest: int, etcdctl: str, as_json: bool
+    scenarios: tuple[str, ...], seconds: float, megabytes: int, largest: int, etcdctl: str, as_json: bool
 ) -> None:
     """Reconfigure a local cluster of real processes while clients write, and check the history.
 
@@ -83,7 +85,7 @@ def real(
     2: a scenario could not be completed.
     """
     worst = 0
-    for scenario in scenes or SCENARIOS:
+    for scenario in scenarios or SCENARIOS:
         done = SCENARIOS[scenario][0].format(largest=largest, seconds=seconds, megabytes=megabytes)
         click.echo(f"{scenario}: {done}", err=as_json)
         with tempfile.TemporaryDirectory(prefix="tercet-real-") as directory:
@@ -119,6 +121,6 @@ def format_report(report: Report) -> str:
         _VERDICTS[report.verdict] + (f": {report.reason}" if report.reason else ""),
         f"{report.operations} operations in {report.seconds:.0f} s{unknown}",
         f"longest period without an acknowledged write: {report.longest_unavailable_ms:.0f} ms",
-        *(line.format(**report.numbers) for line in SCENARIOS[report.scene][1]),
+        *(line.format(**report.numbers) for line in SCENARIOS[report.scenario][1]),
     ]
     return "".join(f"  {line}\n" for line in lines)

@@ -39,7 +39,7 @@ _CHECK_SECONDS = 120.0
 class Report(msgspec.Struct, kw_only=True):
     """The result of a scenario; one line of ``--json``."""
 
-    scene: str
+    scenario: str
     verdict: str
     reason: str = ""
     seconds: float
@@ -135,14 +135,14 @@ class Load:
         """Return the longest gap between two acknowledged writes after ``since_ns``."""
         return round(_longest_gap(self._workload.history(), since_ns) / 1e6, 1)
 
-    def report(self, scene: str, numbers: dict[str, float] | None = None) -> Report:
+    def report(self, scenario: str, numbers: dict[str, float] | None = None) -> Report:
         """Check the history and return the report. Call this after the clients have stopped."""
         seconds = time.monotonic() - self._started
         history = self._workload.history()
         limits = Limits(seconds=_CHECK_SECONDS, clock=time.process_time)
         verdict: Verdict = check_history(history, limits=limits)
         return Report(
-            scene=scene,
+            scenario=scenario,
             verdict=verdict.verdict,
             reason=verdict.reason,
             seconds=round(seconds, 2),

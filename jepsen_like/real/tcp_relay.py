@@ -27,7 +27,7 @@ class Relay:
 
     Args:
         port: The server's port.
-        passage: Creates the ``ChunkFilter`` for each new connection.
+        chunk_filter: Creates the ``ChunkFilter`` for each new connection.
     """
 
     def __init__(self, port: int, chunk_filter: Callable[[], ChunkFilter]) -> None:

@@ -56,7 +56,7 @@ class Processes:
     """A world in which members are real processes, and other programs are tasks in this process.
 
     Args:
-        fleet: The members' processes.
+        processes: The members' processes.
         nursery: Runs the relays and programs. Cancel it at the end of the run.
         seed: The seed for the links.
     """
@@ -169,7 +169,7 @@ class Members:
     """A cluster behind relays, whose membership the operator changes.
 
     Args:
-        kept: The minimum number of entries that a leader retains in its log.
+        retained: The minimum number of entries that a leader retains in its log.
     """
 
     def __init__(self, world: Processes, nursery: trio.Nursery, retained: int) -> None:

@@ -21,12 +21,12 @@ def format_failure(result: SimulationResult, commands: list[str], found: Simulat
     """
     lines = ["", f"Fails {_faults(result)}"]
     lines += [f"  {line.strip()}" for line in describe_schedule(result.plan.schedule)]
-    if result.happenings:
+    if result.timeline:
         lines += [
             "Timeline, in virtual seconds since the test started:",
-            *_format_timeline(result.happenings),
+            *_format_timeline(result.timeline),
         ]
-    if (found.digest, found.seconds, found.happenings) != (result.digest, result.seconds, result.happenings):
+    if (found.digest, found.seconds, found.timeline) != (result.digest, result.seconds, result.timeline):
         lines += [
             "The test is nondeterministic: the same plan produced a different run.",
             "Check for state shared between runs, set iteration order, or use of id().",

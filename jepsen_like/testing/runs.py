@@ -40,7 +40,7 @@ class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
     digest: str
     seconds: float  # the test's duration in virtual time
     hosts: tuple[str, ...]  # the possible targets of faults
-    happenings: list[TimelineEvent]
+    timeline: list[TimelineEvent]
 
 
 class NotAwaited(AssertionError):
@@ -93,5 +93,5 @@ def run_test(
         digest=world.digest,
         seconds=world.now,
         hosts=(*world.members, *world.hosts),
-        happenings=world.happenings,
+        timeline=world.timeline,
     )

@@ -73,7 +73,7 @@ class SimpleProvider:
         auth = self._auth()
         now = self._clock.monotonic()
         if auth.has_token_events:
-            self._tokens.take(auth.take_token_events(), now)
+            self._tokens.apply_events(auth.take_token_events(), now)
         parts = split_token(token)
         name = self._tokens.use(*parts, now) if parts is not None else None
         return Identity(name, auth.revision) if name is not None else None
@@ -82,7 +82,7 @@ class SimpleProvider:
         auth = self._auth()
         now = self._clock.monotonic()
         if auth.has_token_events:
-            self._tokens.take(auth.take_token_events(), now)
+            self._tokens.apply_events(auth.take_token_events(), now)
         if len(self._tokens):
             self._tokens.sweep(now)
 

@@ -38,7 +38,7 @@ class Observer(Generic[View]):
     Args:
         client: An entered client.
         span: The key range that the state is derived from.
-        look: Reads the state and returns it with its revision.
+        load: Reads the state and returns it with its revision.
     """
 
     def __init__(

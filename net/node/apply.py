@@ -131,7 +131,7 @@ class Applier:
             self._notify_v2(untold)
         if self._replayed and self.applied_index >= self._replayed:
             self._replayed = 0
-            self.machine.tally.clear()
+            self.machine.counters.clear()
         if events:
             for subscriber in self.subscribers:
                 subscriber(events, revision)

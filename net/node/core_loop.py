@@ -400,7 +400,7 @@ class CoreLoop:
         hard_state = HardState(state.current_term, state.voted_for, meta.index)
         self.machine = await self.snapshots.install(meta, hard_state)
         self._applier.replace(self.machine)
-        old.let_go()
+        old.close()
         self._on_members_changed()
         for listener in self.on_installed:
             listener(before)

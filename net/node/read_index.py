@@ -27,9 +27,9 @@ Done = Callable[[RpcError | None], None]
 class _Round:
     __slots__ = ("readers", "started_at")
 
-    def __init__(self, readers: list[tuple[Done, float]], asked_at: float) -> None:
+    def __init__(self, readers: list[tuple[Done, float]], started_at: float) -> None:
         self.readers = readers
-        self.started_at = asked_at
+        self.started_at = started_at
 
 
 class ReadIndexQueue:

@@ -68,7 +68,7 @@ SnapshotHandler = Callable[[int, Connection, FrameDecoder], Awaitable[None]]
 
 
 class PeerServer:
-    """Serves incoming peer connections: ``deliver`` receives messages and ``answer`` handles calls."""
+    """Serves incoming peer connections: ``deliver`` receives messages and ``call_handler`` handles calls."""
 
     def __init__(
         self,
@@ -83,7 +83,7 @@ class PeerServer:
     ) -> None:
         self._world = world
         self._identity = identity
-        self._may = admit
+        self._admission = admit
         self._snapshot_handler = snapshot_handler
         self._deliver = deliver
         self._call_handler = call_handler
@@ -149,7 +149,7 @@ class PeerServer:
             decoder.bytes_max = FRAME_BYTES_MAX
             await self._snapshot_handler(hello.sender, connection, decoder)
 
-    def let_go(self, member_id: int) -> None:
+    def disconnect(self, member_id: int) -> None:
         """Close a removed member's connections. It learns of its removal when it redials."""
         for connection in self._accepted.pop(member_id, ()):
             connection.close()
@@ -158,7 +158,7 @@ class PeerServer:
         """Complete the handshake and return the hello, or None if the peer was rejected."""
         hello = frames[0]
         if not isinstance(hello, Hello) or len(frames) != 1:
-            raise PeerProtocolError("expected one hello")
+            raise PeerProtocolError("the first frame must be a single Hello")
         mine = self._identity
         reason, rejection = "", None
         if hello.format_version != FORMAT_VERSION:
@@ -171,7 +171,7 @@ class PeerServer:
         elif hello.to != mine.member_id:
             reason = f"member ID mismatch: dialed {hello.to:x}, this is {mine.member_id:x}"
         else:
-            rejection = self._may(hello.sender, hello.peer_urls)
+            rejection = self._admission(hello.sender, hello.peer_urls)
         if reason:
             rejection = HelloReject(reason)
         if rejection is not None:
@@ -194,7 +194,7 @@ class PeerServer:
                 calls = _Calls(self._call_handler, channel, nursery)
                 counted = decoder.fed_bytes
 
-                def take(data: bytes) -> bool:
+                def on_data(data: bytes) -> bool:
                     nonlocal counted
                     frames = decoder.feed(data)
                     if frames:
@@ -209,7 +209,7 @@ class PeerServer:
                     return bool(data)
 
                 try:
-                    await connection.receive_each(take, urgent=True)
+                    await connection.receive_each(on_data, urgent=True)
                 except (*_CONNECTION_ERRORS, PeerProtocolError) as error:
                     failure = error  # re-raised below, to avoid an ExceptionGroup
                 nursery.cancel_scope.cancel()

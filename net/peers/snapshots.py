@@ -35,7 +35,7 @@ class SnapshotDriver:
     """Implements ``net.node.interfaces.Snapshots`` for one member.
 
     Args:
-        happen: Posts an event to the member's core.
+        post_event: Posts an event to the member's core.
         connections: Opens connections to other members.
     """
 

@@ -68,7 +68,7 @@ class Peer:
         self.connected_since: float | None = None  # monotonic seconds; None if disconnected
         self.scope = trio.CancelScope()  # cancels the dial task
         self.unknown = False  # not in the local membership
-        self.said: tuple[str, ...] = ()  # URLs from its hello, possibly newer than the membership
+        self.advertised_urls: tuple[str, ...] = ()  # URLs from its hello, possibly newer than the membership
         self.sent_bytes = 0  # message bytes since startup
         self.sent_appends = 0  # batches that end with an append
         self.lost_appends = 0  # append batches that could not be sent
@@ -81,14 +81,14 @@ class Peer:
 
         Self-advertised URLs come last, because they are wrong if the peer was started without the flag.
         """
-        urls = tuple(dict.fromkeys((*self.urls, *self.said)))
+        urls = tuple(dict.fromkeys((*self.urls, *self.advertised_urls)))
         if not urls:
             return ""
         url = urls[self._attempt % len(urls)]
         self._attempt += 1
         return url
 
-    def reached(self) -> None:
+    def mark_reached(self) -> None:
         """Record that the last URL worked, so that it is tried first next time."""
         self._attempt -= 1
 
@@ -321,7 +321,7 @@ class Peers:
         if not isinstance(first, HelloAck) or first.sender != peer.member_id:
             raise PeerProtocolError("expected a HelloAck from the dialed member")
         decoder.bytes_max = FRAME_BYTES_MAX
-        peer.reached()
+        peer.mark_reached()
         return decoder
 
     async def open_for_snapshot(self, member_id: int) -> tuple[Connection, FrameDecoder]:

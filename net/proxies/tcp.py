@@ -36,7 +36,7 @@ class TcpProxy:
         world: provides the network and the clock.
         endpoints: the members' client addresses, at least one, with or without TLS.
         retry_seconds: the interval for retrying failed endpoints.
-        most: the maximum number of concurrent clients; more are rejected.
+        max_clients: The maximum number of concurrent clients; more are rejected.
     """
 
     def __init__(

@@ -38,11 +38,11 @@ ReceiveCallback: TypeAlias = Callable[[bytes], bool]
 class _Reader:
     """One call of ``receive_each``."""
 
-    __slots__ = ("result", "sock", "take", "task")
+    __slots__ = ("on_data", "result", "sock", "task")
 
-    def __init__(self, sock: socket.socket, take: ReceiveCallback) -> None:
+    def __init__(self, sock: socket.socket, on_data: ReceiveCallback) -> None:
         self.sock = sock
-        self.take = take
+        self.on_data = on_data
         self.task: trio.lowlevel.Task | None = None  # set while the caller waits
         self.result: outcome.Outcome[None] | None = None  # set when the call is over
 
@@ -154,7 +154,7 @@ class _Poller:
             self.end(descriptor, outcome.Error(trio.BrokenResourceError(str(problem))))
             return
         try:
-            if reader.take(data) and data:
+            if reader.on_data(data) and data:
                 return
             end: outcome.Outcome[None] = outcome.Value(None)
         except BaseException as problem:  # raised in the caller of ``receive_each``, not in the polling task

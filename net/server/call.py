@@ -50,7 +50,7 @@ class UnaryCall(Protocol):
         """The client's deadline on the member's monotonic clock, or None."""
 
     @property
-    def answered(self) -> bool:
+    def responded(self) -> bool:
         """Whether the call has completed or the client has abandoned it."""
 
     def reply(self, message: bytes) -> None:

@@ -27,7 +27,7 @@ def metadata_of(headers: Mapping[str, str]) -> dict[str, str]:
 class _Call:
     """A ``UnaryCall`` that stores its result in ``parts`` or ``error``."""
 
-    __slots__ = ("answered", "client_common_name", "deadline", "error", "message", "metadata", "parts")
+    __slots__ = ("client_common_name", "deadline", "error", "message", "metadata", "parts", "responded")
 
     def __init__(self, message: bytes, metadata: Mapping[str, str]) -> None:
         self.message = message
@@ -36,7 +36,7 @@ class _Call:
         self.deadline: float | None = None
         self.parts: Sequence[bytes] = ()  # of the response
         self.error: RpcError | None = None
-        self.answered = False
+        self.responded = False
 
     def reply(self, message: bytes) -> None:
         """Complete the call with a serialized response."""
@@ -73,7 +73,7 @@ class _Call:
         self._finish()
 
     def _finish(self) -> None:
-        self.answered = True
+        self.responded = True
 
 
 class InnerCall(_Call):
@@ -86,7 +86,7 @@ class InnerCall(_Call):
         self.finished = trio.Event()
 
     def _finish(self) -> None:
-        self.answered = True
+        self.responded = True
         self.finished.set()
 
 
@@ -102,5 +102,5 @@ class CallbackCall(_Call):
         self._callback = callback
 
     def _finish(self) -> None:
-        self.answered = True
+        self.responded = True
         self._callback(self)

@@ -76,7 +76,7 @@ class ClientServer(ServerState):
         found: dict[Route, int] = {}
         for connection in self._connections:
             for stream in connection.protocol.streams.values():
-                if (isinstance(stream, UnaryRequest) and not stream.answered) or (
+                if (isinstance(stream, UnaryRequest) and not stream.responded) or (
                     isinstance(stream, Stream) and not stream.finished
                 ):
                     route = stream.head.route

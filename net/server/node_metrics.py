@@ -48,7 +48,7 @@ def node_samples(node: Node, config: MemberConfig) -> Iterator[Sample | Histogra
     yield Sample("etcd_debugging_mvcc_db_total_size_in_bytes", size)
     if node.committer is not None:
         yield Sample("etcd_mvcc_db_open_read_transactions", float(node.committer.backend.readers()))
-    counters = machine.tally
+    counters = machine.counters
     for name, count in (
         ("put", counters.puts),
         ("delete", counters.deletes),

@@ -115,7 +115,7 @@ class ReadScheduler:
     def _advance(self, job: _Job) -> bool:
         """Run one step and return whether more remain."""
         call, steps, done = job
-        if call.answered:
+        if call.responded:
             steps.close()
             return False
         try:

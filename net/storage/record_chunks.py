@@ -133,7 +133,7 @@ def _live_records(
 ) -> Iterator[Record]:
     """Yield the live records of a run of chunks, with their values."""
     for place in run:
-        if not chunks.wanted(place):
+        if not chunks.live_count(place):
             continue
         key = chunk_key(place)
         index, data = backend.get(INDEX_BUCKET, key), backend.borrow(DATA_BUCKET, key)

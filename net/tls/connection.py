@@ -76,7 +76,7 @@ class TlsConnection(ReceiveLoop):
     @property
     def server_name(self) -> str:
         """The SNI name from the client; "" if none has been received."""
-        return str(getattr(self._tls, "asked_for", ""))
+        return str(getattr(self._tls, "requested_name", ""))
 
     def certificate(self) -> dict[str, Any]:
         """Return the peer's verified certificate in the format of ``ssl``; empty without one."""

@@ -171,7 +171,7 @@ def _context(protocol: int, lowest: str, highest: str, suites: Sequence[str]) ->
 
 
 def _remember_server_name(tls: ssl.SSLObject | ssl.SSLSocket, name: str | None, _: ssl.SSLContext) -> None:
-    tls.asked_for = name or ""  # type: ignore[union-attr]
+    tls.requested_name = name or ""  # type: ignore[union-attr]
 
 
 def _trust(context: ssl.SSLContext, path: str, authorities: bytes, purpose: ssl.Purpose) -> None:

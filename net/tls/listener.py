@@ -49,7 +49,7 @@ class TlsListener:
         world: the member's world.
         listener: the underlying listener; this object takes ownership.
         credentials: the credentials of this port.
-        plain_too: the port is shared with plaintext URLs.
+        allow_plaintext: Whether the port is shared with plaintext URLs.
     """
 
     def __init__(

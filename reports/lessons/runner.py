@@ -83,7 +83,7 @@ def _failed_expectations(transcript: Transcript, stage: Stage) -> Iterator[str]:
         member, _, words = line.partition(":")
         found = now.get(member.strip().removeprefix("n"), "no such member")
         if member == "broken":
-            found = transcript.env.broken or "nothing"
+            found = transcript.env.violation or "nothing"
         missing = [word for word in words.split() if word not in found.split()]
         if missing:
             yield f"expected {line!r}, got {found!r}"

@@ -70,7 +70,7 @@ class Engine(trio.abc.Clock):
         seed: Determines task order. All other randomness comes from named streams of the same seed.
         full_log: Store every record in ``log`` (slow and memory-intensive).
         stand_ins: Replacements for system calls that ``escape_guard.guard`` would otherwise reject.
-        gate: A scheduler hook, which may defer runnable tasks.
+        scheduler_hook: A scheduler hook, which may defer runnable tasks.
     """
 
     def __init__(

@@ -48,7 +48,7 @@ class Nemesis:
         nodes: The hosts that faults may target. Other hosts (clients) are affected only indirectly.
         leader: Returns the current leader, or None.
         operator: Performs administrative faults. None skips them.
-        left_behind: Returns whether a member needs a snapshot. None means never.
+        needs_snapshot: Returns whether a member needs a snapshot. None means never.
     """
 
     def __init__(

@@ -36,7 +36,7 @@ class _CaptureHandler(logging.Handler):
 
 @contextmanager
 def capture_logs(on_line: Callable[[str, str], None]) -> Iterator[None]:
-    """Call ``tell(host, text)`` for each line that programs log in the body at an enabled level."""
+    """Call ``on_line(host, text)`` for each line that programs log in the body at an enabled level."""
     handler = _CaptureHandler(on_line)
     logging.getLogger().addHandler(handler)
     try:

@@ -123,7 +123,7 @@ class SimulatedWorld:
         #: A seeded random generator for the test and its programs.
         self.random: random.Random = stream(seed, "test")
         #: The timeline of events so far.
-        self.happenings: list[TimelineEvent] = []
+        self.timeline: list[TimelineEvent] = []
 
     def _make_cluster(self, members: int) -> Cluster:
         options = {"bcrypt_cost": 4, "machines": self._machines}
@@ -305,7 +305,7 @@ class SimulatedWorld:
             self._scope.cancel()
 
     def _on_fault_change(self, kind: str, text: str) -> None:
-        self.happenings.append(TimelineEvent(self.now, "", f"{kind}: {text}"))
+        self.timeline.append(TimelineEvent(self.now, "", f"{kind}: {text}"))
         if self._recording is not None:
             self._recording.note(kind, text)
 
@@ -313,6 +313,6 @@ class SimulatedWorld:
         self._log_event(host.name, f"is paused in {task_location(task) or task.name}")
 
     def _log_event(self, host: str, text: str) -> None:
-        self.happenings.append(TimelineEvent(self.now, host, text))
+        self.timeline.append(TimelineEvent(self.now, host, text))
         if self._recording is not None:
             self._recording.note("note", f"{host} {text}".strip())

@@ -51,10 +51,10 @@ class _Change(NamedTuple):
 class _PendingSync:
     """A write that becomes durable at ``due``, the end of a blocking call that started at ``begun``."""
 
-    __slots__ = ("begun", "due", "keep")
+    __slots__ = ("begun", "due", "persist")
 
-    def __init__(self, begun: int, due: int, keep: Callable[[], None]) -> None:
-        self.begun, self.due, self.keep = begun, due, keep
+    def __init__(self, begun: int, due: int, persist: Callable[[], None]) -> None:
+        self.begun, self.due, self.persist = begun, due, persist
 
 
 class SimDisk:
@@ -153,27 +153,27 @@ class SimDisk:
 
     def schedule_durable(self, begun: int, due: int, persist: Callable[[], None]) -> None:
         """Call ``persist`` at ``due``, unless the power is cut first or the program dies before ``begun``."""
-        schedule_durable = _PendingSync(begun, due, persist)
-        self._pending_syncs[schedule_durable] = None
-        self.engine.at(due, self._persist, schedule_durable)
+        pending = _PendingSync(begun, due, persist)
+        self._pending_syncs[pending] = None
+        self.engine.at(due, self._persist, pending)
 
-    def _persist(self, schedule_durable: _PendingSync) -> bool:
-        if schedule_durable in self._pending_syncs:
-            del self._pending_syncs[schedule_durable]
-            schedule_durable.keep()
+    def _persist(self, pending: _PendingSync) -> bool:
+        if pending in self._pending_syncs:
+            del self._pending_syncs[pending]
+            pending.persist()
         return False
 
     def _persist_until(self, now: int) -> None:
-        for schedule_durable in list(self._pending_syncs):
-            if schedule_durable.due <= now:
-                self._persist(schedule_durable)
+        for pending in list(self._pending_syncs):
+            if pending.due <= now:
+                self._persist(pending)
 
     def die_at(self, now: int) -> None:
         """Roll back the operations that the program made after ``now``, when it died."""
         self._persist_until(now)
-        for schedule_durable in list(self._pending_syncs):
-            if schedule_durable.begun > now:
-                del self._pending_syncs[schedule_durable]
+        for pending in list(self._pending_syncs):
+            if pending.begun > now:
+                del self._pending_syncs[pending]
         if self._changes and self._changes[-1].at > now:
             self._changes = [change for change in self._changes if change.at <= now]
             self.files = dict(self._durable_files)

@@ -46,7 +46,7 @@ class SimWorld:
         nodes: Names of the initial hosts. ``host`` adds more.
         full_log: Store every engine record in ``engine.log``.
         stand_ins: See ``Engine``.
-        gate: See ``Engine``.
+        scheduler_hook: See ``Engine``.
     """
 
     def __init__(

@@ -78,7 +78,7 @@ __all__ = [
 ]
 
 #: The module that defines each name. Each name is also imported above, for editors and type checkers.
-_PLACES = {
+_EXPORTS = {
     "core": ("__version__",),
     "core.statemachine.declare": ("StateMachine", "command", "query"),
     "core.errors": ("OutcomeUnknown", "Rejected", "TercetError"),
@@ -102,7 +102,7 @@ _PLACES = {
     "sim.testbed.host": ("SimulatedHost",),
     "sim.testbed.world": ("SimulatedWorld",),
 }
-_MODULES = {name: module for module, names in _PLACES.items() for name in names}
+_MODULES = {name: module for module, names in _EXPORTS.items() for name in names}
 
 
 if not TYPE_CHECKING:  # with a visible __getattr__, type checkers would accept any name

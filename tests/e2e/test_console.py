@@ -80,7 +80,7 @@ def test_page_is_small_and_makes_no_external_requests(cluster: Cluster, page: Br
         assert "default-src 'none'" in response.headers["Content-Security-Policy"]
     requested = page.evaluate("performance.getEntriesByType('resource').map(one => one.name)")
     assert requested and all(name.startswith(f"http://{cluster.members[0].endpoint}/") for name in requested)
-    page.wait("document.getElementById('outlook').innerText.startsWith('Healthy')")
+    page.wait("document.getElementById('summary').innerText.startsWith('Healthy')")
     page.wait("document.querySelectorAll('[data-role=leader]').length === 1")
 
 

@@ -19,7 +19,7 @@ from tercet.core.wire.http2.frames import PREFACE, settings_frame
 from tercet.core.wire.peer import MAGIC, HelloAck, Pong, encode
 from tercet.core.wire.services import METHODS
 from tercet.jepsen_like.fuzz.canaries import FLAGS, Canaries
-from tercet.jepsen_like.fuzz.messages import PREFIX, destructive_request, safe_request
+from tercet.jepsen_like.fuzz.grpc_requests import PREFIX, destructive_request, safe_request
 from tercet.jepsen_like.fuzz.peer import PeerTarget
 from tercet.jepsen_like.fuzz.run import Endpoint, Tally, is_well_formed
 from tercet.jepsen_like.fuzz.run import fuzz as fuzz_members

@@ -125,7 +125,7 @@ class Sender:
 
     def reply_unary(self, request: UnaryRequest, message: bytes) -> None:
         """Respond to a unary request. ``UnaryRequest.reply`` calls this at most once."""
-        request.answered = True
+        request.responded = True
         self.responses += 1
         request.head.route.ok += 1
         stream_id = request.stream_id
@@ -161,7 +161,7 @@ class Sender:
 
     def reply_unary_in_parts(self, request: UnaryRequest, parts: Sequence[bytes]) -> None:
         """Like ``reply_unary``, for a large message in parts, which are not copied."""
-        request.answered = True
+        request.responded = True
         self.responses += 1
         request.head.route.ok += 1
         outgoing = Outgoing(request.stream_id, request.send_window)
@@ -172,7 +172,7 @@ class Sender:
 
     def fail_unary(self, request: UnaryRequest, code: int, message: str) -> None:
         """Fail a unary request with a status. ``UnaryRequest.fail`` calls this at most once."""
-        request.answered = True
+        request.responded = True
         self.responses += 1
         request.head.route.count(code)
         del self.streams[request.stream_id]
@@ -346,7 +346,7 @@ class Sender:
         self._release_buffers(stream)
         del self.streams[stream.stream_id]
         if isinstance(stream, UnaryRequest):
-            stream.answered = True
+            stream.responded = True
             stream.head.route.count(Status.CANCELLED)
         elif isinstance(stream, Outgoing):
             self._waiting.pop(stream.stream_id, None)

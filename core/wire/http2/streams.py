@@ -52,7 +52,7 @@ class Responder(Protocol):
 class UnaryRequest:
     """A complete unary request: an event and a response handle (a ``net.server.call.UnaryCall``)."""
 
-    __slots__ = ("_connection", "answered", "deadline", "head", "message", "send_window", "stream_id")
+    __slots__ = ("_connection", "deadline", "head", "message", "responded", "send_window", "stream_id")
 
     def __init__(
         self,
@@ -72,7 +72,7 @@ class UnaryRequest:
         self.deadline = deadline
         self.send_window = send_window
         #: The request was completed, reset or disconnected; further responses are ignored.
-        self.answered = False
+        self.responded = False
 
     @property
     def path(self) -> str:
@@ -96,19 +96,19 @@ class UnaryRequest:
 
     def reply(self, message: bytes) -> None:
         """Send a serialized response. Does nothing if the call is complete or the client has disconnected."""
-        if not self.answered:
+        if not self.responded:
             self._connection.reply_unary(self, message)
 
     def reply_in_parts(self, parts: Sequence[bytes]) -> None:
         """Like ``reply``, for a large response in parts."""
-        if not self.answered:
+        if not self.responded:
             self._connection.reply_unary_in_parts(self, parts)
 
     def fail(self, code: int, message: str) -> None:
         """Fail with a gRPC status 1..16. Does nothing if the call is complete or the client has
         disconnected.
         """
-        if not self.answered:
+        if not self.responded:
             self._connection.fail_unary(self, code, message)
 
 

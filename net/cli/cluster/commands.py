@@ -24,7 +24,7 @@ from tercet.net.real.bind_errors import port_owner
 from tercet.net.startup.state_machine_loader import find_machines
 
 from .control_socket import LauncherNotRunning, serve
-from .control_socket import command as ask_launcher
+from .control_socket import command as send_command
 from .launcher import Launcher
 from .layout import HOST, ClusterLayout, browser_flags, lay_out, plan_of, read_members
 
@@ -191,7 +191,7 @@ def cluster(
 def _send_command(context: click.Context, action: str, name: str, data_dir: Path | None, user: str) -> None:
     directory: Path = data_dir or context.obj
     try:
-        sys.exit(ask_launcher(directory, action, name, click.echo, user))
+        sys.exit(send_command(directory, action, name, click.echo, user))
     except (LauncherNotRunning, FileNotFoundError):
         raise click.ClickException(
             f"no cluster is running in {directory.absolute()}. Start one with 'tercet cluster', or pass the "

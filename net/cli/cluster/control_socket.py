@@ -1,7 +1,7 @@
 """The launcher's control socket, a Unix socket in the cluster's data directory.
 
 A request is one line of JSON with ``do``, ``name`` and optionally ``user``. The response is a series of
-progress lines with ``say``, followed by a final line with ``status``.
+progress lines with ``output``, followed by a final line with ``status``.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ async def _handle_request(launcher: Launcher, stream: trio.SocketStream) -> None
 
     def report(text: str) -> None:
         with suppress(trio.WouldBlock):
-            send.send_nowait({"say": text})
+            send.send_nowait({"output": text})
 
     async def work() -> None:
         status = 1
@@ -103,6 +103,6 @@ def command(data_dir: Path, action: str, name: str, echo: Callable[[str], None],
             response = json.loads(line)
             if "status" in response:
                 return int(response["status"])
-            echo(response["say"])
+            echo(response["output"])
     echo("the cluster stopped before the command finished")
     return 1

@@ -45,8 +45,8 @@ class Launcher:
     Args:
         plans: The members.
         vacant: Slots of removed members, which ``replace`` can fill.
-        again: Turns arguments such as ``kill NAME`` into a command line to show in messages.
-        say: Prints to the launcher's terminal.
+        format_command: Turns arguments such as ``kill NAME`` into a command line to show in messages.
+        echo: Prints to the launcher's terminal.
         flags: Additional flags for every member.
     """
 

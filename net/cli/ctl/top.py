@@ -126,7 +126,7 @@ def _row(
 ) -> Sequence[str | Text]:
     name, url = member.name or f"{member.ID:x}", next(iter(member.clientURLs), "")
     if state is None:
-        return Text(name, "red"), Text("silent", "bold red"), "", "", "", "", Text(url, "dim")
+        return Text(name, "red"), Text("unreachable", "bold red"), "", "", "", "", Text(url, "dim")
     role = "leader" if leader == member.ID else "learner" if member.isLearner else "follower"
     behind = newest - state.raftAppliedIndex
     log = Text(f"{behind:,} behind", "yellow") if behind > 1000 else Text(f"{state.raftAppliedIndex:,}")

@@ -140,7 +140,7 @@ class UnaryCall(Call):
         return self._channel
 
     @property
-    def answered(self) -> bool:
+    def responded(self) -> bool:
         """Whether the call has completed or been cancelled."""
         return self.ended
 

@@ -55,10 +55,10 @@ class Namespace:
             "/etcdserverpb.KV/Txn": self._strip_txn,
             "/etcdserverpb.Watch/Watch": self._strip_watch,
             "/etcdserverpb.Lease/LeaseTimeToLive": self._strip_lease,
-            "/v3lockpb.Lock/Lock": lambda answer: strip(answer, "key"),
-            "/v3electionpb.Election/Campaign": lambda answer: strip(answer.leader, "name", "key"),
-            "/v3electionpb.Election/Leader": lambda answer: strip(answer.kv, "key"),
-            "/v3electionpb.Election/Observe": lambda answer: strip(answer.kv, "key"),
+            "/v3lockpb.Lock/Lock": lambda response: strip(response, "key"),
+            "/v3electionpb.Election/Campaign": lambda response: strip(response.leader, "name", "key"),
+            "/v3electionpb.Election/Leader": lambda response: strip(response.kv, "key"),
+            "/v3electionpb.Election/Observe": lambda response: strip(response.kv, "key"),
         }
 
     def request(self, path: str, message: bytes) -> bytes:

@@ -78,7 +78,7 @@ class V2ProxyHandler:
         for url in urls:
             sent = False
             try:
-                upstream = await self._upstreams.take(url)
+                upstream = await self._upstreams.acquire(url)
                 sent = True
                 response = await self._round_trip(upstream, request)
             except OSError as problem:

@@ -116,7 +116,7 @@ class Upstreams:
         self._nursery = nursery
         self._idle: dict[str, list[Upstream]] = {}
 
-    async def take(self, url: str) -> Upstream:
+    async def acquire(self, url: str) -> Upstream:
         """Return a connection to a member for one request. If this raises ``OSError``, nothing was sent."""
         idle = self._idle.get(url)
         while idle:

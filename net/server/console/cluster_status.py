@@ -60,12 +60,12 @@ class ClusterView(msgspec.Struct):
     """The cluster as seen by one member."""
 
     cluster: str
-    asked: str  # the responding member
+    responder: str  # the responding member
     leader: str
     term: int
     auth: bool  # whether auth is enabled
-    bears: int  # further failures tolerated; -1 if writes are unavailable
-    outlook: str  # a one-sentence summary
+    tolerated_failures: int  # further failures tolerated; -1 if writes are unavailable
+    summary: str  # a one-sentence summary
     members: list[MemberView]
 
 
@@ -119,10 +119,10 @@ class Overview:
         voters = [member.id for member in members if not member.is_learner]
         reachable = sum(states[one] is not None for one in voters)
         alarms = [alarm.name for alarm in node.alarms]
-        bears, sentence = fault_tolerance(len(voters), reachable, bool(own.leader), alarms)
+        tolerated_failures, sentence = fault_tolerance(len(voters), reachable, bool(own.leader), alarms)
         return ClusterView(
-            cluster=f"{node.cluster_id:x}", asked=f"{node.member_id:x}", leader=own.leader, term=own.term,
-            auth=node.machine.auth.enabled, bears=bears, outlook=sentence,
+            cluster=f"{node.cluster_id:x}", responder=f"{node.member_id:x}", leader=own.leader, term=own.term,
+            auth=node.machine.auth.enabled, tolerated_failures=tolerated_failures, summary=sentence,
             members=[
                 MemberView(
                     id=f"{one.id:x}", name=one.name, peer_urls=one.peer_urls, client_urls=one.client_urls,

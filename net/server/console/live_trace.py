@@ -55,7 +55,7 @@ class _MemberRecording:
         self.steps: list[Step] = []
         self.unreachable_since: int | None = None
 
-    def take(self, found: Recording, sent_ns: int, now_ns: int) -> None:
+    def merge(self, found: Recording, sent_ns: int, now_ns: int) -> None:
         """Merge a recording, correcting for clock skew if it exceeds the round-trip time."""
         self.unreachable_since = None
         if found.steps is None:
@@ -111,7 +111,7 @@ class Recordings:
                 response = await self._serve_recording(payload)
             else:
                 response = await self._node.call_member(member_id, RECORDING, payload, TIMEOUT_SECONDS)
-            known.take(msgspec.msgpack.decode(response, type=Recording), sent_ns, self._now_ns())
+            known.merge(msgspec.msgpack.decode(response, type=Recording), sent_ns, self._now_ns())
         except (RpcError, msgspec.DecodeError):
             known.unreachable_since = known.unreachable_since or sent_ns
 

@@ -99,7 +99,7 @@ class Gateway:
         methods: The RPC handlers.
         max_calls: Limit on concurrent calls across all clients, as in etcd, whose gateway is a single gRPC
             client. Further calls wait. None means no limit.
-        left_out: Paths in ``ROUTES`` that are not served.
+        excluded: Paths in ``ROUTES`` that are not served.
     """
 
     def __init__(

@@ -127,7 +127,7 @@ class Services:
     def _on_snapshot_installed(self, revision_before: int) -> None:
         """Resynchronize watchers and waiters after a snapshot replaces the state machine."""
         self.watch.hub.catch_up(revision_before)
-        self._key_waiters.look_again()
+        self._key_waiters.wake_all()
 
     async def run(self) -> None:
         """Run the services' background tasks until cancelled."""

@@ -105,7 +105,7 @@ class LockQueue:
             await finished.wait()
         except trio.Cancelled:
             cancelled = True
-            if call.answered:
+            if call.responded:
                 on_finished(call)
             raise
         if call.error is not None:

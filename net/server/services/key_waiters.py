@@ -76,7 +76,7 @@ class KeyWaiters:
                 return found, revision
             await trio.lowlevel.checkpoint()
 
-    def look_again(self) -> None:
+    def wake_all(self) -> None:
         """Wake all waiters, because a snapshot has replaced the store."""
         for changed in self._waiting.values():
             changed.set()

@@ -65,13 +65,13 @@ class MachineService:
         self,
         world: World,
         member: Member,
-        answers: ResponseWriter,
+        responses: ResponseWriter,
         authenticator: Authenticator,
         quota: Quota,
     ) -> None:
         self._clock = world.clock
         self._member = member
-        self._responses = answers
+        self._responses = responses
         self._authenticator = authenticator
         self._quota = quota
         self._waiting: list[tuple[UnaryCall, float]] = []  # each with its deadline
@@ -94,7 +94,7 @@ class MachineService:
             await self._clock.sleep(_POLL_SECONDS)
             waiting, self._waiting = self._waiting, []
             for call, until in waiting:
-                if not call.answered:
+                if not call.responded:
                     self._try(call, until)
 
     def call(self, call: UnaryCall) -> None:

@@ -134,7 +134,7 @@ class _Stream:
         self._next_id = 0
         self._control: deque[bytes] = deque()
         self._ready: dict[int, Watcher] = {}  # watchers with output, in round-robin order
-        self._progress_asked = False
+        self._progress_requested = False
         self._scope = trio.CancelScope()
         self._wakeup = trio.Event()
         self._room = trio.Event()
@@ -206,7 +206,7 @@ class _Stream:
                 case "cancel_request":
                     self._cancel(request.cancel_request.watch_id)
                 case "progress_request":
-                    self._progress_asked = True
+                    self._progress_requested = True
             self._wakeup.set()
             while len(self._control) >= _MAX_CONTROL:
                 self._room = trio.Event()
@@ -333,8 +333,8 @@ class _Stream:
                 self._room.set()
             elif self._ready:
                 await self._send_next(self._ready.pop(next(iter(self._ready))))
-            elif self._progress_asked:
-                self._progress_asked = False
+            elif self._progress_requested:
+                self._progress_requested = False
                 revision = self._hub.store().revision
                 if all(watcher.accepts_progress(revision) for watcher in self._watchers.values()):
                     self._queue_control(revision, rpc.WatchResponse(watch_id=-1))

@@ -96,7 +96,7 @@ class KeysHandler:
             if isinstance(parsed, Read) and self._is_large(parsed):
                 result = await self._read_offloaded(parsed)
             else:
-                result = await self._do_and_wait(parsed, form)
+                result = await self._execute_and_wait(parsed, form)
         except RpcError as error:
             result = _error_result(error)
         status, index, body = result
@@ -112,7 +112,7 @@ class KeysHandler:
             found += [("X-Raft-Index", str(node.commit_index)), ("X-Raft-Term", str(node.term))]
         return found
 
-    async def _do_and_wait(self, parsed: Read | Write, form: Form) -> _Result:
+    async def _execute_and_wait(self, parsed: Read | Write, form: Form) -> _Result:
         finished = trio.Event()
         found: list[_Result] = []
 
@@ -140,8 +140,8 @@ class KeysHandler:
                 store.tree.find(read.path)
             except V2Error as error:
                 return self._read_failed(error)
-            store.tally["getsSuccess"] += 1
-            store.tally["recursive"] += read.recursive
+            store.counters["getsSuccess"] += 1
+            store.counters["recursive"] += read.recursive
             listed = partial(_encode_listing, store.tree.copy(), read, self._now())
             return 200, index, await self._compute.run(listed)
 
@@ -173,7 +173,7 @@ class KeysHandler:
             return None
         done, promise = partial(self._reply, reply), request.defer_body
 
-        def answer(_: bytes) -> bool:
+        def on_data(_: bytes) -> bool:
             if self._access.auth_enabled:
                 return False
             if read.wait and not read.quorum:
@@ -187,7 +187,7 @@ class KeysHandler:
             self.received["GET"] += 1
             return True
 
-        return answer
+        return on_data
 
     def _parse_target(self, target: bytes) -> Read | None:
         """Parse and cache a GET target; return None if it needs the general path."""
@@ -312,9 +312,9 @@ class KeysHandler:
                 return self._read_failed(error)
             body = event_json(Event("get", node))
             self._cache_response(node, body)
-        store.tally["getsSuccess"] += 1
+        store.counters["getsSuccess"] += 1
         if read.recursive:
-            store.tally["recursive"] += 1
+            store.counters["recursive"] += 1
         return 200, store.index, body
 
     def _cache_response(self, node: Node, body: bytes) -> None:
@@ -326,7 +326,7 @@ class KeysHandler:
 
     def _read_failed(self, error: V2Error) -> _Result:
         store = self._node.machine.v2
-        store.tally["getsFail"] += 1
+        store.counters["getsFail"] += 1
         error.index = store.index
         return _error_result(error)
 

@@ -89,7 +89,7 @@ class StatsHandler:
         return {"leader": f"{self._node.member_id:x}", "followers": followers}
 
     def _store(self) -> dict[str, int]:
-        counters = self._node.machine.v2.tally
+        counters = self._node.machine.v2.counters
         return {name: counters[name] for name in _STORE} | {"watchers": self._watchers.count}
 
 

@@ -50,8 +50,8 @@ class LabCore:
     """Implements ``sim.model.random.world.Core`` for the servers of one run.
 
     Args:
-        written: The server class.
-        hear: Called with a server's ID and its printed output from one step. None discards the output.
+        server_class: The server class.
+        on_output: Called with a server's ID and its printed output from one step. None discards the output.
     """
 
     def __init__(

@@ -103,7 +103,7 @@ class Server:
         self.commit_index = 0
         self.next_index: dict[int, int] = {}
         self.match_index: dict[int, int] = {}
-        self._post = server_io
+        self._io = server_io
 
     # --- event handlers: override these ---------------------------------------------------------------------
 
@@ -135,17 +135,17 @@ class Server:
 
     def send(self, to: int, message: LabMessage) -> None:
         """Send a message. It may be lost, delayed or duplicated."""
-        self._post.send(to, message)
+        self._io.send(to, message)
 
     def save(self) -> None:
         """Persist ``current_term``, ``voted_for`` and ``log``. Later messages wait until the write is
         durable.
         """
-        self._post.save()
+        self._io.save()
 
     def restart_election_clock(self) -> None:
         """Reset the election timer with a new random timeout."""
-        self._post.restart_clock()
+        self._io.restart_clock()
 
     # --- helpers --------------------------------------------------------------------------------------------
 

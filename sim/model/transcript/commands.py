@@ -90,7 +90,7 @@ class Transcript:
     """Runs commands in an ``InteractionEnv``.
 
     Args:
-        room: The environment. Defaults to a new one.
+        env: The environment. Defaults to a new one.
         without: Implements the ``without`` command. By default, no rule can be disabled.
     """
 

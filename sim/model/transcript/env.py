@@ -91,7 +91,7 @@ class InteractionEnv:
         self.cut: tuple[int, ...] = ()  # isolated nodes
         self.sides: tuple[tuple[int, ...], ...] = ()  # the sides of a partition
         self.rejected_changes: tuple[int, ...] = ()
-        self.broken = ""  # description of the first violation
+        self.violation = ""  # description of the first violation
         self._invariants = Invariants() if self._watch else None
 
     # --- members --------------------------------------------------------------------------------------
@@ -246,8 +246,8 @@ class InteractionEnv:
             check(self._invariants)
         except Violation as violation:
             self._invariants = None  # later violations would be consequences of this one
-            self.broken = str(violation)
-            self.note("broken", self.broken)
+            self.violation = str(violation)
+            self.note("broken", self.violation)
 
 
 def _confirmed(node_id: int, read: ReadState, invariants: Invariants) -> None:

@@ -9,7 +9,7 @@ from tercet.core.auth.tokens import CLEAR, SimpleTokens, TokenEvent, digest_of, 
 
 def _given(*names: str) -> SimpleTokens:
     tokens = SimpleTokens(10)
-    tokens.take([TokenEvent(name, digest_of("L" + name), 5) for name in names], 100)
+    tokens.apply_events([TokenEvent(name, digest_of("L" + name), 5) for name in names], 100)
     return tokens
 
 
@@ -38,11 +38,11 @@ def test_sweep_removes_only_expired_tokens() -> None:
 
 def test_invalidating_a_user_keeps_other_users_tokens() -> None:
     tokens = _given("alice", "bob")
-    tokens.take([TokenEvent("alice", digest_of("second"), 9), TokenEvent("alice")], 101)
+    tokens.apply_events([TokenEvent("alice", digest_of("second"), 9), TokenEvent("alice")], 101)
     assert tokens.use("Lalice", 5, 102) is None
     assert tokens.use("second", 9, 102) is None
     assert tokens.use("Lbob", 5, 102) == "bob"
-    tokens.take([CLEAR], 102)
+    tokens.apply_events([CLEAR], 102)
     assert tokens.use("Lbob", 5, 102) is None
 
 

@@ -200,14 +200,14 @@ def test_chunk_is_stale_when_less_than_half_is_live() -> None:
     chunk_map = mapped(4, 4)
     for revision in (200, 201):
         chunk_map.drop(at(revision))
-    assert (chunk_map.wanted(at(100)), chunk_map.wanted(at(200))) == (4, 2)
+    assert (chunk_map.live_count(at(100)), chunk_map.live_count(at(200))) == (4, 2)
     assert chunk_map.take_stale(9) == []
     chunk_map.drop(at(203))
     assert chunk_map.has_stale
     assert chunk_map.take_stale(9) == [[at(200)]]
     assert chunk_map.take_stale(9) == [], "a stale chunk is returned only once"
     chunk_map.drop(at(99))  # belongs to no chunk
-    assert chunk_map.wanted(at(100)) == 4
+    assert chunk_map.live_count(at(100)) == 4
 
 
 def test_gone_rows_are_written_once_and_not_for_rewritten_chunks() -> None:
@@ -226,7 +226,7 @@ def test_gone_rows_are_written_once_and_not_for_rewritten_chunks() -> None:
     chunk_map.replace(runs[0], 4)
     assert not chunk_map.has_stale
     assert chunk_map.take_gone([]) == []
-    assert (len(chunk_map), chunk_map.wanted(at(200)), chunk_map.chunk_of(at(300))) == (2, 4, at(200))
+    assert (len(chunk_map), chunk_map.live_count(at(200)), chunk_map.chunk_of(at(300))) == (2, 4, at(200))
     chunk_map.drop(at(101))
     assert chunk_map.take_gone([[at(200)]]) == [
         (GONE_BUCKET, chunk_key(at(100)), encode_gone([at(100), at(101)]))
@@ -237,7 +237,7 @@ def test_stored_gone_rows_are_not_written_again() -> None:
     chunk_map = ChunkMap()
     chunk_map.add(at(100), 4, [at(100)])
     chunk_map.add(at(200), 4, [at(200), at(201), at(202)])
-    assert (chunk_map.wanted(at(100)), chunk_map.wanted(at(200))) == (3, 1)
+    assert (chunk_map.live_count(at(100)), chunk_map.live_count(at(200))) == (3, 1)
     assert chunk_map.take_gone([]) == []
     assert chunk_map.has_stale
     assert chunk_map.take_stale(1) == [[at(200)]]
@@ -257,7 +257,7 @@ def test_small_neighbors_merge_and_empty_chunks_are_deleted_alone() -> None:
     chunk_map.drop(at(100))
     assert chunk_map.take_stale(1) == [[at(100)]]
     chunk_map.replace([at(100)], 0)
-    assert (len(chunk_map), chunk_map.chunk_of(at(150)), chunk_map.wanted(at(200))) == (2, None, 1)
+    assert (len(chunk_map), chunk_map.chunk_of(at(150)), chunk_map.live_count(at(200))) == (2, None, 1)
 
 
 def test_runs_are_disjoint_and_the_limit_excludes_empty_chunks() -> None:

@@ -258,5 +258,5 @@ def test_compare_treats_a_multi_page_deleted_range_as_missing() -> None:
     )
     path: list[bool] = []
     with small_pages():
-        finish(compare.select_branches(machine.store, request, machine.tally, path))
+        finish(compare.select_branches(machine.store, request, machine.counters, path))
     assert path == [True]

@@ -263,9 +263,9 @@ def test_deadline_starts_when_headers_arrive() -> None:
     assert request.deadline == pytest.approx(1000.5)
     assert "grpc-timeout" not in request.metadata
     client.server.expire(1000.49)
-    assert not request.answered
+    assert not request.responded
     client.server.expire(1000.51)
-    assert request.answered
+    assert request.responded
     assert client.answer(client.frames(), 1)[2]["grpc-status"] == "4"
     assert client.server.next_deadline is None
 

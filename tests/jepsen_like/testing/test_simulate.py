@@ -89,9 +89,7 @@ def test_shrinking_removes_faults_that_only_affect_task_order() -> None:
     def play(plan: TestPlan) -> SimulationResult:
         fails = cut in plan.schedule and (len(plan.schedule) == 3 or plan.seed == 2)
         error = ValueError() if fails else None
-        return SimulationResult(
-            plan=plan, error=error, digest="", seconds=1, hosts=("c1", "c2"), happenings=[]
-        )
+        return SimulationResult(plan=plan, error=error, digest="", seconds=1, hosts=("c1", "c2"), timeline=[])
 
     assert with_fewer_faults(play, play(TestPlan(7, (idle, idle, cut)))).plan == TestPlan(2, (cut,))
 

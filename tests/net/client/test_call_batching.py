@@ -94,7 +94,7 @@ def test_requests_of_several_clients_share_entries_and_keep_their_results(
         monkeypatch.setattr(Machines, name, counted)
 
     count_calls("together")  # once per request
-    count_calls("_call_together")  # once per log entry
+    count_calls("_call_batch")  # once per log entry
 
     async def test(setting: ClusterEnv) -> None:
         counts: list[int] = []
@@ -127,7 +127,7 @@ def test_requests_of_several_clients_share_entries_and_keep_their_results(
             for _ in range(20):
                 programs.start_soon(use_a_client)
         assert sorted(counts) == list(range(1, 301))
-        assert 0 < done["_call_together"] < 0.7 * done["together"], done
+        assert 0 < done["_call_batch"] < 0.7 * done["together"], done
 
     with_cluster(test, options=OPTIONS)
 

@@ -42,7 +42,7 @@ def with_many_keys(test: Callable[[ServiceHarness], Awaitable[None]]) -> None:
 
 
 async def wait_for_response(call: FakeCall) -> None:
-    while not call.answered:
+    while not call.responded:
         await trio.lowlevel.checkpoint()
 
 
@@ -50,8 +50,8 @@ def test_large_range_sees_one_revision_despite_concurrent_writes() -> None:
     async def test(desk: ServiceHarness) -> None:
         flushed: list[bool] = []
         call = desk.call("KV/Range", EVERYTHING)
-        desk.services.read_scheduler.flush = lambda: flushed.append(call.answered)
-        assert not call.answered
+        desk.services.read_scheduler.flush = lambda: flushed.append(call.responded)
+        assert not call.responded
         revision = desk.put(b"%06d" % (KEYS - 1), b"new").header.revision
         desk.request("KV/Compact", rpc.CompactionRequest(revision=revision))
         desk.member.machine.scrub(10 * KEYS)
@@ -79,7 +79,7 @@ def test_hash_of_a_long_history_runs_incrementally() -> None:
     async def test(desk: ServiceHarness) -> None:
         expected = hash_history(desk.member.machine.store, desk.member.machine.revision)
         call = desk.call("Maintenance/HashKV", rpc.HashKVRequest())
-        assert not call.answered
+        assert not call.responded
         desk.put(b"meanwhile")
         await wait_for_response(call)
         assert rpc.HashKVResponse.FromString(call.response).hash == expected
@@ -108,11 +108,11 @@ def test_large_reads_of_a_slow_client_run_one_at_a_time() -> None:
         slow = SlowClient()
         calls = [desk.call("KV/Range", EVERYTHING, client=slow) for _ in range(3)]
         await wait_for_response(calls[0])
-        assert not calls[1].answered
+        assert not calls[1].responded
         for number in (1, 2):
             slow.is_behind = True  # the previous response is unread
             await trio.testing.wait_all_tasks_blocked()
-            assert [call.answered for call in calls] == [place < number for place in range(3)]
+            assert [call.responded for call in calls] == [place < number for place in range(3)]
             await wait_for_response(desk.call("KV/Range", EVERYTHING))  # other clients are not blocked
             slow.read()
             await wait_for_response(calls[number])
@@ -126,7 +126,7 @@ def test_small_reads_also_wait_while_the_client_has_a_backlog() -> None:
         slow.is_behind = True
         call = desk.call("KV/Range", rpc.RangeRequest(key=b"000000"), client=slow)
         await trio.testing.wait_all_tasks_blocked()
-        assert not call.answered
+        assert not call.responded
         slow.read()
         await wait_for_response(call)
 
@@ -139,7 +139,7 @@ def test_simultaneous_large_responses_are_spread_over_iterations() -> None:
     async def test(desk: ServiceHarness) -> None:
         desk.put(b"large", bytes(1_000_000))
         calls = [desk.call("KV/Range", rpc.RangeRequest(key=b"large")) for _ in range(30)]
-        at_once = sum(call.answered for call in calls)
+        at_once = sum(call.responded for call in calls)
         assert 0 < at_once < 10
         for call in calls:
             await wait_for_response(call)

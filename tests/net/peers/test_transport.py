@@ -263,10 +263,10 @@ async def test_advertised_url_is_tried_only_after_the_known_url_fails() -> None:
     """The peer was started without its advertise flag, so it advertises a wrong URL."""
     async with harness() as one, connected_peers(one) as peers:
         peer = peers.peers[2]
-        peer.said = ("http://127.0.0.1:1",)
+        peer.advertised_urls = ("http://127.0.0.1:1",)
         for _ in range(3):
             assert peer.next_url() == f"http://{one.address}"
-            peer.reached()
+            peer.mark_reached()
         assert peer.next_url() == f"http://{one.address}"
         assert peer.next_url() == "http://127.0.0.1:1"  # the known URL failed
 
@@ -342,7 +342,7 @@ async def test_connection_limit_closes_the_least_recently_active_one() -> None:
         assert await is_open(connections[0])
         connections.append(await active_connection(one))
         assert [await is_open(each) for each in connections] == [True, False, True, True, True]
-        one.server.let_go(1)
+        one.server.disconnect(1)
         assert not any([await is_open(connection) for connection in connections])
         for connection in connections:
             connection.close()
@@ -525,7 +525,7 @@ async def test_unknown_peer_is_dialed_back_until_it_is_removed() -> None:
 
 async def test_removed_member_learns_of_its_removal_in_the_handshake() -> None:
     async with harness() as one:
-        one.server._may = lambda sender, urls: HelloReject("gone", removed=True)
+        one.server._admission = lambda sender, urls: HelloReject("gone", removed=True)
         told = trio.Event()
         peers = one.peers(Identity(CLUSTER, 1))
         peers.on_removed = told.set
@@ -542,7 +542,7 @@ async def test_hello_carries_the_senders_urls() -> None:
         def admit(sender: int, urls: tuple[str, ...]) -> None:
             seen.append((sender, urls))
 
-        one.server._may = admit
+        one.server._admission = admit
         peers = Peers(one.world, Identity(CLUSTER, 1), {2: (f"http://{one.address}",)}, ("http://me:1",))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(peers.run)

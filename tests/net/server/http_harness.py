@@ -34,7 +34,7 @@ class Machine:
     alarms: tuple[Alarm, ...] = ()
     revision: int = 7
     apply_version: Any = field(default_factory=lambda: SimpleNamespace(active=1))
-    tally: Counters = field(default_factory=Counters)
+    counters: Counters = field(default_factory=Counters)
     store: Any = field(
         default_factory=lambda: type("S", (), {"compacted": -1, "live_count": lambda _: 3, "data_bytes": 9})()
     )

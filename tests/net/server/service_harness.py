@@ -201,7 +201,7 @@ class FakeCall:
         self.response, self.status = message, (0, "")
 
     @property
-    def answered(self) -> bool:
+    def responded(self) -> bool:
         return self.status is not None
 
     def reply_in_parts(self, parts: Sequence[bytes]) -> None:

@@ -39,15 +39,15 @@ def test_cluster_status_lists_all_members_and_marks_unreachable_ones() -> None:
         leader = await leader_of(sim, cluster)
         first, last = (name for name in cluster.names if name != leader)
         view = await cluster_status(sim, first)
-        assert view["outlook"] == "Healthy: 3 of 3 voters up; tolerates 1 failure."
+        assert view["summary"] == "Healthy: 3 of 3 voters up; tolerates 1 failure."
         assert [member["name"] for member in view["members"]] == sorted(cluster.names)
         sim.kill(last)
         view = await cluster_status(sim, first)
-        assert view["bears"] == 0
+        assert view["tolerated_failures"] == 0
         assert [member["name"] for member in view["members"] if member["state"] is None] == [last]
         sim.kill(leader)
         view = await cluster_status(sim, first)
-        assert view["outlook"].startswith("Quorum lost: 1 of 3 voters up")
+        assert view["summary"].startswith("Quorum lost: 1 of 3 voters up")
 
     in_cluster(test, enable_ui=True)
 

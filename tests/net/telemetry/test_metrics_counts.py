@@ -85,10 +85,10 @@ def test_writes_are_counted_as_etcd_counts_them(case: str) -> None:
     kind, request, expected = CASES[case]
     machine = Machine()
     assert applied(machine, PUT, rpc.PutRequest(key=b"a", value=b"1").SerializeToString()) is None
-    machine.tally.clear()
+    machine.counters.clear()
     applied(machine, kind, request.SerializeToString())
-    tally = machine.tally
-    assert (tally.puts, tally.deletes, tally.ranges, tally.txns) == expected
+    counters = machine.counters
+    assert (counters.puts, counters.deletes, counters.ranges, counters.txns) == expected
 
 
 def test_reads_are_counted_even_when_rejected() -> None:
@@ -96,9 +96,9 @@ def test_reads_are_counted_even_when_rejected() -> None:
     machine.range(rpc.RangeRequest(key=b"a"))
     with pytest.raises(RpcError, match=rpc_errors.FUTURE_REVISION.message):
         machine.range(rpc.RangeRequest(key=b"a", revision=99))
-    assert (machine.tally.ranges, machine.tally.txns) == (2, 0)
+    assert (machine.counters.ranges, machine.counters.txns) == (2, 0)
     finish(machine.read_txn(rpc.TxnRequest(compare=[ver(b"a", 0)], success=[get(b"a")])))
-    assert (machine.tally.ranges, machine.tally.txns) == (4, 1)
+    assert (machine.counters.ranges, machine.counters.txns) == (4, 1)
 
 
 def test_lease_revoke_counts_one_delete_per_key() -> None:
@@ -108,8 +108,8 @@ def test_lease_revoke_counts_one_delete_per_key() -> None:
         applied(machine, PUT, rpc.PutRequest(key=key, lease=5).SerializeToString())
     applied(machine, Command.LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=5).SerializeToString())
     applied(machine, Command.LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=5).SerializeToString())
-    tally = machine.tally
-    assert (tally.deletes, tally.txns, tally.leases_granted, tally.leases_revoked) == (2, 1, 1, 1)
+    counters = machine.counters
+    assert (counters.deletes, counters.txns, counters.leases_granted, counters.leases_revoked) == (2, 1, 1, 1)
 
 
 @asynccontextmanager

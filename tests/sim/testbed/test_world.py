@@ -98,7 +98,7 @@ def test_crashed_program_restarts_and_old_incarnation_stops() -> None:
             await trio.sleep(1)
         result = await program.wait()
         assert program.starts == 2
-        assert world.happenings[-1].text == "restarts work"
+        assert world.timeline[-1].text == "restarts work"
         return result
 
     assert SimulatedWorld(1).run(test) == "done"
@@ -203,7 +203,7 @@ def test_pause_at_step_fires_at_exact_step() -> None:
             counting = host.start(count)
             await trio.sleep(10)
             assert done == [0]  # the first step wakes the host, the second starts the program
-            assert "is paused in count at test_world.py" in world.happenings[-1].text
+            assert "is paused in count at test_world.py" in world.timeline[-1].text
         await counting.wait()
         assert done == [0, 1, 2, 3, 4]
 
@@ -258,4 +258,4 @@ def test_fault_on_nonexistent_host_is_skipped(kind: str) -> None:
 
     world = SimulatedWorld(1, clients=1, schedule=(Fault(0, kind, 60_000, ("server",), 50),))
     assert world.run(test) == [b"hello"]
-    assert world.happenings == []
+    assert world.timeline == []

@@ -101,7 +101,7 @@ def _user_get(response: Any, user: str) -> str:
 
 
 def _lines(field: str) -> Callable[..., str]:
-    return lambda answer: "".join(f"{one}\n" for one in getattr(answer, field))
+    return lambda response: "".join(f"{one}\n" for one in getattr(response, field))
 
 
 def _auth_status(response: Any) -> str:
@@ -110,9 +110,9 @@ def _auth_status(response: Any) -> str:
 
 
 _FORMATTERS: Final[dict[str, Callable[..., str]]] = {
-    "grant": lambda answer: f"lease {_lease(answer.ID)} granted with TTL({answer.TTL}s)\n",
-    "revoke": lambda answer, lease: f"lease {_lease(lease)} revoked\n",
-    "keep_alive": lambda answer: f"lease {_lease(answer.ID)} keepalived with TTL({answer.TTL})\n",
+    "grant": lambda response: f"lease {_lease(response.ID)} granted with TTL({response.TTL}s)\n",
+    "revoke": lambda response, lease: f"lease {_lease(lease)} revoked\n",
+    "keep_alive": lambda response: f"lease {_lease(response.ID)} keepalived with TTL({response.TTL})\n",
     "time_to_live": _time_to_live,
     "leases": _leases,
     "alarm": _alarm,
@@ -120,21 +120,21 @@ _FORMATTERS: Final[dict[str, Callable[..., str]]] = {
     "member_remove": _member("removed from"),
     "member_update": _member("updated in"),
     "member_promote": _member("promoted in"),
-    "move_leader": lambda answer, old, new: f"Leadership transferred from {old:x} to {new:x}\n",
+    "move_leader": lambda response, old, new: f"Leadership transferred from {old:x} to {new:x}\n",
     "auth_status": _auth_status,
-    "role_add": lambda answer, role: f"Role {role} created\n",
-    "role_delete": lambda answer, role: f"Role {role} deleted\n",
+    "role_add": lambda response, role: f"Role {role} created\n",
+    "role_delete": lambda response, role: f"Role {role} deleted\n",
     "role_get": _permissions,
     "role_list": _lines("roles"),
-    "role_grant": lambda answer, role: f"Role {role} updated\n",
+    "role_grant": lambda response, role: f"Role {role} updated\n",
     "role_revoke": _revoked,
-    "user_add": lambda answer, user: f"User {user} created\n",
-    "user_delete": lambda answer, user: f"User {user} deleted\n",
+    "user_add": lambda response, user: f"User {user} created\n",
+    "user_delete": lambda response, user: f"User {user} deleted\n",
     "user_get": _user_get,
     "user_list": _lines("users"),
-    "user_passwd": lambda answer: "Password updated\n",
-    "user_grant": lambda answer, user, role: f"Role {role} is granted to user {user}\n",
-    "user_revoke": lambda answer, user, role: f"Role {role} is revoked from user {user}\n",
+    "user_passwd": lambda response: "Password updated\n",
+    "user_grant": lambda response, user, role: f"Role {role} is granted to user {user}\n",
+    "user_revoke": lambda response, user, role: f"Role {role} is revoked from user {user}\n",
 }
 
 

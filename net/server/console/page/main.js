@@ -89,7 +89,7 @@ async function poll() {
   } catch (error) {
     if (!cluster.unreachable) logEvent("The member that serves this page is unreachable.", "bad");
     cluster.unreachable = true;
-    const others = (cluster.view?.members || []).filter((member) => member.id !== cluster.view.asked && member.client_urls[0]);
+    const others = (cluster.view?.members || []).filter((member) => member.id !== cluster.view.responder && member.client_urls[0]);
     clearTimeout(noticeTimer);
     $("notice").replaceChildren(h("p", { class: "bad" }, "The member that serves this page is unreachable. Retrying. ", others.length ? "Other members: " : "",
       others.map((member) => h("a", { href: `${member.client_urls[0]}/ui`, rel: "noreferrer" }, member.name || member.id))));

@@ -51,7 +51,7 @@ function memberCard(member, view) {
   const fact = (title, value, kind = "") => h("div", {}, h("dt", {}, title), h("dd", { class: kind }, value));
   return h("article", { class: `card member ${role}`, "data-member": member.name || member.id, "data-role": role },
     h("header", {}, h("h3", {}, name), h("span", { class: `badge ${role}` }, leads ? "♛ leader" : role)),
-    h("p", { class: "mono quiet" }, member.client_urls[0] || member.peer_urls[0] || "", member.id === view.asked ? h("span", { class: "here" }, "serves this page") : null),
+    h("p", { class: "mono quiet" }, member.client_urls[0] || member.peer_urls[0] || "", member.id === view.responder ? h("span", { class: "here" }, "serves this page") : null),
     state ? h("dl", {},
       fact("Log", lag, severity), fact("Term", count(state.term || 0)), fact("Version", state.version || "?"),
       fact("Database", `${size(state.db_size || 0)}${state.quota ? ` of ${size(state.quota)}` : ""}`, used > 0.8 ? "warn" : "")) : h("p", {}, "This member is unreachable. If it does not recover, check its log and replace it."),
@@ -96,9 +96,9 @@ async function takeSnapshot() {
 function showMembers(place) {
   const view = cluster.view;
   if (!view) return;
-  const severity = view.bears < 0 ? "bad" : view.bears === 0 && view.members.length > 1 || !view.leader ? "warn" : "good";
+  const severity = view.tolerated_failures < 0 ? "bad" : view.tolerated_failures === 0 && view.members.length > 1 || !view.leader ? "warn" : "good";
   place.replaceChildren(
-    h("section", { class: `outlook ${severity}`, id: "outlook" }, h("h1", {}, view.outlook),
+    h("section", { class: `summary ${severity}`, id: "summary" }, h("h1", {}, view.summary),
       h("p", {}, `${plural(view.members.length, "member")} · ${view.leader ? `term ${view.term}` : "no leader"} · cluster `, h("span", { class: "mono" }, view.cluster))),
     h("section", { class: "cards" }, view.members.map((member) => memberCard(member, view))),
     h("section", { class: "panel" },

@@ -36,7 +36,7 @@ def test_top_shows_leader_lagging_and_unreachable_members() -> None:
         "member role log term database version client",
         "n1 leader 5,000 3 2.1 MB 3.4.35 http://10.0.0.1:2379",
         "n2 follower 4,990 3 2.1 MB 3.4.35 http://10.0.0.2:2379",
-        "n3 silent http://10.0.0.3:2379",
+        "n3 unreachable http://10.0.0.3:2379",
         "n4 learner 4,991 behind 3 2.1 MB 3.4.35 http://10.0.0.4:2379",
     ]
 
