@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from .address import Address, read_url
-from .connect_proxy import open_tunnel
+from .http_client import open_tunnel
 from .tls.connection import TlsConnection
 from .tls.context import ClientCredentials
 from .tls.settings import ClientTls, TlsError

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple, Protocol, TypeVar
 
-import h11
 import trio
 
 from tercet.core.errors import TercetError
@@ -63,7 +62,7 @@ async def with_retries(
                 return await request()
             except DiscoveryFailed:
                 raise
-            except (OSError, ValueError, TercetError, trio.ClosedResourceError, h11.ProtocolError) as error:
+            except (OSError, ValueError, TercetError, trio.ClosedResourceError) as error:
                 problem = str(error)
         world.probe.log("warn", "discovery request failed; retrying", error=problem)
         await world.clock.sleep(pause)

@@ -8,10 +8,10 @@ from urllib.parse import quote_plus, urlsplit
 import msgspec
 
 from ..dial import Dialer
+from ..http_client import Response, http_request
 from ..world import World
 from .discovery_base import DiscoveryState, parse_size, with_retries
 from .discovery_srv import DiscoveryFailed
-from .http_client import Response, http_request
 
 __all__ = ["V2Discovery"]
 

@@ -5,15 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-import h11
 import msgspec
 import trio
 
 from tercet.core.members import MemberView
 
 from ..dial import Dialer
+from ..http_client import http_request
 from ..world import World
-from .http_client import http_request
 
 __all__ = ["JOIN_TIMEOUT_SECONDS", "MemberRow", "fetch_members"]
 
@@ -59,7 +58,7 @@ async def fetch_members(
             try:
                 cluster, body = await _fetch(dialer, url)
                 rows = msgspec.json.decode(body, type=list[MemberRow])
-            except (OSError, ValueError, trio.ClosedResourceError, h11.ProtocolError) as problem:
+            except (OSError, ValueError, trio.ClosedResourceError) as problem:
                 world.probe.log("debug", "could not get cluster response", url=url, error=str(problem))
             else:
                 return cluster, rows

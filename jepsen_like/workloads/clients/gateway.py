@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final, cast
 
-import h11
 import msgspec
 import trio
 from google.protobuf.json_format import MessageToJson, ParseDict
@@ -21,11 +20,12 @@ from tercet.core.wire.services import METHODS
 from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.batcher import CALL
 from tercet.net.client.rpc.errors import ConnectionLost, NotProcessed, rpc_error
+from tercet.net.http_client import READ_BYTES, HttpExchange
 from tercet.net.server.gateway.gateway import ROUTES
 from tercet.net.world import Connection, World
 
 from .gateway_stream import GatewayStream, headers_of
-from .http_variants import READ_BYTES, encode_request, send_pieces
+from .http_variants import encode_request, send_pieces
 
 if TYPE_CHECKING:
     from tercet.net.client.rpc.connection import GrpcConnection
@@ -102,9 +102,9 @@ class GatewayConnection:
             self.usable = False  # later requests would be blocked behind this one
         method = METHODS[path]
         body = MessageToJson(method.request.FromString(message), indent=None).encode()
-        exchange = _Exchange()
         headers = headers_of(self._authority, metadata)
-        chunks = encode_request(self._rng, exchange.http, "POST", _PATHS[path], headers, body)
+        http, chunks = encode_request(self._rng, self._connection, "POST", _PATHS[path], headers, body)
+        exchange = _Exchange(http)
         try:
             await self._send(exchange, chunks)
             await exchange.ended.wait()
@@ -113,11 +113,12 @@ class GatewayConnection:
             self._close_if_idle()
         if exchange.lost:
             raise ConnectionLost(exchange.lost)
+        body = b"".join(http.chunks)
         # Some servers have no gateway. A gateway's 404 for a missing lease or member has a JSON body.
-        if exchange.status == 404 and not exchange.body.startswith(b"{"):
+        if http.status == 404 and not body.startswith(b"{"):
             raise rpc_error(Status.UNIMPLEMENTED, "the server has no JSON gateway")
-        response = msgspec.json.decode(exchange.body)
-        if exchange.status != 200:
+        response = msgspec.json.decode(body)
+        if http.status != 200:
             raise rpc_error(response["code"], response["message"])
         return bytes(ParseDict(response, method.response()).SerializeToString())
 
@@ -144,9 +145,12 @@ class GatewayConnection:
                 while data:
                     if not self._in_flight:
                         raise ValueError(f"{self._authority} sent an unsolicited response: {data[:200]!r}")
-                    data, complete = self._in_flight[0].take(data)
-                    if complete:
-                        self._in_flight.popleft()
+                    http = self._in_flight[0].http
+                    http.feed(data)
+                    if not http.complete:
+                        break
+                    self._in_flight.popleft().ended.set()
+                    data = http.trailing_data
                 self._close_if_idle()
         except (OSError, trio.ClosedResourceError) as problem:
             reason = str(problem) or "closed"
@@ -173,10 +177,8 @@ class GatewayConnection:
 class _Exchange:
     """One request and its response. ``ended`` is set when the response is complete, lost or abandoned."""
 
-    def __init__(self) -> None:
-        self.http = h11.Connection(h11.CLIENT)
-        self.status = 0
-        self.body = b""
+    def __init__(self, http: HttpExchange) -> None:
+        self.http = http
         self.lost = ""  # why there is no response
         self.ended = trio.Event()
 
@@ -184,18 +186,3 @@ class _Exchange:
         """Mark the response as lost."""
         self.lost = self.lost or reason
         self.ended.set()
-
-    def take(self, data: bytes) -> tuple[bytes, bool]:
-        """Consume data. Return the bytes that belong to the next response, and whether this one is
-        complete.
-        """
-        self.http.receive_data(data)
-        while (event := self.http.next_event()) is not h11.NEED_DATA:
-            if isinstance(event, h11.Response):
-                self.status = event.status_code
-            elif isinstance(event, h11.Data):
-                self.body += event.data
-            elif isinstance(event, h11.EndOfMessage):
-                self.ended.set()
-                return self.http.trailing_data[0], True
-        return b"", False

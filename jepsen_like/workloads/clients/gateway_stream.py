@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, Final
 
-import h11
 import msgspec
 import trio
 from google.protobuf.json_format import MessageToJson, ParseDict
@@ -20,9 +19,10 @@ from wsproto.events import CloseConnection, TextMessage
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import Method
 from tercet.net.client.rpc.errors import ConnectionLost, rpc_error
+from tercet.net.http_client import READ_BYTES, Headers, HttpExchange
 from tercet.net.world import Connection, World
 
-from .http_variants import READ_BYTES, Headers, encode_request, send_pieces
+from .http_variants import encode_request, send_pieces
 
 __all__ = ["GatewayStream", "headers_of"]
 
@@ -57,13 +57,13 @@ class GatewayStream:
         self._headers = headers_of(authority, metadata)
         self._rng = world.rng.stream("gateway")
         self._connection: Connection | None = None
-        self._http = h11.Connection(h11.CLIENT)
+        self._http: HttpExchange | None = None
         self._frames: Frames | None = None  # WebSocket state, set after the handshake
         self._queued: list[str] = []  # messages queued until the handshake
         self._unsent = b""
         self._may_post = True
         self._texts: deque[str | bytes] = deque()  # received but not yet consumed
-        self._rest = b""  # incomplete line
+        self._rest = b""  # incomplete WebSocket message
 
     @property
     def messages(self) -> deque[str | bytes]:
@@ -104,17 +104,17 @@ class GatewayStream:
         self._connection = connection = await self._world.net.connect(host, int(port))
         if not self._method.server_streaming or (self._may_post and self._rng.random() < _POST_FRACTION):
             body = "".join(self._queued).encode()
-            chunks = encode_request(self._rng, self._http, "POST", self._path, self._headers, body)
+            self._http, chunks = encode_request(
+                self._rng, connection, "POST", self._path, self._headers, body
+            )
             await send_pieces(self._world.clock, connection, chunks)
             return
         upgrade = [
             ("Connection", "Upgrade"), ("Upgrade", "websocket"),
             ("Sec-WebSocket-Version", "13"), ("Sec-WebSocket-Key", _KEY),
         ]  # fmt: skip
-        request = h11.Request(method="GET", target=self._path, headers=[*self._headers, *upgrade])
-        await connection.send_all(
-            (self._http.send(request) or b"") + (self._http.send(h11.EndOfMessage()) or b"")
-        )
+        self._http = HttpExchange(connection, "GET", self._path, [*self._headers, *upgrade])
+        await self._http.send()
 
     # -- receiving --------------------------------------------------------------------------------
 
@@ -148,28 +148,26 @@ class GatewayStream:
             self.cancel()
             raise ConnectionLost(f"{self._authority} closed the connection")
         if self._frames is None:
-            self._http.receive_data(data)
-            self._read_response()
+            self._read_response(data)
         else:
             self._frames.receive_data(data)
             self._read_frames(self._frames)
         if self._unsent:
             self._flush()
 
-    def _read_response(self) -> None:
-        while (event := self._http.next_event()) is not h11.NEED_DATA:
-            if isinstance(event, h11.InformationalResponse) and event.status_code == 101:
-                self._frames = Frames(ConnectionType.CLIENT, trailing_data=self._http.trailing_data[0])
-                self._unsent = b"".join(map(self._framed, self._queued))
-                self._read_frames(self._frames)
-                return
-            if isinstance(event, h11.Data):
-                *lines, self._rest = (self._rest + event.data).split(b"\n")
-                self._texts += lines
-            elif isinstance(event, h11.EndOfMessage):
-                self._texts += [self._rest] if self._rest else []
-                self.cancel()
-                return
+    def _read_response(self, data: bytes) -> None:
+        http = self._http
+        assert http is not None
+        http.feed(data)
+        if http.status == 101:
+            self._frames = Frames(ConnectionType.CLIENT, trailing_data=http.trailing_data)
+            self._unsent = b"".join(map(self._framed, self._queued))
+            self._read_frames(self._frames)
+            return
+        self._texts += http.take_lines()
+        if http.complete:
+            self._texts += http.chunks  # a last line without a newline
+            self.cancel()
 
     def _read_frames(self, frames: Frames) -> None:
         for event in frames.events():

@@ -8,34 +8,31 @@ from __future__ import annotations
 from random import Random
 from typing import Final
 
-import h11
-
+from tercet.net.http_client import Headers, HttpExchange
 from tercet.net.world import Clock, Connection
 
-__all__ = ["READ_BYTES", "Headers", "encode_request", "send_pieces"]
+__all__ = ["encode_request", "send_pieces"]
 
-READ_BYTES: Final = 65_536
 _PAUSE_SECONDS: Final = 0.0002
 #: The encodings and their relative weights.
 _VARIANTS: Final = {"plain": 12, "odd": 3, "late": 2, "chunks": 3}
 
-Headers = list[tuple[str, str]]
-
 
 def encode_request(
-    rng: Random, http: h11.Connection, method: str, target: str, headers: Headers, body: bytes
-) -> list[bytes]:
-    """Encode a complete request through ``http`` and return the pieces to send separately."""
+    rng: Random, connection: Connection, method: str, target: str, headers: Headers, body: bytes
+) -> tuple[HttpExchange, list[bytes]]:
+    """Return a new exchange, and its request as pieces to send separately."""
     (variant,) = rng.choices(list(_VARIANTS), list(_VARIANTS.values()))
     in_chunks = variant == "chunks" and len(body) > 1
     length = ("Transfer-Encoding", "chunked") if in_chunks else ("Content-Length", str(len(body)))
     odd = [("Accept-Charset", "utf-8")] if variant == "odd" else []
-    head = http.send(h11.Request(method=method, target=target, headers=[*headers, *odd, length])) or b""
     middle = len(body) // 2 if in_chunks else 0
-    first = head + (http.send(h11.Data(data=body[:middle])) or b"" if middle else b"")
-    rest = http.send(h11.Data(data=body[middle:])) or b"" if body else b""
-    rest += http.send(h11.EndOfMessage()) or b""
-    return [first, rest] if rest and variant in ("late", "chunks") else [first + rest]
+    exchange = HttpExchange(
+        connection, method, target, [*headers, *odd, length], [body[:middle], body[middle:]]
+    )
+    head, first_half, second_half, end = exchange.request_parts
+    first, rest = head + first_half, second_half + end
+    return exchange, [first, rest] if rest and variant in ("late", "chunks") else [first + rest]
 
 
 async def send_pieces(clock: Clock, connection: Connection, pieces: list[bytes]) -> None:

@@ -8,19 +8,19 @@ from types import TracebackType
 from typing import Any
 from urllib.parse import quote, urlencode
 
-import h11
 import msgspec
 import trio
 
 from tercet.core.errors import OutcomeUnknown
+from tercet.net.http_client import HttpExchange
 from tercet.net.world import Connection, World
 
-from .http_variants import READ_BYTES, encode_request, send_pieces
+from .http_variants import encode_request, send_pieces
 
 __all__ = ["V2Client", "V2Reply"]
 
 _WITH_BODY = ("PUT", "POST")
-_BROKEN = (OSError, trio.BrokenResourceError, trio.ClosedResourceError, h11.RemoteProtocolError)
+_BROKEN = (OSError, trio.BrokenResourceError, trio.ClosedResourceError)
 
 
 class V2Reply(msgspec.Struct, frozen=True):
@@ -51,10 +51,8 @@ class V2Client:
         self.login = login
         self._rng = world.rng.stream("manners")
         self._connection: Connection | None = None
-        self._http = h11.Connection(h11.CLIENT)
-        self._head: Any = None  # headers of the current response
+        self._exchange: HttpExchange | None = None  # None once its response has been consumed
         self._lines: deque[bytes] = deque()  # complete body lines that are not consumed yet
-        self._rest = b""
 
     async def __aenter__(self) -> V2Client:
         return self
@@ -92,50 +90,49 @@ class V2Client:
 
     async def request_path(self, method: str, path: str, body: str = "") -> tuple[int, Any]:
         """Request any other path. Return the status and the decoded JSON or None. Raises like ``request``."""
-        await self._begin(method, path, body)
+        exchange = await self._begin(method, path, body)
         reply = await self.next()
         while reply is not None and await self.next() is not None:
             pass
-        return self._head.status_code, None if reply is None else reply.body
+        return exchange.status, None if reply is None else reply.body
 
-    async def _begin(self, method: str, target: str, body: str) -> None:
+    async def _begin(self, method: str, target: str, body: str) -> HttpExchange:
+        self._lines.clear()
         try:
-            await self._send(method, target, body)
-            self._head = await self._event()
+            exchange = await self._send(method, target, body)
+            await exchange.receive_head()
         except _BROKEN as problem:
             raise self._unknown(problem) from problem
-        self._lines.clear()
-        self._rest = b""
+        self._lines += exchange.take_lines()
+        return exchange
 
     async def next(self) -> V2Reply | None:
         """Return the next line of the response when it arrives, or None at the end. Raises like
         ``request``."""
-        head = self._head
-        if not isinstance(head, h11.Response):
-            raise self._unknown("connection closed without a response")
+        exchange = self._exchange
+        if exchange is None:
+            raise self._unknown("no response is pending")
         while not self._lines:
+            if exchange.complete:
+                self._exchange = None
+                if not exchange.reusable:
+                    self.close()
+                return None
             try:
-                event = await self._event()
+                await exchange.receive_more()
             except _BROKEN as problem:
                 raise self._unknown(problem) from problem
-            if isinstance(event, h11.EndOfMessage):
-                self._http.start_next_cycle()
-                return None
-            if not isinstance(event, h11.Data):
-                raise self._unknown("the response was truncated")
-            *lines, self._rest = (self._rest + event.data).split(b"\n")
-            self._lines.extend(lines)
-        index = int(dict(head.headers).get(b"x-etcd-index", b"0"))
-        return V2Reply(head.status_code, index, msgspec.json.decode(self._lines.popleft()))
+            self._lines += exchange.take_lines()
+        index = int(exchange.headers.get(b"x-etcd-index", b"0"))
+        return V2Reply(exchange.status, index, msgspec.json.decode(self._lines.popleft()))
 
     def _unknown(self, problem: object) -> OutcomeUnknown:
         self.close()
         return OutcomeUnknown(f"{self._host}: {problem}")
 
-    async def _send(self, method: str, target: str, form: str) -> None:
-        if self._connection is None or self._http.our_state is not h11.IDLE:
+    async def _send(self, method: str, target: str, form: str) -> HttpExchange:
+        if self._connection is None or self._exchange is not None:
             self.close()
-            self._http = h11.Connection(h11.CLIENT)
             self._connection = await self._world.net.connect(self._host, self._port)
         body = form.encode() if method in _WITH_BODY else b""
         headers = [("Host", self._host)]
@@ -144,11 +141,6 @@ class V2Client:
         if self.login is not None:
             credentials = b64encode(":".join(self.login).encode()).decode()
             headers.append(("Authorization", f"Basic {credentials}"))
-        pieces = encode_request(self._rng, self._http, method, target, headers, body)
+        self._exchange, pieces = encode_request(self._rng, self._connection, method, target, headers, body)
         await send_pieces(self._world.clock, self._connection, pieces)
-
-    async def _event(self) -> Any:
-        assert self._connection is not None
-        while (event := self._http.next_event()) is h11.NEED_DATA:
-            self._http.receive_data(await self._connection.receive(READ_BYTES))
-        return event
+        return self._exchange

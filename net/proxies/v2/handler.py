@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-import h11
 import msgspec
 
 from tercet.net.config import MemberConfig
 from tercet.net.dial import read_url
+from tercet.net.http_client import HttpExchange
 from tercet.net.server.http.cors import cors_headers
 from tercet.net.server.http.handlers import (
     JSON,
@@ -91,6 +91,8 @@ class V2ProxyHandler:
                     text = f"{url} did not respond: the request may have been applied"
                     return self._drop(world, request, 502, "failed_getting_response", text)
                 continue
+            except ValueError as problem:  # the request cannot be encoded, so nothing was sent
+                return plain_error(400, f"400 Bad Request: {problem}", self._cors(request))
             world.probe.count("etcd_proxy_handled_total", method=method, code=str(response.status))
             elapsed = world.clock.monotonic() - began
             world.probe.observe("etcd_proxy_handling_duration_seconds", elapsed, method=method)
@@ -114,7 +116,7 @@ class V2ProxyHandler:
             headers = _response_headers(head)
             length = _length(head)
             if request.method == "HEAD" or not 0 <= length <= BUFFERED_BYTES_MAX:
-                return self._streamed_response(upstream, head.status_code, headers)
+                return self._streamed_response(upstream, head.status, headers)
             parts = []
             while piece := await upstream.receive():
                 parts.append(piece)
@@ -122,7 +124,7 @@ class V2ProxyHandler:
             upstream.close()
             raise
         self._upstreams.release(upstream)
-        return Response(head.status_code, headers, b"".join(parts))
+        return Response(head.status, headers, b"".join(parts))
 
     def _streamed_response(self, upstream: Upstream, status: int, headers: Headers) -> Response:
         """Stream a response of unbounded duration, such as a watch or a large directory."""
@@ -157,14 +159,14 @@ def _request_headers(request: Request, upstream: Upstream) -> Headers:
     return kept
 
 
-def _response_headers(head: h11.Response) -> Headers:
+def _response_headers(head: HttpExchange) -> Headers:
     """Return the response headers to send to the client."""
-    pairs = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in head.headers.raw_items()]
+    pairs = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in head.raw_headers]
     return [pair for pair in pairs if pair[0].lower() not in _HOP_BY_HOP]
 
 
-def _length(head: h11.Response) -> int:
+def _length(head: HttpExchange) -> int:
     """Return the body length in bytes; -1 if it is unknown."""
-    if head.status_code in (204, 304):
+    if head.status in (204, 304):
         return 0
-    return int(dict(head.headers).get(b"content-length", b"-1"))
+    return int(head.headers.get(b"content-length", b"-1"))

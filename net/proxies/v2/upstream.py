@@ -7,13 +7,13 @@ monitors each idle connection and closes it as soon as it becomes readable.
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
-import h11
 import trio
 
 from ...config import ProxyMode
 from ...dial import Dialer
+from ...http_client import Headers, HttpExchange
 from ...world import Connection, World
 
 __all__ = ["Upstream", "Upstreams"]
@@ -25,7 +25,6 @@ HEAD_SECONDS: Final = 30.0
 #: Idle connections per member, and their lifetime, which is below any member's idle timeout.
 IDLE_MAX: Final = 128
 IDLE_SECONDS: Final = 60.0
-_READ_BYTES: Final = 64 * 1024
 
 
 class Upstream:
@@ -36,53 +35,36 @@ class Upstream:
         self._clock = world.clock
         self._mode = mode
         self._connection = connection
-        self._http = h11.Connection(h11.CLIENT, max_incomplete_event_size=HEAD_BYTES_MAX)
+        self._exchange: HttpExchange | None = None  # None between requests
         self._idle = trio.CancelScope()
         self._monitor_done = trio.Event()
 
-    async def request(
-        self, method: str, target: str, headers: list[tuple[str, str]], body: bytes
-    ) -> h11.Response:
-        """Send a request and return the response head. ``headers`` must include the body length."""
-        events: list[Any] = [h11.Request(method=method, target=target, headers=headers), h11.EndOfMessage()]
-        if body:
-            events.insert(1, h11.Data(data=body))
-        data = b"".join(self._http.send(event) or b"" for event in events)
+    async def request(self, method: str, target: str, headers: Headers, body: bytes) -> HttpExchange:
+        """Send a request and wait for the response head. See ``HttpExchange`` for arguments and errors."""
+        self._exchange = exchange = HttpExchange(
+            self._connection, method, target, headers, [body], head_bytes_max=HEAD_BYTES_MAX
+        )
         with self._clock.timeout(self._mode.write_timeout) as timeout_scope:
-            await self._connection.send_all(data)
+            await exchange.send()
         if timeout_scope.cancelled_caught:
             raise TimeoutError("timed out sending the request to the member")
-        with self._clock.timeout(self._mode.read_timeout or HEAD_SECONDS) as timeout_scope:
-            while not isinstance(event := await self._next_event(), h11.Response):
-                if not isinstance(event, h11.InformationalResponse):
-                    raise ConnectionResetError("the member closed the connection")
-            return event
+        with self._clock.timeout(self._mode.read_timeout or HEAD_SECONDS):
+            await exchange.receive_head()
+            return exchange
         raise TimeoutError("timed out waiting for the member's response")
 
     async def receive(self) -> bytes:
         """Return the next chunk of the body; b"" at the end."""
+        assert self._exchange is not None
         with self._clock.timeout(self._mode.read_timeout or float("inf")):
-            event = await self._next_event()
-            if isinstance(event, h11.Data):
-                return bytes(event.data)
-            if isinstance(event, h11.EndOfMessage):
-                return b""
-            raise ConnectionResetError("the response was truncated")
+            return await self._exchange.receive_chunk()
         raise TimeoutError("timed out reading the response body")
-
-    async def _next_event(self) -> Any:
-        try:
-            while (event := self._http.next_event()) is h11.NEED_DATA:
-                self._http.receive_data(await self._connection.receive(_READ_BYTES))
-        except (h11.RemoteProtocolError, trio.ClosedResourceError) as problem:
-            raise ConnectionResetError(str(problem)) from None
-        return event
 
     def start_next_cycle(self) -> bool:
         """Prepare for the next request; return False if the connection cannot be reused."""
-        if self._http.our_state is not h11.DONE or self._http.their_state is not h11.DONE:
+        if self._exchange is None or not self._exchange.reusable:
             return False
-        self._http.start_next_cycle()
+        self._exchange = None
         self._idle, self._monitor_done = trio.CancelScope(), trio.Event()
         return True
 

@@ -9,8 +9,8 @@ import trio
 
 from tercet.core.errors import OutcomeUnknown
 from tercet.net.dial import Dialer
+from tercet.net.http_client import http_request
 from tercet.net.server.http.health import HealthChecks
-from tercet.net.startup.http_client import http_request
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 

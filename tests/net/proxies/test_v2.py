@@ -16,8 +16,8 @@ from tercet.jepsen_like.workloads.clients.v2 import V2Client
 from tercet.net.config import MemberConfig, ProxyMode
 from tercet.net.connection_limits import RESERVED_DESCRIPTORS
 from tercet.net.dial import Dialer
+from tercet.net.http_client import Response, http_request
 from tercet.net.proxies.v2.server import run_proxy, starts_as_proxy
-from tercet.net.startup.http_client import Response, http_request
 from tercet.net.world import Connection, World
 from tercet.sim.cluster import Cluster
 from tercet.sim.contract_runner import run_in_world
@@ -118,6 +118,17 @@ def test_http_1_0_request_needs_no_host_header() -> None:
         connection = await Dialer(harness.world).dial(PROXY)
         await connection.send_all(b"GET /version HTTP/1.0\r\n\r\n")
         assert (await connection.receive(4096)).startswith(b"HTTP/1.1 200 ")
+
+    with_cluster(test)
+
+
+def test_request_that_cannot_be_forwarded_is_rejected() -> None:
+    async def test(harness: Harness) -> None:
+        await harness.proxy()
+        connection = await Dialer(harness.world).dial(PROXY)
+        await connection.send_all(b"GET /version HTTP/1.1\r\nHost: x\r\nUser-Agent: caf\xe9\r\n\r\n")
+        assert (await connection.receive(4096)).startswith(b"HTTP/1.1 400 ")
+        assert (await harness.request("/version")).status == 200
 
     with_cluster(test)
 

@@ -7,8 +7,7 @@ import re
 from pathlib import Path
 from typing import Any
 
-import h11
-
+from tercet.net.http_client import HttpExchange
 from tercet.net.world import World
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
@@ -21,27 +20,19 @@ DATE = re.compile(r'"expiration":"[^"]+Z"')
 
 async def send_request(world: World, request: dict[str, Any]) -> dict[str, Any]:
     """Send one request on a new connection; return the response in the format of ``record.py``."""
-    connection, http = await world.net.connect("n1", 2379), h11.Connection(h11.CLIENT)
+    connection = await world.net.connect("n1", 2379)
     body = request.get("body", "").encode()
     headers = [*request.get("headers", {}).items(), ("Host", "n1"), ("Content-Length", str(len(body)))]
-    data = http.send(h11.Request(method=request["method"], target=request["path"], headers=headers)) or b""
-    await connection.send_all(data + body)
-    http.send(h11.Data(data=body))
-    http.send(h11.EndOfMessage())
-    response: dict[str, Any] = {"answer": b""}
-    while not isinstance(event := http.next_event(), h11.EndOfMessage):
-        if event is h11.NEED_DATA:
-            http.receive_data(await connection.receive(65_536))
-        elif isinstance(event, h11.Response):
-            found = {name.decode(): value.decode() for name, value in event.headers}
-            response |= {
-                "status": event.status_code,
-                "headers": {k: v for k, v in found.items() if k in RECORDED_HEADERS},
-            }
-        else:
-            response["answer"] += bytes(event.data)
+    exchange = HttpExchange(connection, request["method"], request["path"], headers, [body])
+    await exchange.send()
+    response = await exchange.receive_response()
     connection.close()
-    return response | {"answer": response["answer"].decode()}
+    found = {name.decode(): value.decode() for name, value in response.headers.items()}
+    return {
+        "status": response.status,
+        "headers": {name: value for name, value in found.items() if name in RECORDED_HEADERS},
+        "answer": response.body.decode(),
+    }
 
 
 def comparable(response: dict[str, Any], path: str) -> dict[str, Any]:

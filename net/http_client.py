@@ -1,0 +1,166 @@
+"""The HTTP/1.1 client, for bootstrap, discovery, the v2 proxy and the workloads. Callers set the timeouts."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from typing import Final, NamedTuple, Protocol
+
+import h11
+import trio
+
+from .address import read_url
+from .world import Connection
+
+__all__ = ["READ_BYTES", "Headers", "HttpExchange", "Response", "http_request", "open_tunnel"]
+
+READ_BYTES: Final = 64 * 1024
+HEAD_BYTES_MAX: Final = 16 * 1024
+#: The largest body that ``receive_response`` buffers.
+RESPONSE_BYTES_MAX: Final = 1_048_576
+_FORM: Final = ("Content-Type", "application/x-www-form-urlencoded")
+
+Headers = list[tuple[str, str]]
+
+
+class Response(NamedTuple):
+    """A complete HTTP response. Header names are lowercase."""
+
+    status: int
+    headers: dict[bytes, bytes]
+    body: bytes
+
+
+class HttpExchange:
+    """One request and its response on ``connection``, which the caller closes.
+
+    ``headers`` must include ``Host`` and, if there is a body, its length or transfer encoding. The
+    constructor raises ``ValueError`` for an invalid request. The async methods raise ``OSError`` if the
+    connection fails or the response is invalid or truncated; the connection is then unusable.
+    """
+
+    def __init__(
+        self,
+        connection: Connection,
+        method: str,
+        target: str,
+        headers: Headers,
+        body: Sequence[bytes] = (),
+        *,
+        head_bytes_max: int = HEAD_BYTES_MAX,
+    ) -> None:
+        self._connection = connection
+        self._http = http = h11.Connection(h11.CLIENT, max_incomplete_event_size=head_bytes_max)
+        try:
+            #: The encoded request: the head, each part of ``body``, and the end. Parts may be empty.
+            self.request_parts = [
+                http.send(h11.Request(method=method, target=target, headers=headers)) or b"",
+                *(http.send(h11.Data(part)) or b"" if part else b"" for part in body),
+                http.send(h11.EndOfMessage()) or b"",
+            ]
+        except h11.LocalProtocolError as problem:
+            raise ValueError(f"invalid HTTP request: {problem}") from None
+        self.status = 0  # 0 until the response head arrives
+        self.headers: dict[bytes, bytes] = {}  # by lowercase name
+        self.raw_headers: list[tuple[bytes, bytes]] = []  # as received
+        self.chunks: deque[bytes] = deque()  # the part of the body that is received but not consumed
+        self.complete = False  # the response has ended, or the connection has switched protocols
+
+    @property
+    def trailing_data(self) -> bytes:
+        """The bytes received after a complete response."""
+        return self._http.trailing_data[0]
+
+    @property
+    def reusable(self) -> bool:
+        """Whether the response is complete and the connection can carry another exchange."""
+        return self._http.our_state is self._http.their_state is h11.DONE and not self.trailing_data
+
+    def feed(self, data: bytes) -> None:
+        """Parse received bytes; b"" means EOF. Raises ``h11.RemoteProtocolError`` if they are invalid."""
+        self._http.receive_data(data)
+        while not self.complete and (event := self._http.next_event()) is not h11.NEED_DATA:
+            if isinstance(event, h11.Data):
+                self.chunks.append(bytes(event.data))
+            elif not isinstance(event, (h11.Response, h11.InformationalResponse)):
+                self.complete = True
+            elif event.status_code >= 200 or event.status_code == 101:  # skip interim responses
+                self.status = event.status_code
+                self.headers, self.raw_headers = dict(event.headers), event.headers.raw_items()
+
+    def take_lines(self) -> list[bytes]:
+        """Consume the complete lines in ``chunks`` and return them without their newlines."""
+        *lines, rest = b"".join(self.chunks).split(b"\n")
+        self.chunks = deque([rest] if rest else [])
+        return lines
+
+    async def send(self) -> None:
+        """Send the whole request."""
+        await self._connection.send_all(b"".join(self.request_parts))
+
+    async def receive_more(self) -> None:
+        """Receive and parse the next bytes of an incomplete response."""
+        try:
+            self.feed(await self._connection.receive(READ_BYTES))
+        except (h11.RemoteProtocolError, trio.ClosedResourceError) as problem:
+            raise ConnectionResetError(str(problem)) from None
+
+    async def receive_head(self) -> None:
+        """Wait for the status and the headers."""
+        while not self.status:
+            await self.receive_more()
+
+    async def receive_chunk(self) -> bytes:
+        """Return the next chunk of the body; b"" at the end."""
+        while not self.chunks and not self.complete:
+            await self.receive_more()
+        return self.chunks.popleft() if self.chunks else b""
+
+    async def receive_response(self) -> Response:
+        """Return the whole response. Raises ``ValueError`` if its body exceeds ``RESPONSE_BYTES_MAX``."""
+        body = bytearray()
+        while chunk := await self.receive_chunk():
+            body += chunk
+            if len(body) > RESPONSE_BYTES_MAX:
+                raise ValueError("the response is too large")
+        return Response(self.status, self.headers, bytes(body))
+
+
+class _Dialer(Protocol):
+    """A ``net.dial.Dialer``. That module imports this one."""
+
+    async def dial(self, url: str) -> Connection: ...
+
+
+async def http_request(
+    dialer: _Dialer, url: str, target: str, *, method: str = "GET", form: str = "", proxy: str = ""
+) -> Response:
+    """Send one request on a new connection and return the response.
+
+    ``proxy`` is the URL of an HTTP proxy, or "" for none.
+
+    Raises:
+        OSError: The connection failed, or the response is not valid HTTP.
+        ValueError: The request is invalid, or the response is too large.
+    """
+    headers = [("Host", read_url(url).authority), ("Connection", "close")]
+    if form:
+        headers += [_FORM, ("Content-Length", str(len(form)))]
+    connection = await dialer.dial(proxy or url)
+    try:
+        exchange = HttpExchange(
+            connection, method, url + target if proxy else target, headers, [form.encode()]
+        )
+        await exchange.send()
+        return await exchange.receive_response()
+    finally:
+        connection.close()
+
+
+async def open_tunnel(connection: Connection, authority: str) -> None:
+    """Open a tunnel to ``authority`` (``host:port``) through an HTTP proxy. Raises like ``http_request``."""
+    exchange = HttpExchange(connection, "CONNECT", authority, [("Host", authority)])
+    await exchange.send()
+    await exchange.receive_head()
+    if exchange.status != 200:
+        raise ConnectionAbortedError(f"the HTTP proxy rejected a tunnel to {authority}: {exchange.status}")
