@@ -20,7 +20,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from .cli.goflags.values import parse_duration
+from .cli.goflags.go_format import parse_duration
 from .config import MemberConfig
 from .server.http.handlers import TEXT, Request, Response, plain_error
 from .world import World

@@ -21,7 +21,7 @@ from cryptography.x509 import load_pem_x509_certificate
 from tercet.core.auth.values import Identity
 from tercet.core.rpc_errors import RpcRejected, Status
 
-from ..cli.goflags.values import parse_duration
+from ..cli.goflags.go_format import parse_duration
 
 __all__ = ["JwtTokens"]
 
@@ -65,7 +65,7 @@ class JwtTokens:
         self._method = options.get("sign-method", "")
         if self._method not in _METHODS:
             raise ValueError("auth: invalid auth signature method")
-        self._ttl = _duration(options["ttl"]) if options.get("ttl") else _TTL_SECONDS
+        self._ttl = parse_duration(options["ttl"]) if options.get("ttl") else _TTL_SECONDS
         public = read(options["pub-key"]) if options.get("pub-key") else b""
         private = read(options["priv-key"]) if options.get("priv-key") else b""
         self._verify, self._sign = _keys(self._method, public, private)
@@ -119,13 +119,6 @@ class JwtTokens:
         if not isinstance(name, str) or not _is_number(revision) or not _is_number(end):
             return None
         return (Identity(name, int(revision)), float(end)) if 0 < revision < 1 << 64 else None
-
-
-def _duration(text: str) -> float:
-    try:
-        return parse_duration(text)
-    except ValueError:
-        raise ValueError(f'time: invalid duration "{text}"') from None
 
 
 def _is_number(value: object) -> TypeGuard[float]:

@@ -13,7 +13,7 @@ import sys
 import click
 import trio
 
-from ..cli.goflags.values import FlagError, parse_duration
+from ..cli.goflags.go_format import parse_duration
 from ..connection_limits import divide_descriptors
 from ..dial import Address, Dialer, listen, read_url
 from ..real.fd_limit import raise_open_files_limit
@@ -61,7 +61,7 @@ def gateway(
         retry_seconds = parse_duration(retry_delay)
         listen_address = read_url(listen_addr)
         given = [read_url(endpoint) for endpoint in endpoints.split(",")]
-    except (FlagError, ValueError) as problem:
+    except ValueError as problem:
         raise click.ClickException(str(problem)) from None
     raise_open_files_limit()
     world = real_world("gateway", environment=os.environ)

@@ -53,7 +53,7 @@ def test_panic_term_exits_with_status_2(
 
 @pytest.mark.parametrize("initial", ["nope=panic", "beforeCommit=explode", 'beforeCommit=sleep("x")'])
 def test_unknown_name_or_malformed_term_is_rejected(initial: str) -> None:
-    with pytest.raises(ValueError, match=r"failpoint|parse error"):
+    with pytest.raises(ValueError, match=r"failpoint|invalid duration"):
         FailPoints(initial)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ..goflags.go_format import quoted
-from ..goflags.pflag import Flag
+from ..goflags.parser import Flag
 from .definitions.command import Command, Program
 
 __all__ = ["UnknownCommand", "all_flags", "find", "suggestions"]

@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from ..goflags.go_format import duration_text, quoted
-from ..goflags.pflag import Flag, Parsed, Value, flag_value
+from ..goflags.parser import Flag, Parsed, Value, flag_value
 from .command_lookup import all_flags
 from .definitions.command import Command, Program
 from .errors import BAD_ARGS, BAD_FEATURE, ERROR, Failure

@@ -12,7 +12,7 @@ from typing import Final
 from tercet.core.data_format import UnsupportedFormat
 from tercet.core.errors import CannotApply, TercetError
 
-from ..goflags.pflag import FlagError, Parsed, parse_flags
+from ..goflags.parser import FlagError, Parsed, parse_flags
 from .command_lookup import UnknownCommand, all_flags, find
 from .context import Context
 from .definitions.command import Command, Program

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from ..goflags.go_format import quoted
-from ..goflags.pflag import Flag, default_text
+from ..goflags.parser import Flag, default_text
 from .definitions.command import Command, Program
 from .printers.tabwriter import align
 

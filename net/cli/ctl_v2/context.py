@@ -11,7 +11,7 @@ from ..ctl.definitions.command import Command
 from ..ctl.files import reason
 from ..ctl.output import write_error
 from ..ctl.passwords import prompt_password
-from ..goflags.pflag import Flag, Parsed, Value
+from ..goflags.parser import Flag, Parsed, Value
 from .definitions import ETCDCTL_V2
 from .errors import BAD_CONNECTION, SERVER_ERROR, error, plain
 

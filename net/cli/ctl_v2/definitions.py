@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from ..ctl.definitions.command import Command, Program
-from ..goflags.pflag import Flag, bool_flag, text_flag
+from ..goflags.parser import Flag, bool_flag, text_flag
 
 __all__ = ["ETCDCTL_V2"]
 
@@ -13,7 +13,7 @@ _TTL: Final = Flag("ttl", "int", 0, "key time-to-live in seconds")
 _SORT: Final = bool_flag("sort", "returns result in sorted order")
 _QUORUM: Final = bool_flag("quorum", "require quorum for get request", short="q")
 _AFTER: Final = Flag("after-index", "int", 0, "watch after the given index")
-_ROLES: Final = Flag("roles", "strings", (), "List of roles to grant or revoke")
+_ROLES: Final = Flag("roles", "strings", (), "List of roles to grant or revoke", parse=lambda role: (role,))
 
 GLOBAL_FLAGS: Final = (
     bool_flag("debug", "output cURL commands which can be used to reproduce the request"),

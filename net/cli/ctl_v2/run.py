@@ -9,8 +9,7 @@ from importlib import import_module
 from ..ctl.definitions.command import Command
 from ..ctl.errors import Failure
 from ..ctl.output import write, write_error
-from ..goflags.pflag import FlagError, Parsed
-from ..goflags.stdflag import by_name, parse_arguments
+from ..goflags.parser import Dialect, FlagError, Parsed, by_name, parse_flags
 from .context import Context
 from .definitions import ETCDCTL_V2
 from .errors import BAD_ARGS, UNKNOWN_COMMAND
@@ -23,7 +22,7 @@ def run_v2(argv: Sequence[str], environment: Mapping[str, str]) -> int:
     """Run a command line and return its exit status."""
     path: tuple[Command, ...] = (ETCDCTL_V2.root,)
     try:
-        parsed = parse_arguments({**by_name(ETCDCTL_V2.flags), **by_name((VERSION,))}, argv, mixed=False)
+        parsed = parse_flags(by_name((*ETCDCTL_V2.flags, VERSION)), argv, Dialect.STDFLAG)
     except FlagError as problem:
         return _wrong_usage(path, f"Incorrect Usage. {problem}", str(problem))
     if parsed.given.pop("version", False):
@@ -53,7 +52,7 @@ def _run_command(
         write(help_text(ETCDCTL_V2, path))
         return 0
     try:
-        own = parse_arguments(by_name(command.flags), argv)
+        own = parse_flags(by_name(command.flags), argv, Dialect.STDFLAG_MIXED)
     except FlagError as problem:
         return _wrong_usage(path, f"Incorrect Usage: {problem}", str(problem))
     if own.help:

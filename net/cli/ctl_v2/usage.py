@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from ..ctl.definitions.command import Command, Program
-from ..goflags.pflag import Flag, bool_flag
+from ..goflags.parser import Flag, bool_flag
 
 __all__ = ["VERSION", "help_text", "version_text"]
 

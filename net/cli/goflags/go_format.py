@@ -10,6 +10,7 @@ import re
 from typing import Final
 
 __all__ = [
+    "OutOfRange",
     "duration_text",
     "parse_bool",
     "parse_duration",
@@ -28,12 +29,16 @@ _UNITS: Final = {
 _PART: Final = re.compile(r"([0-9]+\.?[0-9]*|\.[0-9]+)([^0-9.]*)")
 
 
+class OutOfRange(ValueError):
+    """A well-formed integer does not fit into 64 bits."""
+
+
 def _syntax(function: str, word: str) -> ValueError:
     return ValueError(f"strconv.{function}: parsing {quoted(word)}: invalid syntax")
 
 
 def _range(function: str, word: str) -> ValueError:
-    return ValueError(f"strconv.{function}: parsing {quoted(word)}: value out of range")
+    return OutOfRange(f"strconv.{function}: parsing {quoted(word)}: value out of range")
 
 
 def _digits(word: str, base: int, function: str) -> int:

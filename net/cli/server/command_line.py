@@ -17,8 +17,9 @@ import yaml
 from tercet.core.suggest import closest_match
 from tercet.net.config import MemberConfig
 
-from ..goflags.values import FlagError, Value, read_value
+from ..goflags.parser import Dialect, FlagError, UndefinedFlag, Value, by_name, parse_flags
 from .flag_table import FLAGS, TABLE, Effect, Flag, Kind
+from .flag_values import parser_flag, read_value
 from .resolve import resolve
 
 __all__ = ["FlagError", "Startup", "UsageError", "help_text", "parse", "usage_text"]
@@ -41,8 +42,6 @@ _SECTION_KEYS: Final[Mapping[str, tuple[str, str]]] = {
         )
     },
 }
-#: Flags whose values accumulate when repeated. For all other flags the last value wins.
-_REPEATED: Final = ("machine",)
 
 
 class UsageError(FlagError):
@@ -110,40 +109,16 @@ def _with_flag(problem: str, given: Mapping[str, Value]) -> str:
 
 
 def _read_arguments(arguments: Sequence[str]) -> dict[str, Value]:
-    """Parse Go's flag syntax: -f v, -f=v, --f v, --f=v, or -f for booleans; ``--`` ends the flags."""
-    given: dict[str, Value] = {}
-    rest = list(arguments)
-    while rest:
-        argument = rest.pop(0)
-        if argument == "--":
-            break
-        if len(argument) < 2 or not argument.startswith("-"):
-            raise FlagError(f"'{argument}' is not a valid flag")
-        body = argument[2:] if argument.startswith("--") else argument[1:]
-        if not body or body[0] in "-=":
-            raise UsageError(f"bad flag syntax: {argument}")
-        name, equals, text = body.partition("=")
-        flag = FLAGS.get(name)
-        if flag is None:
-            raise UsageError(f"flag provided but not defined: -{name}{_suggestion(name)}")
-        if flag.kind is Kind.BOOL and not equals:
-            text = "true"
-        elif not equals:
-            if not rest:
-                raise UsageError(f"flag needs an argument: -{name}")
-            text = rest.pop(0)
-        try:
-            value, before = read_value(flag, text), given.get(name)
-            if name in _REPEATED and isinstance(value, tuple) and isinstance(before, tuple):
-                value = before + value
-            given[name] = value
-        except ValueError as problem:
-            if flag.kind is Kind.BOOL:
-                raise UsageError(f'invalid boolean value "{text}" for -{name}: {problem}') from None
-            raise UsageError(f'invalid value "{text}" for flag -{name}: {problem}') from None
-    if rest:
-        raise FlagError(f"'{rest[0]}' is not a valid flag")
-    return given
+    """Return the flags that the arguments set. A member takes no positional arguments."""
+    try:
+        parsed = parse_flags(by_name(map(parser_flag, TABLE)), arguments, Dialect.STDFLAG)
+    except UndefinedFlag as problem:
+        raise UsageError(f"{problem}{_suggestion(problem.name)}") from None
+    except FlagError as problem:
+        raise UsageError(str(problem)) from None
+    if parsed.arguments:
+        raise FlagError(f"'{parsed.arguments[0]}' is not a valid flag")
+    return {"help": True} if parsed.help else parsed.given
 
 
 def _suggestion(name: str) -> str:

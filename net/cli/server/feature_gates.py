@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from ..goflags.values import FlagError, parse_bool
+from ..goflags.go_format import parse_bool
+from ..goflags.parser import FlagError
 
 __all__ = ["feature_gates"]
 
@@ -52,8 +53,7 @@ def feature_gates(text: str) -> dict[str, bool]:
             raise _flag_error(text, f"unrecognized feature gate: {name}")
         try:
             given[name] = parse_bool(value)
-        except ValueError:
-            reason = f'strconv.ParseBool: parsing "{value}": invalid syntax'
+        except ValueError as reason:
             raise _flag_error(text, f"invalid value of {name}={value}, err: {reason}") from None
     for group, gates in _GROUPS.items():
         if group in given:

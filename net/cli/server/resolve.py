@@ -17,9 +17,11 @@ from tercet.net.telemetry.log import LEVELS
 from tercet.net.telemetry.log_rotation import Rotation, read_rotation
 from tercet.net.tls.settings import ClientTls, TlsError, TlsSettings, check_settings
 
-from ..goflags.values import FlagError, Value, check_url, parse_duration, read_value
+from ..goflags.go_format import parse_duration
+from ..goflags.parser import FlagError, Value
 from .feature_gates import feature_gates
 from .flag_table import FLAGS, TABLE, Effect, Kind
+from .flag_values import check_url, read_value
 
 __all__ = ["resolve"]
 
@@ -355,8 +357,8 @@ def _retention(text: str, mode: str) -> float:
         return float(int(text)) if mode == "revision" else int(text) * _HOUR
     try:
         seconds = parse_duration(text)
-    except ValueError:
-        raise FlagError(f'error parsing CompactionRetention: time: invalid duration "{text}"') from None
+    except ValueError as problem:
+        raise FlagError(f"error parsing CompactionRetention: {problem}") from None
     return seconds * 1e9 if mode == "revision" else seconds
 
 

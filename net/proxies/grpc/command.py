@@ -14,7 +14,6 @@ import trio
 from prometheus_client import ProcessCollector
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.cli.goflags.values import FlagError
 from tercet.net.real.fd_limit import raise_open_files_limit
 from tercet.net.startup.recovery_hints import explain
 
@@ -103,7 +102,7 @@ def grpc_proxy(action: str, **given: Any) -> None:
     try:
         config = _configure(given)
         trio.run(_serve, world, config, given, strict_exception_groups=True)
-    except (FlagError, OSError, ValueError) as problem:
+    except (OSError, ValueError) as problem:
         sys.stderr.write(f"{explain(problem)}\n")
         sys.exit(1)
 

@@ -20,7 +20,7 @@ from tercet.core.machine import ApplyResult, Command
 from tercet.core.members import MemberCommand, MemberView, added_member, added_member_id, list_body
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.cli.goflags.values import check_url
+from tercet.net.cli.server.flag_values import check_url
 
 from ...address import read_url
 from ...config import MemberConfig

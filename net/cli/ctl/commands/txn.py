@@ -10,7 +10,7 @@ from typing import Final, TypeVar
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.cli.goflags.go_format import parse_int, quoted
-from tercet.net.cli.goflags.pflag import FlagError, parse_flags
+from tercet.net.cli.goflags.parser import FlagError, by_name, parse_flags
 
 from ..argify import split_line, unquoted
 from ..blocking_client import call_once
@@ -129,7 +129,7 @@ def _operation(context: Context, line: bytes) -> rpc.RequestOp:
     if command is None:
         raise Failure(INVALID_INPUT, f"invalid txn request: {shown}")
     try:
-        parsed = parse_flags({flag.name: flag for flag in command.flags}, argv[1:])
+        parsed = parse_flags(by_name(command.flags), argv[1:])
     except FlagError:
         write_error(usage_text(command))
         raise Failure(INVALID_INPUT, f"invalid txn request: {shown}") from None

@@ -11,7 +11,7 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.cli.goflags.go_format import quoted
-from tercet.net.cli.goflags.pflag import FlagError, Parsed, parse_flags
+from tercet.net.cli.goflags.parser import FlagError, Parsed, by_name, parse_flags
 from tercet.net.client.rpc.client import RpcClient
 
 from ..argify import split_line
@@ -140,7 +140,7 @@ def _start_watch(
     """Start a watch for one input line. Invalid flags are fatal; an invalid range raises ``BadWatch``."""
     command = context.path[-1]
     try:
-        parsed = parse_flags({flag.name: flag for flag in command.flags}, args[1:])
+        parsed = parse_flags(by_name(command.flags), args[1:])
         found = parse_watch_args(parsed.arguments, parsed.dash, context.environment)
     except (FlagError, BadWatch) as error:
         raise Failure(BAD_ARGS, str(error)) from None

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from tercet.net.cli.goflags.pflag import Flag
+from tercet.net.cli.goflags.parser import Flag
 
 __all__ = ["Command", "Program"]
 

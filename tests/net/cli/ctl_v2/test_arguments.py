@@ -6,14 +6,13 @@ import pytest
 
 from tercet.net.cli.ctl_v2.client import key_path
 from tercet.net.cli.ctl_v2.definitions import ETCDCTL_V2
-from tercet.net.cli.goflags.pflag import FlagError, Parsed
-from tercet.net.cli.goflags.stdflag import by_name, parse_arguments
+from tercet.net.cli.goflags.parser import Dialect, FlagError, Parsed, by_name, parse_flags
 
 
 def parse(name: str, *words: str) -> Parsed:
     command = ETCDCTL_V2.root.child(name)
     assert command is not None
-    return parse_arguments(by_name(command.flags), words)
+    return parse_flags(by_name(command.flags), words, Dialect.STDFLAG_MIXED)
 
 
 @pytest.mark.parametrize(
@@ -33,6 +32,16 @@ def test_value_may_start_with_dash_but_first_argument_may_not() -> None:
     assert parse("set", "/temperature", "-5").arguments == ["/temperature", "-5"]
     with pytest.raises(FlagError, match="flag provided but not defined: -5"):
         parse("set", "-5", "/temperature")
+
+
+@pytest.mark.parametrize(("words", "message"), [
+    (("ls", "--sort=x"), 'invalid boolean value "x" for -sort: parse error'),
+    (("set", f"--ttl={1 << 63}"), f'invalid value "{1 << 63}" for flag -ttl: value out of range'),
+])  # fmt: skip
+def test_invalid_value_raises_go_message(words: tuple[str, ...], message: str) -> None:
+    with pytest.raises(FlagError) as caught:
+        parse(*words)
+    assert str(caught.value) == message
 
 
 @pytest.mark.parametrize(

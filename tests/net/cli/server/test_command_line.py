@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tercet.net.cli.goflags.values import parse_duration
 from tercet.net.cli.server.command_line import FlagError, UsageError, help_text, parse
 from tercet.net.cli.server.flag_table import FLAGS, TABLE, Effect, Kind
+from tercet.net.cli.server.flag_values import read_value
 from tercet.net.telemetry.log_rotation import Rotation
 
 NAME_SPELLINGS = [["-name", "n1"], ["-name=n1"], ["--name", "n1"], ["--name=n1"]]
@@ -48,6 +48,10 @@ def test_boolean_flag_takes_value_only_after_equals_sign(words: list[str], wante
     (["--quota-backend-bytes=1e3"], 'invalid value "1e3" for flag -quota-backend-bytes: parse error'),
     (["--grpc-keepalive-min-time", "zz"],
      'invalid value "zz" for flag -grpc-keepalive-min-time: parse error'),
+    (["--grpc-keepalive-interval=9999999h"],  # Go's durations are int64 nanoseconds
+     'invalid value "9999999h" for flag -grpc-keepalive-interval: parse error'),
+    (["--quota-backend-bytes=9223372036854775808"],
+     'invalid value "9223372036854775808" for flag -quota-backend-bytes: value out of range'),
     (["--pre-vote=xx"], 'invalid boolean value "xx" for -pre-vote: parse error'),
     (["--initial-cluster-state", "foo"],
      'invalid value "foo" for flag -initial-cluster-state: invalid value'),
@@ -321,13 +325,13 @@ def test_version_and_help_accept_all_syntaxes() -> None:
     ("0", 0.0), ("10s", 10.0), ("1h30m", 5400.0), ("100ms", 0.1), ("1.5s", 1.5), ("-2s", -2.0), ("3us", 3e-6),
 ])  # fmt: skip
 def test_go_durations(text: str, seconds: float) -> None:
-    assert parse_duration(text) == pytest.approx(seconds)
+    assert read_value(FLAGS["grpc-keepalive-interval"], text) == pytest.approx(seconds)
 
 
 @pytest.mark.parametrize("text", ["", "5", "s", "1x", "1s2", " 1s", "--1s"])
 def test_invalid_duration_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="parse error"):
-        parse_duration(text)
+        read_value(FLAGS["grpc-keepalive-interval"], text)
 
 
 def test_every_visible_flag_appears_in_help() -> None:

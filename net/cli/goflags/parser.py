@@ -1,0 +1,256 @@
+"""Parse command lines like the Go libraries that etcd's programs use, with their error messages.
+
+In every ``Dialect``, ``--`` ends the flags, a ``bool`` flag takes a value only after ``=``, and the last
+value of a repeated flag wins unless its kind is ``strings``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from enum import Enum, auto
+from typing import Final, NamedTuple, TypeAlias
+
+from .go_format import OutOfRange, duration_text, parse_bool, parse_duration, parse_int, parse_uint, quoted
+
+__all__ = [
+    "Dialect",
+    "Flag",
+    "FlagError",
+    "Parsed",
+    "UndefinedFlag",
+    "Value",
+    "bool_flag",
+    "by_name",
+    "default_text",
+    "flag_value",
+    "parse_flags",
+    "stdflag_value",
+    "text_flag",
+]
+
+Value: TypeAlias = bool | str | int | float | tuple[str, ...]
+
+
+class Dialect(Enum):
+    """The syntax of a command line."""
+
+    #: pflag (etcdctl, etcdutl): ``--name=v``, ``--name v``, ``-n v``, ``-nv``, ``-abc``. Flags and positional
+    #: arguments may be mixed.
+    PFLAG = auto()
+    #: Go's ``flag`` package (the server, global flags of the v2 etcdctl): ``-name`` equals ``--name``, short
+    #: flags cannot be combined, and the first positional argument ends the flags.
+    STDFLAG = auto()
+    #: Commands of the v2 etcdctl: like ``STDFLAG``, but defined flags may follow positional arguments.
+    #: Undefined ones are positional there, so ``set /temperature -5`` works.
+    STDFLAG_MIXED = auto()
+
+
+class FlagError(ValueError):
+    """A flag is unknown or has an invalid value, or a combination of flags is invalid."""
+
+
+class UndefinedFlag(FlagError):
+    """The flag ``name`` is not defined. Raised only in the ``STDFLAG`` dialects."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(f"flag provided but not defined: -{name}")
+        self.name = name
+
+
+class Flag(NamedTuple):
+    """A flag definition. ``kind`` is bool, string, int, uint, duration (seconds) or strings.
+
+    Hidden flags are newer than the etcd version whose help text is reproduced. ``parse`` replaces the parser
+    of the kind, and raises ``ValueError`` for an invalid value.
+    """
+
+    name: str
+    kind: str
+    default: Value
+    text: str
+    short: str = ""
+    hidden: bool = False
+    parse: Callable[[str], Value] | None = None
+
+
+def bool_flag(name: str, text: str, default: bool = False, short: str = "", hidden: bool = False) -> Flag:
+    """Define a boolean flag."""
+    return Flag(name, "bool", default, text, short, hidden)
+
+
+def text_flag(name: str, text: str, default: str = "", short: str = "", hidden: bool = False) -> Flag:
+    """Define a string flag."""
+    return Flag(name, "string", default, text, short, hidden)
+
+
+def by_name(flags: Iterable[Flag]) -> dict[str, Flag]:
+    """Index flags by their long names."""
+    return {flag.name: flag for flag in flags}
+
+
+#: Accepted by every command.
+HELP: Final = bool_flag("help", "", short="h")
+
+
+class Parsed:
+    """A parsed command line: the explicitly set flags and the positional arguments.
+
+    ``dash`` is the position of ``--`` among the arguments, or -1. ``help`` is true if help was requested.
+    """
+
+    __slots__ = ("arguments", "dash", "given", "help")
+
+    def __init__(self, given: dict[str, Value], arguments: list[str]) -> None:
+        self.given = given
+        self.arguments = arguments
+        self.dash = -1
+        self.help = False
+
+
+def flag_value(flag: Flag, argument: str) -> Value:
+    """Parse a flag's value. Raises ``ValueError`` with Go's message."""
+    if flag.parse is not None:
+        return flag.parse(argument)
+    if flag.kind == "bool":
+        return parse_bool(argument)
+    if flag.kind == "int":
+        return parse_int(argument, 0)
+    if flag.kind == "uint":
+        return parse_uint(argument, 0)
+    if flag.kind == "duration":
+        return parse_duration(argument)
+    if flag.kind == "strings":
+        return tuple(argument.split(",")) if argument else ()
+    return argument
+
+
+def stdflag_value(flag: Flag, argument: str) -> Value:
+    """Like ``flag_value``, but with the terse messages of Go's ``flag`` package for the built-in kinds."""
+    try:
+        return flag_value(flag, argument)
+    except ValueError as error:
+        if flag.parse is not None:
+            raise
+        raise ValueError("value out of range" if isinstance(error, OutOfRange) else "parse error") from None
+
+
+def default_text(flag: Flag) -> str:
+    """Format a flag's default for help text, including the equals sign."""
+    value = flag.default
+    if isinstance(value, bool):
+        return f"[={'true' if value else 'false'}]"
+    if isinstance(value, tuple):
+        return f"=[{','.join(value)}]"
+    if flag.kind == "duration":
+        return f"={duration_text(float(str(value)))}"
+    return f"={quoted(value)}" if isinstance(value, str) else f"={value}"
+
+
+def parse_flags(flags: Mapping[str, Flag], argv: Sequence[str], dialect: Dialect = Dialect.PFLAG) -> Parsed:
+    """Parse a command's flags and arguments.
+
+    Args:
+        flags: The command's own and inherited flags, by name.
+        argv: The arguments after the command name.
+        dialect: The syntax, which also determines the error messages.
+
+    Raises:
+        FlagError: A flag is unknown or has an invalid value.
+    """
+    defined = {name for flag in flags.values() for name in (flag.name, flag.short) if name}
+    flags = {HELP.name: HELP, **flags}
+    shorts = {flag.short: flag for flag in flags.values() if flag.short}
+    parsed = Parsed({}, [])
+    rest = list(argv)
+    while rest:
+        argument = rest.pop(0)
+        if argument == "--":
+            parsed.dash = len(parsed.arguments)
+            break
+        if len(argument) < 2 or argument[0] != "-":
+            parsed.arguments.append(argument)
+            if dialect is Dialect.STDFLAG:
+                break
+        elif dialect is Dialect.PFLAG:
+            if argument.startswith("--"):
+                _long(flags, argument, rest, parsed)
+            else:
+                _shorts(shorts, argument, rest, parsed)
+        elif parsed.arguments and argument.lstrip("-").partition("=")[0] not in defined:
+            parsed.arguments.append(argument)
+        else:
+            _stdflag(shorts | flags, argument, rest, parsed)
+    parsed.arguments += rest
+    parsed.help = bool(parsed.given.pop(HELP.name, False))
+    return parsed
+
+
+def _stdflag(flags: Mapping[str, Flag], argument: str, rest: list[str], parsed: Parsed) -> None:
+    name, equals, value = argument[1:].removeprefix("-").partition("=")
+    if not name or name[0] == "-":
+        raise FlagError(f"bad flag syntax: {argument}")
+    flag = flags.get(name)
+    if flag is None:
+        raise UndefinedFlag(name)
+    if not equals:
+        value = _omitted_value(flag, rest, f"-{name}")
+    try:
+        _store(flag, stdflag_value(flag, value), parsed)
+    except ValueError as error:
+        if flag.kind == "bool":
+            raise FlagError(f"invalid boolean value {quoted(value)} for -{name}: {error}") from None
+        raise FlagError(f"invalid value {quoted(value)} for flag -{name}: {error}") from None
+
+
+def _long(flags: Mapping[str, Flag], argument: str, rest: list[str], parsed: Parsed) -> None:
+    name, equals, value = argument[2:].partition("=")
+    if not name or name[0] in "-=":
+        raise FlagError(f"bad flag syntax: {argument}")
+    flag = flags.get(name)
+    if flag is None:
+        raise FlagError(f"unknown flag: --{name}")
+    _set(flag, value if equals else _omitted_value(flag, rest, argument), parsed)
+
+
+def _shorts(shorts: Mapping[str, Flag], argument: str, rest: list[str], parsed: Parsed) -> None:
+    chars = argument[1:]
+    while chars:
+        char, chars = chars[0], chars[1:]
+        flag = shorts.get(char)
+        if flag is None:
+            raise FlagError(f"unknown shorthand flag: {_rune(char)} in -{char}{chars}")
+        if chars[:1] == "=" and len(chars) > 1:
+            value, chars = chars[1:], ""
+        elif chars and flag.kind != "bool":
+            value, chars = chars, ""
+        else:
+            value = _omitted_value(flag, rest, f"{_rune(char)} in {argument}")
+        _set(flag, value, parsed)
+
+
+def _omitted_value(flag: Flag, rest: list[str], shown: str) -> str:
+    """Return the value of a flag that has none attached: true for a ``bool``, else the next argument."""
+    if flag.kind == "bool":
+        return "true"
+    if not rest:
+        raise FlagError(f"flag needs an argument: {shown}")
+    return rest.pop(0)
+
+
+def _rune(char: str) -> str:
+    return "'" + quoted(char)[1:-1].replace('\\"', '"') + "'"
+
+
+def _set(flag: Flag, argument: str, parsed: Parsed) -> None:
+    try:
+        _store(flag, flag_value(flag, argument), parsed)
+    except ValueError as error:
+        shown = f"-{flag.short}, --{flag.name}" if flag.short else f"--{flag.name}"
+        raise FlagError(f'invalid argument {quoted(argument)} for "{shown}" flag: {error}') from None
+
+
+def _store(flag: Flag, value: Value, parsed: Parsed) -> None:
+    before = parsed.given.get(flag.name)
+    if flag.kind == "strings" and isinstance(before, tuple) and isinstance(value, tuple):
+        value = before + value
+    parsed.given[flag.name] = value
