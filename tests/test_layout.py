@@ -23,6 +23,7 @@ NOT_DRIVERS = {
     "net/real/dns.py",
     "net/real/poller.py",
     "net/real/asyncio_bridge.py",
+    "net/real/trio_thread.py",
     "net/real/client_world.py",
     "net/real/bind_errors.py",
     "net/real/thread_pool.py",

@@ -1,6 +1,6 @@
 """The asyncio bridge: the client runs on Trio in its own thread, and asyncio programs await it.
 
-A ``AsyncioProxy`` is a proxy for an object that has async methods, is a scope or is an iterator. Plain
+An ``AsyncioProxy`` is a proxy for an object that has async methods, is a scope or is an iterator. Plain
 values pass unchanged. The body of a scope runs on asyncio. If the scope is lost, the bridge cancels the task
 that runs the body and replaces the cancellation with the scope's error, like ``asyncio.timeout``.
 
@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import cache, partial
@@ -24,6 +23,8 @@ from types import TracebackType
 from typing import Any
 
 import trio
+
+from .trio_thread import TrioThread
 
 __all__ = ["AsyncioScope"]
 
@@ -39,36 +40,20 @@ class _Closed(RuntimeError):
         super().__init__("the client is closed: use it inside `async with tercet.connect(...) as db:`")
 
 
-class TrioThread:
+class _BridgeThread(TrioThread):
     """A Trio loop in a thread, for the asyncio loop that creates it."""
 
     def __init__(self) -> None:
+        super().__init__()
         self._loop = asyncio.get_running_loop()
-        self._token: trio.lowlevel.TrioToken
-        self._nursery: trio.Nursery
-        self._ready = threading.Event()
-        self._thread = threading.Thread(target=trio.run, args=(self._main,), name="tercet", daemon=True)
         self.stopping = False
         self.stopped_by: asyncio.Task[Any] | None = None
-
-    def start(self) -> None:
-        """Start the loop. This blocks for a moment, so that no cancellation can orphan the thread."""
-        self._thread.start()
-        while not self._ready.wait(0.1):
-            if not self._thread.is_alive():
-                raise RuntimeError("the client's thread could not start its Trio loop")
 
     async def stop(self) -> None:
         """Cancel all operations and wait for the thread. It also ends if this wait is cancelled."""
         self.stopping, self.stopped_by = True, asyncio.current_task()
         self.on_trio(self._nursery.cancel_scope.cancel)
         await self._loop.run_in_executor(None, self._thread.join)
-
-    async def _main(self) -> None:
-        self._token = trio.lowlevel.current_trio_token()
-        async with trio.open_nursery() as self._nursery:
-            self._ready.set()
-            await trio.sleep_forever()
 
     def spawn(self, function: Callable[[], Awaitable[None]]) -> None:
         """Start a Trio task from asyncio. Raises ``RuntimeError`` after ``stop``."""
@@ -110,11 +95,6 @@ class TrioThread:
         with suppress(RuntimeError):
             self._loop.call_soon_threadsafe(function)
 
-    def on_trio(self, function: Callable[[], object]) -> None:
-        """Schedule a function on the Trio loop, unless that loop has ended."""
-        with suppress(trio.RunFinishedError):
-            self._token.run_sync_soon(function)
-
 
 class _Operation:
     """An async function that runs on Trio. Its outcome outlives the cancellation of an asyncio caller.
@@ -127,7 +107,7 @@ class _Operation:
 
     def __init__(
         self,
-        thread: TrioThread,
+        thread: _BridgeThread,
         function: Callable[[], Awaitable[Any]],
         on_finished: Callable[[], object] = lambda: None,
     ) -> None:
@@ -181,7 +161,7 @@ def _needs_proxy(kind: type) -> bool:
     return any(inspect.iscoroutinefunction(getattr(kind, name, None)) for name in dir(kind))
 
 
-def to_asyncio(thread: TrioThread, value: Any) -> Any:
+def to_asyncio(thread: _BridgeThread, value: Any) -> Any:
     """Return a value for use on asyncio, wrapped in a proxy if it has async behavior."""
     kind: type = type(value)
     return AsyncioProxy(thread, value) if _needs_proxy(kind) else value
@@ -190,7 +170,7 @@ def to_asyncio(thread: TrioThread, value: Any) -> Any:
 class AsyncioProxy:
     """An asyncio proxy for an object of the Trio loop, with the same methods."""
 
-    def __init__(self, thread: TrioThread, target: Any) -> None:
+    def __init__(self, thread: _BridgeThread, target: Any) -> None:
         self._thread = thread
         self._target = target
         self._scope: _Scope | None = None
@@ -263,7 +243,7 @@ class AsyncioProxy:
 class _Scope:
     """A scope that is held on the Trio loop while its body runs on asyncio."""
 
-    def __init__(self, thread: TrioThread, target: Any) -> None:
+    def __init__(self, thread: _BridgeThread, target: Any) -> None:
         owner = asyncio.current_task()
         assert owner is not None
         self._thread = thread
@@ -334,7 +314,7 @@ class AsyncioScope:
     """A Trio scope that is entered from asyncio, with its own Trio thread for as long as it lasts."""
 
     def __init__(self, target: Any) -> None:
-        self.thread = TrioThread()
+        self.thread = _BridgeThread()
         self._proxy = AsyncioProxy(self.thread, target)
 
     async def __aenter__(self) -> Any:

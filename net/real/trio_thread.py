@@ -1,4 +1,4 @@
-"""A Trio loop in a separate thread, for blocking callers.
+"""A Trio loop in a separate thread, for blocking callers and for the asyncio bridge.
 
 The caller may itself run on Trio, for example under pytest-trio, where ``trio.from_thread`` cannot be used.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
-from types import TracebackType
+from contextlib import suppress
 from typing import Any, TypeVar
 
 import trio
@@ -21,24 +21,37 @@ T = TypeVar("T")
 class TrioThread:
     """A context manager that runs the loop. Tasks that are still running at exit are cancelled."""
 
+    def __init__(self) -> None:
+        self._token: trio.lowlevel.TrioToken
+        self._nursery: trio.Nursery
+        self._ready = threading.Event()
+        self._thread = threading.Thread(target=trio.run, args=(self._main,), name="tercet", daemon=True)
+
     def __enter__(self) -> TrioThread:
-        ready: Future[None] = Future()
-        self._thread = threading.Thread(target=trio.run, args=(self._main, ready), name="tercet", daemon=True)
-        self._thread.start()
-        ready.result()
+        self.start()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._token.run_sync_soon(self._nursery.cancel_scope.cancel)
+    def __exit__(self, *_: object) -> None:
+        self.on_trio(self._nursery.cancel_scope.cancel)
         self._thread.join()
 
-    async def _main(self, ready: Future[None]) -> None:
+    def start(self) -> None:
+        """Start the loop. This blocks for a moment, so that no cancellation can orphan the thread."""
+        self._thread.start()
+        while not self._ready.wait(0.1):
+            if not self._thread.is_alive():
+                raise RuntimeError("the thread could not start its Trio loop")
+
+    async def _main(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
         async with trio.open_nursery() as self._nursery:
-            ready.set_result(None)
+            self._ready.set()
             await trio.sleep_forever()
+
+    def on_trio(self, function: Callable[[], object]) -> None:
+        """Schedule a function on the Trio loop, unless that loop has ended."""
+        with suppress(trio.RunFinishedError):
+            self._token.run_sync_soon(function)
 
     def call(self, function: Callable[..., Awaitable[T]], *args: Any) -> T:
         """Run ``await function(*args)`` on the loop, and block until it returns or raises."""
