@@ -1,4 +1,4 @@
-"""Result types of the public API, generic over ``str`` and ``bytes``."""
+"""Result types of the public API, generic over ``str`` and ``bytes``. ``KeyValue`` is shared with ``rpc``."""
 
 from __future__ import annotations
 
@@ -9,34 +9,9 @@ import msgspec
 
 from .encoding import Reader
 from .rpc import values
+from .rpc.values import KeyValue
 
 __all__ = ["Event", "KeyValue", "Listing", "event_of", "key_value_of"]
-
-
-class KeyValue(msgspec.Struct, Generic[AnyStr], frozen=True):
-    """A key with its value and metadata at some revision. The field names are etcd's.
-
-    Example::
-
-        await db.put("greeting", "hello")
-        entry = await db.entry("greeting")
-        assert entry.value == "hello" and entry.version == 1
-
-    Attributes:
-        key: The key.
-        value: The value.
-        create_revision: The revision at which the key was created.
-        mod_revision: The revision at which the key was last modified.
-        version: The number of writes since the key was created, starting at 1.
-        lease: The ID of the lease that the key is attached to; 0: none.
-    """
-
-    key: AnyStr
-    value: AnyStr
-    create_revision: int
-    mod_revision: int
-    version: int
-    lease: int
 
 
 class Event(msgspec.Struct, Generic[AnyStr], frozen=True):
@@ -106,7 +81,7 @@ class Listing(Sequence[KeyValue[AnyStr]]):
         return {row.key: row.value for row in self._rows}
 
 
-def key_value_of(stored: values.KeyValue, read: Reader[AnyStr]) -> KeyValue[AnyStr]:
+def key_value_of(stored: KeyValue[bytes], read: Reader[AnyStr]) -> KeyValue[AnyStr]:
     """Convert a stored key-value pair to the caller's string type."""
     return KeyValue(
         read(stored.key),

@@ -146,7 +146,7 @@ def _text_of(value: bytes) -> str:
     return value.decode("utf-8", "backslashreplace")
 
 
-def kv_of(found: net.KeyValue) -> Kv:
+def kv_of(found: net.KeyValue[bytes]) -> Kv:
     """Convert a key to its history form."""
     return Kv(
         found.key.decode("utf-8", "backslashreplace"),

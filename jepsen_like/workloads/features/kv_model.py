@@ -20,7 +20,7 @@ __all__ = ["KvModel", "ModelEvent"]
 _WATCH_SECONDS = 3.0
 
 #: An event in comparable form: revision, key, and the new state (None if deleted).
-ModelEvent = tuple[int, bytes, KeyValue | None]
+ModelEvent = tuple[int, bytes, KeyValue[bytes] | None]
 
 
 class KvModel:
@@ -33,7 +33,7 @@ class KvModel:
     def __init__(self, feature: FeatureClient, name: str) -> None:
         self.feature = feature
         self.prefix = f"{name}/".encode()
-        self.rows: dict[bytes, KeyValue] = {}
+        self.rows: dict[bytes, KeyValue[bytes]] = {}
         self.revision = self.seen = 0
         self._first = 0
         self._events: list[ModelEvent] = []
@@ -107,12 +107,12 @@ class KvModel:
         """Return the expected events of a watch on [start, end) from revision ``since``."""
         return [event for event in self._events if event[0] >= since and start <= event[1] < end]
 
-    def at(self, revision: int) -> tuple[KeyValue, ...]:
+    def at(self, revision: int) -> tuple[KeyValue[bytes], ...]:
         """Return the keys at a revision, sorted."""
         rows = {key: row for when, key, row in self._events if when <= revision}
         return tuple(row for _, row in sorted(rows.items()) if row is not None)
 
-    def in_order(self) -> tuple[KeyValue, ...]:
+    def in_order(self) -> tuple[KeyValue[bytes], ...]:
         return tuple(self.rows[key] for key in sorted(self.rows))
 
     async def verify_events(self) -> None:

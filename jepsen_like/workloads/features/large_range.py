@@ -40,7 +40,7 @@ _LIMITS: Final = (0, 0, 0, 1, 7, _KEYS - 1)
 _PADDING: Final = (0, 0, 40, 300)  # padding bytes per value
 _RECENT: Final = 4  # recent revisions to read at; older ones are usually compacted
 
-_Rows = tuple[KeyValue, ...]
+_Rows = tuple[KeyValue[bytes], ...]
 
 
 async def run_large_range(feature: FeatureClient) -> None:
@@ -277,7 +277,7 @@ class _Iteration:
         return self._states[position - 1] if position else ()
 
 
-def _expected(request: Get, rows: Sequence[KeyValue]) -> _Rows:
+def _expected(request: Get, rows: Sequence[KeyValue[bytes]]) -> _Rows:
     """Return the expected result of a request for these rows, which are sorted by key."""
     by = attrgetter(request.sort_target)
     found = sorted(rows, key=by, reverse=request.sort_order == "descend")

@@ -20,7 +20,7 @@ _PATH: Final = "/etcdserverpb.Maintenance/Snapshot"
 _HASH_BYTES: Final = 32
 
 
-async def save_keys(client: RpcClient, prefix: bytes) -> tuple[int, tuple[KeyValue, ...]]:
+async def save_keys(client: RpcClient, prefix: bytes) -> tuple[int, tuple[KeyValue[bytes], ...]]:
     """Take a snapshot. Return its last revision and its keys with this prefix, sorted.
 
     Raises:
@@ -40,7 +40,7 @@ async def save_keys(client: RpcClient, prefix: bytes) -> tuple[int, tuple[KeyVal
     raise OutcomeUnknown("timed out waiting for the snapshot")
 
 
-def _keys_in(file: bytes, prefix: bytes) -> tuple[int, tuple[KeyValue, ...]]:
+def _keys_in(file: bytes, prefix: bytes) -> tuple[int, tuple[KeyValue[bytes], ...]]:
     if sha256(file[:-_HASH_BYTES]).digest() != file[-_HASH_BYTES:]:
         raise ValueError(f"a snapshot of {len(file)} bytes does not end with its hash")
     saved = Import(lambda offset, length: file[offset : offset + length], len(file) - _HASH_BYTES)

@@ -65,12 +65,12 @@ class _Barrier:
             if not any(row.mod_revision == revision for row in rows):
                 return
 
-    async def _load_parties(self) -> tuple[tuple[KeyValue, ...], int]:
+    async def _load_parties(self) -> tuple[tuple[KeyValue[bytes], ...], int]:
         start, leave = self._span
         found = await self._client.get(start, range_end=leave, sort_order="ascend", sort_target="create")
         return tuple(row for row in found.kvs if is_contender(start, row)), found.header.revision
 
-    async def _start_round(self, parties: Sequence[KeyValue]) -> None:
+    async def _start_round(self, parties: Sequence[KeyValue[bytes]]) -> None:
         """Start a round with ``parties``, unless one of them has left or joined another round."""
         compares = [Compare.mod_revision(row.key, "=", row.mod_revision) for row in parties]
         marks = [Put(row.key, ignore_value=True, ignore_lease=True) for row in parties]

@@ -93,7 +93,7 @@ def _key_suffix(lease_id: int) -> bytes:
     return b"%x" % (lease_id & (1 << 64) - 1)
 
 
-def is_contender(prefix: bytes, row: KeyValue) -> bool:
+def is_contender(prefix: bytes, row: KeyValue[bytes]) -> bool:
     """Return whether ``row`` is a contender's key; applications may keep other keys below ``prefix``.
 
     ``row`` must not come from a ``keys_only`` range: etcd 3.7 omits the lease there.
@@ -196,7 +196,7 @@ class WaitQueue:
             contenders = [row for row in others if is_contender(self.prefix, row)]
         return (contenders[0].key, revision) if len(contenders) >= self._size else None
 
-    async def _older_keys(self, held: LockHandle, limit: int) -> tuple[tuple[KeyValue, ...], int]:
+    async def _older_keys(self, held: LockHandle, limit: int) -> tuple[tuple[KeyValue[bytes], ...], int]:
         """Return the keys created before ``held``, newest first, and the revision of the read."""
         older = Get(
             self.prefix,

@@ -35,7 +35,7 @@ class OwnedKey:
     lease_id: int
     ttl: int
 
-    def matches(self, row: KeyValue) -> bool:
+    def matches(self, row: KeyValue[bytes]) -> bool:
         """Return whether ``row`` is this incarnation and still has the lease."""
         return row.create_revision == self.create_revision and row.lease == self.lease_id
 
@@ -72,7 +72,11 @@ async def confirm_key(client: RpcClient, owned: OwnedKey) -> None:
 
 
 async def watch_while(
-    client: RpcClient, key: bytes, revision: int, ttl: int, valid: Callable[[KeyValue], bool] = lambda _: True
+    client: RpcClient,
+    key: bytes,
+    revision: int,
+    ttl: int,
+    valid: Callable[[KeyValue[bytes]], bool] = lambda _: True,
 ) -> None:
     """Return once ``key``, which existed at ``revision``, is deleted or no longer ``valid``.
 

@@ -14,7 +14,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from .errors import RequestTimedOut
 from .protocols import Caller
 from .retry import RETRY_SECONDS
-from .values import Lease, LeaseState
+from .values import LeaseGrant, LeaseState
 
 __all__ = ["KeepAlive", "LeaseCalls", "trusted_until"]
 
@@ -43,7 +43,7 @@ class LeaseCalls(Caller):
 
     async def lease_grant(
         self, ttl: int, *, lease_id: int = 0, timeout: float | None = None, idempotent: bool = False
-    ) -> Lease:
+    ) -> LeaseGrant:
         """Grant a lease of at least ``ttl`` seconds. With ID 0, the server chooses the ID.
 
         With ``idempotent``, retry if the outcome is unknown; a duplicate lease simply expires.
@@ -56,7 +56,7 @@ class LeaseCalls(Caller):
             timeout,
             idempotent=idempotent,
         )
-        return Lease(response.ID, response.TTL)
+        return LeaseGrant(response.ID, response.TTL)
 
     async def lease_revoke(self, lease_id: int, *, timeout: float | None = None) -> None:
         """Revoke a lease and delete its keys."""

@@ -7,7 +7,7 @@ values are bytes.
 
 from __future__ import annotations
 
-from typing import Final, TypeAlias
+from typing import AnyStr, Final, Generic, TypeAlias
 
 import msgspec
 
@@ -23,7 +23,7 @@ __all__ = [
     "GetResult",
     "Header",
     "KeyValue",
-    "Lease",
+    "LeaseGrant",
     "LeaseState",
     "Member",
     "Operation",
@@ -53,21 +53,38 @@ class Header(msgspec.Struct, frozen=True):
     raft_term: int
 
 
-class KeyValue(msgspec.Struct, frozen=True):
-    key: bytes
-    value: bytes
+class KeyValue(msgspec.Struct, Generic[AnyStr], frozen=True):
+    """A key with its value and metadata at some revision. The field names are etcd's.
+
+    Example::
+
+        await db.put("greeting", "hello")
+        entry = await db.entry("greeting")
+        assert entry.value == "hello" and entry.version == 1
+
+    Attributes:
+        key: The key.
+        value: The value.
+        create_revision: The revision at which the key was created.
+        mod_revision: The revision at which the key was last modified.
+        version: The number of writes since the key was created, starting at 1.
+        lease: The ID of the lease that the key is attached to; 0: none.
+    """
+
+    key: AnyStr
+    value: AnyStr
     create_revision: int
     mod_revision: int
     version: int
-    lease: int  # 0: none
+    lease: int
 
 
 class Event(msgspec.Struct, frozen=True):
     """One change. ``kind`` is "put" or "delete". For a deletion, ``kv`` has only key and mod_revision."""
 
     kind: str
-    kv: KeyValue
-    prev: KeyValue | None  # only with ``prev_kv``, and if the key existed
+    kv: KeyValue[bytes]
+    prev: KeyValue[bytes] | None  # only with ``prev_kv``, and if the key existed
 
 
 class WatchBatch(msgspec.Struct, frozen=True):
@@ -87,12 +104,12 @@ class WatchBatch(msgspec.Struct, frozen=True):
 
 class PutResult(msgspec.Struct, frozen=True):
     header: Header
-    prev: KeyValue | None
+    prev: KeyValue[bytes] | None
 
 
 class GetResult(msgspec.Struct, frozen=True):
     header: Header
-    kvs: tuple[KeyValue, ...]
+    kvs: tuple[KeyValue[bytes], ...]
     count: int  # keys in the range, regardless of the limit
     more: bool
 
@@ -100,7 +117,7 @@ class GetResult(msgspec.Struct, frozen=True):
 class DeleteResult(msgspec.Struct, frozen=True):
     header: Header
     deleted: int
-    prevs: tuple[KeyValue, ...]
+    prevs: tuple[KeyValue[bytes], ...]
 
 
 class TxnResult(msgspec.Struct, frozen=True):
@@ -112,7 +129,7 @@ class TxnResult(msgspec.Struct, frozen=True):
 Result: TypeAlias = PutResult | GetResult | DeleteResult | TxnResult
 
 
-class Lease(msgspec.Struct, frozen=True):
+class LeaseGrant(msgspec.Struct, frozen=True):
     """A granted lease; ``ttl`` in seconds."""
 
     id: int
@@ -320,7 +337,7 @@ def header_of(message: rpc.ResponseHeader) -> Header:
     return Header(message.cluster_id, message.member_id, message.revision, message.raft_term)
 
 
-def key_value_of(message: kv_pb2.KeyValue) -> KeyValue:
+def key_value_of(message: kv_pb2.KeyValue) -> KeyValue[bytes]:
     return KeyValue(
         message.key,
         message.value,

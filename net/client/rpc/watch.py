@@ -93,7 +93,8 @@ class Watch:
         self._status_call: Call | None = None  # for the member's version
         self._revision_call: Call | None = None  # a linearizable read, while the member seems to lag
         self._fragments: list[Event] = []
-        self._unrepeated: set[KeyValue] | None = None  # puts that the replay must contain; None: it is over
+        # The puts that the replay must contain; None: it is over.
+        self._unrepeated: set[KeyValue[bytes]] | None = None
         self._progress_at = inf  # on the monotonic clock
 
     async def __aenter__(self) -> Watch:
