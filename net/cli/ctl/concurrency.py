@@ -3,6 +3,10 @@
 Each contender creates a key under a common prefix, named after its lease ID. The oldest key wins, and every
 other contender waits for the deletion of its predecessor. These commands therefore interoperate with programs
 that use etcd's recipes.
+
+The client library's ``WaitQueue`` has the same key layout, but unlike etcdctl it retries with a new lease,
+skips unrelated keys under the prefix and hides the response headers. Both watch and guard keys with
+``recipes.ownership``.
 """
 
 from __future__ import annotations
@@ -11,18 +15,18 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
 
-from tercet.core.wire.proto import kv_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.lease import LeaseLost
-from tercet.net.client.recipes.ownership import OwnedKey, confirm_key, guard_key
+from tercet.net.client.recipes.mutex import contender_key
+from tercet.net.client.recipes.ownership import OwnedKey, confirm_key, guard_key, watch_while
 from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.lease import KeepAlive, trusted_until
 from tercet.net.client.rpc.prefix import prefix_end
+from tercet.net.client.rpc.values import Compare, Delete, Get, Put, Txn
 from tercet.net.tasks import in_background
 
 from .calls import unary_call
 from .errors import ERROR, Failure
-from .raw_watch import RawWatch
 
 __all__ = ["Mutex", "Session", "first_key", "session"]
 
@@ -49,16 +53,13 @@ async def session(client: RpcClient, ttl: int) -> AsyncIterator[Session]:
         yield Session(client, lease.id, lease.ttl, alive)
 
 
+def _oldest(prefix: bytes) -> Get:
+    return Get(prefix, prefix_end(prefix), limit=1, sort_order="ascend", sort_target="create")
+
+
 async def first_key(client: RpcClient, prefix: bytes) -> rpc.RangeResponse:
     """Return a range response with the oldest key under the prefix, if there is one."""
-    request = rpc.RangeRequest(
-        key=prefix,
-        range_end=prefix_end(prefix),
-        limit=1,
-        sort_order=rpc.RangeRequest.ASCEND,
-        sort_target=rpc.RangeRequest.CREATE,
-    )
-    return await unary_call(client, RANGE, request, rpc.RangeResponse)
+    return await unary_call(client, RANGE, _oldest(prefix).request(), rpc.RangeResponse)
 
 
 class Mutex:
@@ -67,29 +68,20 @@ class Mutex:
     def __init__(self, owner: Session, name: bytes) -> None:
         self._session = owner
         self.prefix = name + b"/"
-        self.key = self.prefix + b"%x" % (owner.lease & (1 << 64) - 1)
+        self.key = contender_key(self.prefix, owner.lease)
         self.revision = 0
         self.header = rpc.ResponseHeader()
 
-    async def enter(self, value: bytes) -> bool:
+    async def acquire(self, value: bytes) -> None:
+        """Create the key if it does not exist, and wait until no older key is left under the prefix."""
+        if not await self._enter(value):
+            await self._wait()
+
+    async def _enter(self, value: bytes) -> bool:
         """Create the key if it does not exist, and return whether it is the oldest under the prefix."""
-        client = self._session.client
-        put = rpc.RequestOp(request_put=rpc.PutRequest(key=self.key, value=value, lease=self._session.lease))
-        own = rpc.RequestOp(request_range=rpc.RangeRequest(key=self.key))
-        oldest = rpc.RequestOp(
-            request_range=rpc.RangeRequest(
-                key=self.prefix,
-                range_end=prefix_end(self.prefix),
-                limit=1,
-                sort_order=rpc.RangeRequest.ASCEND,
-                sort_target=rpc.RangeRequest.CREATE,
-            )
-        )
-        absent = rpc.Compare(
-            result=rpc.Compare.EQUAL, target=rpc.Compare.CREATE, key=self.key, create_revision=0
-        )
-        request = rpc.TxnRequest(compare=[absent], success=[put, oldest], failure=[own, oldest])
-        response = await unary_call(client, TXN, request, rpc.TxnResponse)
+        put, oldest = Put(self.key, value, self._session.lease), _oldest(self.prefix)
+        txn = Txn((Compare.create_revision(self.key, "=", 0),), (put, oldest), (Get(self.key), oldest))
+        response = await unary_call(self._session.client, TXN, txn.request(), rpc.TxnResponse)
         self.revision = response.header.revision
         if not response.succeeded:
             self.revision = response.responses[0].response_range.kvs[0].create_revision
@@ -97,27 +89,32 @@ class Mutex:
         self.header = response.header
         return not owners or owners[0].create_revision == self.revision
 
-    async def wait(self) -> None:
-        """Wait until no older key is left."""
+    async def _wait(self) -> None:
+        predecessor = Get(
+            self.prefix,
+            prefix_end(self.prefix),
+            limit=1,
+            sort_order="descend",
+            sort_target="create",
+            max_create_revision=self.revision - 1,
+        )
         client = self._session.client
         while True:
-            request = rpc.RangeRequest(
-                key=self.prefix,
-                range_end=prefix_end(self.prefix),
-                limit=1,
-                sort_order=rpc.RangeRequest.DESCEND,
-                sort_target=rpc.RangeRequest.CREATE,
-                max_create_revision=self.revision - 1,
-            )
-            response = await unary_call(client, RANGE, request, rpc.RangeResponse)
+            response = await unary_call(client, RANGE, predecessor.request(), rpc.RangeResponse)
             if not response.kvs:
                 self.header = response.header
                 return
-            await _wait_deleted(client, response.kvs[0].key, response.header.revision)
+            await watch_while(
+                client,
+                response.kvs[0].key,
+                response.header.revision,
+                self._session.ttl,
+                lambda row: row.create_revision < self.revision,
+            )
 
     @asynccontextmanager
     async def holding(self, message: str) -> AsyncIterator[None]:
-        """Run the body while the key and the session are alive. Call this after ``wait``.
+        """Run the body while the key and the session are alive. Call this after ``acquire``.
 
         Raises:
             Failure: With ``message``, if either was lost. The body did not start or was cancelled.
@@ -137,25 +134,6 @@ class Mutex:
             raise Failure(ERROR, message) from error
 
     async def leave(self) -> None:
-        """Delete the key if it still has the create revision from ``enter``."""
-        same = rpc.Compare(
-            result=rpc.Compare.EQUAL,
-            target=rpc.Compare.CREATE,
-            key=self.key,
-            create_revision=self.revision,
-        )
-        delete = rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=self.key))
-        request = rpc.TxnRequest(compare=[same], success=[delete])
-        await unary_call(self._session.client, TXN, request, rpc.TxnResponse)
-
-
-async def _wait_deleted(client: RpcClient, key: bytes, revision: int) -> None:
-    """Wait until ``key``, seen at ``revision``, is deleted."""
-    watched = RawWatch(client, rpc.WatchCreateRequest(key=key, start_revision=revision))
-    try:
-        while True:
-            response = await watched.receive()
-            if response.canceled or any(event.type == kv_pb2.Event.DELETE for event in response.events):
-                return
-    finally:
-        watched.close()
+        """Delete the key if it still has the create revision from ``acquire``."""
+        txn = Txn((Compare.create_revision(self.key, "=", self.revision),), (Delete(self.key),))
+        await unary_call(self._session.client, TXN, txn.request(), rpc.TxnResponse)

@@ -24,7 +24,15 @@ from ..rpc.retry import RETRY_SECONDS
 from ..rpc.values import Compare, Get, GetResult, KeyValue, Put
 from .ownership import OwnedKey, guard_key
 
-__all__ = ["LockHandle", "NotAcquired", "WaitQueue", "enqueue_contender", "is_contender", "owned_key"]
+__all__ = [
+    "LockHandle",
+    "NotAcquired",
+    "WaitQueue",
+    "contender_key",
+    "enqueue_contender",
+    "is_contender",
+    "owned_key",
+]
 
 #: A waiter reads the queue again after this many seconds without an event, in case its watch missed one.
 RECHECK_SECONDS: Final = 30.0
@@ -88,9 +96,9 @@ def owned_key(held: LockHandle) -> OwnedKey:
     return OwnedKey(held.key, held.revision, held.lease.id, held.lease.ttl)
 
 
-def _key_suffix(lease_id: int) -> bytes:
-    """Return the key suffix that etcd's recipes use for a lease."""
-    return b"%x" % (lease_id & (1 << 64) - 1)
+def contender_key(prefix: bytes, lease_id: int) -> bytes:
+    """Return the key that etcd's recipes use for the contender with this lease."""
+    return prefix + b"%x" % (lease_id & (1 << 64) - 1)
 
 
 def is_contender(prefix: bytes, row: KeyValue[bytes]) -> bool:
@@ -98,7 +106,7 @@ def is_contender(prefix: bytes, row: KeyValue[bytes]) -> bool:
 
     ``row`` must not come from a ``keys_only`` range: etcd 3.7 omits the lease there.
     """
-    return row.lease != 0 and row.key == prefix + _key_suffix(row.lease)
+    return row.lease != 0 and row.key == contender_key(prefix, row.lease)
 
 
 async def enqueue_contender(client: RpcClient, prefix: bytes, lease: Lease, value: bytes = b"") -> LockHandle:
@@ -106,7 +114,7 @@ async def enqueue_contender(client: RpcClient, prefix: bytes, lease: Lease, valu
 
     The transaction is idempotent: a retry finds the key that the first attempt created.
     """
-    key = prefix + _key_suffix(lease.id)
+    key = contender_key(prefix, lease.id)
     done = await client.txn(
         [Compare.create_revision(key, "=", 0)], [Put(key, value, lease.id)], [Get(key)], idempotent=True
     )

@@ -82,17 +82,17 @@ class _Interruption:
         return done
 
 
+async def _acquire(contender: Mutex, value: bytes, interruption: _Interruption) -> Mutex:
+    """Return the contender once it holds the lock. After a signal, leave the queue and raise ``Failure``."""
+    if not await interruption.until(lambda: contender.acquire(value)):
+        await contender.leave()
+        raise Failure(ERROR, "context canceled")
+    return contender
+
+
 async def _lock(context: Context, settings: Settings, interruption: _Interruption) -> None:
     async with connect(settings) as client, session(client, context.number("ttl")) as owner:
-        contender = Mutex(owner, context.raw(0))
-
-        async def acquire() -> None:
-            if not await contender.enter(b""):
-                await contender.wait()
-
-        if not await interruption.until(acquire):
-            await contender.leave()
-            raise Failure(ERROR, "context canceled")
+        contender = await _acquire(Mutex(owner, context.raw(0)), b"", interruption)
         command = context.arguments[1:]
         if command:
             environment = {
@@ -136,15 +136,7 @@ def elect(context: Context) -> None:
 
 async def _campaign(context: Context, settings: Settings, interruption: _Interruption) -> None:
     async with connect(settings) as client, session(client, ELECTION_SECONDS) as owner:
-        contender = Mutex(owner, context.raw(0))
-
-        async def win() -> None:
-            if not await contender.enter(context.raw(1)):
-                await contender.wait()
-
-        if not await interruption.until(win):
-            await contender.leave()
-            raise Failure(ERROR, "context canceled")
+        contender = await _acquire(Mutex(owner, context.raw(0)), context.raw(1), interruption)
         await _show_key(context, client, contender.key, "election lost on init")
         async with contender.holding("elect: session expired"):
             await interruption.until(trio.sleep_forever)
