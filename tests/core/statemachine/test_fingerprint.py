@@ -133,7 +133,7 @@ def test_new_command_keeps_other_fingerprints(codes: Codes) -> None:
 
 
 def test_fingerprint_is_independent_of_process_and_module_name(codes: Codes, tmp_path: Path) -> None:
-    footer = "\nfrom tercet.core.statemachine.fingerprint import codes_of; print(*codes_of(Shop), sep='\\n')"
+    footer = "\nfrom tercet.core.statemachine.fingerprint import fingerprints_of as f; print(*f(Shop))"
     (tmp_path / "program.py").write_text(SOURCE + footer)
     for seed in "123":
         command, variables = [sys.executable, "program.py"], {"PYTHONHASHSEED": seed}
