@@ -46,7 +46,7 @@ async function startCore() {
     });
     python.unpackArchive(files["msgspec.whl"], "wheel");
     python.FS.writeFile("/tercet.zip", files["tercet.zip"]);
-    return python.runPython("import sys; sys.path.insert(0, '/tercet.zip')\nfrom tercet.reports.player.what_if import choice_packed\nanswer_packed");
+    return python.runPython("import sys; sys.path.insert(0, '/tercet.zip')\nfrom tercet.reports.player.what_if import handle_packed\nhandle_packed");
   } finally {
     window.fetch = outer;
   }
