@@ -16,10 +16,10 @@ async def setup(db: tercet.Client) -> None:
             await db.put(name, "100")
 
 
-async def client(db: tercet.Client, chance: Random) -> str:
+async def client(db: tercet.Client, rng: Random) -> str:
     """Make one random transfer. Every client calls this repeatedly while faults are injected."""
-    giver, taker = chance.sample(ACCOUNTS, 2)
-    amount = chance.randrange(1, 20)
+    giver, taker = rng.sample(ACCOUNTS, 2)
+    amount = rng.randrange(1, 20)
 
     async def move(txn: tercet.Transaction) -> None:
         has, gets = int(await txn.get(giver) or 0), int(await txn.get(taker) or 0)
@@ -37,16 +37,16 @@ async def check(db: tercet.Client) -> None:
     assert total == 100 * len(ACCOUNTS), f"the total balance is {total}"
 
 
-def faults(chance: Random, members: tuple[str, ...]) -> list[Fault]:
+def faults(rng: Random, members: tuple[str, ...]) -> list[Fault]:
     """Add to the random faults: cut the leader's power while one member has a slow disk."""
-    at = chance.randrange(500, 1500)  # ms
+    at = rng.randrange(500, 1500)  # ms
     return [
-        Fault(at, "slow-disk", 1000, (chance.choice(members),), 50),
+        Fault(at, "slow-disk", 1000, (rng.choice(members),), 50),
         Fault(at + 200, "power-cut", 800, (LEADER,)),
     ]
 
 
-def judge(calls: tuple[Operation, ...]) -> str | None:
+def check_operations(calls: tuple[Operation, ...]) -> str | None:
     """Check the history of all client operations after the run. Return an error message, or None."""
     moves = [call for call in calls if call.f == "client" and call.outcome == "ok"]
     wrong = [call.result for call in moves if " gives " not in str(call.result)]

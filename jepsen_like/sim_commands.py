@@ -10,7 +10,7 @@ from tercet.sim.run import Experiment
 
 from .checkers.dispatch import check_history
 from .mutations import resolve_mutation
-from .workloads.kv import WORKLOADS, Workload
+from .workloads.registry import WORKLOADS, WorkloadRun, workload_names
 
 __all__ = ["explore", "run"]
 
@@ -18,13 +18,13 @@ __all__ = ["explore", "run"]
 class _Harness:
     """The workloads, checker and mutations that the simulator's commands need from this layer."""
 
-    workloads = tuple(WORKLOADS)
+    workloads = workload_names(features=False)
 
-    def experiment(self, workload: str, seed: int) -> Workload:
-        return Workload(seed, WORKLOADS[workload], fast_clocks=1.0)
+    def experiment(self, workload: str, seed: int) -> WorkloadRun:
+        return WorkloadRun(seed, WORKLOADS[workload], fast_clocks=1.0)
 
     def check(self, experiment: Experiment) -> tuple[str, str]:
-        assert isinstance(experiment, Workload)
+        assert isinstance(experiment, WorkloadRun)
         verdict = check_history(experiment.history())
         return verdict.verdict, verdict.reason
 

@@ -73,7 +73,7 @@ def _simulated() -> Iterator[Speed]:
     """Measure 3 nodes at about 100 operations per virtual second, without faults and excluding the check."""
     virtual = cpu = operations = 0.0
     for seed in _SEEDS:
-        plan = Plan(seed=seed, clients=5, pause_ms=_PAUSE_MS, profile="mix", faults="none")
+        plan = Plan(seed=seed, clients=5, pause_ms=_PAUSE_MS, workloads=("mix",), faults="none")
         outcome, _ = run_plan(plan)
         virtual += outcome.virtual_seconds
         cpu += outcome.cpu_seconds

@@ -23,13 +23,12 @@ from ..real.external_cluster import parse_endpoints, require_observable, run_obs
 from ..real.processes import NeverStarted
 from ..real.runner import require_supported, run_against
 from ..real.shrink import TRIES, shrink_on_processes
-from ..workloads.features.registry import FEATURES, features_named
-from ..workloads.kv import WORKLOADS
+from ..workloads.registry import parse_workloads, require_workloads, workload_names
 from ..workloads.user import load_workload
 from .dedupe import group_by_cause
 from .guided import GuidedSearch
 from .line_coverage import LineTracer, write_uncovered
-from .plan import Plan, RunResult, mutation_named, resolve_plan, run_plan
+from .plan import Plan, RunResult, mutation_named, run_plan
 from .pool import NoWorkers
 from .progress import (
     ProgressBar,
@@ -76,7 +75,7 @@ class _RunOptions(msgspec.Struct, frozen=True):
     nodes: str
     seconds: float
     faults: str
-    workload: str | None
+    workload: str
     mutation: str
     against: str
     endpoints: str
@@ -84,7 +83,6 @@ class _RunOptions(msgspec.Struct, frozen=True):
     on: str
     twice: bool
     minutes: float | None
-    features: str
     first: bool
     steer: bool
     lines: bool
@@ -102,8 +100,7 @@ class _RunOptions(msgspec.Struct, frozen=True):
         _nodes(self.nodes)
         try:
             mutation_named(self.mutation)
-            _require_workload(self.workload or "")
-            features_named(self.features)
+            _require_loadable(parse_workloads(self.workload))
             if self.lines:
                 LineTracer()
             if self.on and (self.against or self.endpoints):
@@ -129,8 +126,7 @@ class _RunOptions(msgspec.Struct, frozen=True):
                 nodes=sizes[seed % len(sizes)],
                 seconds=self.seconds,
                 faults=self.faults,
-                profile=self.workload or "",
-                features=features_named(self.features),
+                workloads=parse_workloads(self.workload),
                 mutation=self.mutation,
                 against=self.against,
                 endpoints=parse_endpoints(self.endpoints),
@@ -141,7 +137,7 @@ class _RunOptions(msgspec.Struct, frozen=True):
         """Return coverage-guided plans, or plain ones if the options fix the faults or use real processes."""
         if not self.steer or self.faults != "all" or self.against or self.endpoints:
             return self.plans(seeds)
-        return GuidedSearch(self.plans(seeds), ("profile",) if self.workload else ())
+        return GuidedSearch(self.plans(seeds))
 
     def default_directory(self, seeds: range) -> Path:
         """Return an unused default directory for failing runs."""
@@ -155,11 +151,12 @@ class _RunOptions(msgspec.Struct, frozen=True):
         return late or (self.first and outcome.verdict == "invalid")
 
 
-def _require_workload(name: str) -> None:
-    """Raise ``ValueError`` if the workload is unknown or its file is not a valid workload."""
-    resolve_plan(Plan(seed=0, profile=name, schedule=()))
-    if name.endswith(".py"):
-        load_workload(name)
+def _require_loadable(workloads: tuple[str, ...]) -> None:
+    """Raise ``ValueError`` if the selection is invalid or its file is not a valid workload."""
+    require_workloads(workloads)
+    for name in workloads:
+        if name.endswith(".py"):
+            load_workload(name)
 
 
 def _nodes(text: str) -> list[int]:
@@ -179,10 +176,10 @@ def _nodes(text: str) -> list[int]:
               help="Duration of faults: virtual time, or wall time for real processes.")  # fmt: skip
 @click.option("--faults", default="all", show_default=True, callback=list_faults_callback,
               help="all, none, scenarios, scenarios:NAME, or kinds, families; '?' lists them.")  # fmt: skip
-@click.option("--workload", metavar="NAME|FILE.py",
-              help=f"{', '.join(WORKLOADS)}, or your own file. Default: chosen by the seed.")  # fmt: skip
-@click.option("--features", metavar="NAMES", default="",
-              help=f"Feature workloads: {', '.join(FEATURES)}, all, none. Default: random.")  # fmt: skip
+@click.option("--workload", metavar="NAME,...|FILE.py", default="",
+              help=f"One main workload ({', '.join(workload_names(features=False))}, any) and any number of "
+              f"feature workloads ({', '.join(workload_names(features=True))}, all), or your own file. "
+              "Default: chosen by the seed.")  # fmt: skip
 @click.option("--mutation", default="", help="Plant a known bug, e.g. ack-before-fsync.")
 @click.option("--against", metavar="COMMAND", default="",
               help="Test real processes: etcd, or any command that accepts etcd's flags.")  # fmt: skip
@@ -415,7 +412,7 @@ def _load(folder: Path, trusted: tuple[str, ...]) -> Plan:
         require_trusted(plan, trusted)
         if plan.endpoints:
             require_observable(plan)
-        _require_workload(plan.profile)
+        _require_loadable(plan.workloads)
     except ValueError as error:
         raise click.UsageError(str(error)) from error
     return plan

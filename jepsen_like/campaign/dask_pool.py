@@ -101,7 +101,7 @@ class DaskPool:
     def submit(self, job: Job) -> Future[JobResult]:
         """Submit a job to any worker."""
         future = Future[JobResult]()
-        own = Path(job.plan.profile)
+        own = Path(job.plan.main_workload)
         text = own.read_text(encoding="utf-8") if own.suffix == ".py" else None
         self._send(msgspec.structs.replace(job, sources=sources_digest(), workload=text), future)
         return future

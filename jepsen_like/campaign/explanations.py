@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cache
 from importlib import resources
 
-from ..workloads.features.registry import FEATURES
+from ..workloads.registry import features_of
 
 __all__ = ["explain_verdict"]
 
@@ -16,7 +16,7 @@ def explain_verdict(verdict: str, checker: str, reason: str) -> tuple[str, str]:
         return "No anomalies found", "All responses, watches and members passed every check."
     if verdict == "unknown":
         return "Inconclusive result", "The checker reached its limits."
-    fallback = "features" if checker in FEATURES else "linearizable"
+    fallback = "features" if features_of([checker]) else "linearizable"
     key = next((start for start in _explanations() if " " in start and reason.startswith(start)), checker)
     headline, guarantee, *others = _explanations().get(key) or _explanations()[fallback]
     definition = next((line for line in others if line.partition(":")[0].lower() in reason), "")

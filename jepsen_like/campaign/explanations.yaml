@@ -8,7 +8,7 @@ linearizable: *linearizability
 v2:
   - Linearizability violated in the v2 API
   - Every response carries the index of a change. In index order, these responses cannot all be correct.
-own:
+user:
   - Workload invariant violated
   - The workload file defines what must hold under any fault.
 watch:
@@ -26,19 +26,19 @@ lease:
 invariants:
   - Raft invariant violated
   - Raft's invariants must hold at every step, under any fault. A violation can lose data, even if no client has observed it yet.
-promises:
+durability:
   - Durability violated
   - A member must persist its vote and its log entries before it reports them to others, or a power cut can undo them. Clients may not have observed the violation yet.
 hashes:
   - Hash mismatch between members
   - At the same revision, all members must have the same hash of their keys.
-refusals:
+errors:
   - Request wrongly rejected or accepted
   - An error such as "compacted" or "future revision" must match the state of the store, and so must a success.
 crash:
   - Unexpected crash
   - Members must tolerate every fault in this run, but a process exited with an error.
-members:
+divergence:
   - Replicas diverged
   - After all faults have healed, every member must hold the same data, in memory and on disk.
 liveness:
@@ -67,6 +67,9 @@ ttls:
 watchers:
   - Watch guarantee violated
   - A watch must deliver every change in its range exactly once, complete and in order.
+members:
+  - Membership guarantee violated
+  - All members must agree on each term's leader, and the member list must reflect every membership change.
 permissions:
   - Authorization violated
   - A request must be allowed exactly if the user's roles cover it, and a revocation must take effect immediately.

@@ -23,7 +23,7 @@ from tercet.sim.cluster import member_names
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import AT_POINT, LEADER, Fault, Schedule, generate_schedule
 
-from ..workloads.features.registry import faults_for, knobs_for
+from ..workloads.registry import faults_for, knobs_for
 from .plan import Plan, RunResult, resolve_plan
 
 __all__ = ["GENERATION", "GuidedSearch"]
@@ -38,14 +38,10 @@ _AT_START: Final = ("start.", "wal.recover.")
 
 
 class GuidedSearch:
-    """An iterator over a campaign's plans that mutates some of them based on earlier results.
+    """An iterator over a campaign's plans that mutates some of them based on earlier results."""
 
-    ``chosen`` names the plan fields that the user set; they are never changed.
-    """
-
-    def __init__(self, plans: Iterable[Plan], chosen: Iterable[str] = ()) -> None:
+    def __init__(self, plans: Iterable[Plan]) -> None:
         self._plans = iter(plans)
-        self._chosen = frozenset(chosen)
         self._number = 0  # index of the next plan
         self._outcomes: dict[int, RunResult] = {}  # results that are not processed yet
         self._learned = 0  # number of processed generations
@@ -95,15 +91,16 @@ class GuidedSearch:
         crashes = {point: self._runs.get(f"{AT_POINT}:{point}", 0) for point in POINTS if point in self._runs}
         if crashes and rng.random() < 0.5:
             schedule += _crash_at(_pick_rare(crashes, rng), nodes, plan, rng)
-        taken = {
-            name: getattr(example, name)
-            for name in ("nodes", "profile", "clients", "pause_ms", "sizes")
-            if name not in self._chosen
-        }
-        if "sizes" in taken:
-            taken["sizes"] = knobs_for(plan.features or (), taken["sizes"] or {}, plan.seed)
-        needed = faults_for(plan.features or (), tuple(schedule), plan.seconds)
-        return msgspec.structs.replace(plan, schedule=needed, **taken)
+        workloads = (example.main_workload, *plan.features)
+        return msgspec.structs.replace(
+            plan,
+            nodes=example.nodes,
+            workloads=workloads,
+            clients=example.clients,
+            pause_ms=example.pause_ms,
+            knobs=knobs_for(workloads, example.knobs or {}, plan.seed),
+            schedule=faults_for(workloads, tuple(schedule), plan.seconds),
+        )
 
 
 def _pick_rare(counts: dict[str, int], rng: random.Random) -> str:

@@ -43,7 +43,7 @@ KNOWN_ISSUES: Final = (
         about="https://github.com/etcd-io/etcd/issues/18089",
     ),
     KnownIssue(
-        checker="members", words="data differ", series=(((3, 5, 0), (3, 5, 3)),),
+        checker="divergence", words="data differ", series=(((3, 5, 0), (3, 5, 3)),),
         about="https://github.com/etcd-io/etcd/issues/13766",
     ),
 )  # fmt: skip

@@ -13,7 +13,6 @@ from contextlib import AbstractContextManager, nullcontext
 
 import msgspec
 
-from tercet.core.suggest import unknown_name_message
 from tercet.core.trace import TraceEncoder
 from tercet.sim.cluster import member_names
 from tercet.sim.engine.seeds import stream
@@ -28,8 +27,18 @@ from ..checkers.verdict import Limits, Status, Verdict
 from ..checkers.watch import without_progress
 from ..history.format import History
 from ..mutations import resolve_mutation
-from ..workloads.features.registry import FEATURES, draw_features, faults_for, knobs_for
-from ..workloads.kv import WORKLOADS, Workload, is_limited
+from ..workloads.registry import (
+    WORKLOADS,
+    WorkloadRun,
+    draw_workloads,
+    faults_for,
+    features_of,
+    is_limited,
+    knobs_for,
+    main_of,
+    require_workloads,
+    with_main,
+)
 from ..workloads.user import UserWorkload, user_faults
 from .scenarios import draw_preferred, draw_round_robin, draw_scenarios, scenarios_named
 
@@ -47,7 +56,6 @@ __all__ = [
 _CHECK_SECONDS = 30.0
 _CORRUPT_CHECK_SECONDS = 1.3  # several corruption checks per run, so that false alarms show
 _DRILL_FRACTION = 0.25  # fraction of runs that end with ``sim.faults.divergence.alarm_drill``
-_V2_FRACTION = 0.08  # fraction of runs that use the v2 API
 _CALM_FRACTION = 0.25  # fraction of runs that have only the round-robin faults
 _WALL_CLOCK_FAULTS = ("clock-skew", "clock-jump", "clock-strobe")
 _GENTLE = ("move-leader", "compact", "defragment", "tcp-split")
@@ -56,30 +64,40 @@ _GENTLE = ("move-leader", "compact", "defragment", "tcp-split")
 _HANDOVER_SECONDS = 3.5
 
 
-class Plan(msgspec.Struct, frozen=True, kw_only=True):
+class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Every input of a run except the code.
 
     If ``schedule`` is None, it is generated from the seed according to ``faults``: a list of fault kinds;
     "scenarios" or "scenarios:NAME" for fault sequences that known bugs need; or "all" for a mix of both.
-    ``profile`` "", ``clients`` 0 and ``pause_ms`` 0 are also generated from the seed. A ``profile`` that ends
-    in .py is a file (``workloads.user``). ``features`` None means random features if the profile is random,
-    and none otherwise. ``mutation`` names a planted bug, or is "".
+    ``clients`` 0 and ``pause_ms`` 0 are also generated from the seed. ``workloads`` has names from
+    ``workloads.registry``, or one file that ends in .py (``workloads.user``). The seed selects the main
+    workload if none is named, and also feature workloads if the tuple is empty. ``mutation`` names a planted
+    bug, or is "".
     """
 
     seed: int
     nodes: int = 3
     seconds: float = 8.0
     clients: int = 0
-    profile: str = ""
-    features: tuple[str, ...] | None = None  # feature workloads, see ``workloads.features``
+    workloads: tuple[str, ...] = ()
     pause_ms: int = 0  # a client's maximum pause between two operations
     faults: str = "all"
     schedule: Schedule | None = None
-    sizes: dict[str, int] | None = None  # knob overrides (``sim.faults.knobs``); None: random
+    knobs: dict[str, int] | None = None  # overrides (``sim.faults.knobs``); None: random
     mutation: str = ""
     against: str = ""  # command that accepts etcd's flags, to test real processes; see ``real.runner``
     endpoints: tuple[str, ...] = ()  # URLs of an existing cluster, see ``real.observe``
     ignore_progress: bool = False  # do not check watch progress notifications
+
+    @property
+    def main_workload(self) -> str:
+        """The name or file of the main workload; "" if the seed has yet to select it."""
+        return main_of(self.workloads)
+
+    @property
+    def features(self) -> tuple[str, ...]:
+        """The names of the feature workloads."""
+        return features_of(self.workloads)
 
     @property
     def is_real(self) -> bool:
@@ -146,7 +164,7 @@ def run_plan(plan: Plan, trace: Callable[[bytes], None] | None = None) -> tuple[
             trace=trace,
             options={"corrupt_check_time": _CORRUPT_CHECK_SECONDS, **workload.options},
             upgrade=workload.upgrade,
-            sizes=plan.sizes,
+            sizes=plan.knobs,
             drill=stream(plan.seed, "campaign/drill").random() < _DRILL_FRACTION,
         )
     outcome, record = check_run(plan, workload, result)
@@ -156,13 +174,13 @@ def run_plan(plan: Plan, trace: Callable[[bytes], None] | None = None) -> tuple[
     return outcome, record
 
 
-def check_run(plan: Plan, workload: Workload | UserWorkload, result: Result) -> tuple[RunResult, Record]:
+def check_run(plan: Plan, workload: WorkloadRun | UserWorkload, result: Result) -> tuple[RunResult, Record]:
     """Check a finished run, simulated or real, and return its result and record."""
     workload.recorder.add_compactions(result.compactions)
     if workload.options.get("enable_lease_checkpoint") and _is_gentle(plan.schedule or ()):
         workload.recorder.add_leader_changes(result.offices, _HANDOVER_SECONDS)
     history = workload.history()
-    if is_limited(plan.profile):
+    if is_limited(plan.main_workload):
         history = normalize_to_etcd(history)
     if plan.ignore_progress:
         history = without_progress(history)
@@ -189,31 +207,26 @@ def check_run(plan: Plan, workload: Workload | UserWorkload, result: Result) -> 
     return outcome, Record(history, verdict, result)
 
 
-def workload_for(plan: Plan) -> Workload | UserWorkload:
-    """Return the workload of a resolved plan."""
-    if plan.profile.endswith(".py"):
-        return UserWorkload(plan.seed, plan.profile, plan.pause_ms)
-    profile = msgspec.structs.replace(WORKLOADS[plan.profile], pause_ms=plan.pause_ms)
-    dated = profile.v2 or any(FEATURES[name].dated for name in plan.features or ())
-    fast_clocks = _fast_clocks(plan.schedule or (), dated=dated)
-    return Workload(plan.seed, profile, fast_clocks=fast_clocks, features=plan.features or ())
+def workload_for(plan: Plan) -> WorkloadRun | UserWorkload:
+    """Return the clients of a resolved plan."""
+    if plan.main_workload.endswith(".py"):
+        return UserWorkload(plan.seed, plan.main_workload, plan.pause_ms)
+    main = msgspec.structs.replace(WORKLOADS[plan.main_workload], pause_ms=plan.pause_ms)
+    features = (WORKLOADS[name] for name in plan.features)
+    wall_clock = any(WORKLOADS[name].wall_clock for name in plan.workloads)
+    fast_clocks = _fast_clocks(plan.schedule or (), wall_clock=wall_clock)
+    return WorkloadRun(plan.seed, main, *features, fast_clocks=fast_clocks)
 
 
 def resolve_plan(plan: Plan) -> Plan:
     """Return the plan with all random choices resolved, so that each part can be changed independently."""
-    if plan.profile and plan.profile not in WORKLOADS and not plan.profile.endswith(".py"):
-        raise ValueError(unknown_name_message("workload", plan.profile, (*WORKLOADS, "your own FILE.py")))
+    require_workloads(plan.workloads)
     rng = stream(plan.seed, "campaign")
-    special = [name for name, one in WORKLOADS.items() if one.machine or one.v2 or one.limited]
-    usual = [name for name in WORKLOADS if name not in special]  # keeps old seeds stable
-    profile = rng.choice(usual)
-    if stream(plan.seed, "campaign/api").random() < _V2_FRACTION:
-        profile = "v2"
+    drawn = draw_workloads(plan.seed, rng)
+    workloads = with_main(plan.workloads or drawn, drawn[0])
+    main = workloads[0]
     clients = rng.randrange(3, 8)
     pause_ms = rng.choice((500, 1000, 2000))
-    features = plan.features
-    if features is None:
-        features = () if plan.profile else draw_features(stream(plan.seed, "campaign/features"))
     schedule = plan.schedule
     if schedule is None:
         nodes = member_names(plan.nodes)
@@ -224,7 +237,7 @@ def resolve_plan(plan: Plan) -> Plan:
         else:
             schedule = generate_schedule(plan.seed, nodes, plan.seconds, parse_kinds(plan.faults))
         if plan.faults == "all":
-            scenarios = WORKLOADS[plan.profile or profile].scenarios if plan.profile[-3:] != ".py" else ()
+            scenarios = WORKLOADS[main].scenarios if main in WORKLOADS else ()
             suited = draw_preferred(plan.seed, nodes, plan.seconds, scenarios)
             if suited or stream(plan.seed, "campaign/calm").random() < _CALM_FRACTION:
                 schedule = suited  # long scenarios complete only if few other faults interfere
@@ -232,28 +245,29 @@ def resolve_plan(plan: Plan) -> Plan:
                 *draw_round_robin(plan.seed, nodes, plan.seconds),
                 *generate_client_faults(plan.seed, plan.clients or clients, plan.seconds),
             )
-            schedule = faults_for(features, tuple(sorted((*schedule, *more))), plan.seconds)
-        if plan.profile.endswith(".py") and plan.faults != "none":
-            own = user_faults(plan.profile, plan.seed, member_names(plan.nodes))
+            schedule = faults_for(workloads, tuple(sorted((*schedule, *more))), plan.seconds)
+        if main.endswith(".py") and plan.faults != "none":
+            own = user_faults(main, plan.seed, member_names(plan.nodes))
             schedule = tuple(sorted((*schedule, *own)))
     return msgspec.structs.replace(
         plan,
-        profile=plan.profile or profile,
-        features=features,
+        workloads=workloads,
         clients=plan.clients or clients,
         pause_ms=plan.pause_ms or pause_ms,
         schedule=schedule,
-        sizes=knobs_for(features, generate_knobs(plan.seed), plan.seed) if plan.sizes is None else plan.sizes,
+        knobs=knobs_for(workloads, generate_knobs(plan.seed), plan.seed)
+        if plan.knobs is None
+        else plan.knobs,
     )
 
 
-def _fast_clocks(schedule: Schedule, *, dated: bool) -> float:
+def _fast_clocks(schedule: Schedule, *, wall_clock: bool) -> float:
     """Return the fraction by which a member's clock may run fast under a schedule, or 1 if it may jump.
 
-    With ``dated``, wall-clock faults count too: after a restart or a snapshot, v2 keys expire by wall time.
+    With ``wall_clock``, its faults count too: after a restart or a snapshot, v2 keys expire by wall time.
     """
     own = [fault for fault in schedule if hits_members(fault)]
-    leaps = ("clock-leap", *(_WALL_CLOCK_FAULTS if dated else ()))
+    leaps = ("clock-leap", *(_WALL_CLOCK_FAULTS if wall_clock else ()))
     if any(fault.kind in leaps for fault in own):
         return 1.0
     rates = [fault.amount for fault in own if fault.kind == "clock-rate"]
@@ -281,9 +295,9 @@ def _checker_of(problem: str) -> str:
     if problem.startswith(("safety violation on", "liveness violation on")):
         return "invariants"
     if problem.startswith("durability violation on"):
-        return "promises"
+        return "durability"
     if " crashed at " in problem or " exited at " in problem:
         return "crash"
     if "state divergence" in problem or "data differ" in problem:
-        return "members"
+        return "divergence"
     return "liveness"

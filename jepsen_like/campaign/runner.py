@@ -70,7 +70,7 @@ class Summary(msgspec.Struct, kw_only=True):
         self.cpu_seconds += outcome.cpu_seconds + outcome.check_seconds
         for kind, count in outcome.faults_fired.items():
             self.faults_fired[kind] = self.faults_fired.get(kind, 0) + count
-        for name in outcome.plan.features or ():
+        for name in outcome.plan.features:
             self.features[name] = self.features.get(name, 0) + 1
         for name, count in outcome.points.items():
             runs, times = self.reached.get(name, (0, 0))

@@ -150,12 +150,12 @@ def _shorter(plan: Plan) -> Iterator[Plan]:
 
 def _default_knobs(plan: Plan) -> Iterator[Plan]:
     """Reset knobs to their production values: all of them, then halves, down to one at a time."""
-    names = list(plan.sizes or ())
+    names = list(plan.knobs or ())
     step = len(names)
     while step:
         for start in range(0, len(names), step):
             left = names[:start] + names[start + step :]
-            yield _with(plan, sizes={name: (plan.sizes or {})[name] for name in left})
+            yield _with(plan, knobs={name: (plan.knobs or {})[name] for name in left})
         step //= 2
 
 

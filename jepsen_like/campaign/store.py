@@ -104,10 +104,11 @@ def describe_run(directory: Path, outcome: RunResult, record: Record) -> list[st
         f"verdict   {outcome.verdict}" + (f" ({outcome.checker})" if outcome.checker else ""),
         f"reason    {outcome.reason or 'none'}",
         *([f"digest    {outcome.digest}"] if outcome.digest else []),
-        f"seed      {plan.seed}, {plan.nodes} members, {plan.clients} clients, workload {plan.profile}, "
+        f"seed      {plan.seed}, {plan.nodes} members, {plan.clients} clients, "
+        f"workload {','.join(plan.workloads)}, "
         f"{plan.seconds:g} s of faults" + (f", mutation {plan.mutation}" if plan.mutation else ""),
         "",
-        f"knobs     {', '.join(f'{name} {size}' for name, size in (plan.sizes or {}).items()) or 'default'}",
+        f"knobs     {', '.join(f'{name} {size}' for name, size in (plan.knobs or {}).items()) or 'default'}",
         f"schedule  {len(plan.schedule or ())} faults",
         *(f"  {line}" for line in describe_schedule(plan.schedule or ())),
     ]

@@ -1,9 +1,9 @@
 """Guard against stored plans from untrusted sources.
 
-A ``plan.json`` is data, but 3 of its fields reach outside the simulator: ``against`` (a command), ``profile``
-(a Python file) and ``endpoints`` (a cluster that receives writes). Each value must be repeated in a
-``--trust`` option. Because the option names the value, a printed command shows what it will execute and does
-not cover a plan that was changed afterward. All other names in a plan must come from built-in tables.
+A ``plan.json`` is data, but 3 of its fields reach outside the simulator: ``against`` (a command),
+``workloads`` (a Python file) and ``endpoints`` (a cluster that receives writes). Each value must be repeated
+in a ``--trust`` option. Because the option names the value, a printed command shows what it will execute and
+does not cover a plan that was changed afterward. All other names in a plan must come from built-in tables.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tercet.sim.faults.catalog import KINDS
 from tercet.sim.faults.knobs import KNOBS
 
 from ..real.flags import FLAGS
-from ..workloads.features.registry import FEATURES
+from ..workloads.registry import require_workloads
 from .plan import Plan, mutation_named
 
 __all__ = ["NODES_MAX", "require_trusted", "trust_options"]
@@ -30,7 +30,7 @@ def _external_actions(plan: Plan) -> list[tuple[str, str]]:
     """Return (action, value) for everything outside the simulator that running the plan touches."""
     return [
         *([("executes the command", plan.against)] if plan.against else []),
-        *([("executes the Python file", plan.profile)] if plan.profile.endswith(".py") else []),
+        *(("executes the Python file", name) for name in plan.workloads if name.endswith(".py")),
         *(("writes to the cluster at", url) for url in plan.endpoints),
     ]
 
@@ -51,8 +51,8 @@ def require_trusted(plan: Plan, trusted: Collection[str]) -> None:
         ValueError: the plan has an external action whose value is not in ``trusted`` (the message lists
             all actions), or a name that no campaign generates.
     """
-    _require_known("size", plan.sizes or (), FLAGS if plan.against else KNOBS)
-    _require_known("feature", plan.features or (), FEATURES)
+    _require_known("knob", plan.knobs or (), FLAGS if plan.against else KNOBS)
+    require_workloads(plan.workloads)
     _require_known("fault", (fault.kind for fault in plan.schedule or ()), KINDS)
     mutation_named(plan.mutation)
     if not 1 <= plan.nodes <= NODES_MAX:

@@ -85,7 +85,8 @@ def run_job(job: Job) -> JobResult:
         parts: list[bytes] = []
         with _local_workload(job) as plan, _tracer() if job.lines else nullcontext():
             outcome, record = run_plan(plan, parts.append if job.keep else None)
-        outcome.plan = msgspec.structs.replace(outcome.plan, profile=job.plan.profile or outcome.plan.profile)
+        if job.workload is not None:  # report the original path, not the temporary one
+            outcome.plan = msgspec.structs.replace(outcome.plan, workloads=job.plan.workloads)
         if job.lines:
             outcome.lines = _tracer().new_lines()
         return JobResult(outcome, run_files(job.keep, outcome, record, b"".join(parts)) if job.keep else {})
@@ -100,9 +101,9 @@ def _local_workload(job: Job) -> Iterator[Plan]:
         yield job.plan
         return
     with tempfile.TemporaryDirectory(prefix="tercet-") as directory:
-        file = Path(directory) / Path(job.plan.profile).name
+        file = Path(directory) / Path(job.plan.main_workload).name
         file.write_text(job.workload, encoding="utf-8")
-        yield msgspec.structs.replace(job.plan, profile=str(file))
+        yield msgspec.structs.replace(job.plan, workloads=(str(file),))
 
 
 def harness_failure(plan: Plan, details: str) -> RunResult:

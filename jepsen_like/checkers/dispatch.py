@@ -25,7 +25,7 @@ from .watch import check_watches
 
 __all__ = ["MODEL_NAMES", "check_history", "validate_operation"]
 
-MODEL_NAMES = ("etcd", "own", "v2", *sorted(MODELS))
+MODEL_NAMES = ("etcd", "user", "v2", *sorted(MODELS))
 
 
 def validate_operation(model: str | None, header: Header, operation: Operation) -> None:
@@ -42,11 +42,11 @@ def validate_operation(model: str | None, header: Header, operation: Operation) 
 
 
 def _model_name(model: str | None, header: Header) -> str:
-    """Return the model to use. Only a search model can replace the header's, and not "v2" or "own"."""
+    """Return the model to use. Only a search model can replace the header's, and not "v2" or "user"."""
     name = model or header.model
     if name not in MODEL_NAMES:
         raise ValueError(f"unknown model {name!r}: need one of {', '.join(MODEL_NAMES)}")
-    if name != header.model and (name not in MODELS or header.model in ("v2", "own")):
+    if name != header.model and (name not in MODELS or header.model in ("v2", "user")):
         raise ValueError(f"the {name} model does not fit a history of the {header.model} model")
     return name
 
@@ -76,7 +76,7 @@ def _check_main(history: History, model: str | None, limits: Limits | None, *, c
         return _check_etcd(history, limits)
     if name == "v2":
         return check_v2(history)
-    if name == "own":
+    if name == "user":
         return check_user_workload(history)
     if history.watches:
         raise ValueError(f"the {name} model does not support watches")

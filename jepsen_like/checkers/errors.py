@@ -46,10 +46,10 @@ def check_errors(history: History) -> Verdict:
     for position, operation in enumerate(history.operations):
         if problem := checker.problem(operation):
             return Verdict(
-                verdict="invalid", checker="refusals", core=(operation,), checked=position, total=total,
+                verdict="invalid", checker="errors", core=(operation,), checked=position, total=total,
                 reason=f"the {operation.f} of process {operation.process} {problem}",
             )  # fmt: skip
-    return Verdict(verdict="valid", checker="refusals", checked=total, total=total)
+    return Verdict(verdict="valid", checker="errors", checked=total, total=total)
 
 
 class _ErrorChecker:

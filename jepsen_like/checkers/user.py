@@ -17,12 +17,12 @@ def check_user_workload(history: History) -> Verdict:
             reason = f"{operation.f} of process {operation.process} found: {operation.error}"
             return Verdict(
                 verdict="invalid",
-                checker="own",
+                checker="user",
                 reason=reason,
                 core=(operation,),
                 checked=position,
                 total=total,
             )
     if not any(operation.f == "check" and operation.outcome == "ok" for operation in operations):
-        return Verdict(verdict="unknown", checker="own", reason="check(db) did not complete", total=total)
-    return Verdict(verdict="valid", checker="own", checked=total, total=total)
+        return Verdict(verdict="unknown", checker="user", reason="check(db) did not complete", total=total)
+    return Verdict(verdict="valid", checker="user", checked=total, total=total)

@@ -23,16 +23,15 @@ __all__ = ["SEARCH_HINTS", "MutationResult", "SearchHint", "hunt_simulated"]
 class SearchHint(msgspec.Struct, frozen=True):
     """Plan settings that make a bug likely to trigger: faults, cluster sizes (used in rotation) and workload.
 
-    "", 0 and None leave a setting to the seed.
+    "" and 0 leave a setting to the seed.
     """
 
     scenarios: str = "scenarios"
     sizes: tuple[int, ...] = (3, 5)
-    profile: str = ""
+    workload: str = ""
     pause_ms: int = 0
     seconds: float = 8.0
     clients: int = 0
-    features: tuple[str, ...] | None = None
 
 
 #: The hint for each bug. A bug without an entry is searched with all scenarios.
@@ -56,26 +55,26 @@ SEARCH_HINTS: Final[Mapping[str, SearchHint]] = MappingProxyType(
         "compaction-not-atomic": SearchHint("scenarios:compacting", (3,), "", 100),
         "snapshot-replaced-during-install": SearchHint("scenarios:two-snapshots", (3,), "mix", 60, 15.0),
         "deposed-leader-expires-leases": SearchHint(
-            "scenarios:stale-leader,deposed,leader-transfers", (3,), "lease"
+            "scenarios:stale-leader,deposed,leader-transfers", (3,), "lease-expiry"
         ),
-        "lease-checkpoint-lost": SearchHint("scenarios:leader-transfers", (3,), "checkpoint", 0, 24.0),
+        "lease-checkpoint-lost": SearchHint("scenarios:leader-transfers", (3,), "lease-checkpoint", 0, 24.0),
         "watch-resumes-from-now": SearchHint(
             "scenarios:crash-at-commit,deposed,slow-watchers", (3,), "watch", 100
         ),
         "retry-non-idempotent": SearchHint("scenarios:deposed,crash-at-commit", (3,), "append", 100),
         "log-dropped-on-restart": SearchHint("scenarios:power-loss-all,rolling-crash", (3,), "append", 100),
-        "stream-keeps-expired-token": SearchHint("all", (3,), features=("tokens",)),
-        "idle-token-never-expires": SearchHint("all", (3,), features=("tokens",)),
-        "jwt-expiry-checked-once": SearchHint("all", (3,), features=("signed-tokens",)),
-        "auto-compaction-ignores-retention": SearchHint("all", (3,), features=("auto-compaction",)),
-        "watch-skips-compacted": SearchHint("all", (3,), features=("auto-compaction",)),
-        "apply-depends-on-clock": SearchHint("all", (3,), features=("machines",)),
-        "set-order-per-member": SearchHint("all", (3,), features=("machines",)),
+        "stream-keeps-expired-token": SearchHint("all", (3,), "tokens"),
+        "idle-token-never-expires": SearchHint("all", (3,), "tokens"),
+        "jwt-expiry-checked-once": SearchHint("all", (3,), "signed-tokens"),
+        "auto-compaction-ignores-retention": SearchHint("all", (3,), "auto-compaction"),
+        "watch-skips-compacted": SearchHint("all", (3,), "auto-compaction"),
+        "apply-depends-on-clock": SearchHint("all", (3,), "machines"),
+        "set-order-per-member": SearchHint("all", (3,), "machines"),
         "v2-refresh-keeps-deadline": SearchHint("scenarios:leader-transfers", (3,), "v2", 60),
         "v2-events-not-persisted": SearchHint("scenarios:rolling-crash", (3,), "v2", 60),
-        "keys-only-lease": SearchHint("all", (3,), features=("lock",)),
-        "unreported-loss": SearchHint("all", (3,), features=("lock",)),
-        "unwatched-key": SearchHint("all", (3,), features=("lock",)),
+        "keys-only-lease": SearchHint("all", (3,), "lock"),
+        "unreported-loss": SearchHint("all", (3,), "lock"),
+        "unwatched-key": SearchHint("all", (3,), "lock"),
         "ack-before-fsync": SearchHint("scenarios:unsynced-majority"),
         "serve-before-replay": SearchHint("scenarios:power-loss-all,rolling-crash", (3,)),
         "progress-below-start": SearchHint("scenarios:left-behind,slow-watchers", (3,), "watch", 100),
@@ -170,10 +169,9 @@ def _plans(mutation: str, first_seed: int, seeds: int, seconds: float | None) ->
             seed=seed,
             nodes=hint.sizes[seed % len(hint.sizes)],
             seconds=seconds or hint.seconds,
-            profile=hint.profile,
+            workloads=(hint.workload,) if hint.workload else (),
             pause_ms=hint.pause_ms,
             clients=hint.clients,
-            features=hint.features,
             faults=hint.scenarios,
             mutation=mutation,
         )

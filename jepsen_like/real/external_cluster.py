@@ -28,7 +28,7 @@ from tercet.sim.run import Result
 
 from ..campaign.plan import Plan, Record, RunResult, check_run, resolve_plan, workload_for
 from ..campaign.store import save_run
-from ..workloads.kv import WORKLOADS
+from ..workloads.registry import WORKLOADS, with_main
 from .load import RealClientContext
 from .port_reservation import HOST
 from .processes import require_whole_api
@@ -57,10 +57,13 @@ def require_observable(plan: Plan) -> None:
     if plan.against or plan.mutation:
         raise ValueError("--endpoints cannot be combined with --against or --mutation")
     if plan.features:
-        raise ValueError("--features cannot be combined with --endpoints: they may modify other users' data")
-    if plan.profile in WORKLOADS and plan.profile not in _ALLOWED_WORKLOADS:
         raise ValueError(
-            f"--workload {plan.profile}: --endpoints supports only {', '.join(_ALLOWED_WORKLOADS)}, or a file"
+            "feature workloads cannot be combined with --endpoints: they may modify others' data"
+        )
+    if plan.main_workload in WORKLOADS and plan.main_workload not in _ALLOWED_WORKLOADS:
+        raise ValueError(
+            f"--workload {plan.main_workload}: "
+            f"--endpoints supports only {', '.join(_ALLOWED_WORKLOADS)}, or a file"
         )
 
 
@@ -81,10 +84,10 @@ def _without_faults(plan: Plan) -> Plan:
     return resolve_plan(
         msgspec.structs.replace(
             plan,
-            profile=plan.profile or stream(plan.seed, "observe").choice(_SAFE_WORKLOADS),
+            workloads=with_main(plan.workloads, stream(plan.seed, "observe").choice(_SAFE_WORKLOADS)),
             pause_ms=plan.pause_ms or _PAUSE_MS,
             schedule=(),
-            sizes={},
+            knobs={},
         )
     )
 
@@ -95,7 +98,7 @@ async def _observe(plan: Plan) -> tuple[RunResult, Record]:
     prefix = f"tercet/{secrets.token_hex(8)}/".encode()
     world = real_world("observer", write_log=lambda line: None)
     async with open_client(world, plan.endpoints) as client:
-        await require_whole_api(client, plan.profile, prefix)
+        await require_whole_api(client, plan.main_workload, prefix)
     async with open_client(world, plan.endpoints) as client, trio.open_nursery() as nursery:
         revision = (await client.get(prefix)).header.revision
         version = (await client.status()).version

@@ -23,15 +23,14 @@ from tercet.net.world import World
 from ..checkers.dispatch import check_history
 from ..checkers.verdict import Limits, Verdict
 from ..history.format import History, Operation, Response
-from ..workloads.kv import Workload, WorkloadSpec
+from ..workloads.kv import KvClient, Requests
+from ..workloads.registry import Workload, WorkloadRun
 from .processes import ProcessCluster
 
 __all__ = ["Load", "RealClientContext", "Report"]
 
-_PROFILE = WorkloadSpec(
-    weights={"put": 40, "get": 25, "delete": 5, "cas": 10, "swap": 10, "range": 5},
-    pause_ms=10, watchers=1, request_seconds=5.0,
-)  # fmt: skip
+_REQUESTS = Requests({"put": 40, "get": 25, "delete": 5, "cas": 10, "swap": 10, "range": 5})
+_WORKLOAD = Workload("load", KvClient(_REQUESTS, watchers=1), pause_ms=10)
 _WRITES = ("put", "delete", "txn")
 _CHECK_SECONDS = 120.0
 
@@ -102,7 +101,7 @@ class Load:
     def __init__(self, cluster: ProcessCluster, clients: int = 8) -> None:
         self._cluster = cluster
         self._clients = clients
-        self._workload = Workload(0, _PROFILE)
+        self._workload = WorkloadRun(0, _WORKLOAD)
         self._stop = trio.Event()
         self._started = 0.0
         self._began_ns = 0

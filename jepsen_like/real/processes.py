@@ -22,7 +22,7 @@ from tercet.net.real.world import real_world
 from tercet.net.world import World
 from tercet.sim.faults.operator import LOGIN, with_login
 
-from ..workloads.kv import WORKLOADS, is_limited
+from ..workloads.registry import WORKLOADS, is_limited
 from .port_reservation import HOST, held_ports
 
 __all__ = ["TOKEN", "ClusterFailed", "NeverStarted", "ProcessCluster", "require_whole_api"]
@@ -44,12 +44,12 @@ class NeverStarted(ClusterFailed):
     """The members did not start serving before any fault was injected: the program or its flags are wrong."""
 
 
-async def require_whole_api(client: RpcClient, profile: str, prefix: bytes = b"") -> None:
+async def require_whole_api(client: RpcClient, workload: str, prefix: bytes = b"") -> None:
     """Raise ``NeverStarted`` if the server lacks an RPC that a built-in workload needs.
 
     ``prefix`` must be a key prefix that no other client uses.
     """
-    if profile not in WORKLOADS or is_limited(profile):
+    if workload not in WORKLOADS or is_limited(workload):
         return
     try:
         await client.delete(prefix + b"nothing")

@@ -27,8 +27,7 @@ from tercet.sim.run import Result
 
 from ..campaign.plan import Plan, Record, RunResult, check_run, resolve_plan, workload_for
 from ..campaign.store import save_run
-from ..workloads.features.registry import FEATURES, faults_for
-from ..workloads.kv import Workload, is_limited
+from ..workloads.registry import WORKLOADS, WorkloadRun, faults_for, is_limited, with_main
 from ..workloads.user import UserWorkload
 from .disk import DAMAGES
 from .fault_atlas import ProcessFaultAtlas
@@ -96,12 +95,12 @@ def require_supported(plan: Plan) -> None:
         )
     if plan.mutation:
         raise ValueError("--mutation: bugs can be planted only in the simulator")
-    options = workload_for(_supported_plan(plan)).options
+    options, names = workload_for(_supported_plan(plan)).options, ",".join(plan.workloads)
     if not options.keys() <= _FLAGS:
-        raise ValueError(f"--workload {plan.profile} needs member options that --against does not support")
+        raise ValueError(f"--workload {names} needs member options that --against does not support")
     if not _supports_options(parse_program(plan.against), options):
         flags = ", ".join(f"--{name.replace('_', '-')}" for name in options)
-        raise ValueError(f"--features {','.join(plan.features or ())} need members with {flags}")
+        raise ValueError(f"--workload {names} needs members with {flags}")
 
 
 def run_against(
@@ -132,21 +131,18 @@ def _kinds(plan: Plan) -> tuple[str, ...]:
 def _supported_plan(plan: Plan) -> Plan:
     """Return the fully specified plan, restricted to faults that real processes support."""
     schedule = _generate_schedule(plan) if plan.schedule is None else plan.schedule
-    features = plan.features
-    if features is None:
-        features = () if plan.profile else (_ALWAYS, _pick_feature(plan.seed, parse_program(plan.against)))
+    workloads = plan.workloads or (_ALWAYS, _pick_feature(plan.seed, parse_program(plan.against)))
     if plan.schedule is None and plan.faults == "all":
-        schedule = faults_for(features, schedule, plan.seconds)
+        schedule = faults_for(workloads, schedule, plan.seconds)
     return resolve_plan(
         msgspec.structs.replace(
             plan,
-            profile=plan.profile or "mix",
-            features=features,
+            workloads=with_main(workloads, "mix"),
             pause_ms=plan.pause_ms or _PAUSE_MS,
             schedule=schedule,
-            sizes=generate_flags(plan.seed, parse_program(plan.against))
-            if plan.sizes is None
-            else plan.sizes,
+            knobs=generate_flags(plan.seed, parse_program(plan.against))
+            if plan.knobs is None
+            else plan.knobs,
         )
     )
 
@@ -169,10 +165,11 @@ def _pick_feature(seed: int, program: Sequence[str]) -> str:
     """Pick a feature workload that needs only flags that both etcd and this program have."""
     undemanding = [
         name
-        for name, one in FEATURES.items()
-        if one.drawn
+        for name, one in WORKLOADS.items()
+        if one.is_feature
+        and one.drawn
         and one.options.keys() <= _FLAGS
-        and not one.fault
+        and not one.faults
         and _supports_options(program, one.options)
     ]
     return stream(seed, "against/features").choice(undemanding)
@@ -183,9 +180,9 @@ def _supports_options(program: Sequence[str], options: Mapping[str, object]) -> 
     return len(flags_of_fields(options, program)) == len(options)
 
 
-def _flags(plan: Plan, workload: Workload | UserWorkload) -> tuple[str, ...]:
+def _flags(plan: Plan, workload: WorkloadRun | UserWorkload) -> tuple[str, ...]:
     """Return the plan's randomized flags and the flags that its workloads need."""
-    return (*format_flags(plan.sizes or {}), *flags_of_fields(workload.options, parse_program(plan.against)))
+    return (*format_flags(plan.knobs or {}), *flags_of_fields(workload.options, parse_program(plan.against)))
 
 
 def run_plan_on_processes(plan: Plan, progress: Callable[[str], None] = _ignore_progress) -> RealRun:
@@ -234,7 +231,7 @@ class _Run:
     members: Members
 
     def __init__(
-        self, plan: Plan, workload: Workload | UserWorkload, progress: Callable[[str], None]
+        self, plan: Plan, workload: WorkloadRun | UserWorkload, progress: Callable[[str], None]
     ) -> None:
         self.plan, self.workload, self.progress = plan, workload, progress
         self.problems: list[str] = []
@@ -245,7 +242,7 @@ class _Run:
         """Run the clients under faults, heal all faults, and check the final state."""
         async with trio.open_nursery() as nursery:
             self.world = world = Processes(cluster, nursery, self.plan.seed)
-            self.members = members = Members(world, nursery, entries_retained(self.plan.sizes or {}))
+            self.members = members = Members(world, nursery, entries_retained(self.plan.knobs or {}))
             # For the kinds in POSSIBLE, the operator and the nemesis use only what these classes provide.
             self.operator = Operator(cast(Any, world), cast(Any, members))
             self.operator.atlas = ProcessFaultAtlas(world, members)
@@ -268,8 +265,8 @@ class _Run:
     async def _probe_server(self, cluster: ProcessCluster) -> None:
         """Probe the server's API. A server with only a subset of it may also write its own keys."""
         async with cluster.client() as client:
-            await require_whole_api(client, self.plan.profile)
-            if is_limited(self.plan.profile):
+            await require_whole_api(client, self.plan.main_workload)
+            if is_limited(self.plan.main_workload):
                 start = (await client.get(b"\0")).header.revision
                 recorder = self.workload.recorder
                 recorder.header = msgspec.structs.replace(recorder.header, closed=False, start_revision=start)

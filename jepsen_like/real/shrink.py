@@ -72,7 +72,7 @@ def shrink_on_processes(
 def _size(plan: Plan) -> str:
     """Describe the dimensions of a plan that shrinking can reduce."""
     faults = ", ".join(fault.kind for fault in plan.schedule or ()) or "no fault"
-    return f"{faults} in {plan.seconds:g} s, {plan.clients} clients, {len(plan.sizes or ())} flags"
+    return f"{faults} in {plan.seconds:g} s, {plan.clients} clients, {len(plan.knobs or ())} flags"
 
 
 def _same_failure(one: RunResult, other: RunResult) -> bool:

@@ -53,7 +53,7 @@ class Registers(StateMachine):
 
 
 async def run_registers(recorder: Recorder, context: ClientContext, client: RpcClient, pause_ms: int) -> None:
-    """Run one client until ``setting.stop``."""
+    """Run one client until ``context.stop``."""
     rng = context.world.rng.stream("registers")
     seen: dict[str, Any] = {}
     serial = context.number

@@ -1,9 +1,9 @@
 """User workloads: a Python file that defines the clients' behavior and the final check.
 
-The file must define two async functions, ``client(db, chance)`` and ``check(db)``. It may also define
-``setup(db)``, a tuple ``machines``, ``judge(calls)`` to check the recorded operations, and ``faults(chance,
-members)`` to add faults to the generated ones. The file is reloaded for every run, so runs share no state.
-Any exception other than a ``TercetError`` is recorded with its operation as an anomaly.
+The file must define two async functions, ``client(db, rng)`` and ``check(db)``. It may also define
+``setup(db)``, a tuple ``machines``, ``check_operations(operations)`` to check the recorded operations, and
+``faults(rng, members)`` to add faults to the generated ones. The file is reloaded for every run, so runs
+share no state. Any exception other than a ``TercetError`` is recorded with its operation as an anomaly.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def load_workload(file: str) -> ModuleType:
         spec.loader.exec_module(module)
     except Exception as error:
         raise ValueError(f"{file} cannot be loaded: {type(error).__name__}: {error}") from error
-    for wanted in ("client(db, chance)", "check(db)"):
+    for wanted in ("client(db, rng)", "check(db)"):
         if not inspect.iscoroutinefunction(getattr(module, wanted.partition("(")[0], None)):
             raise ValueError(f"{file} needs a function: async def {wanted}")
     return module
@@ -72,7 +72,7 @@ class UserWorkload:
 
     def __init__(self, seed: int, file: str, pause_ms: int) -> None:
         self.module = load_workload(file)
-        self.recorder = Recorder(Header(model="own", seed=seed))
+        self.recorder = Recorder(Header(model="user", seed=seed))
         self._file, self._pause_ms = file, pause_ms
         self._ready = trio.Event()
         self._ended = 0
@@ -96,18 +96,20 @@ class UserWorkload:
     def history(self) -> History:
         """Return the recorded history, including the result of the file's own checker."""
         found = self.recorder.history()
-        judge = getattr(self.module, "judge", None)
-        if judge is None:
+        check = getattr(self.module, "check_operations", None)
+        if check is None:
             return found
         now = self.recorder.time(0)
-        anomaly = judge(found.operations)
+        anomaly = check(found.operations)
         self.recorder.note(
-            Operation(0, "judge", now, returned=self.recorder.time(0), outcome="ok", error=anomaly or "")
+            Operation(
+                0, "check_operations", now, returned=self.recorder.time(0), outcome="ok", error=anomaly or ""
+            )
         )
         return self.recorder.history()
 
     async def client(self, context: ClientContext) -> None:
-        """Run one client until ``setting.stop``. Client 0 runs the setup; the last to finish runs the
+        """Run one client until ``context.stop``. Client 0 runs the setup; the last to finish runs the
         check.
         """
         rng = context.world.rng.stream("own")

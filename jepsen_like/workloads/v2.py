@@ -29,6 +29,8 @@ PERMANENT: Final = "/k"
 TIMED: Final = "/t"
 #: How long clients wait before the final reads: the longest TTL plus a margin.
 LINGER_SECONDS: Final = 8.0
+_KEYS: Final = 3  # number of permanent keys
+_WATCHERS: Final = 2  # number of clients that also watch
 _TTLS: Final = (1, 2, 3)
 _FINAL_READS: Final = 20  # keys that each client reads at the end
 _CALL_SECONDS: Final = 2.0
@@ -37,13 +39,11 @@ _with = msgspec.structs.replace
 _KINDS: Final = {"put": 35, "get": 30, "cas": 15, "delete": 5, "timed": 10, "refresh": 8, "look": 8}
 
 
-async def run_v2(
-    recorder: Recorder, context: ClientContext, *, keys: int, pause_ms: int, watches: bool
-) -> None:
+async def run_v2(recorder: Recorder, context: ClientContext, pause_ms: int) -> None:
     """Run one client until ``context.stop``, then do the final reads after all TTLs have passed."""
-    caller = _Caller(recorder, context, keys)
+    caller = _Caller(recorder, context)
     async with trio.open_nursery() as nursery:
-        if watches:
+        if context.number < _WATCHERS:
             nursery.start_soon(_Watcher(recorder, context).run)
         while not context.stop.is_set():
             await caller.one_call()
@@ -62,10 +62,10 @@ def _client(context: ClientContext, member: str) -> V2Client:
 class _Caller:
     """One process. It runs one operation at a time, each on a new connection."""
 
-    def __init__(self, recorder: Recorder, context: ClientContext, keys: int) -> None:
+    def __init__(self, recorder: Recorder, context: ClientContext) -> None:
         self.recorder, self.context = recorder, context
         self.rng = context.world.rng.stream("calls")
-        self.keys = [f"{PERMANENT}/{number}" for number in range(keys)]
+        self.keys = [f"{PERMANENT}/{number}" for number in range(_KEYS)]
         self.timed: list[str] = []  # this client's keys with TTLs
         self.seen: dict[str, int] = {}  # the last modified index that this client saw, per key
         self.serial = 0

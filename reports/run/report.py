@@ -76,8 +76,8 @@ def render_report(run: StoredRun, name: str) -> str:
         "REAL": "" if outcome.plan.is_real else "hidden",
         "FOLDER": escape(shlex.quote(name)),
         "TRUST": escape("".join(f" {shlex.quote(word)}" for word in trust_options(outcome.plan))),
-        "FILE": f" next to {escape(Path(outcome.plan.profile).name)}"
-        if outcome.plan.profile.endswith(".py")
+        "FILE": f" next to {escape(Path(outcome.plan.main_workload).name)}"
+        if outcome.plan.main_workload.endswith(".py")
         else "",
         "PLAN": base64.b64encode(plan).decode(),
         "PLAYER": player,
@@ -140,7 +140,7 @@ def _render_sections(run: StoredRun, title: str) -> tuple[str, str, str]:
 def _suspect_operations(run: StoredRun) -> Sequence[Operation]:
     """Return the conflicting operations, or the most recent ones if the workload reported the failure."""
     core = run.verdict.core
-    if run.verdict.checker != "own" or not core:
+    if run.verdict.checker != "user" or not core:
         return core
     earlier = [one for one in run.history.operations if one.invoke <= core[0].invoke]
     return sorted(earlier, key=lambda one: one.invoke)[-_RECENT_OPERATIONS:]
@@ -173,7 +173,7 @@ def _facts(run: StoredRun) -> dict[str, str]:
     plan = run.outcome.plan
     facts = {
         "Seed": str(plan.seed),
-        "Workload": plan.profile,
+        "Workload": ", ".join(plan.workloads),
         "Program": plan.against or " ".join(plan.endpoints),
         "Program version": run.outcome.version,
         "Planted bug": plan.mutation,

@@ -20,28 +20,41 @@ from tercet.jepsen_like.checkers.models import MODELS
 from tercet.jepsen_like.history.format import Response
 from tercet.jepsen_like.history.readers import read_history
 from tercet.jepsen_like.strategies import schedules
-from tercet.jepsen_like.workloads.kv import WORKLOADS
+from tercet.jepsen_like.workloads.registry import parse_workloads, workload_names
 from tercet.sim.faults.catalog import LEADER, Fault, Schedule
 
 #: A planted bug that a watch soon reveals. Bugs that break the cluster make a run 20 times slower.
 PLANTED = "premature-progress"
 
 
-@pytest.mark.parametrize("profile", sorted(WORKLOADS))
-def test_every_workload_is_valid_without_faults(profile: str) -> None:
+@pytest.mark.parametrize("workload", workload_names(features=False))
+def test_every_workload_is_valid_without_faults(workload: str) -> None:
     outcome, record = run_plan(
-        Plan(seed=5, seconds=3.0, profile=profile, clients=3, pause_ms=400, schedule=())
+        Plan(seed=5, seconds=3.0, workloads=(workload,), clients=3, pause_ms=400, schedule=())
     )
     assert outcome.verdict == "valid", outcome.reason
     assert outcome.operations > 10
     assert outcome.faults_fired == {}
     assert {operation.process for operation in record.history.operations} == {0, 1, 2}
-    may_fail = ("revoke", "cas", "delete", "refresh") if WORKLOADS[profile].v2 else ("revoke",)
+    may_fail = ("revoke", "cas", "delete", "refresh") if workload == "v2" else ("revoke",)
     failed = [o for o in record.history.operations if o.outcome != "ok" and o.f not in may_fail]
-    allowed = KEY_ERRORS | ({NO_SPACE.message} if profile == "quota" else set())
+    allowed = KEY_ERRORS | ({NO_SPACE.message} if workload == "quota" else set())
     assert {o.error for o in failed} <= allowed, "no other error is allowed without faults"
-    if WORKLOADS[profile].watchers:
+    if workload not in ("register", "machine-register"):
         assert any(batch.events for watch in record.history.watches for batch in watch.batches)
+
+
+@pytest.mark.parametrize(("text", "expected"), [
+    ("", ("watch", "monotonic-reads", "upgrades")),
+    ("any", ("watch",)),
+    ("txn", ("txn",)),
+    ("lock", ("watch", "lock")),
+    ("lock, txn,leases,lock", ("txn", "lock", "leases")),
+    ("txn,all", ("txn", *workload_names(features=True))),
+    ("a,b.py", ("a,b.py",)),
+])  # fmt: skip
+def test_seed_selects_only_the_workloads_that_are_left_open(text: str, expected: tuple[str, ...]) -> None:
+    assert resolve_plan(Plan(seed=2, workloads=parse_workloads(text), schedule=())).workloads == expected
 
 
 def test_run_is_identical_across_hash_seeds_and_processes() -> None:
@@ -66,7 +79,7 @@ def test_tracing_keeps_the_digest_and_writes_a_readable_trace() -> None:
 def test_resolved_plan_gives_the_same_run() -> None:
     plan = Plan(seed=13, seconds=3.0)
     full = resolve_plan(plan)
-    assert full.schedule is not None and full.clients and full.profile
+    assert full.schedule is not None and full.clients and full.main_workload
     assert resolve_plan(full) == full
     assert run_plan(plan)[0].digest == run_plan(full)[0].digest
 
@@ -77,15 +90,13 @@ def test_resolved_plan_gives_the_same_run() -> None:
     suppress_health_check=[HealthCheck.too_slow], database=None,
 )  # fmt: skip
 def test_cluster_is_valid_under_hypothesis_schedules(schedule: Schedule) -> None:
-    outcome, _ = run_plan(Plan(seed=1, seconds=4.0, clients=3, profile="mix", schedule=schedule))
+    outcome, _ = run_plan(Plan(seed=1, seconds=4.0, clients=3, workloads=("mix",), schedule=schedule))
     assert outcome.verdict == "valid", outcome.reason
 
 
 def test_retried_indeterminate_call_is_recorded_as_two_operations() -> None:
     faults = (Fault(0, "client-retry", 6000), Fault(500, "power-cut", 1500, (LEADER,)))
-    outcome, record = run_plan(
-        Plan(seed=1, profile="append", seconds=6.0, clients=5, schedule=faults, features=())
-    )
+    outcome, record = run_plan(Plan(seed=1, workloads=("append",), seconds=6.0, clients=5, schedule=faults))
     assert (outcome.verdict, outcome.reason) == ("valid", "")
     requests = [(one.process, one.f, one.key, one.value) for one in record.history.operations]
     assert 0 < outcome.points["tried again"] <= len(requests) - len({str(one) for one in requests})
@@ -93,7 +104,7 @@ def test_retried_indeterminate_call_is_recorded_as_two_operations() -> None:
 
 def parts_of(plan: Plan) -> int:
     """Return the number of elements that shrinking can remove from a plan."""
-    return len(plan.schedule or ()) + plan.clients + len(plan.sizes or {})
+    return len(plan.schedule or ()) + plan.clients + len(plan.knobs or {})
 
 
 def test_planted_bug_is_found_stored_shrunk_replayed_and_reported(tmp_path: Path) -> None:
@@ -158,7 +169,7 @@ def test_summary_aggregates_results() -> None:
 
 def test_the_search_agrees_with_the_revisions() -> None:
     """Compare two independent checkers: the revision-guided one and a search that ignores revisions."""
-    _, record = run_plan(Plan(seed=21, seconds=6.0, profile="register", clients=4, pause_ms=400))
+    _, record = run_plan(Plan(seed=21, seconds=6.0, workloads=("register",), clients=4, pause_ms=400))
     registers = []
     for operation in record.history.operations:
         answer = operation.result
@@ -181,7 +192,7 @@ def test_removed_member_stuck_at_startup_is_not_a_stalled_watch(seed: int) -> No
         Fault(1000, "kill", 100, ("n1",)), Fault(1500, "kill", 100, ("n1",)),
     )  # fmt: skip
     plan = Plan(
-        seed=seed, seconds=4.0, clients=3, profile="watch", features=(), pause_ms=500, sizes={},
+        seed=seed, seconds=4.0, clients=3, workloads=("watch",), pause_ms=500, knobs={},
         schedule=schedule,
     )  # fmt: skip
     outcome, _ = run_plan(plan)

@@ -24,10 +24,10 @@ from tercet.jepsen_like.campaign.runner import run_campaign
 from tercet.jepsen_like.campaign.store import load_run
 from tercet.reports.run.report import write_report
 
-PLANS = [Plan(seed=seed, seconds=1.0, clients=2, profile="register") for seed in range(8)]
+PLANS = [Plan(seed=seed, seconds=1.0, clients=2, workloads=("register",)) for seed in range(8)]
 GREEDY = """
-async def client(db, chance):
-    await db.put("gold", str(chance.randrange(100)))
+async def client(db, rng):
+    await db.put("gold", str(rng.randrange(100)))
 
 async def check(db):
     raise AssertionError("balance too low")

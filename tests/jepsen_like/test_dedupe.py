@@ -44,7 +44,7 @@ def test_reasons_that_differ_only_in_names_and_numbers_share_a_cause() -> None:
     [
         ("3.4.23", "watch", "after a progress notification ...", "fixed in 3.4.25: https"),
         ("3.5.1", "watch", "is not bookmarkable: after a progress notification ...", "--ignore-progress"),
-        ("3.5.1", "members", "data differ: n1 revision 7 hash 11f44740", "fixed in 3.5.3"),
+        ("3.5.1", "divergence", "data differ: n1 revision 7 hash 11f44740", "fixed in 3.5.3"),
         ("3.4.25", "watch", "is not bookmarkable: after a progress notification ...", ""),
         ("3.5.1", "watch", "is not reliable: 'a' at revision 3 is missing", ""),
         (
@@ -68,7 +68,7 @@ def test_known_etcd_bug_is_noted_only_for_affected_versions(
 
 
 def test_cause_includes_its_explanation() -> None:
-    one = failed(1, "members", "data differ: n1 hash 0, n2 hash 1", 1)
+    one = failed(1, "divergence", "data differ: n1 hash 0, n2 hash 1", 1)
     lines = "\n".join(cause_lines([one], Path("runs")))
     assert "Replicas diverged" in lines
 

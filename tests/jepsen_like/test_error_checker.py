@@ -42,4 +42,4 @@ def test_unjustified_result_is_invalid_and_justified_one_is_valid(wrong: Operati
     known = Operation(3, "hash", 68, 69, "ok", at=6, member="n1", result=known.result)
     assert check_history(History((*PUTS, COMPACTED, fair, known))).verdict == "valid"
     found = check_history(History((*PUTS, COMPACTED, wrong, known)))
-    assert (found.verdict, found.checker in ("refusals", "hashes")) == ("invalid", True)
+    assert (found.verdict, found.checker in ("errors", "hashes")) == ("invalid", True)

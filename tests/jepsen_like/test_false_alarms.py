@@ -9,13 +9,13 @@ from tercet.sim.faults.catalog import Fault
 
 PLANS: Final = {
     "startup fsyncs on a slow disk finish long after healing": Plan(
-        seed=19_000_023, nodes=5, seconds=5.0, clients=3, profile="watch", features=("signed-tokens",),
-        sizes={}, pause_ms=1000,
+        seed=19_000_023, nodes=5, seconds=5.0, clients=3, workloads=("watch", "signed-tokens"),
+        knobs={}, pause_ms=1000,
         schedule=(Fault(3537, "slow-disk", 500, ("n4",), 20_000), Fault(3714, "power-cut", 200, ("n4",))),
     ),
     "a feature workload restarts a compacted watch until it times out": Plan(
-        seed=19_000_042, nodes=5, seconds=8.0, clients=2, profile="mix",
-        features=("leases", "auto-compaction"), sizes={}, pause_ms=2000, schedule=(),
+        seed=19_000_042, nodes=5, seconds=8.0, clients=2, workloads=("mix", "leases", "auto-compaction"),
+        knobs={}, pause_ms=2000, schedule=(),
     ),
 }  # fmt: skip
 

@@ -1,5 +1,6 @@
 """Feature workloads accept the shipped code and detect planted bugs."""
 
+import re
 from collections.abc import Callable
 from math import inf
 from typing import Any
@@ -22,9 +23,9 @@ from tercet.jepsen_like.checkers.dispatch import check_history
 from tercet.jepsen_like.mutations import MUTATIONS
 from tercet.jepsen_like.mutations.locks import keys_only_without_lease
 from tercet.jepsen_like.workloads.features import leases
-from tercet.jepsen_like.workloads.features.registry import FEATURES, faults_for
 from tercet.jepsen_like.workloads.features.v2 import keys as features_tree
 from tercet.jepsen_like.workloads.features.v2 import ttl
+from tercet.jepsen_like.workloads.registry import faults_for, workload_names
 from tercet.net.background.compactor import Compactor
 from tercet.net.background.lease_expiry import LeaseExpirer
 from tercet.net.background.v2_expiry import V2Expiry
@@ -49,7 +50,7 @@ def run_workload(
 ) -> tuple[RunResult, Record]:
     return run_plan(
         Plan(
-            seed=seed, nodes=nodes, seconds=seconds, profile="register", features=(feature,), clients=3,
+            seed=seed, nodes=nodes, seconds=seconds, workloads=("register", feature), clients=3,
             pause_ms=2000, schedule=faults_for((feature,), FAULTS.get(feature, ()), seconds),
         )
     )  # fmt: skip
@@ -142,7 +143,7 @@ BUGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
 
 
 def test_every_feature_has_a_planted_bug() -> None:
-    assert sorted(BUGS) == sorted(FEATURES)
+    assert sorted(BUGS) == sorted(workload_names(features=True))
 
 
 @pytest.mark.parametrize("feature", sorted(BUGS))
@@ -159,7 +160,7 @@ def test_feature_workload_finds_its_planted_bug(feature: str, monkeypatch: pytes
 
 @pytest.mark.parametrize("mutation", ["apply-depends-on-clock", "set-order-per-member"])
 def test_machines_workload_finds_member_dependent_results(mutation: str) -> None:
-    plan = Plan(seed=3, seconds=2.0, clients=1, schedule=(), features=("machines",), mutation=mutation)
+    plan = Plan(seed=3, seconds=2.0, clients=1, schedule=(), workloads=("machines",), mutation=mutation)
     outcome, _ = run_plan(plan)
     assert (outcome.verdict, outcome.checker) == ("invalid", "machines"), outcome.reason
 
@@ -221,7 +222,7 @@ def test_lease_workload_finds_missed_expiry_after_leader_flap(monkeypatch: pytes
         expirer._expiring = _Unclearable()  # type: ignore[assignment]
 
     monkeypatch.setattr(LeaseExpirer, "__init__", patched_init)
-    outcomes = (run_plan(Plan(seed=seed, profile="lease"))[0] for seed in range(100, 130))
+    outcomes = (run_plan(Plan(seed=seed, workloads=("lease-expiry",)))[0] for seed in range(100, 130))
     outcome = next(one for one in outcomes if one.verdict != "valid")
     assert "still existed" in outcome.reason
 
@@ -287,7 +288,7 @@ def test_lock_workload_finds_planted_bug(mutation: str, symptom: str) -> None:
 
 def test_campaign_accepts_keys_only_ranges_without_leases() -> None:
     with keys_only_without_lease():
-        outcome, _ = run_plan(Plan(seed=3, seconds=3.0, features=("lock", "queues"), schedule=()))
+        outcome, _ = run_plan(Plan(seed=3, seconds=3.0, workloads=("lock", "queues"), schedule=()))
     assert outcome.verdict == "valid", outcome.reason
 
 
@@ -298,6 +299,7 @@ def test_v2_workload_finds_wrong_role_matching(monkeypatch: pytest.MonkeyPatch) 
     outcome, _ = run_workload("v2-keys", seed=7)
     assert outcome.checker == "v2-keys"
     assert "whether a client may" in outcome.reason
+    assert not re.search(r"set\(\)|\{'[^']*'[,}]", outcome.reason), "a set's order depends on the hash seed"
 
 
 @pytest.mark.parametrize("seed", [37, 38])
@@ -307,8 +309,7 @@ def test_v2_watch_on_a_lagging_member_may_see_earlier_changes(seed: int) -> None
         Plan(
             seed=seed,
             seconds=3.0,
-            profile="register",
-            features=("v2-keys",),
+            workloads=("register", "v2-keys"),
             clients=1,
             pause_ms=2000,
             schedule=behind,
@@ -324,8 +325,7 @@ def test_clock_jumps_expire_leases_without_false_alarms(feature: str, seed: int)
         Plan(
             seed=seed,
             seconds=4.0,
-            profile="register",
-            features=(feature,),
+            workloads=("register", feature),
             clients=3,
             pause_ms=2000,
             schedule=leaps,
@@ -337,7 +337,7 @@ def test_clock_jumps_expire_leases_without_false_alarms(feature: str, seed: int)
 def test_killed_client_restarts_as_a_new_process() -> None:
     faults = (Fault(500, "kill", 300, ("c2",)), Fault(500, "pause", 2000, ("c1",)))
     outcome, record = run_plan(
-        Plan(seed=4, seconds=3.0, profile="register", features=("lock",), clients=3, schedule=faults)
+        Plan(seed=4, seconds=3.0, workloads=("register", "lock"), clients=3, schedule=faults)
     )
     assert outcome.verdict == "valid", outcome.reason
     assert outcome.faults_fired == {"kill": 1, "pause": 1}
@@ -363,7 +363,7 @@ def test_feature_does_not_retry_indeterminate_calls() -> None:
         *(Fault(at, "kill", 200, (f"n{at // 400 % 3 + 1}",)) for at in range(300, 4000, 400)),
     )  # fmt: skip
     plan = Plan(
-        seed=14, seconds=4.0, profile="register", features=("v2-keys",), clients=1, pause_ms=2000,
+        seed=14, seconds=4.0, workloads=("register", "v2-keys"), clients=1, pause_ms=2000,
         schedule=schedule,
     )  # fmt: skip
     outcome, record = run_plan(plan)

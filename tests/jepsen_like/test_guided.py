@@ -45,13 +45,13 @@ def test_plans_favor_rare_marks_regardless_of_completion_order() -> None:
     later = [plan for plan in plans[2 * GENERATION :] if plan.schedule is not None]
     assert count // 4 < len(later) < count * 3 // 4, "the other plans depend only on their seeds"
     rare = resolve_plan(Plan(seed=3, seconds=8.0))
-    alike = [plan for plan in later if plan.sizes == rare.sizes and plan.profile == rare.profile]
+    alike = [plan for plan in later if plan.knobs == rare.knobs and plan.main_workload == rare.main_workload]
     assert len(alike) > len(later) // 2
     assert len({plan.schedule for plan in alike}) == len(alike), "no run is repeated"
     crashes = [fault.kind for plan in later for fault in plan.schedule or () if RARE in fault.kind]
     assert len(crashes) > 5, "crashes target the rare failpoint"
     assert all(resolve_plan(plan) == plan for plan in later), "guided plans are fully resolved"
-    watched = [plan for plan in later if "permissions" in (plan.features or ())]
+    watched = [plan for plan in later if "permissions" in plan.features]
     assert watched and all("auth" in [fault.kind for fault in plan.schedule or ()] for plan in watched)
 
 

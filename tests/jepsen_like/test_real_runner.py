@@ -27,7 +27,7 @@ from tercet.jepsen_like.real.runner import RealRun, require_supported, run_again
 from tercet.jepsen_like.real.shrink import shrink_on_processes
 from tercet.jepsen_like.real.world import Members
 from tercet.jepsen_like.testing.local_cluster import LocalCluster
-from tercet.jepsen_like.workloads.features.registry import FEATURES
+from tercet.jepsen_like.workloads.registry import WORKLOADS
 from tercet.net.cli.server.command_line import parse
 from tercet.net.client.rpc import RpcClient
 from tercet.reports.run.report import write_report
@@ -44,7 +44,7 @@ SCHEDULE = (
     Fault(3600, "rot", 0, ("n1",)),
 )
 GREEDY = """
-async def client(db, chance):
+async def client(db, rng):
     await db.put("a", "b")
 
 async def check(db):
@@ -55,7 +55,7 @@ async def check(db):
 @pytest.mark.needs("etcd")
 def test_etcd_passes_under_a_fault_schedule(tmp_path: Path) -> None:
     # No watches, because etcd 3.4 is known to miss events after a compaction.
-    plan = Plan(seed=3, nodes=3, seconds=4.0, schedule=SCHEDULE, against="etcd", profile="register")
+    plan = Plan(seed=3, nodes=3, seconds=4.0, schedule=SCHEDULE, against="etcd", workloads=("register",))
     (outcome,) = run_against([plan], tmp_path)
     assert outcome.verdict == "valid", outcome.reason
     assert outcome.faults_fired == {fault.kind: 1 for fault in SCHEDULE}
@@ -74,7 +74,7 @@ def test_rolling_restart_moves_each_member_in_order(tmp_path: Path, monkeypatch:
 
     monkeypatch.setattr(Members, "move", spy)
     schedule = (Fault(300, "rolling-restart", 0, (), 1),)
-    plan = Plan(seed=3, nodes=3, seconds=1.0, schedule=schedule, against="etcd", profile="register")
+    plan = Plan(seed=3, nodes=3, seconds=1.0, schedule=schedule, against="etcd", workloads=("register",))
     (outcome,) = run_against([plan], tmp_path)
     assert outcome.verdict == "valid", outcome.reason
     assert moved == ["n1", "n2", "n3"]
@@ -83,15 +83,15 @@ def test_rolling_restart_moves_each_member_in_order(tmp_path: Path, monkeypatch:
 def test_members_get_the_flags_that_features_need(tmp_path: Path) -> None:
     """Without the retention flag nothing is compacted, which the auto-compaction workload reports."""
     plan = Plan(
-        seed=3, nodes=1, seconds=2.0, schedule=(), against=f"{sys.executable} -m tercet", profile="register",
-        features=("auto-compaction",),
+        seed=3, nodes=1, seconds=2.0, schedule=(), against=f"{sys.executable} -m tercet",
+        workloads=("register", "auto-compaction"),
     )  # fmt: skip
     (outcome,) = run_against([plan], tmp_path)
     assert outcome.verdict == "valid", outcome.reason
 
 
 @pytest.mark.parametrize(
-    "fields", [*CONFIGURATIONS, FEATURES["auto-compaction"].options, FEATURES["tokens"].options]
+    "fields", [*CONFIGURATIONS, WORKLOADS["auto-compaction"].options, WORKLOADS["tokens"].options]
 )
 def test_restart_flags_parse_to_the_requested_fields(fields: Mapping[str, Any]) -> None:
     flags = flags_of_fields(fields, (sys.executable, "-m", "tercet"))
@@ -115,20 +115,20 @@ def test_feature_is_skipped_if_members_lack_its_flag(tmp_path: Path, monkeypatch
     program = tmp_path / "speechless"
     program.write_text("#!/bin/sh\n")
     program.chmod(0o755)
-    calm, record = run_plan(Plan(seed=1, nodes=1, seconds=0.2, profile="register", schedule=()))
+    calm, record = run_plan(Plan(seed=1, nodes=1, seconds=0.2, workloads=("register",), schedule=()))
     selected: set[str] = set()
 
     def see(plan: Plan, tell: Any) -> RealRun:
-        selected.update(plan.features or ())
+        selected.update(plan.features)
         return RealRun(calm, record, {})
 
     monkeypatch.setattr(runner, "run_plan_on_processes", see)
     assert list(run_against([Plan(seed=seed, against=str(program)) for seed in range(200)], tmp_path))
     assert "leases" in selected and "auto-compaction" not in selected
     with pytest.raises(
-        ValueError, match="--features auto-compaction need members with --auto-compaction-retention"
+        ValueError, match="--workload auto-compaction needs members with --auto-compaction-retention"
     ):
-        require_supported(Plan(seed=1, against=str(program), features=("auto-compaction",)))
+        require_supported(Plan(seed=1, against=str(program), workloads=("auto-compaction",)))
 
 
 @pytest.mark.parametrize("command", ["run", "replay"])
@@ -241,7 +241,7 @@ async def _put_and_list(endpoints: str, value: str) -> dict[str, str]:
 def test_summary_is_printed_if_a_later_run_fails_to_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    calm, record = run_plan(Plan(seed=1, nodes=1, seconds=0.2, profile="register", schedule=()))
+    calm, record = run_plan(Plan(seed=1, nodes=1, seconds=0.2, workloads=("register",), schedule=()))
     kept = iter([RealRun(msgspec.structs.replace(calm, plan=Plan(seed=1, against="true")), record, {})])
 
     def carry_out_once(plan: Plan, tell: Any) -> RealRun:
@@ -259,9 +259,9 @@ def test_summary_is_printed_if_a_later_run_fails_to_start(
 
 
 def test_shrinking_continues_if_a_candidate_fails_to_start(tmp_path: Path) -> None:
-    calm, record = run_plan(Plan(seed=1, nodes=1, seconds=0.2, profile="register", schedule=()))
-    plan = Plan(seed=1, schedule=SCHEDULE, against="etcd", profile="register", clients=1)
-    failure = msgspec.structs.replace(calm, verdict="invalid", checker="members", plan=plan)
+    calm, record = run_plan(Plan(seed=1, nodes=1, seconds=0.2, workloads=("register",), schedule=()))
+    plan = Plan(seed=1, schedule=SCHEDULE, against="etcd", workloads=("register",), clients=1)
+    failure = msgspec.structs.replace(calm, verdict="invalid", checker="divergence", plan=plan)
 
     def carry_out_if_large(candidate: Plan) -> RealRun:
         if len(candidate.schedule or ()) < 3:
@@ -278,9 +278,9 @@ def test_shrinking_continues_if_a_candidate_fails_to_start(tmp_path: Path) -> No
 
 
 def test_intermittent_failure_is_shrunk(tmp_path: Path) -> None:
-    calm, record = run_plan(Plan(seed=1, nodes=1, seconds=0.2, profile="register", schedule=()))
-    plan = Plan(seed=1, schedule=SCHEDULE, against="etcd", profile="register", clients=1)
-    failure = msgspec.structs.replace(calm, verdict="invalid", checker="members", plan=plan)
+    calm, record = run_plan(Plan(seed=1, nodes=1, seconds=0.2, workloads=("register",), schedule=()))
+    plan = Plan(seed=1, schedule=SCHEDULE, against="etcd", workloads=("register",), clients=1)
+    failure = msgspec.structs.replace(calm, verdict="invalid", checker="divergence", plan=plan)
     runs = count()
 
     def carry_out_sometimes(candidate: Plan) -> RealRun:

@@ -38,10 +38,10 @@ def test_shrinking_keeps_the_two_faults_that_matter(schedule: Schedule, pick: in
 
 
 def test_irrelevant_knobs_are_reset_to_defaults() -> None:
-    sizes = generate_knobs(3)
-    plan = Plan(seed=3, schedule=(), clients=1, sizes=sizes)
-    shrunk = shrink_plan(plan, lambda plan: "snapshot_count" in (plan.sizes or {}))
-    assert shrunk.plan.sizes == {"snapshot_count": sizes["snapshot_count"]}
+    knobs = generate_knobs(3)
+    plan = Plan(seed=3, schedule=(), clients=1, knobs=knobs)
+    shrunk = shrink_plan(plan, lambda plan: "snapshot_count" in (plan.knobs or {}))
+    assert shrunk.plan.knobs == {"snapshot_count": knobs["snapshot_count"]}
 
 
 def test_shrinking_stops_at_its_limit() -> None:

@@ -11,7 +11,7 @@ from tercet.jepsen_like.campaign.scenarios import SCENARIOS, draw_scenarios, sce
 from tercet.jepsen_like.campaign.worker import Job
 from tercet.jepsen_like.mutations import MUTATIONS
 from tercet.jepsen_like.mutations.simulator_search import SEARCH_HINTS, hunt_simulated
-from tercet.jepsen_like.workloads.kv import WORKLOADS
+from tercet.jepsen_like.workloads.registry import WORKLOADS
 
 
 def test_campaign_can_be_closed_early() -> None:
@@ -23,7 +23,7 @@ def test_campaign_can_be_closed_early() -> None:
 
 def test_harness_error_becomes_an_invalid_result() -> None:
     with Pool(1) as pool:
-        outcome = pool.submit(Job(Plan(seed=1, profile="no such workload"))).result().outcome
+        outcome = pool.submit(Job(Plan(seed=1, workloads=("no such workload",)))).result().outcome
     assert outcome is not None
     assert (outcome.verdict, outcome.checker) == ("invalid", "harness")
     assert "unknown workload" in outcome.problems[0]
@@ -32,7 +32,7 @@ def test_harness_error_becomes_an_invalid_result() -> None:
 def test_run_that_kills_its_worker_is_reported_and_the_next_runs(tmp_path: Path) -> None:
     deadly = tmp_path / "deadly.py"
     deadly.write_text("import os\nos._exit(7)\n")
-    plans = [Plan(seed=1, profile=str(deadly)), Plan(seed=2, seconds=1.0, clients=1)]
+    plans = [Plan(seed=1, workloads=(str(deadly),)), Plan(seed=2, seconds=1.0, clients=1)]
     first, second = run_campaign(plans)
     assert first.reason == "3 worker processes died during this run, the last with status 7"
     assert second.verdict == "valid", second.reason
@@ -48,7 +48,7 @@ def test_every_search_hint_names_an_existing_bug_and_scenarios() -> None:
     for name, aim in SEARCH_HINTS.items():
         assert name in MUTATIONS
         assert scenarios_named(aim.scenarios)
-        assert not aim.profile or aim.profile in WORKLOADS
+        assert not aim.workload or aim.workload in WORKLOADS
     assert scenarios_named("scenarios") == tuple(SCENARIOS)
     with pytest.raises(ValueError, match="unknown scenario 'x'"):
         scenarios_named("scenarios:x")

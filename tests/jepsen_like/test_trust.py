@@ -40,7 +40,7 @@ def invoke(*arguments: str, **fields: Any) -> Result:
 @pytest.mark.parametrize("command", ["replay", "shrink"])
 @pytest.mark.parametrize(("fields", "shown"), [
     ({"against": COMMAND}, f"executes the command {COMMAND!r}"),
-    ({"against": "true", "profile": "run/w.py"}, "executes the Python file 'run/w.py'"),
+    ({"against": "true", "workloads": ["run/w.py"]}, "executes the Python file 'run/w.py'"),
     ({"endpoints": ["http://127.0.0.1:1"]}, "writes to the cluster at 'http://127.0.0.1:1'"),
     ({"against": "true \x1b[2K"}, r"executes the command 'true \x1b[2K'"),
 ])  # fmt: skip
@@ -51,20 +51,24 @@ def test_untrusted_plan_is_shown_and_not_run(command: str, fields: dict[str, Any
 
 
 def test_suggested_options_run_the_plan() -> None:
-    options = shlex.split(invoke("replay", "run", profile="run/w.py").output.partition("add: ")[2])
+    options = shlex.split(invoke("replay", "run", workloads=("run/w.py",)).output.partition("add: ")[2])
     assert not Path("executed").exists()
-    assert invoke("replay", "run", *options, profile="run/w.py", faults="none").exit_code == 0
+    assert invoke("replay", "run", *options, workloads=("run/w.py",), faults="none").exit_code == 0
     assert Path("executed").exists()
 
 
 @pytest.mark.parametrize(("fields", "named"), [
-    ({"sizes": {"net.config.OTHER": 1}}, "net.config.OTHER"),
-    ({"against": COMMAND, "sizes": {"data-dir": 1}}, "data-dir"),
+    ({"knobs": {"net.config.OTHER": 1}}, "net.config.OTHER"),
+    ({"against": COMMAND, "knobs": {"data-dir": 1}}, "data-dir"),
     ({"against": COMMAND, "schedule": [{"at": 0, "kind": "wipe", "targets": ["../x"]}]}, "../x"),
     ({"against": COMMAND, "nodes": 10}, "need 1 to 9 nodes"),
     ({"schedule": [{"at": 0, "kind": "other"}]}, "other"),
+    ({"workloads": ["mix", "other"]}, "unknown workload 'other'"),
+    ({"workloads": ["mix", "run/w.py"]}, "cannot be combined"),
+    ({"workloads": ["mix", "txn"]}, "only one main workload"),
+    ({"other": "run/w.py"}, "unknown field `other`"),
     ({"mutation": "os.other"}, "os.other"),
-    ({"endpoints": ["http://127.0.0.1:1"], "features": ["heavy-writes"]}, "cannot be combined"),
+    ({"endpoints": ["http://127.0.0.1:1"], "workloads": ["heavy-writes"]}, "cannot be combined"),
 ])  # fmt: skip
 def test_trust_does_not_extend_to_other_fields(fields: dict[str, Any], named: str) -> None:
     result = invoke("replay", "run", "--trust", COMMAND, "--trust", "http://127.0.0.1:1", **fields)
@@ -78,13 +82,15 @@ def test_generated_plans_need_no_trust() -> None:
 
 
 def test_other_files_of_a_run_execute_and_overwrite_nothing() -> None:
-    outcome, record = run_plan(Plan(seed=1, nodes=1, seconds=0.1, profile="register", faults="none"))
+    outcome, record = run_plan(Plan(seed=1, nodes=1, seconds=0.1, workloads=("register",), faults="none"))
     outcome.verdict, outcome.plan = "invalid", msgspec.structs.replace(outcome.plan, against=COMMAND)
     save_run(Path("run"), outcome, record)
     Path("notes").write_text("mine")
     Path("run/report.html").symlink_to("../notes")
     assert invoke("report", "run", against=COMMAND).exit_code == 0
-    invoke("shrink", "run", "--trust", "true", against="true", profile="register", schedule=[], clients=1)
+    invoke(
+        "shrink", "run", "--trust", "true", against="true", workloads=("register",), schedule=[], clients=1
+    )
     Path("run/shrunk").symlink_to("..")
     assert "is a symbolic link" in invoke("shrink", "run").output
     assert not Path("executed").exists() and Path("notes").read_text() == "mine"

@@ -61,7 +61,7 @@ def test_early_or_late_expiry_is_invalid() -> None:
 
 @pytest.mark.parametrize("seed", [2, 3, 6])
 def test_run_under_faults_is_valid(seed: int) -> None:
-    outcome, _ = run_plan(Plan(seed=seed, profile="v2", seconds=8.0))
+    outcome, _ = run_plan(Plan(seed=seed, workloads=("v2",), seconds=8.0))
     assert (outcome.verdict, outcome.reason) == ("valid", "")
 
 
@@ -69,11 +69,11 @@ def test_run_under_faults_is_valid(seed: int) -> None:
     ("mutation", "checker", "plan"),
     [
         ("v2-refresh-keeps-deadline", "v2", {"clients": 5, "pause_ms": 100, "schedule": ()}),
-        ("v2-events-not-persisted", "members", {}),
+        ("v2-events-not-persisted", "divergence", {}),
     ],
 )
 def test_planted_v2_bugs_are_found_quickly(mutation: str, checker: str, plan: dict[str, Any]) -> None:
     """With busy clients, 2 of 3 runs find v2-refresh-keeps-deadline. All find v2-events-not-persisted."""
-    plans = (Plan(seed=seed, profile="v2", mutation=mutation, **plan) for seed in range(1, 31))
+    plans = (Plan(seed=seed, workloads=("v2",), mutation=mutation, **plan) for seed in range(1, 31))
     outcomes = (run_plan(plan)[0] for plan in plans)
     assert next(outcome.checker for outcome in outcomes if outcome.verdict == "invalid") == checker

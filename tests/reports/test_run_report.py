@@ -30,7 +30,7 @@ PLANS = [
         seed=seed,
         seconds=8.0,
         faults="scenarios:slow-watchers,compacting",
-        profile="watch",
+        workloads=("watch",),
         mutation="premature-progress",
     )
     for seed in range(1, 11)
@@ -64,7 +64,9 @@ def test_report_explains_failure_and_how_to_reproduce_it(run: Path) -> None:
 
 
 @pytest.mark.parametrize(("checker", "headline"), [
-    ("promises", "Durability violated"),
+    ("durability", "Durability violated"),
+    ("divergence", "Replicas diverged"),
+    ("members", "Membership guarantee violated"),
     ("machines", "Response contradicts the workload's model"),
     ("cas-register", "Linearizability violated"),
 ])  # fmt: skip
@@ -86,7 +88,7 @@ def test_player_omits_replay_status_for_failed_run(run: Path) -> None:
     assert "replay" not in facts
 
 
-@pytest.mark.parametrize("checker", ["crash", "members", "liveness", "invariants", "etcd", "a new one"])
+@pytest.mark.parametrize("checker", ["crash", "divergence", "liveness", "invariants", "etcd", "a new one"])
 def test_report_renders_for_any_checker_without_trace(run: Path, checker: str) -> None:
     stored = load_run(run)
     outcome: RunResult = msgspec.structs.replace(

@@ -9,7 +9,7 @@ from tercet.jepsen_like.campaign.plan import Plan, run_plan
 
 @pytest.mark.parametrize("seed", [3, 4])
 def test_run_with_state_machines_is_reproducible(seed: int) -> None:
-    plan = Plan(seed=seed, seconds=4.0, profile="machine", clients=3)
+    plan = Plan(seed=seed, seconds=4.0, workloads=("machine-register",), clients=3)
     first, second = run_plan(plan)[0], run_plan(plan)[0]
     assert first.verdict == "valid", first.reason
     assert first.digest == second.digest

@@ -24,18 +24,20 @@ from tercet.core.rpc_errors import Status as Code
 from tercet.jepsen_like.history.format import Operation
 from tercet.sim.faults.operator import LOGIN, with_login
 
+from ..clients.gateway import via_gateway
 from ..recorder import Recorder
 
 if TYPE_CHECKING:
     from tercet.net.client.rpc import RpcClient
     from tercet.sim.run import ClientContext
 
-__all__ = ["Anomaly", "FeatureClient", "Indeterminate", "Iteration"]
+__all__ = ["Anomaly", "FeatureClient", "Indeterminate", "Iteration", "run_feature"]
 
 T = TypeVar("T")
 
 _CALL_SECONDS: Final = 2.0
 _FINAL_ATTEMPTS: Final = 3
+_GATEWAY_FRACTION: Final = 0.25  # fraction of eligible clients that use the JSON gateway
 #: Transient errors: they reflect the cluster's state, or authentication being enabled or disabled.
 _TRANSIENT: Final = frozenset(
     error.message
@@ -274,9 +276,17 @@ Iteration: TypeAlias = Callable[[FeatureClient], Awaitable[None]]
 
 
 async def run_feature(
-    kind: str, iteration: Iteration, pause_ms: int, recorder: Recorder, context: ClientContext
+    kind: str,
+    iteration: Iteration,
+    recorder: Recorder,
+    context: ClientContext,
+    pause_ms: int,
+    *,
+    gateway: bool,
 ) -> None:
     """Run one feature workload until a few seconds after ``context.stop``."""
+    if gateway and context.world.rng.stream(f"features/{kind}/way").random() < _GATEWAY_FRACTION:
+        context = via_gateway(context)
     async with context.client(request_timeout=_CALL_SECONDS, login=LOGIN) as client:
         await FeatureClient(kind, recorder, context, client).run(iteration, pause_ms)
 

@@ -3,7 +3,7 @@
 An iteration writes many keys at once and remembers the state at each revision. It then runs a change, a
 compaction and several reads concurrently. The reads vary in revision, sort order and limit, and some are in
 transactions. Each response must match the state at its revision. Small pages and flow-control windows
-(``registry.FeatureSpec``) make the reads overlap with the other operations.
+(``registry.Workload.knobs``) make the reads overlap with the other operations.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Upgrade a user state machine under load. The new version must take effect atomically on all members.
 
-Members restart one by one with the next version of the class (``FeatureSpec.upgrade``). The old method
+Members restart one by one with the next version of the class (``Workload.upgrade``). The old method
 applies until the last member is upgraded, and only the new one applies afterward. No response may mix the
 counts of the two versions. Calls run continuously through every member, so some are in flight when the
 version changes.

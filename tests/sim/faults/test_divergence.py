@@ -251,7 +251,7 @@ def test_the_default_interval_grows_when_hashing_is_slow(monkeypatch: pytest.Mon
 
 def test_alarm_drill_detects_check_that_covers_only_keys() -> None:
     def run(mutation: str, seed: int) -> str:
-        plan = Plan(seed=seed, seconds=1.0, clients=1, features=(), schedule=(), mutation=mutation)
+        plan = Plan(seed=seed, seconds=1.0, clients=1, workloads=("any",), schedule=(), mutation=mutation)
         return run_plan(plan)[0].reason
 
     reasons = ((seed, run("corruption-check-keys-only", seed)) for seed in range(1, 20))

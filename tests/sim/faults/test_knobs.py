@@ -72,8 +72,10 @@ def test_knobs_are_restored_and_unknown_knobs_rejected() -> None:
 
 @pytest.mark.parametrize("end", [0, -1])
 def test_cluster_is_valid_with_all_knobs_set(end: int) -> None:
-    sizes = {name: small[end] for name, small in KNOBS.items()}
-    outcome, _ = run_plan(Plan(seed=2, seconds=4.0, profile="mix", pause_ms=60, sizes=sizes, faults="crash"))
+    knobs = {name: small[end] for name, small in KNOBS.items()}
+    outcome, _ = run_plan(
+        Plan(seed=2, seconds=4.0, workloads=("mix",), pause_ms=60, knobs=knobs, faults="crash")
+    )
     assert outcome.verdict == "valid", outcome.reason
     assert outcome.operations > 50
 

@@ -160,15 +160,13 @@ class _Iteration:
         """Verify the roles and the user against the model."""
         for name, rights in self.roles.items():
             self.feature.check_equal(
-                f"role {name}", _rights_in(await self.expect(_OK, "GET", f"roles/{name}")), rights
+                f"role {name}", _rights_in(await self.expect(_OK, "GET", f"roles/{name}")), _sorted(rights)
             )
         there = self.held <= set(self.roles)
         found = await self.expect(_OK if there else _NOT_FOUND, "GET", f"users/{self.name}")
         if there:
             returned = {role["role"]: _rights_in(role) for role in found.get("roles") or ()}
-            self.feature.check_equal(
-                "the user's roles", returned, {name: self.roles[name] for name in self.held}
-            )
+            self.feature.check_equal("the user's roles", returned, self._held_rights())
 
     # -- access checks ----------------------------------------------------------------------------
 
@@ -197,7 +195,7 @@ class _Iteration:
                 reply = await self._call("try", call, key)
                 tried.append(
                     (
-                        f"{_KINDS[kind]} {key} with {self.held} of {self.roles}",
+                        f"{_KINDS[kind]} {key} with the roles {self._held_rights()}",
                         reply.status != _UNAUTHORIZED,
                         may,
                     )
@@ -210,11 +208,20 @@ class _Iteration:
         await self.expect(_OK, "DELETE", "enable")
         await self.expect(_OK, "DELETE", f"users/{self.name}")
 
+    def _held_rights(self) -> dict[str, list[list[str]]]:
+        """Return the rights of each existing role of the user."""
+        return {name: _sorted(self.roles[name]) for name in sorted(self.held & set(self.roles))}
+
     def _is_allowed(self, key: str, kind: int) -> bool:
         patterns = {one for role in self.held & set(self.roles) for one in self.roles[role][kind]}
         return any(key.startswith(one[:-1]) if one.endswith("*") else key == one for one in patterns)
 
 
-def _rights_in(role: Any) -> _Rights:
+def _rights_in(role: Any) -> list[list[str]]:
     keys = role["permissions"]["kv"]
-    return set(keys["read"] or ()), set(keys["write"] or ())
+    return _sorted((set(keys["read"] or ()), set(keys["write"] or ())))
+
+
+def _sorted(rights: _Rights) -> list[list[str]]:
+    """Return the rights in a form for failure reasons, which must not depend on the hash seed."""
+    return [sorted(patterns) for patterns in rights]

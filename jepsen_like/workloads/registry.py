@@ -1,0 +1,352 @@
+"""The built-in workloads: their clients, checkers and needs, and how a run selects and combines them.
+
+A run has one main workload, whose history is checked against a model after the run. Any number of feature
+workloads (``features.base``) run next to it on private keys and check their own responses.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from random import Random
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+import trio
+
+from tercet.core.statemachine.definition import definition_of
+from tercet.core.suggest import unknown_name_message
+from tercet.sim.cluster import SIGNED_TOKENS
+from tercet.sim.engine.seeds import stream
+from tercet.sim.faults.catalog import KINDS, Fault, Schedule
+
+from ..history.format import Header, History
+from .features.auth.permissions import run_permissions
+from .features.auth.tokens import TOKEN_TTL_SECONDS, run_tokens
+from .features.auto_compaction import RETENTION_SECONDS, run_auto_compaction
+from .features.base import Iteration, run_feature
+from .features.client_api import run_client_api
+from .features.concurrency.lock import run_lock
+from .features.concurrency.queues import run_queues
+from .features.heavy_writes import run_heavy_writes
+from .features.large_range import run_large_range
+from .features.leases import run_leases
+from .features.ledger import Ledger
+from .features.membership import run_members
+from .features.monotonic_reads import run_monotonic_reads
+from .features.stale_read import run_stale_read
+from .features.state_machine_upgrade import Tally, TallyNext, run_upgrades
+from .features.state_machines import run_machines
+from .features.v2.keys import run_v2_keys
+from .features.v2.ttl import run_ttls
+from .features.watchers import run_watchers
+from .kv import KvClient, Requests, lease_client
+from .recorder import Recorder
+from .registers import Registers, run_registers
+from .v2 import run_v2
+
+if TYPE_CHECKING:
+    from tercet.sim.run import ClientContext
+
+__all__ = [
+    "ANY",
+    "WORKLOADS",
+    "Workload",
+    "WorkloadRun",
+    "draw_workloads",
+    "faults_for",
+    "features_of",
+    "is_limited",
+    "knobs_for",
+    "main_of",
+    "parse_workloads",
+    "require_workloads",
+    "with_main",
+    "workload_names",
+]
+
+ANY: Final = "any"  # stands for the main workload that the seed selects
+_INLINE: Final = "inline"
+_V2_FRACTION: Final = 0.08  # fraction of runs that use the v2 API
+_FEATURES_PER_RUN: Final = (1, 2)
+
+
+class Workload(msgspec.Struct, frozen=True):
+    """The description of a workload: its client, its checker, and what it needs from the cluster.
+
+    Attributes:
+        client: Runs one client until ``context.stop``. Its last argument is ``pause_ms``.
+        checker: The model that the history is checked against (``checkers.dispatch``), or "inline" for a
+            feature workload.
+        pause_ms: The maximum pause between two operations or iterations. Plans set it for the main workload.
+        hosts: The number of client hosts that run a feature workload. All of them run the main workload.
+        options: The ``MemberConfig`` fields that it needs on every member.
+        upgrade: The ``MemberConfig`` fields that members have after a rolling restart.
+        knobs: Choices of small knob values (``sim.faults.knobs``) that trigger the behavior under test.
+        faults: The fault kinds that it needs, with their amounts. They are active for nearly the whole run.
+        scenarios: The ``campaign.scenarios.SCENARIOS`` that exercise a main workload best.
+        wall_clock: Whether it also depends on the members' wall clocks.
+        drawn: Whether it takes part in the uniform draw of ``draw_workloads``.
+    """
+
+    name: str
+    client: Callable[[Recorder, ClientContext, int], Awaitable[None]]
+    checker: str = "etcd"
+    pause_ms: int = 60
+    hosts: int = 1
+    options: Mapping[str, Any] = {}
+    upgrade: Mapping[str, Any] = {}
+    knobs: Mapping[str, tuple[int, ...]] = {}
+    faults: Mapping[str, int] = {}
+    scenarios: tuple[str, ...] = ()
+    wall_clock: bool = False
+    drawn: bool = True
+
+    @property
+    def is_feature(self) -> bool:
+        """Whether it checks its own responses, so that it can run next to any other workload."""
+        return self.checker == _INLINE
+
+
+def _feature(
+    name: str, iteration: Iteration, pause_ms: int, *, gateway: bool = True, **needs: Any
+) -> Workload:
+    """Describe a feature workload. ``gateway`` tells whether the JSON gateway supports all of its calls."""
+    return Workload(name, partial(run_feature, name, iteration, gateway=gateway), _INLINE, pause_ms, **needs)
+
+
+# The order determines which workloads a seed selects. Feature names also name random streams.
+_ALL: Final = (
+    Workload("mix", KvClient(
+        Requests({
+            "put": 30, "get": 12, "stale-get": 6, "range": 16, "past-get": 4, "delete": 5,
+            "delete-range": 1, "cas": 8, "swap": 4, "txn": 12, "fill": 1,
+        }),
+        maintenance=True, gateway=True,
+    )),
+    Workload("register", KvClient(
+        Requests({"put": 50, "get": 50}, keys=2, bursts=(1,), plain=True), watchers=0
+    )),
+    Workload("txn", KvClient(Requests({"cas": 50, "swap": 20, "get": 20, "delete": 10}, keys=3), watchers=1)),
+    Workload("append", KvClient(Requests({"append": 60, "get": 40}, keys=2), watchers=1)),
+    Workload("lease-expiry", lease_client(ttls=(2, 4)), scenarios=("leader-flap",)),
+    Workload(
+        "lease-checkpoint", lease_client(ttls=(12, 13)),
+        options={"enable_lease_checkpoint": True, "lease_checkpoint_interval": 0.5},
+    ),
+    Workload("watch", KvClient(
+        Requests({"put": 60, "delete": 15, "delete-range": 3, "swap": 12, "get": 10}),
+        watchers=5, gateway=True
+    )),
+    Workload(
+        "quota",
+        KvClient(Requests({"put": 60, "swap": 10, "get": 20, "past-get": 5, "delete": 5}), watchers=1),
+        options={"quota_backend_bytes": 48 << 10},
+    ),
+    Workload(
+        "machine-register", KvClient(run_registers, watchers=0), "cas-register",
+        options={"machines": (definition_of(Registers),)}, drawn=False,
+    ),
+    Workload("v2", run_v2, "v2", options={"enable_v2": True}, wall_clock=True, drawn=False),
+    Workload(
+        "kubernetes",
+        KvClient(Requests({"cas": 45, "drop": 10, "get": 25, "list": 20}, plain=True), limited=True),
+        drawn=False,
+    ),
+    _feature("v2-keys", run_v2_keys, 2000, gateway=False, options={"enable_v2": True}),
+    _feature("lock", run_lock, 400, hosts=3),
+    _feature(
+        "stale-read", run_stale_read, 500, gateway=False, faults={"wan-latency": 40},
+        knobs={"net.node.read_index.ROUNDS_IN_FLIGHT": (1, 1, 2)},
+    ),
+    _feature("leases", run_leases, 500),
+    _feature("client-api", run_client_api, 1500),
+    _feature("machines", run_machines, 1500, options={"machines": (definition_of(Ledger),)}),
+    _feature("members", run_members, 800, gateway=False, options={"strict_reconfig_check": False}),
+    _feature("monotonic-reads", run_monotonic_reads, 20),
+    _feature(
+        "auto-compaction", run_auto_compaction, 500, options={"auto_compaction_retention": RETENTION_SECONDS}
+    ),
+    _feature("permissions", run_permissions, 2000, gateway=False, faults={"auth": 0}),
+    _feature("queues", run_queues, 800, hosts=2),
+    _feature(
+        "large-range", run_large_range, 2500, gateway=False,
+        options={
+            "corrupt_check_time": 0.9, "compact_hash_check_enabled": True, "compact_hash_check_time": 0.7,
+        },
+        knobs={
+            "core.mvcc.incremental.FIRST_BATCH": (1,),
+            "core.mvcc.incremental.PAGE_KEYS": (1, 3, 10),
+            "limits.stream_queue_bytes": (500,),
+            "net.client.rpc.framing.STREAM_WINDOW": (300,),
+        },
+    ),
+    _feature("heavy-writes", run_heavy_writes, 5, hosts=4, drawn=False),  # cheap only on real processes
+    _feature(
+        "signed-tokens", run_tokens, 500, gateway=False, faults={"auth": 0}, wall_clock=True,
+        options={"auth_token": SIGNED_TOKENS},
+    ),
+    _feature(
+        "tokens", run_tokens, 500, gateway=False, faults={"auth": 0},
+        options={"auth_token_ttl": TOKEN_TTL_SECONDS},
+    ),
+    _feature("ttls", run_ttls, 100, gateway=False, options={"enable_v2": True}, wall_clock=True),
+    _feature(
+        "upgrades", run_upgrades, 50, hosts=3, faults={"rolling-restart": 0},
+        options={"machines": (definition_of(Tally),)}, upgrade={"machines": (definition_of(TallyNext),)},
+    ),
+    _feature(
+        "watchers", run_watchers, 500, options={"watch_progress_notify_interval": 1.0},
+        knobs={
+            "limits.stream_queue_bytes": (500,),
+            "net.client.rpc.framing.STREAM_WINDOW": (300,),
+            "net.server.services.watch_hub._MANY_EVENTS": (2, 10_000),
+            "net.server.services.watcher._MAX_PENDING": (1, 5),
+        },
+    ),
+)  # fmt: skip
+WORKLOADS: Final[Mapping[str, Workload]] = MappingProxyType({one.name: one for one in _ALL})
+
+
+# -- selection ------------------------------------------------------------------------------------
+
+
+def workload_names(*, features: bool) -> tuple[str, ...]:
+    """Return the names of all feature workloads, or of all main workloads."""
+    return tuple(one.name for one in _ALL if one.is_feature == features)
+
+
+def parse_workloads(text: str) -> tuple[str, ...]:
+    """Split ``--workload`` into names. "all" stands for every feature workload; a file name is not split."""
+    if text.endswith(".py"):
+        return (text,)
+    names: list[str] = []
+    for name in filter(None, map(str.strip, text.split(","))):
+        names += workload_names(features=True) if name == "all" else (name,)
+    return tuple(dict.fromkeys(names))
+
+
+def require_workloads(names: Sequence[str]) -> None:
+    """Raise ``ValueError`` if a name is unknown or the workloads cannot run together. Load no file."""
+    for name in names:
+        if name.endswith(".py"):
+            if len(names) > 1:
+                raise ValueError(f"the workload file {name!r} cannot be combined with other workloads")
+        elif name not in WORKLOADS and name != ANY:
+            raise ValueError(unknown_name_message("workload", name, (*WORKLOADS, ANY, "your own FILE.py")))
+    main = [name for name in names if name not in features_of(names)]
+    if len(main) > 1:
+        raise ValueError(f"a run has only one main workload, but got {', '.join(main)}")
+
+
+def features_of(names: Iterable[str]) -> tuple[str, ...]:
+    """Return the feature workloads among these names."""
+    return tuple(one.name for one in _built_in(names) if one.is_feature)
+
+
+def main_of(names: Sequence[str]) -> str:
+    """Return the main workload or workload file among these names, or "" if the seed selects it."""
+    return next((name for name in names if name not in (ANY, *features_of(names))), "")
+
+
+def with_main(names: Sequence[str], default: str) -> tuple[str, ...]:
+    """Return the names with the main workload first. It is ``default`` unless they include one."""
+    return (main_of(names) or default, *features_of(names))
+
+
+def draw_workloads(seed: int, rng: Random) -> tuple[str, ...]:
+    """Return the main workload and the feature workloads of a seed. Take one choice from ``rng``."""
+    drawn = [one for one in _ALL if one.drawn]
+    main = rng.choice([one.name for one in drawn if not one.is_feature])
+    if stream(seed, "campaign/api").random() < _V2_FRACTION:
+        main = "v2"
+    rng = stream(seed, "campaign/features")
+    features = rng.sample([one.name for one in drawn if one.is_feature], rng.randint(*_FEATURES_PER_RUN))
+    return (main, *sorted(features))
+
+
+def _built_in(names: Iterable[str]) -> Iterator[Workload]:
+    return (WORKLOADS[name] for name in names if name in WORKLOADS)
+
+
+# -- needs ----------------------------------------------------------------------------------------
+
+
+def is_limited(name: str) -> bool:
+    """Return whether the workload uses only the API subset that Kubernetes needs."""
+    return any(isinstance(one.client, KvClient) and one.client.limited for one in _built_in([name]))
+
+
+def faults_for(names: Iterable[str], schedule: Schedule, seconds: float) -> Schedule:
+    """Return the schedule with any missing faults that these workloads need."""
+    last = round(seconds * 1000)
+    needed = {kind: amount for one in _built_in(names) for kind, amount in one.faults.items()}
+    more = (
+        Fault(last // 20, kind, last - last // 20 if KINDS[kind].durations[1] else 0, (), needed[kind])
+        for kind in needed.keys() - {fault.kind for fault in schedule}
+    )
+    return tuple(sorted((*schedule, *more)))
+
+
+def knobs_for(names: Iterable[str], knobs: Mapping[str, int], seed: int) -> dict[str, int]:
+    """Return the knobs with those that these workloads need. Existing overrides take precedence."""
+    rng = stream(seed, "campaign/features/sizes")
+    needed = {knob: values for one in _built_in(names) for knob, values in one.knobs.items()}
+    return {**{knob: rng.choice(values) for knob, values in needed.items()}, **knobs}
+
+
+class WorkloadRun:
+    """The clients and the history of one run; an experiment in the terms of ``sim.run``.
+
+    Args:
+        seed: Recorded in the history's header. Clients take their randomness from their own worlds.
+        fast_clocks: See ``history.Header``.
+
+    Attributes:
+        options: The ``MemberConfig`` fields that the workloads need on every member.
+        upgrade: The ``MemberConfig`` fields that change in a rolling restart, with their new values.
+    """
+
+    def __init__(self, seed: int, main: Workload, *features: Workload, fast_clocks: float = 0.0) -> None:
+        self._main, self._features = main, features
+        self.options: dict[str, Any] = {}
+        self.upgrade: dict[str, Any] = {}
+        for field, value in (item for one in (main, *features) for item in one.options.items()):
+            self.options[field] = (
+                (*self.options.get(field, ()), *value) if isinstance(value, tuple) else value
+            )
+        for field, value in (item for one in (main, *features) for item in one.upgrade.items()):
+            before = self.upgrade.get(field, self.options.get(field, ()))
+            self.upgrade[field] = tuple({machine.name: machine for machine in (*before, *value)}.values())
+        self.recorder = Recorder(
+            Header(
+                model=main.checker,
+                seed=seed,
+                fast_clocks=fast_clocks,
+                features=tuple(one.name for one in features),
+                retention=self.options.get("auto_compaction_retention", 0.0),
+            )
+        )
+
+    @property
+    def operations(self) -> int:
+        """The number of operations invoked so far."""
+        return self.recorder.invoked
+
+    def history(self) -> History:
+        """Return the recorded history."""
+        return self.recorder.history()
+
+    async def client(self, context: ClientContext) -> None:
+        """Run one client host's workloads until ``context.stop``, and finish their in-flight operations."""
+        self.recorder.tries_again = context.should_retry
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._run_features, context)
+            await self._main.client(self.recorder, context, self._main.pause_ms)
+
+    async def _run_features(self, context: ClientContext) -> None:
+        async with trio.open_nursery() as nursery:
+            for position, feature in enumerate(self._features):
+                if (context.number - position) % context.count < feature.hosts:
+                    nursery.start_soon(feature.client, self.recorder, context, feature.pause_ms)
