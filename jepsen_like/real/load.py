@@ -52,7 +52,7 @@ class Report(msgspec.Struct, kw_only=True):
 class RealClientContext:
     """The counterpart of ``sim.run.ClientContext`` for real clients. Time is relative to ``began_ns``."""
 
-    patience = 5.0  # the host may be busy with other work
+    timeout_factor = 5.0  # the host may be busy with other work
 
     def __init__(
         self,
@@ -72,11 +72,11 @@ class RealClientContext:
         """The current client URLs of all members."""
         return self._urls()
 
-    def stands_still(self, number: int) -> bool:
+    def is_paused(self, number: int) -> bool:
         """Return False: real clients are never paused."""
         return False
 
-    def tries_again(self) -> bool:
+    def should_retry(self) -> bool:
         """Return False: real clients never retry an operation with an unknown outcome."""
         return False
 
