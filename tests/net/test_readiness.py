@@ -81,7 +81,9 @@ def test_first_serializable_read_after_a_kill_has_the_acknowledged_write(size: i
 
 def test_simulation_finds_a_member_that_serves_before_its_replay() -> None:
     schedule = (Fault(1000, "power-cut-all", 300),)
-    plan = Plan(seed=1, nodes=3, seconds=2.0, profile="register", clients=2, pause_ms=30, schedule=schedule)
+    plan = Plan(
+        seed=1, nodes=3, seconds=2.0, workloads=("register",), clients=2, pause_ms=30, schedule=schedule
+    )
     assert run_plan(plan)[0].verdict == "valid"
     outcome, _ = run_plan(replace(plan, mutation="serve-before-replay"))
     assert "monotonic state" in outcome.reason
