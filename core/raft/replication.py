@@ -348,9 +348,9 @@ def on_heartbeat_reply(state: RaftState, reply: HeartbeatReply, out: EffectsBuil
     if reply.lacks:
         _report_lost_entry(state, peer, reply, out)
     if leadership.reads and reply.context < leadership.read_round:
-        out.reject("read/old-round", f"answer of {reply.sender} to round {reply.context}")
+        out.reject("read/old-round", f"response of {reply.sender} to round {reply.context}")
     if reply.context > leadership.read_round:
-        out.reject("read/no-such-round", f"answer of {reply.sender} to round {reply.context}")
+        out.reject("read/no-such-round", f"response of {reply.sender} to round {reply.context}")
         return state
     newer = reply.context > peer.acked_round
     if newer or not peer.active:

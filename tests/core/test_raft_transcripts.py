@@ -95,7 +95,7 @@ def test_readme_documents_every_command_in_use() -> None:
 
 def test_every_rejection_rule_appears_in_a_transcript() -> None:
     everything = "".join(path.read_text() for path in _FILES)
-    assert {rule for rule in RULES if f"refuse {rule}" not in everything} == set(UNREACHABLE_RULES)
+    assert {rule for rule in RULES if f"reject {rule}" not in everything} == set(UNREACHABLE_RULES)
 
 
 @pytest.mark.parametrize("path", _FILES, ids=lambda path: path.stem)

@@ -45,7 +45,7 @@ def test_guide_example_works_and_survives_a_crash_and_a_restore(tmp_path: Path, 
         (member,) = cluster.members
         for line, expected in re.findall(r"^\$ tercetctl (call .*)\n(\d+)$", GUIDE.read_text(), re.MULTILINE):
             assert ctl(member, *line.split()) == f"{expected}\n"
-        assert "counter.add(name: str, n: int = 1) -> int  Add votes for somebody" in ctl(member, "call")
+        assert "counter.add(name: str, n: int = 1) -> int  Add votes for a candidate" in ctl(member, "call")
         wrong = ctl(member, "call", "counter.add", "1")
         assert "Counter.add(name: str, n: int = 1) -> int: Expected `str`" in wrong
         member.stop(signal.SIGKILL)

@@ -42,7 +42,7 @@ def effect_lines(node_id: int, effects: Effects) -> list[str]:
     parts += [f"proposal {_text(data)} dropped" for data in effects.dropped]
     parts += [f"change {change_text(change)} dropped" for change in effects.dropped_conf_changes]
     for refusal in effects.refusals:
-        parts.append(f"refuse {refusal.rule}" + (f" ({refusal.detail})" if refusal.detail else ""))
+        parts.append(f"reject {refusal.rule}" + (f" ({refusal.detail})" if refusal.detail else ""))
     return [f"   {node_id}: {part}" for part in parts]
 
 
