@@ -21,6 +21,7 @@ NOT_DRIVERS = {
     "net/real/backend.py",
     "net/real/disk.py",
     "net/real/dns.py",
+    "net/real/launch.py",
     "net/real/poller.py",
     "net/real/asyncio_bridge.py",
     "net/real/trio_thread.py",

@@ -6,25 +6,20 @@ import http.client
 import json
 import os
 import shlex
-import signal
-import subprocess
-import sys
 import time
 from collections.abc import Sequence
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
 
-from ..real.port_reservation import held_ports
+from tercet.net.real.launch import TERCET, wait_or_kill
+
+from ..real.processes import ProcessCluster
 
 __all__ = ["COMMANDS", "Target", "TargetFailed", "cpu_seconds"]
 
 #: The command for each known target. Any other name is used as a command that accepts etcd's flags.
-COMMANDS: dict[str, tuple[str, ...]] = {
-    "tercet": (sys.executable, "-m", "tercet"),
-    "etcd": ("etcd",),
-}
+COMMANDS: dict[str, tuple[str, ...]] = {"tercet": TERCET, "etcd": ("etcd",)}
 
 _TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 
@@ -40,62 +35,50 @@ class TargetFailed(RuntimeError):
 
 
 class Target:
-    """A cluster of one server program. It is a context manager that stops its processes at exit."""
+    """A cluster of one server program. It is a context manager that stops its processes at exit.
+
+    ``flags`` are passed to every member.
+    """
 
     def __init__(self, name: str, members: int, directory: Path, flags: Sequence[str] = ()) -> None:
         self.name = name
-        self.flags = flags  # extra flags for every member
-        self.members = members
-        self.directory = directory / f"{name.replace('/', '_').replace(' ', '_')}-{members}"
-        self.directory.mkdir(parents=True)
-        self._held = ExitStack()
-        ports = held_ports(2 * members, self._held)
-        self.client_ports, self.peer_ports = ports[:members], ports[members:]
-        self.processes: list[subprocess.Popen[bytes]] = []
-        self.leader_port = self.client_ports[0]
+        directory /= f"{name.replace('/', '_').replace(' ', '_')}-{members}"
+        directory.mkdir(parents=True)
+        self.cluster = ProcessCluster(directory, members, flags, COMMANDS.get(name, shlex.split(name)))
+        self.leader_port = self.cluster.client_ports["n1"]
 
     def __enter__(self) -> Target:
         try:
-            for number in range(self.members):
-                self._spawn(number)
-            self._wait_ready()
+            self._start()
         except BaseException:
             self.__exit__()
             raise
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.stop()
-        self._held.close()
+        self._stop()
+        self.cluster.__exit__()
 
-    def _spawn(self, number: int) -> None:
-        client = f"http://127.0.0.1:{self.client_ports[number]}"
-        peer = f"http://127.0.0.1:{self.peer_ports[number]}"
-        cluster = ",".join(f"m{i}=http://127.0.0.1:{port}" for i, port in enumerate(self.peer_ports))
-        argv = [
-            *COMMANDS.get(self.name, shlex.split(self.name)),
-            "--name", f"m{number}", "--data-dir", str(self.directory / f"m{number}"),
-            "--listen-client-urls", client, "--advertise-client-urls", client,
-            "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
-            "--initial-cluster", cluster, "--initial-cluster-token", "bench", *self.flags,
-        ]  # fmt: skip
-        with open(self.directory / f"m{number}.log", "ab") as log:
-            self.processes.append(subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log))
-
-    def _wait_ready(self, seconds: float = 90.0) -> None:
+    def _start(self, seconds: float = 90.0) -> None:
+        cluster = self.cluster
+        for name in cluster.names:
+            cluster.start(name, cluster.names)
         end = time.monotonic() + seconds
-        for number, port in enumerate(self.client_ports):
+        for name, port in cluster.client_ports.items():
             while not _healthy(port):
-                if self.processes[number].poll() is not None or time.monotonic() > end:
-                    raise TargetFailed(f"{self.name} member {number} is not ready\n{self._log_tail(number)}")
+                if name not in cluster.running() or time.monotonic() > end:
+                    raise TargetFailed(f"{self.name} member {name} is not ready\n{cluster.tail(name)}")
                 time.sleep(0.1)
         self._find_leader()
 
-    def _log_tail(self, number: int) -> str:
-        return "\n".join((self.directory / f"m{number}.log").read_text(errors="replace").splitlines()[-8:])
+    def _stop(self) -> None:
+        for process in self.cluster.processes.values():
+            process.terminate()
+        for process in self.cluster.processes.values():
+            wait_or_kill(process, 10)
 
     def _find_leader(self) -> None:
-        for port in self.client_ports:
+        for port in self.cluster.client_ports.values():
             status = _gateway(port, "/v3/maintenance/status")
             if status.get("leader") == status["header"]["member_id"]:
                 self.leader_port = port
@@ -121,37 +104,20 @@ class Target:
 
     def cpu_seconds(self) -> float:
         """Return the user and system CPU time of all members."""
-        for process in self.processes:
+        processes = self.cluster.processes.values()
+        for process in processes:
             if process.poll() is not None:
                 raise TargetFailed(f"a member of {self.name} exited with status {process.returncode}")
-        return sum(cpu_seconds(process.pid) for process in self.processes)
+        return sum(cpu_seconds(process.pid) for process in processes)
 
     def memory_bytes(self) -> int:
         """Return the resident memory of all members, excluding pages of mapped files."""
-        total = 0
-        for process in self.processes:
-            status = Path(f"/proc/{process.pid}/status").read_text()
-            total += int(status.split("RssAnon:")[1].split()[0]) * 1024
-        return total
+        return sum(self.cluster.memory_bytes(name) for name in self.cluster.names)
 
     def restart(self, seconds: float) -> None:
         """Restart every member on its data, and wait up to ``seconds`` until all are ready."""
-        self.stop()
-        self.processes.clear()
-        for number in range(self.members):
-            self._spawn(number)
-        self._wait_ready(seconds)
-
-    def stop(self) -> None:
-        for process in self.processes:
-            if process.poll() is None:
-                process.send_signal(signal.SIGTERM)
-        for process in self.processes:
-            try:
-                process.wait(10)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
+        self._stop()
+        self._start(seconds)
 
 
 def _gateway(port: int, path: str) -> Any:

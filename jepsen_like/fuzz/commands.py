@@ -25,6 +25,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
 from ..bench.targets import Target, TargetFailed
+from ..real.processes import ProcessCluster
 from .canaries import FLAGS, Canaries
 from .peer import PeerTarget
 from .run import Endpoint, Tally, fuzz
@@ -46,38 +47,33 @@ class _NotRun(click.ClickException):
 class _Members:
     """The members under test. Logs, memory and exit status are available only if the fuzzer started them."""
 
-    def __init__(self, endpoints: list[Endpoint], local: Target | None = None) -> None:
+    def __init__(self, endpoints: list[Endpoint], local: ProcessCluster | None = None) -> None:
         self.endpoints = endpoints
-        self._local = local
+        self._processes = local.processes if local else {}
+        self._logs = {name: local.log_path(name) for name in local.names} if local else {}
 
     def rss_bytes(self) -> list[int]:
         """Return the resident memory of each member; empty for external members."""
         sizes = []
-        for process in self._local.processes if self._local else ():
+        for process in self._processes.values():
             found = re.search(r"VmRSS:\s*(\d+) kB", Path(f"/proc/{process.pid}/status").read_text())
             sizes.append(int(found[1]) * 1024 if found else 0)
         return sizes
 
     def exit_report(self) -> str:
         """Describe the first process that has exited, or return "" if all are running."""
-        for number, process in enumerate(self._local.processes if self._local else ()):
+        for name, process in self._processes.items():
             if process.poll() is not None:
-                return f"member {number} exited with status {process.returncode}\n{self._tail(number)}"
+                lines = self._logs[name].read_text(errors="replace").splitlines()
+                tail = "\n".join(line for line in lines[-60:] if '"level":"warn"' not in line)
+                return f"member {name} exited with status {process.returncode}\n{tail}"
         return ""
-
-    def _tail(self, number: int) -> str:
-        """Return the end of a member's log."""
-        assert self._local is not None
-        lines = (self._local.directory / f"m{number}.log").read_text(errors="replace").splitlines()
-        return "\n".join(line for line in lines[-60:] if '"level":"warn"' not in line)
 
     def error_lines(self, canaries: Canaries | None) -> list[str]:
         """Return the distinct log lines that report an error or leak a secret."""
         found: Counter[str] = Counter()
-        for number in range(len(self._local.processes) if self._local else 0):
-            assert self._local is not None
-            text = (self._local.directory / f"m{number}.log").read_text(errors="replace")
-            for line in text.splitlines():
+        for path in self._logs.values():
+            for line in path.read_text(errors="replace").splitlines():
                 if _ERROR_LINE.search(line) or (canaries is not None and canaries.leaks(line.encode())):
                     found[re.sub(r"\d+", "#", line)[:300]] += 1
         return [f"{count} times in the log: {line}" for line, count in sorted(found.items())]
@@ -141,8 +137,8 @@ def _members(clients: Sequence[str], peers: Sequence[str], flags: Sequence[str])
         return
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tercet-fuzz-")))
-        local = stack.enter_context(Target("tercet", 3, directory, (*flags, _LONG_ELECTION_TIMEOUT)))
-        ports = zip(local.client_ports, local.peer_ports, strict=True)
+        local = stack.enter_context(Target("tercet", 3, directory, (*flags, _LONG_ELECTION_TIMEOUT))).cluster
+        ports = zip(local.client_ports.values(), local.peer_ports.values(), strict=True)
         yield _Members(
             [Endpoint((_HOST, client), (_HOST, peer), _target((_HOST, peer))) for client, peer in ports],
             local,

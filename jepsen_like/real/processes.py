@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import signal
 import subprocess
-import sys
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -18,6 +16,7 @@ from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc import RpcClient, open_client
+from tercet.net.real.launch import TERCET, environment, member_flags, spawn
 from tercet.net.real.world import real_world
 from tercet.net.world import World
 from tercet.sim.faults.operator import LOGIN, with_login
@@ -90,8 +89,9 @@ class ProcessCluster:
             self.add(f"n{number + 1}")
         self.world: World = real_world("observer", write_log=lambda line: None)
         self._flags = tuple(flags)
-        self.program = tuple(program) or (sys.executable, "-m", "tercet")
-        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        self.program = tuple(program) or TERCET
+        #: The latest process of each member that has been started.
+        self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self._initial_clusters: dict[str, tuple[Sequence[str], bool]] = {}  # initial cluster and its state
 
     def __enter__(self) -> ProcessCluster:
@@ -99,7 +99,7 @@ class ProcessCluster:
         return self
 
     def __exit__(self, *_: object) -> None:
-        for process in self._processes.values():
+        for process in self.processes.values():
             if process.poll() is None:
                 process.kill()
                 process.wait()
@@ -132,20 +132,14 @@ class ProcessCluster:
         A member that already has data ignores the initial cluster. ``flags`` follow the common flags.
         """
         self._initial_clusters[name] = cluster, existing
-        listen = f"http://{HOST}:{self.peer_ports[name]}"
-        initial_cluster = ",".join(f"{other}={self.peer_url(other)}" for other in cluster)
-        argv = [
-            *self.program, "--name", name, "--data-dir", str(self.directory / name),
-            "--listen-client-urls", self.url(name), "--advertise-client-urls", self.url(name),
-            "--listen-peer-urls", listen, "--initial-advertise-peer-urls", self.peer_url(name),
-            "--initial-cluster", initial_cluster, "--initial-cluster-token", TOKEN,
-            "--initial-cluster-state", "existing" if existing else "new", *self._flags, *flags,
-        ]  # fmt: skip
-        environment = {key: value for key, value in os.environ.items() if not key.startswith("ETCD")}
-        with open(self.directory / f"{name}.log", "ab") as log:
-            self._processes[name] = subprocess.Popen(
-                argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment
-            )
+        identity = member_flags(
+            name, self.directory / name, self.url(name), self.peer_url(name),
+            {other: self.peer_url(other) for other in cluster}, TOKEN,
+            listen_peer_url=f"http://{HOST}:{self.peer_ports[name]}",
+        )  # fmt: skip
+        state = "existing" if existing else "new"
+        argv = [*self.program, *identity, "--initial-cluster-state", state, *self._flags, *flags]
+        self.processes[name] = spawn(argv, self.log_path(name), environment())
 
     def restart(self, name: str, flags: Sequence[str] = ()) -> None:
         """Restart a stopped member with its previous initial cluster and with ``flags``."""
@@ -154,15 +148,15 @@ class ProcessCluster:
 
     def pid(self, name: str) -> int:
         """Return the process ID of a started member."""
-        return self._processes[name].pid
+        return self.processes[name].pid
 
     def kill(self, name: str, number: signal.Signals = signal.SIGKILL) -> None:
         """Send a signal to a member."""
-        self._processes[name].send_signal(number)
+        self.processes[name].send_signal(number)
 
     def reap(self, name: str) -> None:
         """Block until a killed process has exited, which takes milliseconds."""
-        self._processes[name].wait()
+        self.processes[name].wait()
 
     def wipe(self, name: str) -> None:
         """Delete the data directory of a stopped member."""
@@ -170,7 +164,7 @@ class ProcessCluster:
 
     async def wait_exited(self, name: str, seconds: float = _TIMEOUT_SECONDS) -> int:
         """Wait for a process to exit, and return its exit status."""
-        process = self._processes[name]
+        process = self.processes[name]
         with trio.move_on_after(seconds):
             while process.poll() is None:  # noqa: ASYNC110 - a process has no event
                 await trio.sleep(_POLL_SECONDS)
@@ -190,7 +184,7 @@ class ProcessCluster:
                     return
                 except TercetError as error:
                     reason = str(error)
-                if self._processes[name].poll() is not None:
+                if self.processes[name].poll() is not None:
                     break
                 await trio.sleep(_POLL_SECONDS)
         raise ClusterFailed(f"{name} is not serving: {reason}\n{self.tail(name)}")
@@ -217,7 +211,7 @@ class ProcessCluster:
 
     def running(self) -> list[str]:
         """Return the names of the running members, in order."""
-        found = self._processes
+        found = self.processes
         return [name for name in self.names if name in found and found[name].poll() is None]
 
     async def wait_converged(self, names: Sequence[str] = (), seconds: float = 60.0) -> None:
@@ -258,17 +252,21 @@ class ProcessCluster:
 
     def memory_bytes(self, name: str) -> int:
         """Return a member's anonymous resident memory, which excludes file pages that the kernel may drop."""
-        status = Path(f"/proc/{self._processes[name].pid}/status").read_text()
+        status = Path(f"/proc/{self.processes[name].pid}/status").read_text()
         return next(int(line.split()[1]) * 1024 for line in status.splitlines() if line.startswith("RssAnon"))
+
+    def log_path(self, name: str) -> Path:
+        """Return the file that receives a member's output."""
+        return self.directory / f"{name}.log"
 
     def count_logged(self, name: str, message: str) -> int:
         """Return how many times a member has logged ``message``."""
-        lines = (self.directory / f"{name}.log").read_bytes().splitlines()
+        lines = self.log_path(name).read_bytes().splitlines()
         return sum(_message(line) == message for line in lines)
 
     def log(self, name: str) -> bytes:
         """Return the last megabyte of a member's log; empty if the member never started."""
-        path = self.directory / f"{name}.log"
+        path = self.log_path(name)
         return path.read_bytes()[-_LOG_BYTES:] if path.exists() else b""
 
     def tail(self, name: str) -> str:

@@ -43,7 +43,7 @@ def test_unknown_member_name_is_rejected(tercet_cluster: tercet.LocalCluster) ->
 
 def test_heal_reports_a_member_that_exited_unexpectedly() -> None:
     with tercet.LocalCluster(members=1) as cluster:
-        process = cluster._processes._processes["n1"]
+        process = cluster._processes.processes["n1"]
         process.terminate()
         process.wait()
         with pytest.raises(RuntimeError, match="n1 exited unexpectedly"):
