@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import signal
 import socket
 import ssl
 import subprocess
-import sys
 import time
 import urllib.error
 import urllib.request
@@ -19,6 +17,8 @@ from pathlib import Path
 from typing import Any
 
 from tercet.jepsen_like.real.port_reservation import HOST, hold_port
+from tercet.net.real.launch import TERCET, member_flags, spawn
+from tercet.net.real.launch import environment as environment
 
 #: Default timeout in seconds. It is generous so that results do not depend on the speed of the host.
 TIMEOUT = 90.0
@@ -70,11 +70,6 @@ def crash_at_failpoint(port: int, name: str) -> None:
         assert response.status == 204
 
 
-def environment() -> dict[str, str]:
-    """Return the environment without the variables that configure members or clients."""
-    return {key: value for key, value in os.environ.items() if not key.startswith(("ETCD", "ETCDCTL"))}
-
-
 class Member:
     """One member: its command line and, once started, its process."""
 
@@ -87,7 +82,7 @@ class Member:
         self.data_dir = directory / name
         self.log_path = directory / f"{name}.log"
         self.arguments = list(arguments)
-        self.program = [sys.executable, "-m", "tercet"]
+        self.program = list(TERCET)
         self.process: subprocess.Popen[bytes] | None = None
         self.tls: ssl.SSLContext | None = None  # for the test's requests; None means plain HTTP
 
@@ -101,11 +96,7 @@ class Member:
 
     def start(self) -> None:
         assert self.process is None or self.process.poll() is not None
-        with open(self.log_path, "ab") as log:
-            self.process = subprocess.Popen(
-                [*self.program, *self.arguments],
-                stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment(),
-            )  # fmt: skip
+        self.process = spawn([*self.program, *self.arguments], self.log_path, environment())
 
     def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
         """Send a signal, wait for the process to exit, and return its exit status."""
@@ -166,20 +157,12 @@ class Cluster:
         directory.mkdir(parents=True, exist_ok=True)
         ports = free_ports(2 * size)
         names = [f"n{number + 1}" for number in range(size)]
-        initial_cluster = ",".join(
-            f"{n}={peer_scheme}://{HOST}:{p}" for n, p in zip(names, ports[size:], strict=True)
-        )
+        peer_urls = {n: f"{peer_scheme}://{HOST}:{p}" for n, p in zip(names, ports[size:], strict=True)}
         self.members = []
         for name, client, peer in zip(names, ports[:size], ports[size:], strict=True):
             client_url = f"{'http' if tls is None else 'https'}://{HOST}:{client}"
-            peer_url = f"{peer_scheme}://{HOST}:{peer}"
-            arguments = [
-                "--name", name, "--data-dir", str(directory / name),
-                "--listen-client-urls", client_url, "--advertise-client-urls", client_url,
-                "--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url,
-                "--initial-cluster", initial_cluster, "--initial-cluster-token", token, *flags,
-            ]  # fmt: skip
-            self.members.append(Member(name, client, peer, directory, arguments))
+            identity = member_flags(name, directory / name, client_url, peer_urls[name], peer_urls, token)
+            self.members.append(Member(name, client, peer, directory, [*identity, *flags]))
             self.members[-1].tls = tls
 
     def __enter__(self) -> Cluster:

@@ -15,6 +15,7 @@ from tercet.core.backend_schema import load_members
 from tercet.core.errors import Corruption
 from tercet.core.members import Members, MemberView
 from tercet.net.address import read_url
+from tercet.net.real.launch import member_flags
 from tercet.net.real.world import RealDisk
 from tercet.net.world import Disk
 
@@ -65,14 +66,8 @@ def lay_out(
 
 def command_line(plan: ClusterLayout, members: Mapping[str, str], state: str = "new") -> list[str]:
     """Return a member's flags. ``members`` is the initial cluster, including this member: name -> URL."""
-    return [
-        "--name", plan.name, "--data-dir", str(plan.data_dir),
-        "--listen-client-urls", plan.client_url, "--advertise-client-urls", plan.client_url,
-        "--listen-peer-urls", plan.peer_url, "--initial-advertise-peer-urls", plan.peer_url,
-        "--initial-cluster", ",".join(f"{name}={url}" for name, url in members.items()),
-        "--initial-cluster-token", TOKEN, "--initial-cluster-state", state,
-        "--enable-ui", "--enable-v2",
-    ]  # fmt: skip
+    identity = member_flags(plan.name, plan.data_dir, plan.client_url, plan.peer_url, members, TOKEN)
+    return [*identity, "--initial-cluster-state", state, "--enable-ui", "--enable-v2"]
 
 
 def browser_flags(

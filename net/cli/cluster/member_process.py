@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import http.client
 import json
+import os
 import shutil
 import signal
 import subprocess
@@ -11,9 +12,11 @@ import sys
 import urllib.error
 import urllib.request
 from collections.abc import Sequence
-from typing import IO, Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import trio
+
+from tercet.net.real.launch import TERCET, spawn, wait_or_kill
 
 from .layout import ClusterLayout
 
@@ -51,15 +54,8 @@ class MemberProcess:
     def start(self, arguments: Sequence[str]) -> None:
         """Start the process with its output appended to the log file."""
         self.plan.data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
-        log: IO[bytes]
-        with open(self.log_path, "ab") as log:
-            self._process = subprocess.Popen(
-                [*_parent_death_prefix(), sys.executable, "-m", "tercet", *arguments],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,  # the launcher handles Ctrl-C
-            )
+        argv = [*_parent_death_prefix(), *TERCET, *arguments]
+        self._process = spawn(argv, self.log_path, os.environ, new_session=True)  # the launcher gets Ctrl-C
         self.paused = self.exit_reported = False
 
     def signal(self, number: signal.Signals) -> None:
@@ -78,11 +74,7 @@ class MemberProcess:
         """Wait for the process to exit after ``stop``, and kill it on timeout."""
         if self._process is None:
             return
-        try:
-            self._process.wait(STOP_SECONDS)
-        except subprocess.TimeoutExpired:
-            self._process.kill()
-            self._process.wait()
+        wait_or_kill(self._process, STOP_SECONDS)
         self.paused = False
 
     def exit_reason(self) -> str:
