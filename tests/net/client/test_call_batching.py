@@ -93,7 +93,7 @@ def test_requests_of_several_clients_share_entries_and_keep_their_results(
 
         monkeypatch.setattr(Machines, name, counted)
 
-    count_calls("together")  # once per request
+    count_calls("batch_request")  # once per request
     count_calls("_call_batch")  # once per log entry
 
     async def test(setting: ClusterEnv) -> None:
@@ -127,7 +127,7 @@ def test_requests_of_several_clients_share_entries_and_keep_their_results(
             for _ in range(20):
                 programs.start_soon(use_a_client)
         assert sorted(counts) == list(range(1, 301))
-        assert 0 < done["_call_batch"] < 0.7 * done["together"], done
+        assert 0 < done["_call_batch"] < 0.7 * done["batch_request"], done
 
     with_cluster(test, options=OPTIONS)
 
@@ -223,11 +223,11 @@ def test_calls_are_sent_individually_if_a_member_lacks_batching(monkeypatch: pyt
         lambda self: {name: one for name, one in having(self).items() if name != BATCH},
     )
     batch_sizes: list[int] = []
-    together = Machines.batch_request
+    batch_request = Machines.batch_request
 
     def record_batch(self: Machines, request: machines_pb2.CallManyRequest) -> machines_pb2.CallRequest:
         batch_sizes.append(len(request.calls))
-        return together(self, request)
+        return batch_request(self, request)
 
     monkeypatch.setattr(Machines, Machines.batch_request.__name__, record_batch)
 
