@@ -34,10 +34,9 @@ from .dial import Dialer
 from .listeners import Listeners, with_auto_certificates
 from .node.node import Limits, Node
 from .peers.channel import Identity
-from .peers.metrics import peer_samples
 from .peers.server import PeerServer
 from .peers.snapshots import SnapshotDriver
-from .peers.transport import Peers
+from .peers.transport import Peers, peer_samples
 from .server.call import Methods
 from .server.console.handler import Console
 from .server.http.connection import make_http1_handler, make_metrics_handler, only_http

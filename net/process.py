@@ -12,6 +12,7 @@ import os
 import signal
 import socket
 import sys
+import threading
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
@@ -34,7 +35,6 @@ from .member import RunningMember, run_member
 from .proxies.v2.server import run_proxy, starts_as_proxy
 from .real.fd_limit import raise_open_files_limit
 from .real.member_world import member_world
-from .real.stall_detector import detect_stalls
 from .real.stuck_calls import log_stuck_calls
 from .real.world import RealProbe
 from .server.console.live_trace import Player
@@ -42,7 +42,7 @@ from .startup.discovery import ClusterFull
 from .startup.recovery_hints import describe, recovery_steps
 from .telemetry.metrics import Metrics
 from .telemetry.runtime_metrics import GcPauses
-from .world import World
+from .world import Probe, World
 
 __all__ = ["run_command_line", "version_text"]
 
@@ -276,3 +276,46 @@ def _tune_gc() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
+
+
+#: Interval between pings of the event loop.
+PING_SECONDS: Final = 1.0
+#: Warn after this many consecutive missed pings, and again each time the count doubles.
+MISSED_PINGS: Final = 3
+
+
+@contextmanager
+def detect_stalls(probe: Probe) -> Iterator[None]:
+    """Monitor the current Trio run for the duration of the ``with`` block.
+
+    A member runs in one thread, so a blocked event loop cannot report its own stall. A second thread
+    schedules a callback once a second and warns when the loop does not run it.
+    """
+    done = threading.Event()
+    token, member = trio.lowlevel.current_trio_token(), threading.get_ident()
+
+    def warn(seconds: float) -> None:
+        frame = sys._current_frames().get(member)
+        location = "" if frame is None else f"{frame.f_globals.get('__name__', '')}:{frame.f_lineno}"
+        probe.log("warn", f"the event loop has stalled for {seconds:g} s", at=location)
+
+    def watch() -> None:
+        while not done.wait(PING_SECONDS):
+            alive = threading.Event()
+            try:
+                token.run_sync_soon(alive.set)
+            except trio.RunFinishedError:
+                return
+            # Count waits, not time: a suspended process misses only one, however long it was stopped.
+            missed, due = 0, MISSED_PINGS
+            while not alive.wait(PING_SECONDS):
+                missed += 1
+                if missed == due:
+                    warn(missed * PING_SECONDS)
+                    due *= 2
+
+    threading.Thread(target=watch, name="stall-detector", daemon=True).start()
+    try:
+        yield
+    finally:
+        done.set()

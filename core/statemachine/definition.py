@@ -3,24 +3,25 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Callable, Iterable, Mapping, MutableMapping
 from functools import lru_cache
 from inspect import Parameter, cleandoc, signature
+from types import FrameType
 from typing import Any, Final, NamedTuple, cast, get_args, get_origin, get_type_hints
 
 import msgspec
 from msgspec.structs import asdict, astuple
 
 from ..rpc_errors import RpcRejected, Status
-from .call_graph import CallGraph
+from .call_graph import CallGraph, nested_code
 from .codec import Codec, check_json_keys, classes_in, json_writer, sorting_sets
 from .declare import Field, Method, StateMachine
-from .depth import limit_depth
 from .fingerprint import fingerprints_of
 from .purity_lint import reject_impure_calls, reject_varying_defaults
 from .source_lint import lint_source
 
-__all__ = ["Definition", "Function", "Scalar", "definition_of"]
+__all__ = ["DEPTH_MAX", "Definition", "Function", "Scalar", "definition_of"]
 
 _DICTS: Final = (dict, Mapping, MutableMapping)
 #: Maximum nesting of arguments. Python's own limit depends on the call stack, so members could disagree.
@@ -241,3 +242,63 @@ class _TypeRepr:
 
     def __repr__(self) -> str:
         return "None" if self._text == "NoneType" else re.sub(r"(?:\w+\.)+(?=\w)", "", self._text)
+
+
+#: Nested calls of a command's own functions, the command included.
+DEPTH_MAX: Final = 1000
+#: Added to Python's recursion limit, which also counts the C functions between those calls.
+_HEADROOM: Final = 5 * DEPTH_MAX
+#: These have a frame in Python 3.11, but not in later versions.
+_COMPREHENSIONS: Final = ("<listcomp>", "<setcomp>", "<dictcomp>")
+
+
+class _TooDeep(BaseException):
+    """Unwinds the command."""
+
+
+def limit_depth(graph: CallGraph) -> Callable[..., Any]:
+    """Return the root of ``graph``, wrapped to raise ``RpcRejected`` beyond ``DEPTH_MAX`` if it recurses.
+
+    Python's recursion limit cannot decide a result: it includes the frames of the caller, of signal handlers
+    and of some C functions, depending on how often the code has run. So a command whose call graph has a
+    cycle runs with a profile hook that counts only the frames of that graph, and with a recursion limit far
+    above them. Other commands run without the hook.
+    """
+    function: Callable[..., Any] = graph.root
+    if not graph.is_recursive():
+        return function
+    codes = [code for one in graph.functions for code in nested_code(one.__code__)]
+    counted = {id(code) for code in codes if code.co_name not in _COMPREHENSIONS}
+
+    def limited(*args: Any, **kwargs: Any) -> Any:
+        depth = 0
+
+        def count(frame: FrameType, event: str, _: Any) -> None:
+            nonlocal depth
+            if id(frame.f_code) in counted:
+                depth += (event == "call") - (event == "return")
+                if depth > DEPTH_MAX:
+                    raise _TooDeep  # Python removes the hook, so ``depth`` keeps this value
+
+        profiler: Any = sys.getprofile()
+        limit = sys.getrecursionlimit()
+        sys.setrecursionlimit(limit + _HEADROOM)
+        sys.setprofile(count)
+        try:
+            result = function(*args, **kwargs)
+            if depth <= DEPTH_MAX:
+                return result
+        except BaseException:
+            if depth <= DEPTH_MAX:
+                raise
+        finally:
+            if profiler is None or callable(profiler):
+                sys.setprofile(profiler)
+            else:
+                profiler.enable()  # cProfile
+            sys.setrecursionlimit(limit)
+        # Whatever the command has made of ``_TooDeep`` is dropped.
+        text = f"{function.__qualname__} exceeds the limit of {DEPTH_MAX:,} nested calls"
+        raise RpcRejected(Status.RESOURCE_EXHAUSTED, text)
+
+    return limited

@@ -14,9 +14,8 @@ from tercet.core.auth.tokens import SECRET_LENGTH, SimpleTokens, digest_of, spli
 from tercet.core.auth.values import Identity
 
 from ..world import World
-from .options import parse_options
 
-__all__ = ["SWEEP_SECONDS", "SimpleProvider", "TokenProvider", "open_tokens"]
+__all__ = ["SWEEP_SECONDS", "SimpleProvider", "TokenProvider", "open_tokens", "parse_options"]
 
 #: The interval for removing expired tokens.
 SWEEP_SECONDS = 1.0
@@ -106,3 +105,15 @@ def open_tokens(world: World, auth: Callable[[], AuthStore], option: str, ttl: f
 
         return JwtTokens(options, world.disk.read, world.clock.wall)
     raise ValueError(f"auth: invalid auth options: unknown token kind {kind!r}")
+
+
+def parse_options(text: str) -> tuple[str, dict[str, str]]:
+    """Return the token type and options of a value such as ``jwt,ttl=5m``. Raises ``ValueError``."""
+    kind, *pairs = text.split(",")
+    options: dict[str, str] = {}
+    for pair in pairs:
+        name, equals, value = pair.partition("=")
+        if not equals or "=" in value or name in options:
+            raise ValueError("auth: invalid auth options")
+        options[name] = value
+    return kind, options

@@ -218,7 +218,7 @@ class _EmbeddedMember:
             steps = recovery_steps(problem, self.world.disk, self.config, command, self._args)
             raise MemberStopped("\n".join(filter(None, (describe(problem), steps)))) from problem
         finally:
-            gc.unfreeze()  # let the member's objects, frozen by ``storage.gc_freeze``, be collected
+            gc.unfreeze()  # let the member's objects, frozen by ``gc_paused``, be collected
         raise MemberStopped(
             f"{self.config.name} was removed from the cluster. Its data in {self.config.data_dir} is "
             "obsolete: delete it before starting a new member there"

@@ -49,10 +49,8 @@ from tercet.core.rpc_errors import RpcError
 from ..world import World
 from .apply import Applier
 from .commit_notify import CommitNotifier
-from .disk_monitor import DiskMonitor
-from .install_snapshot import SnapshotInstaller
 from .interfaces import Outbox, Snapshots
-from .persist import LogStorage, Persister, WalBatch
+from .persist import DiskMonitor, LogStorage, Persister, SnapshotInstaller, WalBatch
 from .proposal_queue import ProposalQueue
 from .read_index import ReadIndexQueue
 from .wakeup import Waker

@@ -5,18 +5,23 @@ a disk thread, so batches grow with the load and a hung disk never blocks the ev
 
 Invariant: a message passed to ``after`` is sent only when everything queued before it is durable. A
 follower's AppendEntries response and a granted vote are such messages (Raft paper, figure 2).
+
+``DiskMonitor`` detects a stalled write, and ``SnapshotInstaller`` pauses writes while the log is replaced.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Protocol
+from collections.abc import Awaitable, Callable
+from typing import Final, Protocol
 
-from tercet.core.raft.types import Entry, HardState, Message
+import trio
 
+from tercet.core.raft.types import Entry, HardState, Message, SnapshotMeta
+
+from ..world import Clock, Probe
 from .wakeup import Waker
 
-__all__ = ["LogStorage", "Persister", "WalBatch"]
+__all__ = ["DiskMonitor", "LogStorage", "Persister", "SnapshotInstaller", "WalBatch"]
 
 
 class LogStorage(Protocol):
@@ -101,3 +106,90 @@ class Persister:
             await self._storage.append(batch.hard_state, tuple(batch.entries))
             self.writing = None
             self._durable(batch)
+
+
+#: Warn when a write is pending for this long, and again each time the duration doubles.
+STALL_SECONDS: Final = 3.0
+
+
+class DiskMonitor:
+    """Monitors the WAL writes of one member.
+
+    A disk error stops the member, but a hung disk does not. Heartbeats do not depend on the disk, so
+    followers would keep following a leader that cannot respond to its clients. etcd's leader blocks on the
+    disk before it sends again and is therefore replaced; Tercet's leader steps down explicitly.
+
+    Time is counted in ticks, so a paused process is not mistaken for a stalled disk.
+    """
+
+    def __init__(self, probe: Probe, persister: Persister, tick_seconds: float) -> None:
+        self._probe = probe
+        self._persister = persister
+        self._tick_seconds = tick_seconds
+        self._write: WalBatch | None = None  # in flight at the last tick
+        self._due = STALL_SECONDS
+        #: Seconds for which the current write has been pending.
+        self.stalled_seconds = 0.0
+
+    @property
+    def stall_message(self) -> str:
+        """A description of the stall, or "" if the disk is healthy."""
+        if self.stalled_seconds < STALL_SECONDS:
+            return ""
+        return f"disk stalled: WAL write pending for {self.stalled_seconds:.0f}s"
+
+    def tick(self) -> bool:
+        """Advance one tick. Return True if the disk is stalled and a leader should step down."""
+        write = self._persister.writing
+        if write is None or write is not self._write:
+            self._write, self.stalled_seconds, self._due = write, 0.0, STALL_SECONDS
+            return False
+        self.stalled_seconds += self._tick_seconds
+        if self.stalled_seconds < self._due:
+            return False
+        self._due *= 2
+        self._probe.log("warn", self.stall_message)
+        return True
+
+
+#: Interval at which to check whether the WAL writer is idle.
+POLL_SECONDS: Final = 0.001
+
+
+class SnapshotInstaller:
+    """Installs one snapshot at a time; the core requests no other until this one completes.
+
+    Writes that are already queued belong to the old log and complete first. Later writes wait for the new
+    log.
+    """
+
+    def __init__(self, clock: Clock, persister: Persister) -> None:
+        self._clock = clock
+        self._persister = persister
+        self._pending: SnapshotMeta | None = None
+        self._due = trio.Event()
+
+    @property
+    def pending(self) -> bool:
+        """Whether an installation is pending or in progress."""
+        return self._pending is not None
+
+    def schedule(self, meta: SnapshotMeta) -> None:
+        """Schedule the installation of the received snapshot."""
+        self._pending = meta
+        self._due.set()
+
+    async def run(self, install: Callable[[SnapshotMeta], Awaitable[None]]) -> None:
+        """Call ``install`` for each scheduled snapshot with WAL writes paused, until cancelled."""
+        persister = self._persister
+        while True:
+            await self._due.wait()
+            self._due = trio.Event()
+            meta = self._pending
+            assert meta is not None
+            while not persister.idle:
+                await self._clock.sleep(POLL_SECONDS)
+            persister.paused = True
+            await install(meta)
+            persister.paused = False
+            self._pending = None

@@ -12,7 +12,7 @@ a lagging member could never catch up from a newly added leader.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Final
 
 import trio
@@ -37,13 +37,14 @@ from tercet.core.wire.peer import (
 )
 
 from ..dial import Dialer
-from ..world import Connection, World
-from .backoff import Backoff
+from ..telemetry.metrics import Sample
+from ..world import Clock, Connection, World
 from .channel import PENDING_BYTES_MAX, Channel, Identity, read_frames, until_error
 from .pings import PING_SECONDS, Pings
+from .server import PeerServer
 from .v2_stats import Latency, Traffic
 
-__all__ = ["Peer", "Peers"]
+__all__ = ["Peer", "Peers", "peer_samples"]
 
 CONNECT_SECONDS: Final = 5.0
 HELLO_SECONDS: Final = 5.0
@@ -399,3 +400,56 @@ class Peers:
             if clock.monotonic() - pings.alive_at > IDLE_SECONDS:
                 scope.cancel()
                 return
+
+
+#: Initial and maximum retry delay in seconds. The delay doubles after each failure.
+BACKOFF_INITIAL: Final = 0.05
+BACKOFF_MAX: Final = 1.0
+#: Warn after an outage of this many seconds and each time it doubles; members rarely start simultaneously.
+WARN_SECONDS: Final = 5.0
+#: A shorter connection does not reset the backoff, so a peer that hangs up is not redialed in a tight loop.
+STEADY_SECONDS: Final = 1.0
+
+
+class Backoff:
+    """Backoff state for one peer."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._reset()
+
+    def reset_if_stable(self, since: float) -> None:
+        """Reset the backoff if the connection established at ``since`` lasted long enough."""
+        if self._clock.monotonic() - since >= STEADY_SECONDS:
+            self._reset()
+
+    def _reset(self) -> None:
+        self._backoff = BACKOFF_INITIAL
+        self._due = WARN_SECONDS
+        self._began = -1.0
+
+    def should_warn(self) -> bool:
+        """Record a failed attempt and return whether to log a warning."""
+        now = self._clock.monotonic()
+        if self._began < 0:
+            self._began = now
+        if now - self._began < self._due:
+            return False
+        self._due *= 2
+        return True
+
+    def next_delay(self, *, refused: bool) -> float:
+        """Return the delay in seconds, before jitter of up to 50%. A rejection selects the maximum."""
+        wait = BACKOFF_MAX if refused else self._backoff
+        self._backoff = min(wait * 2, BACKOFF_MAX)
+        return wait
+
+
+def peer_samples(peers: Peers, server: PeerServer) -> Iterator[Sample]:
+    """Yield the connection state and byte counters of each peer."""
+    for member, peer in peers.peers.items():
+        ends = (("Local", f"{peers.own_id:x}"), ("Remote", f"{member:x}"))
+        yield Sample("etcd_network_active_peers", float(peer.channel is not None), ends)
+        yield Sample("etcd_network_peer_sent_bytes_total", float(peer.sent_bytes), (("To", f"{member:x}"),))
+    for member, count in sorted(server.received_bytes.items()):
+        yield Sample("etcd_network_peer_received_bytes_total", float(count), (("From", f"{member:x}"),))

@@ -14,7 +14,7 @@ import socket
 import stat
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
 
@@ -25,12 +25,12 @@ from ..telemetry.log_outputs import open_outputs
 from ..world import World
 from .bind_errors import bind_error
 from .disk import RealDisk, RealFile, RealLock
-from .dns import lookup_services
 from .fd_limit import open_files_limit
 from .poller import notify_closing, receive_each
 
 if TYPE_CHECKING:
     from ..telemetry.metrics import Metrics
+
 
 __all__ = [
     "RealClock",
@@ -43,6 +43,7 @@ __all__ = [
     "RealNetwork",
     "RealProbe",
     "RealRng",
+    "lookup_services",
     "real_world",
 ]
 
@@ -470,3 +471,33 @@ def real_world(
         compute=RealCompute(),
         descriptors=open_files_limit(),
     )
+
+
+def lookup_services(
+    name: str, *, nameservers: Sequence[str] = (), port: int = 53
+) -> tuple[tuple[str, int], ...]:
+    """Return the SRV records of ``name`` as (host, port), by priority and then descending weight. Blocks.
+
+    Args:
+        name: ``_service._proto.domain``.
+        nameservers: Addresses to query instead of the system's name servers.
+        port: The port of ``nameservers``.
+
+    Raises:
+        OSError: There are no records, or no name server responded.
+    """
+    import dns.exception  # imported lazily: members rarely need it
+    import dns.resolver
+
+    try:
+        resolver = dns.resolver.Resolver(configure=not nameservers)
+        if nameservers:
+            resolver.nameservers = list(nameservers)
+            resolver.port = port
+        records = resolver.resolve(name, "SRV", lifetime=10.0)
+    except (dns.resolver.NXDOMAIN, dns.resolver.NoAnswer):
+        raise OSError(errno.ENOENT, f"lookup {name}: no such host") from None
+    except dns.exception.DNSException as problem:
+        raise OSError(errno.EHOSTUNREACH, f"lookup {name}: {problem}") from None
+    rows = sorted((r.priority, -r.weight, r.target.to_text(omit_final_dot=True), r.port) for r in records)
+    return tuple((target, number) for _, _, target, number in rows)

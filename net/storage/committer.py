@@ -15,9 +15,11 @@ commits delete the dropped records from disk and rewrite sparse chunks.
 
 from __future__ import annotations
 
+import gc
 import posixpath
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Final, Protocol
 
@@ -42,10 +44,7 @@ from tercet.core.raft.types import Event, HardState, SnapshotMeta, SnapshotReady
 from tercet.core.statemachine.definition import Definition
 
 from ..node.wakeup import Waker
-from ..world import Backend, BackendView, Change, World
-from .compaction import CompactionRunner
-from .gc_freeze import gc_paused
-from .log_retention import LogRetention
+from ..world import Backend, BackendView, Change, Clock, World
 from .record_chunks import ChunkCommit, ValueReader
 from .wal import Storage, failure
 
@@ -394,3 +393,133 @@ class Committer:
     def _remove(self, path: str) -> None:
         if self._world.disk.exists(path):
             self._world.disk.remove(path)
+
+
+_COMPACTION_METRICS = "etcd_debugging_mvcc_db_compaction"
+
+
+class CompactionRunner:
+    """Runs the compaction steps of one member.
+
+    A compaction takes effect logically at once; the obsolete records are dropped afterwards in steps small
+    enough not to stall requests. ``CompactionRunner`` runs one step per call and records etcd's compaction
+    metrics: step duration, total duration and records dropped.
+
+    Args:
+        records: Approximate number of records dropped per step.
+    """
+
+    def __init__(self, world: World, records: int) -> None:
+        self._world = world
+        self._records = records
+        self._began: float | None = None  # monotonic time of the first step; None if idle
+        self._dropped = 0
+
+    def step(self, machine: Machine) -> None:
+        """Run one step of ``machine.scrub``. Call it only while ``machine.scrubbing``."""
+        clock, probe, store = self._world.clock, self._world.probe, machine.store
+        started = clock.monotonic()
+        if self._began is None:
+            self._began, self._dropped = started, 0
+        before = len(store.dropped)
+        machine.scrub(self._records)
+        now = clock.monotonic()
+        dropped = len(store.dropped) - before
+        self._dropped += dropped
+        probe.count(f"{_COMPACTION_METRICS}_keys_total", dropped)
+        probe.observe(f"{_COMPACTION_METRICS}_pause_duration_milliseconds", (now - started) * 1000)
+        probe.point("keeper.scrub.step" if machine.scrubbing else "keeper.scrub.done")
+        if machine.scrubbing:
+            return
+        took, self._began = now - self._began, None
+        probe.observe(f"{_COMPACTION_METRICS}_total_duration_milliseconds", took * 1000)
+        probe.log(
+            "info", "finished scheduled compaction", compact_revision=store.compacted,
+            took=f"{took * 1000:.3f}ms", dropped=self._dropped,
+        )  # fmt: skip
+
+
+@contextmanager
+def gc_paused() -> Iterator[None]:
+    """Disable the garbage collector in the block, then ``gc.freeze``. A no-op if it is already disabled.
+
+    Loading a million keys creates millions of objects and no garbage. Repeated collections took as long as
+    the load itself, and one more full collection ran while the member was already serving. Frozen objects are
+    still freed by reference counting.
+    """
+    if not gc.isenabled():
+        yield
+        return
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+#: How long the log is retained after a transfer, while the follower loads the snapshot.
+LOADING_SECONDS: Final = 60.0
+
+
+class LogRetention:
+    """Tracks snapshots that are in flight or were sent recently.
+
+    A large snapshot takes minutes to send and load. If a busy leader truncated its log meanwhile, the
+    follower would need another snapshot and might never catch up.
+    """
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        #: A follower may be offered more snapshots while it loads one, but it resumes after the first.
+        self._tracked: list[_TrackedView] = []
+
+    def track(self, member_id: int, index: int, view: BackendView) -> BackendView:
+        """Track ``view``, a snapshot at ``index``. Closing the returned view marks the transfer's end."""
+        tracked = _TrackedView(member_id, view, index, self._clock)
+        self._tracked.append(tracked)
+        return tracked
+
+    def needed_from(self, state: RaftState, base_index: int) -> int | None:
+        """Return the index after which the log must be retained, or None if unneeded or not the leader.
+
+        The log starts after ``base_index``; followers that need older entries will get another snapshot.
+        """
+        if state.leadership is None:
+            self._tracked.clear()
+        elif self._tracked:
+            matched = {peer.node_id: peer.match_index for peer in state.leadership.progress}
+            now = self._clock.monotonic()
+            self._tracked = [
+                tracked
+                for tracked in self._tracked
+                if tracked.until >= now
+                and tracked.index >= max(base_index, matched.get(tracked.member_id, tracked.index + 1))
+            ]
+        return min((tracked.index for tracked in self._tracked), default=None)
+
+
+class _TrackedView:
+    """A backend view with a deadline for retaining the log after it."""
+
+    def __init__(self, member_id: int, view: BackendView, index: int, clock: Clock) -> None:
+        self.member_id = member_id
+        self._view = view
+        self._clock = clock
+        self.index = index
+        self.until = float("inf")
+
+    def get(self, bucket: str, key: bytes) -> bytes | None:
+        return self._view.get(bucket, key)
+
+    def scan(
+        self, bucket: str, start: bytes = b"", end: bytes | None = None, limit: int = 0
+    ) -> Iterator[tuple[bytes, bytes]]:
+        return self._view.scan(bucket, start, end, limit)
+
+    def buckets(self) -> tuple[str, ...]:
+        return self._view.buckets()
+
+    def close(self) -> None:
+        self._view.close()
+        self.until = min(self.until, self._clock.monotonic() + LOADING_SECONDS)

@@ -15,7 +15,7 @@ from tercet.core.backend_schema import META_BUCKET, META_KEY, Meta, decode_meta
 from tercet.core.raft.types import HardState, SnapshotMeta
 from tercet.core.wal import recover
 from tercet.net.config import default_wal_dir
-from tercet.net.startup.reconcile import is_obsolete
+from tercet.net.startup.recovery import is_obsolete
 
 from ..world.backend_inode import BackendInode
 from ..world.disk import CUT_MODES, SimDisk

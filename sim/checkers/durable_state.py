@@ -96,7 +96,7 @@ class DurableMember:
         return f"term {term}, a vote for {vote:x}, and entries {self.first} to {self.last}"
 
     def problem(self) -> str:
-        """Return the reason why startup (``net.startup.reconcile``) would reject this state, or ""."""
+        """Return the reason why startup (``net.startup.recovery``) would reject this state, or ""."""
         meta = self.meta
         if self.base is not None and self.base[0] > (0 if meta is None else meta.index):
             applied = "nothing" if meta is None else f"entry {meta.index}"

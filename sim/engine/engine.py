@@ -19,17 +19,19 @@ import array
 import gc
 import hashlib
 import random
+import signal
+import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from heapq import heappop, heappush
 from math import inf
+from types import FrameType
 from typing import Any, TypeAlias, TypeVar
 
 import trio
 
 from . import escape_guard
 from .fast_scheduler import FastScheduler, disable_signal_wakeups, try_fast_scheduler
-from .interrupts import defer_interrupt
 from .seeds import SchedulerHook, deterministic_scheduling
 
 __all__ = ["SECOND", "Engine", "EventFunction", "Livelock", "SimulationStuck", "seconds_to_ns"]
@@ -309,3 +311,39 @@ def _seeded_global_random(seed: int) -> Iterator[None]:
         yield
     finally:
         random.setstate(state)
+
+
+@contextmanager
+def defer_interrupt(on_interrupt: Callable[[], None]) -> Iterator[None]:
+    """Call ``on_interrupt`` on the first SIGINT in the body. A second one raises immediately, in case the
+    run is stuck.
+
+    Python raises ``KeyboardInterrupt`` at an arbitrary point. While Trio is entering a scope it turns into a
+    different error, and in a finalizer it is lost. The interrupt is therefore deferred to a safe point.
+
+    If the body still exits normally, raise ``KeyboardInterrupt`` afterward. This has no effect outside the
+    main thread or if a custom SIGINT handler is installed.
+    """
+    default_handler = signal.default_int_handler
+    if (
+        threading.current_thread() is not threading.main_thread()
+        or signal.getsignal(signal.SIGINT) != default_handler
+    ):
+        yield
+        return
+    interrupted = False
+
+    def interrupt(_: int, __: FrameType | None) -> None:
+        nonlocal interrupted
+        if interrupted:
+            raise KeyboardInterrupt
+        interrupted = True
+        on_interrupt()
+
+    signal.signal(signal.SIGINT, interrupt)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGINT, default_handler)
+    if interrupted:
+        raise KeyboardInterrupt

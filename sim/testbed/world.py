@@ -33,12 +33,16 @@ from ..world.host import CURRENT_PROCESS, Host
 from ..world.world import SimWorld
 from .fault_handle import FaultHandle
 from .host import Program, SimulatedHost
-from .log_capture import capture_logs
 from .scheduler_hook import HostScheduler, Priorities
 from .stdlib_patches import host_dates, stand_ins
-from .task_stacks import blocked_tasks, task_location
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
+import logging
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import PurePath
+from typing import Final
 
 __all__ = ["NotDeterministic", "SimTimeout", "SimulatedWorld", "TimelineEvent"]
 
@@ -316,3 +320,71 @@ class SimulatedWorld:
         self.timeline.append(TimelineEvent(self.now, host, text))
         if self._recording is not None:
             self._recording.note("note", f"{host} {text}".strip())
+
+
+#: Memory addresses in reprs, which are nondeterministic and uninformative.
+_ADDRESS: Final = re.compile(r" at 0x[0-9a-fA-F]+")
+
+
+class _CaptureHandler(logging.Handler):
+    def __init__(self, on_line: Callable[[str, str], None]) -> None:
+        super().__init__()
+        self._on_line = on_line
+
+    def emit(self, record: logging.LogRecord) -> None:
+        process = CURRENT_PROCESS.get(None)
+        if process is None:
+            return
+        try:
+            text = record.getMessage()
+        except Exception:
+            self.handleError(record)
+            return
+        for line in _ADDRESS.sub("", text).splitlines():
+            self._on_line(process.host.name, f"{record.levelname.lower()}: {line}")
+
+
+@contextmanager
+def capture_logs(on_line: Callable[[str, str], None]) -> Iterator[None]:
+    """Call ``on_line(host, text)`` for each line that programs log in the body at an enabled level."""
+    handler = _CaptureHandler(on_line)
+    logging.getLogger().addHandler(handler)
+    try:
+        yield
+    finally:
+        logging.getLogger().removeHandler(handler)
+
+
+# Report where tasks are blocked in user code.
+
+_INNER = ("tercet.", "trio.", "outcome", "contextlib")
+_INSTALLED = "site-packages"
+
+
+def task_location(task: trio.lowlevel.Task) -> str | None:
+    """Return a task's innermost non-library location, e.g. ``work at jobs.py:31``, or None."""
+    found = None
+    for frame, line in task.iter_await_frames():
+        code = frame.f_code
+        inner = frame.f_globals.get("__name__", "").startswith(_INNER) or _INSTALLED in code.co_filename
+        if not inner:
+            found = f"{code.co_name} at {PurePath(code.co_filename).name}:{line}"
+    return found
+
+
+def blocked_tasks() -> list[str]:
+    """Return one line per task of the hosts' programs with its location. Call this during a run."""
+    root = trio.lowlevel.current_root_task()
+    return [] if root is None else [line for task in _walk_tasks(root) if (line := _line(task))]
+
+
+def _line(task: trio.lowlevel.Task) -> str | None:
+    process, location = task.context.get(CURRENT_PROCESS), task_location(task)
+    return None if process is None or location is None else f"{process.host.name} waits in {location}"
+
+
+def _walk_tasks(task: trio.lowlevel.Task) -> Iterator[trio.lowlevel.Task]:
+    yield task
+    for nursery in task.child_nurseries:
+        for child in sorted(nursery.child_tasks, key=lambda child: child.name):
+            yield from _walk_tasks(child)

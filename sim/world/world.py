@@ -9,6 +9,7 @@ cancels its tasks, so cleanup code has no visible effect.
 
 from __future__ import annotations
 
+import random
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeAlias, TypeVar
 
@@ -19,14 +20,13 @@ from tercet.net.world import CURRENT_WORLD, World
 from ..checkers.runaway_calls import abort_runaway_calls
 from ..engine.engine import Engine
 from ..engine.escape_guard import StandIns
-from ..engine.seeds import SchedulerHook
-from .clock import SimClock
+from ..engine.seeds import SchedulerHook, stream
+from .clock import HostClock, SimClock
+from .disk import SimDisk
 from .disk_port import DiskPort
 from .host import CURRENT_PROCESS, Host, Process
-from .machine import SimMachine
 from .network import NetworkPort, SimNetwork
 from .probe import SimProbe
-from .rng import SimRng
 from .sockets import install_sockets
 
 __all__ = ["Program", "SimWorld"]
@@ -276,3 +276,29 @@ def _is_exit_request(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return any(_is_exit_request(inner) for inner in error.exceptions)
     return isinstance(error, KeyboardInterrupt | SystemExit)
+
+
+class SimMachine(Host):
+    """A host on which ``SimWorld`` starts programs. ``index`` numbers the hosts of a world from 0."""
+
+    def __init__(self, engine: Engine, name: str, index: int) -> None:
+        super().__init__(engine, name, index)
+        self.disk = SimDisk(engine, self)
+        self.clock = HostClock(engine, self)
+
+
+class SimRng:
+    """The ``Rng`` port: one stream per purpose, host and incarnation, so a restart gets new values."""
+
+    def __init__(self, process: Process) -> None:
+        self._process = process
+        self._streams: dict[str, random.Random] = {}
+
+    def stream(self, purpose: str) -> random.Random:
+        found = self._streams.get(purpose)
+        if found is None:
+            process = self._process
+            host = process.host
+            found = stream(host.engine.seed, f"program/{purpose}", f"{host.name}/{process.number}")
+            self._streams[purpose] = found
+        return found

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from tercet.core.auth.interval_set import IntervalSet
+from tercet.core.auth.store import IntervalSet
 from tercet.core.lease.deadlines import Deadlines
 from tercet.core.lease.lessor import Lessor
 from tercet.core.members import Members

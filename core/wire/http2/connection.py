@@ -6,7 +6,7 @@ the whole message and ends the stream. It costs one dictionary lookup, one objec
 frame type has its own method.
 
 Protocol violations produce RST_STREAM or GOAWAY as RFC 9113 requires; ``receive`` never raises. Legal but
-unproductive frames are rate-limited (``flood_limits``), and all buffers are bounded (``Http2Limits``). Time
+unproductive frames are rate-limited (``TokenBucket``), and all buffers are bounded (``Http2Limits``). Time
 enters as the ``now`` argument of ``receive``, in monotonic seconds.
 
 Source: RFC 9113; RFC 7541; https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md
@@ -23,7 +23,7 @@ from tercet.core.rpc_errors import RpcError, Status
 from ..grpc import MessageReader, parse_timeout
 from .control import ConnectionFault, Control, StreamFault, server_preface
 from .frames import FRAME, MAX_STREAM_ID, PREFACE, ErrorCode, Flag, FrameType
-from .hpack_decode import Field, HeaderDecoder, HeaderListTooLarge, HpackError
+from .hpack import Field, HeaderDecoder, HeaderListTooLarge, HpackError
 from .limits import Http2Limits
 from .request_head import RequestHead, Route, build_head, malformed_trailers
 from .streams import Event, HalfClosed, MessageReceived, PartialRequest, Stream, StreamOpened, UnaryRequest

@@ -11,7 +11,6 @@ import struct
 from functools import cache
 from typing import Any
 
-from .flood_limits import KeepaliveEnforcer, TokenBucket
 from .frames import (
     DEFAULT_WINDOW,
     FRAME,
@@ -24,7 +23,7 @@ from .frames import (
     settings_frame,
     window_frame,
 )
-from .limits import Http2Limits
+from .limits import Http2Limits, KeepaliveEnforcer, TokenBucket
 from .send import Sender
 from .streams import Outgoing, PartialRequest, Stream, StreamReset, UnaryRequest
 

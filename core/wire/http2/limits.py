@@ -1,4 +1,4 @@
-"""Resource limits of one HTTP/2 server connection."""
+"""Resource and rate limits of one HTTP/2 server connection."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import msgspec
 
 from ..grpc import MAX_MESSAGE_BYTES
 
-__all__ = ["Http2Limits"]
+__all__ = ["Http2Limits", "KeepaliveEnforcer", "TokenBucket"]
 
 
 class Http2Limits(msgspec.Struct, frozen=True, kw_only=True):
@@ -30,3 +30,70 @@ class Http2Limits(msgspec.Struct, frozen=True, kw_only=True):
     ping_min_seconds: float = 5.0  # etcd's --grpc-keepalive-min-time
     ping_idle_seconds: float = 7200.0  # the same without open streams, as in grpc-go
     ping_strikes: int = 2  # early pings that are tolerated
+
+
+# Rate limits against floods of legal but unproductive frames (RFC 9113, section 10.5).
+#
+# An unproductive frame takes a token from a bucket; elapsed time and completed responses refill it. A client
+# that does real work is therefore never limited, while one that only sends resets, pings or empty frames
+# empties the bucket. The refill is computed when a token is taken, so the fast path only counts responses.
+#
+# ``KeepaliveEnforcer`` implements grpc-go's keepalive enforcement policy, for which etcd's clients are tuned.
+
+
+class TokenBucket:
+    """Starts full with ``burst`` tokens; refills by ``rate`` per second and ``per_answer`` per response."""
+
+    __slots__ = ("_burst", "_last", "_per_response", "_rate", "_responses", "_tokens")
+
+    def __init__(self, burst: int, rate: float, per_response: float) -> None:
+        self._burst = self._tokens = float(burst)
+        self._rate = rate
+        self._per_response = per_response
+        self._last: float | None = None
+        self._responses = 0
+
+    def take(self, now: float, responses: int, cost: float = 1.0) -> bool:
+        """Take ``cost`` tokens; return False if there were not enough.
+
+        Args:
+            now: monotonic seconds.
+            responses: the connection's cumulative response count.
+        """
+        if self._last is not None:
+            gained = (now - self._last) * self._rate + (responses - self._responses) * self._per_response
+            self._tokens = min(self._burst, self._tokens + max(gained, 0.0))
+        self._last = now
+        self._responses = responses
+        self._tokens -= cost
+        return self._tokens >= 0.0
+
+
+class KeepaliveEnforcer:
+    """Counts keepalive PINGs that arrive too early. Sending HEADERS or DATA resets the count."""
+
+    __slots__ = ("_allowed", "_idle", "_last", "_min_seconds", "_responses", "_strikes")
+
+    def __init__(self, min_seconds: float, idle_seconds: float, strikes: int) -> None:
+        self._min_seconds = min_seconds
+        self._idle = idle_seconds
+        self._allowed = strikes
+        self._strikes = 0
+        self._responses = 0
+        self._last: float | None = None
+
+    def ping(self, now: float, responses: int, open_streams: int) -> bool:
+        """Record a PING; return False if it exceeds the limit (GOAWAY ``too_many_pings``).
+
+        Args:
+            responses: the number of HEADERS or DATA frames sent so far, or any count that grows with it.
+        """
+        last, self._last = self._last, now
+        if responses != self._responses:
+            self._responses = responses
+            self._strikes = 0
+            return True
+        wait = self._min_seconds if open_streams else self._idle
+        if last is not None and now - last < wait:
+            self._strikes += 1
+        return self._strikes <= self._allowed

@@ -16,8 +16,7 @@ import msgspec
 from tercet.core.rpc_errors import Status
 
 from ..grpc import percent_encode
-from .hpack_decode import Field
-from .hpack_encode import encode_plain
+from .hpack import Field, encode_plain
 
 __all__ = ["NO_ROUTE", "RequestHead", "Route", "build_head", "malformed_trailers", "status_block"]
 

@@ -28,7 +28,7 @@ from .frames import (
     headers_frames,
     reset_frame,
 )
-from .hpack_encode import encode_plain
+from .hpack import encode_plain
 from .limits import Http2Limits
 from .request_head import status_block
 from .streams import Event, Outgoing, PartialRequest, Stream, StreamReset, StreamWritable, UnaryRequest

@@ -14,7 +14,7 @@ from typing import Any, TypeVar, cast
 
 from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.rpc_errors import RpcError
-from tercet.core.wire.http2.hpack_decode import Field
+from tercet.core.wire.http2.hpack import Field
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.address import Address, read_url
 from tercet.net.client.rpc.errors import ConnectionLost, NotProcessed, RequestTimedOut, Unreachable, rpc_error

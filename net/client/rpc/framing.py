@@ -29,8 +29,7 @@ from tercet.core.wire.http2.frames import (
     settings_frame,
     window_frame,
 )
-from tercet.core.wire.http2.hpack_decode import Field, HeaderDecoder, HeaderListTooLarge, HpackError
-from tercet.core.wire.http2.hpack_encode import encode_plain
+from tercet.core.wire.http2.hpack import Field, HeaderDecoder, HeaderListTooLarge, HpackError, encode_plain
 
 __all__ = ["ClientFraming", "Event", "FramingError"]
 

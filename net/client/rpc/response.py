@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from urllib.parse import unquote
 
 from tercet.core.errors import TercetError
-from tercet.core.wire.http2.hpack_decode import Field
+from tercet.core.wire.http2.hpack import Field
 
 from .errors import ConnectionLost, rpc_error
 

@@ -20,18 +20,15 @@ from ..read_scheduler import ReadScheduler
 from .auth import AuthService
 from .base import Member, ResponseWriter
 from .cluster import ClusterService, member_list
-from .concurrency import Handlers, LockQueue
-from .election import ElectionService
+from .concurrency import ElectionService, Handlers, LockQueue, LockService
 from .health import HealthService
 from .key_waiters import KeyWaiters
 from .kv import KvService
 from .leader_forwarding import LeaderCalls
 from .learner import guard_streams, guard_unary
 from .lease import LeaseService
-from .lock import LockService
-from .maintenance import MaintenanceService, database_bytes
+from .maintenance import LeadershipService, MaintenanceService, database_bytes
 from .metrics import service_samples
-from .move_leader import LeadershipService
 from .permissions import protect_streams, protect_unary
 from .range_stream import RangeStreams
 from .reflection import ReflectionService

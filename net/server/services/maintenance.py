@@ -1,15 +1,17 @@
-"""The Maintenance service: status, alarms, hashes, snapshots."""
+"""The Maintenance service: status, alarms, hashes, snapshots, leadership transfer."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import Final
 
+from tercet.core import rpc_errors
 from tercet.core.machine import ApplyResult, Command, Machine
 from tercet.core.mvcc.hashing import hash_in_pages, hash_is_long
 from tercet.core.mvcc.incremental import Steps
 from tercet.core.mvcc.validate import check_compaction
-from tercet.core.rpc_errors import RpcError
+from tercet.core.rpc_errors import RpcError, RpcUnknown, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.auth.authenticator import Authenticator
 from tercet.net.node.cooperative import restarting
@@ -22,7 +24,7 @@ from .base import Member, ResponseWriter
 from .downgrade import Downgrades
 from .snapshots import Snapshots, open_view
 
-__all__ = ["MaintenanceService", "database_bytes"]
+__all__ = ["LeadershipService", "MaintenanceService", "database_bytes"]
 
 _SERVICE = "etcdserverpb.Maintenance"
 
@@ -151,3 +153,40 @@ def _finish_bare(call: UnaryCall, outcome: ApplyResult | RpcError) -> None:
         call.reply(outcome.body)
     elif error is not None:
         call.fail(error.code, error.message)
+
+
+TRANSFER_POLL_SECONDS: Final = 0.01
+TRANSFER_TOO_LONG: Final = RpcUnknown(
+    Status.UNKNOWN, "etcdserver: request timed out, leader transfer took too long"
+)
+
+
+class LeadershipService:
+    """Handles MoveLeader. It is served as a stream, so that a client disconnect cancels it."""
+
+    def __init__(self, world: World, member: Member, config: MemberConfig) -> None:
+        self._clock = world.clock
+        self._member = member
+        self._timeout = 5 + 2 * config.election_timeout_ms / 1000
+
+    def stream(self) -> dict[str, StreamHandler]:
+        """Return the streaming handlers by path."""
+        return {"/etcdserverpb.Maintenance/MoveLeader": self.move_leader}
+
+    async def move_leader(self, call: StreamCall) -> None:
+        """Transfer leadership to a voter. Leader only; a transfer to itself succeeds immediately."""
+        target = rpc.MoveLeaderRequest.FromString(await call.receive() or b"").targetID
+        member = self._member
+        if not member.is_leader:
+            raise rpc_errors.NOT_LEADER.with_traceback(None)
+        found = member.machine.members.get(target)
+        if found is None or found.is_learner:
+            raise rpc_errors.BAD_LEADER_TRANSFEREE.with_traceback(None)
+        if target != member.member_id:
+            member.transfer_leadership(target)
+            with self._clock.timeout(self._timeout):
+                while member.leader_id != target:
+                    await self._clock.sleep(TRANSFER_POLL_SECONDS)
+            if member.leader_id != target:
+                raise TRANSFER_TOO_LONG.with_traceback(None)
+        await call.send(b"")

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
+from typing import Final
+
 import trio
 
+from tercet.core.v2.store import V2Store
 from tercet.net.auth.passwords import Passwords
 from tercet.net.background.v2_expiry import V2Expiry
 from tercet.net.config import MemberConfig
 from tercet.net.node.node import Node
 from tercet.net.peers.server import PeerServer
 from tercet.net.peers.transport import Peers
-from tercet.net.telemetry.metrics import Metrics
+from tercet.net.telemetry.metrics import Metrics, Sample
 from tercet.net.world import World
 
 from ..call import Methods
@@ -20,8 +24,8 @@ from .auth import Access
 from .auth_handler import AUTH_PATH, AuthHandler
 from .keys import KEYS_PATH, KeysHandler
 from .members import MACHINES_PATH, MEMBERS_PATH, MembersHandler
-from .metrics import v2_samples
 from .stats import STATS_PATH, StatsHandler
+from .watch import Watchers
 
 __all__ = ["V2Router"]
 
@@ -84,3 +88,25 @@ class V2Router:
 
 def _is_under(path: str, prefix: str) -> bool:
     return path == prefix or path.startswith(f"{prefix}/")
+
+
+#: The action label of each write counter.
+_WRITES: Final = {
+    "sets": "set", "create": "create", "update": "update", "delete": "delete",
+    "compareAndSwap": "compareAndSwap", "compareAndDelete": "compareAndDelete",
+}  # fmt: skip
+
+
+def v2_samples(store: V2Store, watchers: Watchers, received: Mapping[str, int]) -> Iterator[Sample]:
+    """Yield one member's current samples. ``received`` counts requests by method."""
+    counters, name = store.counters, "etcd_debugging_store_"
+    recursive = counters["recursive"]
+    for action, reads in (("get", counters["getsSuccess"] - recursive), ("getRecursive", recursive)):
+        yield Sample(f"{name}reads_total", float(reads), (("action", action),))
+    for count, action in _WRITES.items():
+        yield Sample(f"{name}writes_total", float(counters[f"{count}Success"]), (("action", action),))
+    yield Sample(f"{name}expires_total", float(counters["expireCount"]))
+    yield Sample(f"{name}watch_requests_total", float(watchers.registered_total))
+    yield Sample(f"{name}watchers", float(watchers.count))
+    for method, requests in received.items():
+        yield Sample("etcd_http_received_total", float(requests), (("method", method),))

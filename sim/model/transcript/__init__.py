@@ -5,8 +5,7 @@ Tests, lessons and the player's "what if?" feature share this command language. 
 """
 
 from .commands import Transcript, run_file
-from .env import InteractionEnv
-from .errors import BadCommand
+from .env import BadCommand, InteractionEnv
 from .fork import fork
 
 __all__ = ["BadCommand", "InteractionEnv", "Transcript", "fork", "run_file"]

@@ -67,8 +67,7 @@ from tercet.core.raft import (
 )
 from tercet.core.suggest import unknown_name_message
 
-from .env import InteractionEnv, Peer
-from .errors import BadCommand
+from .env import BadCommand, InteractionEnv, Peer
 from .format import configuration_text, entry_text, message_text, parse_change
 
 __all__ = ["Transcript", "Without", "no_such_rule", "run_file"]

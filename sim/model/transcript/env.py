@@ -32,10 +32,9 @@ from tercet.core.raft import (
 from tercet.core.trace import Note, Record, Step, start_of
 from tercet.sim.checkers.invariants import Invariants, Violation
 
-from .errors import BadCommand
 from .format import effect_lines, message_text
 
-__all__ = ["InteractionEnv", "Peer"]
+__all__ = ["BadCommand", "InteractionEnv", "Peer"]
 
 #: Virtual time between two records, in nanoseconds.
 _RECORD_INTERVAL_NS = 1_000_000
@@ -256,3 +255,7 @@ def _confirmed(node_id: int, read: ReadState, invariants: Invariants) -> None:
 
 def _without_link(message: Message) -> str:
     return message_text(message).split(" ", 1)[1]
+
+
+class BadCommand(ValueError):
+    """A command failed. The message gives the reason and alternatives. Earlier commands remain in effect."""

@@ -25,8 +25,7 @@ from tercet.core.raft import (
 from tercet.core.trace import Note, Record, Start, Step, Trace
 
 from .commands import Transcript, Without, no_such_rule
-from .env import InteractionEnv
-from .errors import BadCommand
+from .env import BadCommand, InteractionEnv
 
 __all__ = ["TRANSCRIPT_WORLD", "fork"]
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tercet.core.auth.interval_set import IntervalSet, interval
+from tercet.core.auth.store import IntervalSet, interval
 
 _KEYS = [bytes(letters) for size in (1, 2) for letters in itertools.product(b"\0abc", repeat=size)]
 _ENDS = st.sampled_from([b"", b"\0", *_KEYS])

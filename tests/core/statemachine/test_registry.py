@@ -14,7 +14,7 @@ from tercet.core.errors import CannotApply
 from tercet.core.machine import Machine
 from tercet.core.rpc_errors import MACHINE_CHANGED, RpcError, Status
 from tercet.core.statemachine.declare import StateMachine, command, query
-from tercet.core.statemachine.depth import DEPTH_MAX
+from tercet.core.statemachine.definition import DEPTH_MAX
 from tercet.core.statemachine.registry import UnsupportedByMembers
 from tercet.core.wire.proto import machines_pb2 as rpc
 

@@ -12,10 +12,15 @@ from hpack.table import HeaderTable
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from tercet.core.wire.http2.hpack_decode import HeaderDecoder, HeaderListTooLarge, HpackError
-from tercet.core.wire.http2.hpack_encode import encode_plain
-from tercet.core.wire.http2.hpack_huffman import decode_huffman
-from tercet.core.wire.http2.hpack_static import STATIC, STATIC_INDEXES
+from tercet.core.wire.http2.hpack import (
+    STATIC,
+    STATIC_INDEXES,
+    HeaderDecoder,
+    HeaderListTooLarge,
+    HpackError,
+    decode_huffman,
+    encode_plain,
+)
 
 _NAMES = st.sampled_from([b":path", b":method", b"grpc-timeout", b"user-agent", b"token", b"x"]) | st.binary(
     min_size=1, max_size=12

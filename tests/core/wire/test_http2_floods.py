@@ -8,9 +8,8 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from tercet.core.wire.grpc import frame_message
-from tercet.core.wire.http2.flood_limits import TokenBucket
 from tercet.core.wire.http2.frames import ErrorCode, settings_frame
-from tercet.core.wire.http2.limits import Http2Limits
+from tercet.core.wire.http2.limits import Http2Limits, TokenBucket
 from tercet.core.wire.http2.streams import UnaryRequest
 
 from .http2_tools import (

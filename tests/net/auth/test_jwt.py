@@ -14,7 +14,7 @@ from tercet.core.auth.values import Identity
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.auth.jwt import JwtTokens
-from tercet.net.auth.options import parse_options
+from tercet.net.auth.tokens import parse_options
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 

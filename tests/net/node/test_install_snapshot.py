@@ -5,8 +5,7 @@ from __future__ import annotations
 import trio
 
 from tercet.core.raft.types import Entry, HardState, SnapshotMeta
-from tercet.net.node.install_snapshot import SnapshotInstaller
-from tercet.net.node.persist import Persister
+from tercet.net.node.persist import Persister, SnapshotInstaller
 from tercet.net.world import Clock, World
 from tercet.sim.contract_runner import run_in_world
 

@@ -14,8 +14,7 @@ import pytest
 from pytest import MonkeyPatch
 
 from tercet.net.config import MemberConfig
-from tercet.net.real.dns import lookup_services
-from tercet.net.real.world import real_world
+from tercet.net.real.world import lookup_services, real_world
 from tercet.net.startup.discovery_srv import DiscoveryFailed, discover
 from tercet.net.world import World
 

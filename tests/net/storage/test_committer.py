@@ -19,9 +19,8 @@ from tercet.core.raft.types import Entry, Event, HardState, SnapshotMeta, Snapsh
 from tercet.core.wal import Identity
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.real.world import real_world
-from tercet.net.startup.reconcile import match_log
-from tercet.net.storage.committer import Committer, CommitterConfig
-from tercet.net.storage.log_retention import LOADING_SECONDS
+from tercet.net.startup.recovery import match_log
+from tercet.net.storage.committer import LOADING_SECONDS, Committer, CommitterConfig
 from tercet.net.storage.wal import Recovered, Storage
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world

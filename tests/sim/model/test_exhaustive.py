@@ -24,9 +24,8 @@ from tercet.sim.model.exhaustive.node_model import digest_of
 from tercet.sim.model.exhaustive.observations import History, Observation, update_history
 from tercet.sim.model.exhaustive.report import command_of, parse_changes
 from tercet.sim.model.exhaustive.scope import Scope
-from tercet.sim.model.exhaustive.search import Search
+from tercet.sim.model.exhaustive.search import Digests, Search
 from tercet.sim.model.exhaustive.symmetry import rename
-from tercet.sim.model.exhaustive.visited_set import Digests
 
 LARGE = (
     "ack-whole-log",

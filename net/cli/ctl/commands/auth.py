@@ -1,15 +1,37 @@
-"""``auth enable``, ``disable`` and ``status``."""
+"""The ``auth``, ``user`` and ``role`` commands."""
 
 from __future__ import annotations
 
+from typing import Any, Final
+
 from tercet.core.rpc_errors import RpcError
+from tercet.core.wire.proto import auth_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
 from ..blocking_client import BlockingClient, call_once
 from ..context import Context
 from ..output import write
+from ..passwords import new_password, piped_password
+from .kv import key_range
 
-__all__ = ["disable", "enable", "status"]
+__all__ = [
+    "disable",
+    "enable",
+    "grant_permission",
+    "grant_role",
+    "passwd",
+    "revoke_permission",
+    "revoke_role",
+    "role_add",
+    "role_delete",
+    "role_get",
+    "role_list",
+    "status",
+    "user_add",
+    "user_delete",
+    "user_get",
+    "user_list",
+]
 
 ROLELESS = "etcdserver: root user does not have root role"
 
@@ -55,3 +77,154 @@ def status(context: Context) -> None:
     path = "/etcdserverpb.Auth/AuthStatus"
     response = call_once(context.settings(), path, rpc.AuthStatusRequest(), rpc.AuthStatusResponse)
     context.show("auth_status", response)
+
+
+def user_add(context: Context) -> None:
+    """Run ``user add``. The password comes from the argument, a flag, a prompt or stdin, or is omitted."""
+    name, password = _only_name(context, "user add", "user"), context.text("new-user-password")
+    options = auth_pb2.UserAddOptions(no_password=context.flag("no-password"))
+    if not password and not options.no_password:
+        name, colon, password = name.partition(":")
+        if not colon:
+            password = new_password(name) if context.flag("interactive") else piped_password()
+        else:
+            context.require(bool(name), "empty user name is not allowed")
+    response = _call_auth(context, "UserAdd", name=name, password=password, options=options)
+    context.show("user_add", response, name)
+
+
+def user_delete(context: Context) -> None:
+    """``user delete``."""
+    _show_named(context, "user_delete", "UserDelete", "name", _only_name(context, "user delete", "user"))
+
+
+def user_get(context: Context) -> None:
+    """Run ``user get``: list the roles, with their permissions if ``--detail`` is set."""
+    name = _only_name(context, "user get", "user")
+    if not context.flag("detail"):
+        _show_named(context, "user_get", "UserGet", "name", name)
+        return
+    response = _call_auth(context, "UserGet", name=name)
+    write(f"User: {name}\n")
+    for role in response.roles:
+        write("\n")
+        _show_named(context, "role_get", "RoleGet", "role", role)
+
+
+def user_list(context: Context) -> None:
+    """``user list``."""
+    context.require(not context.arguments, "user list command requires no arguments")
+    context.show("user_list", _call_auth(context, "UserList"))
+
+
+def passwd(context: Context) -> None:
+    """``user passwd``."""
+    name = _only_name(context, "user passwd", "user")
+    password = new_password(name) if context.flag("interactive") else piped_password()
+    context.show("user_passwd", _call_auth(context, "UserChangePassword", name=name, password=password))
+
+
+def grant_role(context: Context) -> None:
+    """``user grant-role``."""
+    context.require(
+        len(context.arguments) == 2, "user grant command requires user name and role name as its argument"
+    )
+    user, role = context.arguments
+    context.show("user_grant", _call_auth(context, "UserGrantRole", user=user, role=role), user, role)
+
+
+def revoke_role(context: Context) -> None:
+    """``user revoke-role``."""
+    context.require(
+        len(context.arguments) == 2, "user revoke-role requires user name and role name as its argument"
+    )
+    user, role = context.arguments
+    context.show("user_revoke", _call_auth(context, "UserRevokeRole", name=user, role=role), user, role)
+
+
+_KINDS: Final = {
+    "READ": auth_pb2.Permission.READ,
+    "WRITE": auth_pb2.Permission.WRITE,
+    "READWRITE": auth_pb2.Permission.READWRITE,
+}
+
+
+def role_add(context: Context) -> None:
+    """``role add``."""
+    _show_named(context, "role_add", "RoleAdd", "name", _only_name(context, "role add", "role"))
+
+
+def role_delete(context: Context) -> None:
+    """``role delete``."""
+    _show_named(context, "role_delete", "RoleDelete", "role", _only_name(context, "role delete", "role"))
+
+
+def role_get(context: Context) -> None:
+    """``role get``."""
+    _show_named(context, "role_get", "RoleGet", "role", _only_name(context, "role get", "role"))
+
+
+def role_list(context: Context) -> None:
+    """``role list``."""
+    context.require(not context.arguments, "role list command requires no arguments")
+    context.show("role_list", _call_auth(context, "RoleList"))
+
+
+def _parse_range(context: Context, first: int) -> tuple[bytes, bytes]:
+    """Return the key range from the arguments starting at ``first``. An empty key ignores the end."""
+    prefix, from_key = context.flag("prefix"), context.flag("from-key")
+    key, has_end = context.raw(first), len(context.arguments) > first + 1
+    if key and has_end:
+        context.require(not prefix, "unexpected endkey argument with --prefix flag")
+        context.require(not from_key, "unexpected endkey argument with --from-key flag")
+        return key, context.raw(first + 1)
+    context.require(not (prefix and from_key), "--from-key and --prefix flags are mutually exclusive")
+    return key_range(key or b"\0", b"", prefix and bool(key), from_key or (prefix and not key))
+
+
+def grant_permission(context: Context) -> None:
+    """``role grant-permission``."""
+    context.require(
+        len(context.arguments) >= 3,
+        "role grant command requires role name, permission type, and key [endkey] as its argument",
+    )
+    role, kind = context.arguments[0], context.arguments[1].upper()
+    context.require(kind in _KINDS, f"invalid permission type: {context.arguments[1]}")
+    key, end = _parse_range(context, 2)
+    permission = auth_pb2.Permission(permType=_KINDS[kind], key=key, range_end=end)
+    response = _call_auth(context, "RoleGrantPermission", name=role, perm=permission)
+    context.show("role_grant", response, role)
+
+
+def revoke_permission(context: Context) -> None:
+    """``role revoke-permission``."""
+    context.require(
+        len(context.arguments) >= 2,
+        "role revoke-permission command requires role name and key [endkey] as its argument",
+    )
+    role = context.arguments[0]
+    key, end = _parse_range(context, 1)
+    response = _call_auth(context, "RoleRevokePermission", role=role, key=key, range_end=end)
+    context.show("role_revoke", response, role, context.raw(1), end)
+
+
+# Helpers shared by the user and role commands.
+
+
+def _call_auth(context: Context, method: str, **fields: Any) -> Any:
+    """Call a method of the Auth service with a request built from ``fields``."""
+    request = getattr(rpc, f"Auth{method}Request")(**fields)
+    response_type = getattr(rpc, f"Auth{method}Response")
+    path = f"/etcdserverpb.Auth/{method}"
+    return call_once(context.settings(), path, request, response_type, long_running=True)
+
+
+def _only_name(context: Context, command: str, wanted: str) -> str:
+    """Return the command's single name argument."""
+    context.require(len(context.arguments) == 1, f"{command} command requires {wanted} name as its argument")
+    return context.arguments[0]
+
+
+def _show_named(context: Context, kind: str, method: str, field: str, name: str) -> None:
+    """Call a method with one name and print the response."""
+    context.show(kind, _call_auth(context, method, **{field: name}), name)

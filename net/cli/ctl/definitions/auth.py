@@ -27,34 +27,34 @@ USER: Final = Command(
         Command(
             "add <user name or user:password> [options]",
             "Adds a new user",
-            "commands.user:add",
+            "commands.auth:user_add",
             flags=(
                 bool_flag("interactive", "Read password from stdin instead of interactive terminal", True),
                 text_flag("new-user-password", "Supply password from the command line flag"),
                 bool_flag("no-password", "Create a user without password (CN based auth only)"),
             ),
         ),
-        Command("delete <user name>", "Deletes a user", "commands.user:delete"),
+        Command("delete <user name>", "Deletes a user", "commands.auth:user_delete"),
         Command(
             "get <user name> [options]",
             "Gets detailed information of a user",
-            "commands.user:get",
+            "commands.auth:user_get",
             flags=(bool_flag("detail", "Show permissions of roles granted to the user"),),
         ),
-        Command("list", "Lists all users", "commands.user:list_all"),
+        Command("list", "Lists all users", "commands.auth:user_list"),
         Command(
             "passwd <user name> [options]",
             "Changes password of user",
-            "commands.user:passwd",
+            "commands.auth:passwd",
             flags=(
                 bool_flag(
                     "interactive", "If true, read password from stdin instead of interactive terminal", True
                 ),
             ),
         ),
-        Command("grant-role <user name> <role name>", "Grants a role to a user", "commands.user:grant_role"),
+        Command("grant-role <user name> <role name>", "Grants a role to a user", "commands.auth:grant_role"),
         Command(
-            "revoke-role <user name> <role name>", "Revokes a role from a user", "commands.user:revoke_role"
+            "revoke-role <user name> <role name>", "Revokes a role from a user", "commands.auth:revoke_role"
         ),
     ),
 )
@@ -63,14 +63,14 @@ ROLE: Final = Command(
     "role <subcommand>",
     "Role related commands",
     children=(
-        Command("add <role name>", "Adds a new role", "commands.role:add"),
-        Command("delete <role name>", "Deletes a role", "commands.role:delete"),
-        Command("get <role name>", "Gets detailed information of a role", "commands.role:get"),
-        Command("list", "Lists all roles", "commands.role:list_all"),
+        Command("add <role name>", "Adds a new role", "commands.auth:role_add"),
+        Command("delete <role name>", "Deletes a role", "commands.auth:role_delete"),
+        Command("get <role name>", "Gets detailed information of a role", "commands.auth:role_get"),
+        Command("list", "Lists all roles", "commands.auth:role_list"),
         Command(
             "grant-permission [options] <role name> <permission type> <key> [endkey]",
             "Grants a key to a role",
-            "commands.role:grant_permission",
+            "commands.auth:grant_permission",
             flags=(
                 bool_flag(
                     "from-key",
@@ -83,7 +83,7 @@ ROLE: Final = Command(
         Command(
             "revoke-permission <role name> <key> [endkey]",
             "Revokes a key from a role",
-            "commands.role:revoke_permission",
+            "commands.auth:revoke_permission",
             flags=(
                 bool_flag(
                     "from-key",

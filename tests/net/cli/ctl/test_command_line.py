@@ -12,10 +12,9 @@ from tercet.net.cli.ctl.context import Context
 from tercet.net.cli.ctl.definitions.command import Command
 from tercet.net.cli.ctl.definitions.etcdctl import ETCDCTL
 from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
-from tercet.net.cli.ctl.printers.tabwriter import align
 from tercet.net.cli.ctl.run import run_program
 from tercet.net.cli.ctl.settings import Settings
-from tercet.net.cli.ctl.usage import help_text
+from tercet.net.cli.ctl.usage import align, help_text
 from tercet.net.cli.goflags.parser import Flag, FlagError, parse_flags
 
 FLAGS = {

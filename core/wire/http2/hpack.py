@@ -1,0 +1,372 @@
+"""HPACK header compression (RFC 7541): the static table, the Huffman code, a decoder and an encoder."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final, TypeAlias
+
+__all__ = [
+    "STATIC",
+    "STATIC_INDEXES",
+    "Field",
+    "HeaderDecoder",
+    "HeaderListTooLarge",
+    "HpackError",
+    "decode_huffman",
+    "encode_plain",
+]
+
+
+# HPACK's static table (RFC 7541, appendix A).
+#
+# Importing the table from the ``hpack`` package would also import ``logging``, which takes longer than a CLI
+# command's RPC. ``tests/core/wire/test_hpack.py`` compares the two tables.
+
+_ROWS: Final = """\
+:authority
+:method GET
+:method POST
+:path /
+:path /index.html
+:scheme http
+:scheme https
+:status 200
+:status 204
+:status 206
+:status 304
+:status 400
+:status 404
+:status 500
+accept-charset
+accept-encoding gzip, deflate
+accept-language
+accept-ranges
+accept
+access-control-allow-origin
+age
+allow
+authorization
+cache-control
+content-disposition
+content-encoding
+content-language
+content-length
+content-location
+content-range
+content-type
+cookie
+date
+etag
+expect
+expires
+from
+host
+if-match
+if-modified-since
+if-none-match
+if-range
+if-unmodified-since
+last-modified
+link
+location
+max-forwards
+proxy-authenticate
+proxy-authorization
+range
+referer
+refresh
+retry-after
+server
+set-cookie
+strict-transport-security
+transfer-encoding
+user-agent
+vary
+via
+www-authenticate
+"""
+
+#: HPACK index 1 is the first element.
+STATIC: Final[tuple[tuple[bytes, bytes], ...]] = tuple(
+    (name, value) for name, _, value in (row.partition(b" ") for row in _ROWS.encode().splitlines())
+)
+#: Maps a name to its first index, and to the index of each of its values.
+STATIC_INDEXES: Final[dict[bytes, tuple[int, dict[bytes, int]]]] = {}
+for _index, (_name, _value) in enumerate(STATIC, 1):
+    STATIC_INDEXES.setdefault(_name, (_index, {}))[1][_value] = _index
+
+
+#: Code lengths in bits, for bytes 0 to 255 and the end-of-string symbol.
+_LENGTHS: Final = (
+    13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 30, 28,
+    28, 28, 28, 28, 28, 28, 28, 28, 6, 10, 10, 12, 13, 6, 8, 11, 10, 10, 8, 11, 8, 6, 6, 6,
+    5, 5, 5, 6, 6, 6, 6, 6, 6, 6, 7, 8, 15, 6, 12, 10, 13, 6, 7, 7, 7, 7, 7, 7,
+    7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 8, 7, 8, 13, 19, 13, 14, 6,
+    15, 5, 6, 5, 6, 5, 6, 6, 6, 5, 7, 7, 6, 6, 6, 5, 6, 7, 6, 5, 5, 6, 7, 7,
+    7, 7, 7, 15, 11, 14, 13, 28, 20, 22, 20, 20, 22, 22, 22, 23, 22, 23, 23, 23, 23, 23, 24, 23,
+    24, 24, 22, 23, 24, 23, 23, 23, 23, 21, 22, 23, 22, 23, 23, 24, 22, 21, 20, 22, 22, 23, 23, 21,
+    23, 22, 22, 24, 21, 22, 23, 23, 21, 21, 22, 21, 23, 22, 23, 23, 20, 22, 22, 22, 23, 22, 22, 23,
+    26, 26, 20, 19, 22, 23, 22, 25, 26, 26, 26, 27, 27, 26, 24, 25, 19, 21, 26, 27, 27, 26, 27, 24,
+    21, 21, 26, 26, 28, 27, 27, 27, 20, 24, 20, 21, 22, 21, 21, 23, 22, 22, 25, 25, 24, 24, 26, 23,
+    26, 27, 26, 26, 27, 27, 27, 27, 27, 28, 27, 27, 27, 27, 27, 26, 30,
+)  # fmt: skip
+_END: Final = 256
+_EMPTY: Final = 1  # the state between two codes
+_FAILED: Final = -1
+
+
+def _huffman_symbols() -> dict[int, int]:
+    """Map each code, preceded by a 1 bit, to its symbol."""
+    found = {}
+    code = before = 0
+    for length, symbol in sorted((length, symbol) for symbol, length in enumerate(_LENGTHS)):
+        code <<= length - before
+        before = length
+        found[1 << length | code] = symbol
+        code += 1
+    return found
+
+
+_SYMBOLS: Final = _huffman_symbols()
+#: Valid padding: a prefix of the all-ones code that is shorter than a byte.
+_PADDINGS: Final = frozenset((2 << length) - 1 for length in range(8))
+#: state * 256 + byte -> (next state * 256 or _FAILED, whether a string may end here, output)
+_steps: dict[int, tuple[int, bool, bytes]] = {}
+
+
+def _huffman_step(key: int) -> tuple[int, bool, bytes]:
+    state, out = key >> 8, bytearray()
+    for place in range(7, -1, -1):
+        state = state << 1 | key >> place & 1
+        symbol = _SYMBOLS.get(state)
+        if symbol == _END:
+            found = (_FAILED, False, b"")
+            break
+        if symbol is not None:
+            out.append(symbol)
+            state = _EMPTY
+    else:
+        found = (state << 8, state in _PADDINGS, bytes(out))
+    _steps[key] = found
+    return found
+
+
+def decode_huffman(text: bytes) -> bytes:
+    """Decode one string.
+
+    The code is canonical, so the code lengths alone define it. A decoder state is the bits read of the
+    current code, preceded by a 1 bit. A transition maps (state, byte) to (state, output bytes). The at most
+    65,536 transitions are computed on first use, so decoding costs one lookup per byte.
+
+    Raises:
+        ValueError: the string contains the end-of-string code or has invalid padding (RFC 7541, 5.2).
+    """
+    state = _EMPTY << 8
+    complete = True
+    out = []
+    steps = _steps
+    for byte in text:
+        key = state | byte
+        state, complete, piece = steps.get(key) or _huffman_step(key)
+        if state < 0:
+            raise ValueError("string contains the end-of-string code")
+        out.append(piece)
+    if not complete:
+        raise ValueError("padding is not a prefix of the end-of-string code")
+    return b"".join(out)
+
+
+# HPACK decoder (RFC 7541) with a dynamic table.
+#
+# The ``hpack`` package is too slow here: grpc-go adds every ``grpc-timeout`` to the dynamic table, so no two
+# blocks of a connection are identical. The package needs up to 24 µs for such a block, this decoder 2 to 4
+# µs. Fields are shared with their table entries, so field lists are cheap to hash and compare.
+#
+# Every length is checked before memory is allocated for it.
+
+Field: TypeAlias = tuple[bytes, bytes]
+
+_STATIC_LENGTH = len(STATIC)
+_ENTRY_OVERHEAD = 32  # RFC 7541, 4.1
+_SMALL_BLOCK = 512  # bytes; a small block with few fields cannot exceed the list limit
+
+
+class HpackError(Exception):
+    """The block is invalid HPACK; the connection's compression state is lost (COMPRESSION_ERROR)."""
+
+
+class HeaderListTooLarge(Exception):
+    """The fields exceed the announced SETTINGS_MAX_HEADER_LIST_SIZE."""
+
+
+class HeaderDecoder:
+    """The decoding state of one connection.
+
+    Args:
+        max_table_bytes: the advertised SETTINGS_HEADER_TABLE_SIZE.
+        max_list_bytes: the limit on the sum of name + value + 32 over the fields of one block.
+    """
+
+    __slots__ = ("_max_list", "_max_table", "_safe_fields", "_size", "_table", "_table_limit", "changed")
+
+    def __init__(self, max_table_bytes: int = 4096, max_list_bytes: int = 65536) -> None:
+        self._table: list[Field] = []  # oldest first
+        self._size = 0
+        self._max_table = max_table_bytes
+        self._table_limit = max_table_bytes
+        self._max_list = max_list_bytes
+        self._safe_fields = max_list_bytes // (max_table_bytes + 2 * _SMALL_BLOCK)
+        #: Whether the last block changed the dynamic table, so that the same bytes may now decode
+        #: differently.
+        self.changed = False
+
+    def decode(self, block: bytes) -> list[Field]:
+        """Decode one complete header block.
+
+        Raises:
+            HpackError: malformed; the decoder must not be used again.
+            HeaderListTooLarge: the list is over the limit; the decoder must not be used again.
+        """
+        self.changed = False
+        fields: list[Field] = []
+        table = self._table
+        position = 0
+        end = len(block)
+        try:
+            while position < end:
+                byte = block[position]
+                if byte >= 0x80:
+                    index = byte & 0x7F
+                    position += 1
+                    if index == 0x7F:
+                        index, position = _integer(block, position, 0x7F)
+                    field = (
+                        table[-(index - _STATIC_LENGTH)] if index > _STATIC_LENGTH else self._static(index)
+                    )
+                elif byte >= 0x40:
+                    field, position = self._literal(block, position, 0x3F)
+                    self._add(field)
+                elif byte >= 0x20:
+                    if fields:
+                        raise HpackError("table size update after a field")
+                    position = self._resize(block, position)
+                    continue
+                else:
+                    field, position = self._literal(block, position, 0x0F)
+                fields.append(field)
+        except IndexError:
+            raise HpackError("truncated field or index out of range") from None
+        if len(fields) > self._safe_fields or end > _SMALL_BLOCK:
+            # Only the block's literals have been copied so far: an indexed field is a reference.
+            if sum(len(name) + len(value) + _ENTRY_OVERHEAD for name, value in fields) > self._max_list:
+                raise HeaderListTooLarge(f"more than {self._max_list} bytes of header fields")
+        return fields
+
+    def _static(self, index: int) -> Field:
+        if index == 0:
+            raise HpackError("invalid index 0")
+        return STATIC[index - 1]
+
+    def _literal(self, block: bytes, position: int, mask: int) -> tuple[Field, int]:
+        index = block[position] & mask
+        position += 1
+        if index == mask:
+            index, position = _integer(block, position, mask)
+        if index == 0:
+            name, position = _string(block, position)
+        elif index > _STATIC_LENGTH:
+            name = self._table[-(index - _STATIC_LENGTH)][0]
+        else:
+            name = STATIC[index - 1][0]
+        value, position = _string(block, position)
+        return (name, value), position
+
+    def _add(self, field: Field) -> None:
+        self.changed = True
+        self._size += len(field[0]) + len(field[1]) + _ENTRY_OVERHEAD
+        self._table.append(field)
+        if self._size > self._table_limit:
+            self._evict()
+
+    def _evict(self) -> None:
+        drop = 0
+        while self._size > self._table_limit:
+            name, value = self._table[drop]
+            self._size -= len(name) + len(value) + _ENTRY_OVERHEAD
+            drop += 1
+        del self._table[:drop]
+
+    def _resize(self, block: bytes, position: int) -> int:
+        limit = block[position] & 0x1F
+        position += 1
+        if limit == 0x1F:
+            limit, position = _integer(block, position, 0x1F)
+        if limit > self._max_table:
+            raise HpackError(f"need a table size <= {self._max_table}, got {limit}")
+        self.changed = True
+        self._table_limit = limit
+        self._evict()
+        return position
+
+
+def _integer(block: bytes, position: int, start: int) -> tuple[int, int]:
+    """Decode the rest of an integer whose prefix is all ones: at most 4 more bytes (RFC 7541, 5.1)."""
+    number = start
+    for shift in (0, 7, 14, 21):
+        byte = block[position]
+        position += 1
+        number += (byte & 0x7F) << shift
+        if byte < 0x80:
+            return number, position
+    raise HpackError("integer has too many bytes")
+
+
+def _string(block: bytes, position: int) -> tuple[bytes, int]:
+    first = block[position]
+    position += 1
+    length = first & 0x7F
+    if length == 0x7F:
+        length, position = _integer(block, position, 0x7F)
+    end = position + length
+    if end > len(block):
+        raise HpackError("truncated string")
+    text = block[position:end]
+    if first >= 0x80:
+        try:
+            return decode_huffman(text), end
+        except ValueError:
+            raise HpackError("invalid Huffman code in a string") from None
+    return text, end
+
+
+def _encode_integer(number: int, prefix_bits: int) -> bytes:
+    limit = (1 << prefix_bits) - 1
+    if number < limit:
+        return bytes((number,))
+    out = bytearray((limit,))
+    number -= limit
+    while number > 127:
+        out.append(number & 127 | 128)
+        number >>= 7
+    out.append(number)
+    return bytes(out)
+
+
+def encode_plain(fields: Iterable[tuple[bytes, bytes]]) -> bytes:
+    """Encode fields with lowercase names. An exact match in the static table is encoded as its index.
+
+    Fields are written as literals without indexing (RFC 7541, 6.2.2), so a block can be encoded once and sent
+    on any connection, in any order.
+    """
+    out = []
+    for name, value in fields:
+        index, values = STATIC_INDEXES.get(name, (0, {}))
+        exact = values.get(value)
+        if exact is not None:
+            out.append(bytes((0x80 | exact,)))
+            continue
+        out.append(_encode_integer(index, 4))
+        if not index:
+            out.append(_encode_integer(len(name), 7) + name)
+        out.append(_encode_integer(len(value), 7) + value)
+    return b"".join(out)
