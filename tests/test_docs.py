@@ -377,7 +377,7 @@ def test_rule_table_matches_the_raft_core() -> None:
     "word",
     [
         "net/loops.py", "core/raft/steps/", "stepping.py", "core.raft.step.leap", "tercet.net.nowhere",
-        "net.node.core_loop.Limits.inbox_letters", "Progress.match_indices", "NoSuchClass.field",
+        "net.node.node.Limits.inbox_letters", "Progress.match_indices", "NoSuchClass.field",
         "tercet sing", "tercet sim dance", "tercet campaign lose",
     ],
 )  # fmt: skip
@@ -393,7 +393,7 @@ def test_name_check_detects_an_unknown_name_in_the_ours_column(word: str) -> Non
 
 @pytest.mark.parametrize("value", ["8191", "1 << 14"])
 def test_value_check_detects_a_wrong_number(value: str) -> None:
-    table = "| Name | Value |\n|---|---|\n| `net.node.core_loop.Limits.inbox_messages` | {} |\n"
+    table = "| Name | Value |\n|---|---|\n| `net.node.node.Limits.inbox_messages` | {} |\n"
     assert wrong_values(table.format("8192")) == wrong_values(table.format("1 << 13")) == []
     assert len(wrong_values(table.format(value))) == 1
 

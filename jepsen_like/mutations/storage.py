@@ -14,7 +14,7 @@ from tercet.core.machine import Machine
 from tercet.core.raft import RaftState
 from tercet.core.raft.types import Effects, Persisted
 from tercet.core.wal import Tail
-from tercet.net.node.core_loop import CoreLoop
+from tercet.net.node.node import Node
 from tercet.net.peers.snapshot_receive import SnapshotReceiver
 from tercet.net.server.startup_gate import StartupGate
 from tercet.net.storage.committer import CommitSource, Committer
@@ -25,13 +25,13 @@ from .mutation import Mutation, replaced
 
 __all__ = ["MUTATIONS"]
 
-_gather = CoreLoop._collect_effects
+_gather = Node._collect_effects
 _attach = Committer.attach
 _next_meta = Committer._next_meta
 _begin = SnapshotReceiver._begin
 
 
-def _report_persisted_early(self: CoreLoop, effects: Effects) -> None:
+def _report_persisted_early(self: Node, effects: Effects) -> None:
     _gather(self, effects)
     entries = effects.entries
     if entries and len(self._state.configuration.members) == 1:
@@ -39,7 +39,7 @@ def _report_persisted_early(self: CoreLoop, effects: Effects) -> None:
 
 
 def _single_node_skips_fsync() -> AbstractContextManager[None]:
-    return replaced(CoreLoop, "_collect_effects", _report_persisted_early)
+    return replaced(Node, "_collect_effects", _report_persisted_early)
 
 
 class _TwoCommits:

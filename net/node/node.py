@@ -1,12 +1,24 @@
-"""The node interface for services: propose, read, subscribe, call the leader, inspect the cluster.
+"""The Raft driver: one task owns one Raft core, steps it with queued events, and executes its effects.
 
-Any task of the member's Trio run may call these methods. Requests use callbacks because a task per request
-would cost more than the request itself. Callbacks run in the node's task (``net.node.core_loop``).
+Only the task in ``Node.run`` steps the core. Other tasks queue events and wake it: ticks, peer messages,
+client proposals and reads, completed disk writes. Each iteration steps all queued events and collects their
+effects. It then sends the messages that need no fsync, starts the next WAL write, applies committed entries,
+responds, and flushes each client connection once. Under load, one frame, fsync and flush carry many requests.
+
+The loop never waits for the disk. The core receives ``Persisted`` only after fsync has returned, and it hands
+out an entry to apply only once the entry is both committed and durable on this member.
+
+An unexpected exception ends ``run`` and stops the member. Missed ticks (a paused process) are dropped, except
+on a leader that serves lease reads.
+
+Services propose, read, subscribe and call the leader from any task of the member's Trio run. Requests use
+callbacks, which run in the node's task, because a task per request would cost more than the request itself.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
@@ -15,32 +27,84 @@ from tercet.core import raft, rpc_errors
 from tercet.core.apply_version import INTRODUCED_IN
 from tercet.core.machine import Alarm, Machine
 from tercet.core.members import MemberCommand, MemberView, conf_change
-from tercet.core.raft.types import Role, TransferLeader
+from tercet.core.raft.quorum import reached
+from tercet.core.raft.types import (
+    Applied,
+    Effects,
+    Event,
+    HardState,
+    Message,
+    Persisted,
+    ProposeRequest,
+    ReadIndex,
+    ReadIndexRequest,
+    Receive,
+    Role,
+    SnapshotInstalled,
+    SnapshotMeta,
+    SnapshotRequest,
+    SnapshotSent,
+    SoftState,
+    Tick,
+    TransferLeader,
+    decode_conf_change,
+)
 from tercet.core.rpc_errors import RpcError
 
 from ..world import World
-from .apply import Done, Subscriber, V2Subscriber
-from .core_loop import CoreLoop, Limits
-from .interfaces import COMMAND_HEADER, Outbox
-from .persist import LogStorage
+from .apply import Applier, Done, Subscriber, V2Subscriber
+from .commit_notify import CommitNotifier
+from .interfaces import COMMAND_HEADER, Outbox, Snapshots
+from .persist import DiskMonitor, LogStorage, Persister, SnapshotInstaller, WalBatch
+from .proposal_queue import ProposalQueue
 from .read_index import Done as ReadDone
+from .read_index import ReadIndexQueue
+from .wakeup import Waker
 
 if TYPE_CHECKING:
     from ..storage.committer import Committer
     from ..telemetry.flight_recorder import FlightRecorder
 
+
 __all__ = ["CALL_SECONDS", "Limits", "MemberView", "Node"]
+
 
 #: Timeout of a call to the leader.
 CALL_SECONDS: Final = 5.0
+#: Tolerance for floating-point error, in ticks.
+ROUNDING: Final = 1e-6
+#: The core's rule ID for dropped proposals that must not be retried.
+UNCOMMITTED_LIMIT_RULE: Final = "propose/uncommitted-limit"
+
+
+@dataclass(slots=True, kw_only=True)
+class Limits:
+    """Resource limits of one node, in bytes, counts and seconds."""
+
+    max_request_bytes: int
+    request_timeout: float
+    slow_apply_seconds: float = 0.1  # warn if applying a batch takes longer
+    apply_gap: int = 5000  # reject proposals above this many committed but unapplied entries
+    waiting_bytes: int = 256 << 20  # total size of in-flight proposals
+    inbox_messages: int = 8192  # queued peer messages; the excess is dropped
+    propose_bytes: int = 1 << 20  # size of one Propose event
+
+
+def _noop() -> None:
+    """Do nothing; the default for a callback that is set later."""
 
 
 def _zero_database_size() -> tuple[int, int]:
     return 0, 0
 
 
-class Node(CoreLoop):
-    """One member's Raft core and its drivers. Not thread-safe: use it from one Trio run only."""
+class Node:
+    """One member's Raft core and its drivers. Not thread-safe: use it from one Trio run only.
+
+    Args:
+        incarnation: The member's start count, from 1. Proposal and read IDs derive from it, so they are never
+            reused.
+    """
 
     def __init__(
         self,
@@ -56,18 +120,31 @@ class Node(CoreLoop):
         tick_seconds: float,
         incarnation: int,
     ) -> None:
-        super().__init__(
-            world,
-            member_id=member_id,
-            state=state,
-            machine=machine,
-            storage=storage,
-            outbox=outbox,
-            limits=limits,
-            tick_seconds=tick_seconds,
-            incarnation=incarnation,
-        )
+        self.member_id = member_id
         self.cluster_id = cluster_id
+        self.machine = machine
+        self.limits = limits
+        self.leader_id = 0
+        self.role = Role.FOLLOWER
+        self.term = state.current_term
+        self.leader_changes = 0  # since startup
+        self.failed_proposals = 0  # timed out or dropped
+        self.is_learner = False
+        #: Set when this member applies its own removal or a peer reports it.
+        self.removed = trio.Event()
+        self.led_when_removed = False
+        #: Called in the node's task after a membership change.
+        self.on_members: list[Callable[[], None]] = []
+        #: Flushes the dirty client connections; set once the client server exists.
+        self.flush: Callable[[], None] = _noop
+        #: Called in the node's task after entries are applied.
+        self.on_applied: list[Callable[[], None]] = []
+        #: Called in the node's task after the role, leader or term changes.
+        self.on_soft_state: list[Callable[[SoftState], None]] = []
+        #: Set before ``run``. If None, followers that need a snapshot cannot catch up.
+        self.snapshots: Snapshots | None = None
+        #: Called with the previous revision after a snapshot replaces the state machine.
+        self.on_installed: list[Callable[[int], None]] = []
         #: Returns the database's size on disk and its size in use, in bytes. Set during startup.
         self.database_size: Callable[[], tuple[int, int]] = _zero_database_size
         #: Persists the applied state; None if it is not persisted.
@@ -78,6 +155,44 @@ class Node(CoreLoop):
         self.serves_clients = False
         #: Handlers for peer calls (``call_leader``), by method name.
         self.calls: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
+        self._world = world
+        self._state = state
+        self._outbox = outbox
+        self._tick_seconds = tick_seconds
+        self._fast_start = True  # at startup, a sole voter skips the election timeout
+        self._members_version = -1
+        self._applier = Applier(machine, member_id, state.log.last_index)
+        self._reads = ReadIndexQueue(incarnation << 40)
+        self._sequence = incarnation << 40
+        self._proposals = ProposalQueue(member_id, self._applier, limits.propose_bytes)
+        self._persister = Persister(storage, self._on_durable)
+        self.disk_monitor = DiskMonitor(world.probe, self._persister, tick_seconds)
+        self._installer = SnapshotInstaller(world.clock, self._persister)
+        self._now = world.clock.monotonic()
+        self._default_deadline = self._now + limits.request_timeout  # deadline for requests that arrive now
+        self._proposal_limit = limits.max_request_bytes  # current proposal size limit; -1 rejects all
+        self._last_leader = 0  # most recent known leader, even if it was lost
+        self._leader_replaced_at = float("-inf")  # time of the last leader change
+        self._stopped = False
+        self._lease = state.config.read_only_lease
+        self._ticked_until = self._now  # time accounted for by ticks (a lower bound)
+        self._waker = Waker()
+        # Queued inputs other than proposals and reads.
+        self._tick_due = False
+        self._durable: list[WalBatch] = []
+        self._inbox: list[Message] = []
+        self._events: list[Event] = []  # reported by drivers
+        # Collected during one iteration.
+        self._send: list[Message] = []
+        self._soft_state: SoftState | None = None
+        self._commit_notifier = CommitNotifier()
+
+    # Status.
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether the member has stopped, or is about to stop because it was removed."""
+        return self._stopped or self.removed.is_set()
 
     @property
     def applied_index(self) -> int:
@@ -127,6 +242,8 @@ class Node(CoreLoop):
     def members(self) -> tuple[MemberView, ...]:
         """Return the locally known cluster members, sorted by ID."""
         return self.machine.members.all()
+
+    # Requests from services.
 
     def propose(self, kind: int, payload: bytes, done: Done, deadline: float | None = None) -> None:
         """Replicate a command and call ``done`` exactly once, with its result or an error.
@@ -313,3 +430,353 @@ class Node(CoreLoop):
         if handler is None:
             raise rpc_errors.unimplemented("tercet.Peer", method)
         return await handler(payload)
+
+    # Input from drivers.
+
+    def deliver(self, messages: tuple[Message, ...]) -> None:
+        """Queue messages from a peer, dropping those that exceed the inbox limit."""
+        inbox = self._inbox
+        room = self.limits.inbox_messages - len(inbox)
+        if len(messages) > room:
+            self._world.probe.count("tercet_peer_messages_dropped_total", len(messages) - room)
+            messages = messages[:room]
+        inbox.extend(messages)
+        if self._waker.task is not None:
+            self._waker.wake()
+
+    def post_event(self, event: Event) -> None:
+        """Queue a driver event, such as a lost connection, for the next loop iteration.
+
+        A fully received snapshot is also posted this way, as ``Receive(SnapshotRequest)``.
+        """
+        self._events.append(event)
+        if self._waker.task is not None:
+            self._waker.wake()
+
+    # Main loop.
+
+    @trio.lowlevel.enable_ki_protection
+    async def run(self) -> None:
+        """Run until cancelled. Errors from the disk, core or state machine propagate."""
+        record = self._world.probe.step
+        if record is not None:  # a trace starts with the initial state
+            record(None, raft.NO_EFFECTS, self._state)
+        self._on_members_changed()
+        self._step(Tick())
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._persister.run)
+                nursery.start_soon(self._ticks)
+                nursery.start_soon(self._installer.run, self._install)
+                await self._loop()
+        finally:
+            self._stopped, self._proposal_limit = True, -1
+            self._applier.fail_all(rpc_errors.STOPPED)
+            self._reads.fail_all(rpc_errors.STOPPED)
+            self.flush()
+
+    async def _loop(self) -> None:
+        while True:
+            if self._idle() and not (self._fast_start and self._campaign_if_sole_voter()):
+                await self._waker.sleep()
+            else:
+                await trio.lowlevel.checkpoint()
+            self._iterate()
+            if self._commit_notifier:
+                self._outbox.send(self._commit_notifier.end_iteration())
+
+    def _campaign_if_sole_voter(self) -> bool:
+        """Campaign immediately if this member is the sole voter. Called once the log is replayed."""
+        self._fast_start = False
+        state = self._state
+        if state.leader_id or state.configuration.voters != (self.member_id,):
+            return False
+        for _ in range(2 * state.config.election_ticks):
+            self._step(Tick())
+            if self._state.role != Role.FOLLOWER:
+                return True
+        return False
+
+    def _on_members_changed(self) -> None:
+        """Handle a possible membership change."""
+        members = self.machine.members
+        self._members_version = members.version
+        mine = members.get(self.member_id)
+        self.is_learner = mine is not None and mine.is_learner
+        if self.member_id in members.removed and not self.removed.is_set():
+            self.led_when_removed = self.role == Role.LEADER
+            self.removed.set()
+        self._outbox.send(self._commit_notifier.release())  # notify a removed member before disconnecting
+        for listener in self.on_members:
+            listener()
+
+    def _idle(self) -> bool:
+        return not (
+            self._inbox
+            or self._durable
+            or self._tick_due
+            or self._events
+            or (self.leader_id and self._proposals.ready)
+            or (self._reads.has_waiting and self.leader_id)
+            or self._applier.has_work
+            or self._commit_notifier
+        )
+
+    def _iterate(self) -> None:
+        if self._lease and self.role == Role.LEADER:
+            self._tick_by_clock()
+        elif self._tick_due:
+            self._ticked_until = self._world.clock.monotonic()
+            self._step(Tick())
+            self._sweep()
+        self._tick_due = False
+        if self._durable:
+            self._process_durable()
+        if self._inbox:
+            inbox, self._inbox = self._inbox, []
+            for message in inbox:
+                self._step(Receive(message))
+        if self._events:
+            events, self._events = self._events, []
+            for event in events:
+                self._step(event)
+                if type(event) is Receive and not self._installer.pending and self.snapshots is not None:
+                    self.snapshots.forget()  # Raft ignored the snapshot
+        if self.leader_id and self._proposals.ready:
+            for event in self._proposals.take():
+                self._step(event)
+        if self._reads.has_waiting and self.leader_id:
+            self._step(ReadIndex(self._reads.start_round(self._now)))
+        self._execute_effects()
+
+    def _execute_effects(self) -> None:
+        """Execute the collected effects: send, start the WAL write, apply, release reads, flush."""
+        if self._send:
+            self._send_now()
+        self._persister.start()
+        applier = self._applier
+        if applier.has_work:
+            self._apply()
+        if self.machine.members.version != self._members_version:
+            self._on_members_changed()
+            self._notify_applied()
+        if self._send:
+            self._send_now()
+        # Check even if nothing was applied: the local disk may lag behind a quorum of other members.
+        behind = self._state.commit_index > applier.applied_index + self.limits.apply_gap
+        self._proposal_limit = -1 if behind or self.is_learner else self.limits.max_request_bytes
+        if self._soft_state is not None:
+            self._notify_soft_state()
+        self._reads.release(applier.applied_index)
+        self.flush()
+
+    def _apply(self) -> None:
+        began = self._world.clock.monotonic()
+        entries = self._applier.apply_chunk()
+        self._world.probe.point("loop.applied")
+        took = self._world.clock.monotonic() - began
+        if took > self.limits.slow_apply_seconds:
+            self._warn_slow_apply(entries, took)
+        if self.machine.members.version == self._members_version:  # else notify removed members first
+            self._notify_applied()
+
+    def _notify_applied(self) -> None:
+        applier = self._applier
+        refused, applier.rejected = tuple(applier.rejected), []
+        self._step(Applied(applier.applied_index, refused))
+        for listener in self.on_applied:
+            listener()
+
+    def _warn_slow_apply(self, entries: int, took: float) -> None:
+        self._world.probe.count("etcd_server_slow_apply_total")
+        self._world.probe.log(
+            "warn", "apply request took too long", took=f"{took * 1000:.3f}ms", entries=entries,
+            expected_duration=f"{self.limits.slow_apply_seconds * 1000:g}ms",
+        )  # fmt: skip
+
+    def _step(self, event: Event) -> None:
+        transition = raft.step(self._state, event)
+        self._state = transition.state
+        effects = transition.effects
+        record = self._world.probe.step
+        if record is not None:
+            record(event, effects, transition.state)
+        if effects is not raft.NO_EFFECTS:
+            self._collect_effects(effects)
+
+    def _collect_effects(self, effects: Effects) -> None:
+        if effects.hard_state is not None or effects.entries:
+            self._persister.enqueue(effects.hard_state, effects.entries, self._state.current_term)
+        if effects.send:
+            self._send += effects.send
+        if effects.send_after_persist:
+            self._send_when_durable(effects.send_after_persist)
+        if effects.committed:
+            self._applier.enqueue(effects.committed)
+        if effects.soft_state is not None:
+            self._update_soft_state(effects.soft_state)
+        if effects.reads:
+            self._reads.confirm(effects.reads)
+        if effects.dropped_reads:
+            self._reads.drop(effects.dropped_reads)
+        if effects.dropped or effects.dropped_conf_changes:
+            self._handle_dropped(effects)
+        if effects.install is not None:
+            self._applier.clear_queue()  # superseded by the snapshot
+            self._installer.schedule(effects.install)
+
+    def _handle_dropped(self, effects: Effects) -> None:
+        """Requeue dropped proposals for a retry, or reject them if the uncommitted limit was hit.
+
+        A step accepts or drops all of its entries, so the reported rule applies to all of them.
+        """
+        dropped = effects.dropped
+        if any(rejection.rule == UNCOMMITTED_LIMIT_RULE for rejection in effects.refusals):
+            self.failed_proposals += self._proposals.reject(dropped, rpc_errors.TOO_MANY_REQUESTS)
+            dropped = ()
+        if dropped or effects.dropped_conf_changes:
+            self._proposals.requeue(dropped, effects.dropped_conf_changes, self._now)
+
+    def _send_now(self) -> None:
+        """Send the collected messages; requeue proposals and reads that could not be forwarded."""
+        send, self._send = self._commit_notifier.hold(self._send), []
+        if any(type(message) is SnapshotRequest for message in send):
+            send = self._divert_snapshots(send)
+        for message in self._outbox.send(send):
+            if isinstance(message, ProposeRequest):
+                changes = tuple(map(decode_conf_change, message.conf_changes))
+                self._proposals.requeue(message.entries, changes, self._now)
+            elif isinstance(message, ReadIndexRequest):
+                self._reads.drop((message.context,))
+
+    def _divert_snapshots(self, messages: list[Message]) -> list[Message]:
+        """Hand snapshot requests to the snapshot driver and return the other messages."""
+        rest: list[Message] = []
+        for message in messages:
+            if not isinstance(message, SnapshotRequest):
+                rest.append(message)
+            elif self.snapshots is not None:
+                self.snapshots.send(message)
+            else:
+                self.post_event(SnapshotSent(message.to, False))
+        return rest
+
+    async def _install(self, meta: SnapshotMeta) -> None:
+        """Replace the log and state machine with the received snapshot."""
+        assert self.snapshots is not None
+        state, old = self._state, self.machine
+        before = old.revision
+        hard_state = HardState(state.current_term, state.voted_for, meta.index)
+        self.machine = await self.snapshots.install(meta, hard_state)
+        self._applier.replace(self.machine)
+        old.close()
+        self._on_members_changed()
+        for listener in self.on_installed:
+            listener(before)
+        self.post_event(SnapshotInstalled(meta.index))
+
+    def _send_when_durable(self, messages: tuple[Message, ...]) -> None:
+        if not self._persister.after(messages):
+            self._send += messages
+
+    # Persistence.
+
+    def _on_durable(self, batch: WalBatch) -> None:
+        self._durable.append(batch)
+        if self._waker.task is not None:
+            self._waker.wake()
+
+    def _process_durable(self) -> None:
+        finished, self._durable = self._durable, []
+        for batch in finished:
+            self._send += batch.messages
+            if batch.entries:
+                last = batch.entries[-1]
+                self._step(Persisted(last.index, last.term, batch.term))
+
+    # Timers and role changes.
+
+    async def _ticks(self) -> None:
+        clock = self._world.clock
+        due = clock.monotonic() + self._tick_seconds
+        while True:
+            await clock.sleep(max(0.0, due - clock.monotonic()))
+            now = clock.monotonic()
+            if now - due > self._tick_seconds and self.role == Role.LEADER:
+                self._world.probe.count("etcd_server_heartbeat_send_failures_total")
+            due += self._tick_seconds
+            if due <= now:  # more than one tick late: drop the missed ticks
+                due = now + self._tick_seconds
+            self._tick_due = True
+            if self.disk_monitor.tick() and self.role == Role.LEADER:
+                self.post_event(TransferLeader(0))
+            self._waker.wake()
+
+    def _tick_by_clock(self) -> None:
+        """Deliver every elapsed tick before serving reads, because the leader lease is counted in ticks.
+
+        This keeps a paused or overloaded leader from counting slower than its clock. Ticks beyond one
+        election timeout have no further effect. Followers still drop missed ticks, which is safe: it can only
+        make them honor the lease for longer.
+        """
+        passed = (self._world.clock.monotonic() - self._ticked_until) / self._tick_seconds
+        whole = int(passed + ROUNDING)
+        if whole:
+            self._ticked_until += whole * self._tick_seconds
+            for _ in range(min(whole, self._state.config.election_ticks)):
+                self._step(Tick())
+            self._sweep()
+
+    def _sweep(self) -> None:
+        self._now = now = self._world.clock.monotonic()
+        self._default_deadline = now + self.limits.request_timeout
+        has_waiters = bool(self._applier.waiters) or self._reads.readers > 0
+        error = self._timeout_error(now - self.limits.request_timeout) if has_waiters else rpc_errors.TIMEOUT
+        proposals = self._proposals
+        if proposals.entries and not self.leader_id:
+            self.failed_proposals += self._applier.expire_unproposed(
+                proposals.sequences(), now, rpc_errors.NOT_PROPOSED
+            )
+        self.failed_proposals += self._applier.sweep(now, error)
+        self._reads.sweep(now, error)
+        proposals.sweep(now)
+
+    def _timeout_error(self, began: float) -> RpcError:
+        """Return etcd's timeout error for a request that started at ``began``."""
+        if self._leader_replaced_at > began:
+            return rpc_errors.TIMEOUT_LEADER_FAIL
+        if self.leader_id and not self._connected_since(began):
+            return rpc_errors.TIMEOUT_CONNECTION_LOST
+        return rpc_errors.TIMEOUT
+
+    def _connected_since(self, moment: float) -> bool:
+        """Return whether the leader (on a leader: a quorum) has been connected since ``moment``."""
+
+        def connected(member_id: int) -> bool:
+            since = self._outbox.connected_since(member_id)
+            return member_id == self.member_id or (since is not None and since <= moment)
+
+        if self.role != Role.LEADER:
+            return connected(self.leader_id)
+        configuration = self._state.configuration
+        return bool(reached(configuration, [connected(member) for member in configuration.members]))
+
+    def _update_soft_state(self, soft_state: SoftState) -> None:
+        if soft_state.leader_id != self.leader_id:
+            if soft_state.leader_id:
+                if self._last_leader:
+                    self._leader_replaced_at = self._now
+                self._last_leader = soft_state.leader_id
+                self.leader_changes += 1
+            self._reads.leader_changed()
+            self._proposals.held = False
+        self.role = soft_state.role
+        self.leader_id = soft_state.leader_id
+        self.term = soft_state.current_term
+        self._soft_state = soft_state
+
+    def _notify_soft_state(self) -> None:
+        soft_state, self._soft_state = self._soft_state, None
+        assert soft_state is not None
+        for listener in self.on_soft_state:
+            listener(soft_state)

@@ -7,7 +7,7 @@ import weakref
 import pytest
 
 from tercet.core.raft.types import SnapshotMeta
-from tercet.net.node.core_loop import CoreLoop
+from tercet.net.node.node import Node
 from tercet.sim.faults.catalog import Fault
 
 from .load import run
@@ -16,14 +16,14 @@ from .load import run
 def test_replaced_state_is_freed_without_garbage_collection(monkeypatch: pytest.MonkeyPatch) -> None:
     """The cycle collector is disabled in simulation, and skips the frozen startup state in production."""
     kept: list[bool] = []
-    original = CoreLoop._install
+    original = Node._install
 
-    async def install(self: CoreLoop, meta: SnapshotMeta) -> None:
+    async def install(self: Node, meta: SnapshotMeta) -> None:
         before = weakref.ref(self.machine.auth)
         await original(self, meta)
         kept.append(before() is not None)
 
-    monkeypatch.setattr(CoreLoop, "_install", install)
+    monkeypatch.setattr(Node, "_install", install)
     fault = Fault(100, "black-hole", 2900, ("n2",))
     short = {"snapshot_count": 10, "snapshot_catchup_entries": 3}
     for seed in range(1, 11):

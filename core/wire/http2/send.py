@@ -70,6 +70,8 @@ class Sender:
         self.responses = 0
         #: Bytes blocked by flow control.
         self.queued_bytes = 0
+        #: Received bytes that no handler has consumed yet, including overhead.
+        self.buffered_bytes = 0
         #: A lower bound on the deadlines of all streams (monotonic); None if no stream has one.
         self.next_deadline: float | None = None
         self.streams: dict[int, UnaryRequest | PartialRequest | Outgoing] = {}
@@ -255,9 +257,21 @@ class Sender:
             block = self._statuses[key] = status_block(code, message, initial)
         return block
 
+    def _drop_partial(self, stream: PartialRequest | Stream) -> None:
+        self.buffered_bytes -= stream.reader.pending
+        stream.reader.clear()
+
     def _release_buffers(self, stream: UnaryRequest | PartialRequest | Outgoing) -> None:
         """Release the receive buffers of a stream that is ending."""
-        raise NotImplementedError
+        if not isinstance(stream, PartialRequest | Stream):
+            return
+        self._drop_partial(stream)
+        if isinstance(stream, Stream):
+            self.buffered_bytes -= stream.unread
+            stream.unread = 0
+        elif stream.message is not None:
+            self.buffered_bytes -= len(stream.message)
+            stream.message = None
 
     def _reject(self, stream: PartialRequest, block: bytes) -> None:
         """Reject a request that is still arriving, and reset its stream."""

@@ -14,7 +14,7 @@ from tercet.core.errors import OutcomeUnknown
 from tercet.core.raft.types import HeartbeatReply
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.net.client.rpc import RpcClient
-from tercet.net.node.core_loop import CoreLoop, Limits
+from tercet.net.node.node import Limits, Node
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
@@ -205,15 +205,15 @@ def test_member_rejects_writes_beyond_the_pending_bytes_limit() -> None:
 def test_full_inbox_drops_only_the_excess_messages() -> None:
     """A lagging follower gets batches larger than the inbox; dropping them whole would stall catch-up."""
     dropped: list[int] = []
-    loop = object.__new__(CoreLoop)
-    loop.limits = Limits(max_request_bytes=1, request_timeout=1.0, inbox_messages=3)
-    loop._inbox = []
-    loop._waker = SimpleNamespace(task=None)  # type: ignore[assignment]
-    loop._world = SimpleNamespace(  # type: ignore[assignment]
+    node = object.__new__(Node)
+    node.limits = Limits(max_request_bytes=1, request_timeout=1.0, inbox_messages=3)
+    node._inbox = []
+    node._waker = SimpleNamespace(task=None)  # type: ignore[assignment]
+    node._world = SimpleNamespace(  # type: ignore[assignment]
         probe=SimpleNamespace(count=lambda name, number: dropped.append(number))
     )
     messages = tuple(HeartbeatReply(sender=number, to=1, term=1, context=0) for number in range(5))
-    loop.deliver(messages)
-    loop.deliver(messages[3:])
-    assert loop._inbox == list(messages[:3])
+    node.deliver(messages)
+    node.deliver(messages[3:])
+    assert node._inbox == list(messages[:3])
     assert dropped == [2, 2]

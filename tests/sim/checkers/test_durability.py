@@ -14,7 +14,7 @@ from tercet.core.machine import Machine
 from tercet.core.raft.types import Entry, HardState, Persisted
 from tercet.core.wal import reader
 from tercet.jepsen_like.mutations import resolve_mutation
-from tercet.net.node.core_loop import CoreLoop
+from tercet.net.node.node import Node
 from tercet.net.node.persist import Persister, WalBatch
 from tercet.net.storage.committer import Committer
 from tercet.net.storage.wal import Storage
@@ -51,14 +51,14 @@ def _persisted_before_fsync_returns(monkeypatch: pytest.MonkeyPatch) -> None:
             loops[self].post_event(Persisted(entries[-1].index, entries[-1].term, entries[-1].term))
         await original(self, hard_state, entries)
 
-    def init(self: CoreLoop, world: World, **parts: Any) -> None:
+    def init(self: Node, world: World, **parts: Any) -> None:
         loops[parts["storage"]] = self
         original_init(self, world, **parts)
 
-    loops: dict[Storage, CoreLoop] = {}
-    original, original_init = Storage.append, CoreLoop.__init__
+    loops: dict[Storage, Node] = {}
+    original, original_init = Storage.append, Node.__init__
     monkeypatch.setattr(Storage, "append", append)
-    monkeypatch.setattr(CoreLoop, "__init__", init)
+    monkeypatch.setattr(Node, "__init__", init)
 
 
 def _send_before_persist(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -146,12 +146,12 @@ def test_planted_durability_bug_is_detected(
 
 
 def test_stepping_the_core_from_a_second_task_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    def on_durable(self: CoreLoop, batch: WalBatch) -> None:  # runs in the persister's task
+    def on_durable(self: Node, batch: WalBatch) -> None:  # runs in the persister's task
         original(self, batch)
         self._iterate()
 
-    original = CoreLoop._on_durable
-    monkeypatch.setattr(CoreLoop, "_on_durable", on_durable)
+    original = Node._on_durable
+    monkeypatch.setattr(Node, "_on_durable", on_durable)
     result, _ = load.run(4, schedule=(), nodes=1, seconds=0.1)
     assert "n1 stepped its Raft core from a second task" in str(result.problems)
 
