@@ -7,6 +7,7 @@ import re
 import subprocess
 import sys
 import tomllib
+from collections import Counter
 from graphlib import TopologicalSorter
 from pathlib import Path
 
@@ -169,3 +170,10 @@ def test_no_file_contains_a_host_specific_path() -> None:
 
 def test_every_task_in_net_belongs_to_a_nursery() -> None:
     assert [path.name for path in python_files("net") if "spawn_system_task" in path.read_text()] == []
+
+
+def test_no_package_has_more_than_26_modules_at_one_level() -> None:
+    """A larger package needs subpackages, or has fragments that belong in one module."""
+    modules = (path for package in PACKAGES for path in python_files(package) if path.name != "__init__.py")
+    sizes = Counter(str(path.parent.relative_to(ROOT)) for path in modules)
+    assert {directory: size for directory, size in sizes.items() if size > 26} == {}
