@@ -3,8 +3,6 @@
 Simulation is deterministic, so one run decides whether a smaller schedule fails in the same way. The shrinker
 removes groups of faults, then single faults. It also reduces durations and amounts, rounds start times, and
 ends the run soon after the last fault.
-
-Source: Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input", 2002.
 """
 
 from __future__ import annotations
@@ -14,6 +12,7 @@ from typing import Any, Generic, Protocol, TypeAlias, TypeVar
 
 import msgspec
 
+from tercet.sim.ddmin import ddmin
 from tercet.sim.faults.catalog import KINDS, Fault, Schedule
 
 from .plan import Plan
@@ -121,22 +120,16 @@ def _fewer_faults(plan: P, oracle: _Oracle[P], progress: Callable[[P], None] | N
     """Remove groups of faults, starting with halves."""
     if oracle(_with(plan, schedule=())):
         return _with(plan, schedule=())
-    size = max(len(_faults(plan)) // 2, 1)
-    while _faults(plan):
-        position, changed = 0, False
-        while position < len(_faults(plan)):
-            faults = _faults(plan)
-            candidate = _with(plan, schedule=faults[:position] + faults[position + size :])
-            if oracle(candidate):
-                plan, changed = candidate, True
-                if progress is not None:
-                    progress(plan)
-            else:
-                position += size
-        if size == 1 and not changed:
-            break
-        size = max(size // 2, 1)
-    return plan
+
+    def attempt(rest: list[Fault], _: list[Fault]) -> list[Fault] | None:
+        candidate = _with(plan, schedule=tuple(rest))
+        if not oracle(candidate):
+            return None
+        if progress is not None:
+            progress(candidate)
+        return rest
+
+    return _with(plan, schedule=tuple(ddmin(_faults(plan), attempt)))
 
 
 def _shorter(plan: Plan) -> Iterator[Plan]:

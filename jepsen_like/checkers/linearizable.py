@@ -13,6 +13,8 @@ from typing import TypeAlias
 
 import msgspec
 
+from tercet.sim.ddmin import ddmin
+
 from ..history.format import Operation
 from .models import Model
 from .verdict import Budget, Limits, Verdict
@@ -141,20 +143,13 @@ def shrink(failing: Sequence[Operation], model: Model, limits: Limits | None = N
 
 
 def _without(current: list[Operation], model: Model, still_invalid: _Test) -> list[Operation]:
-    """Drop as many reads and unobserved writes as possible: halves first, down to single operations."""
-    size = max(len(current) // 2, 1)
-    while True:
-        position, changed = 0, False
-        while position < len(current):
-            chunk = current[position : position + size]
-            rest = current[:position] + current[position + size :]
-            if all(model.observes(o) or model.unseen(o, rest) for o in chunk) and still_invalid(rest):
-                current, changed = rest, True
-            else:
-                position += size
-        if size == 1 and not changed:
-            return current
-        size = max(size // 2, 1)
+    """Drop as many reads and unobserved writes as possible."""
+
+    def attempt(rest: list[Operation], removed: list[Operation]) -> list[Operation] | None:
+        removable = all(model.observes(o) or model.unseen(o, rest) for o in removed)
+        return rest if removable and still_invalid(rest) else None
+
+    return ddmin(current, attempt)
 
 
 def _loosened(current: list[Operation], model: Model, still_invalid: _Test) -> list[Operation]:

@@ -4,8 +4,6 @@ Ever smaller groups of actions are removed as long as the run violates the same 
 can be removed. A run stops at its first violation, so attempts are cheap and get cheaper as the schedule
 shrinks. Where the failure persists, settings are then reset to their defaults and nodes are removed. Finally,
 actions are merged: several proposals on a node become one batch, and two partitions become a longer one.
-
-Source: Zeller and Hildebrandt 2002, "Simplifying and isolating failure-inducing input".
 """
 
 from __future__ import annotations
@@ -14,6 +12,7 @@ from collections.abc import Callable, Iterator
 
 from msgspec.structs import replace
 
+from ...ddmin import ddmin
 from .schedule import Action, ActionKind, Schedule, Settings
 from .search import SearchResult, replay
 
@@ -104,21 +103,11 @@ def shrink(
 
 
 def _remove_actions(search: _Search) -> None:
-    size = max(1, len(search.best.schedule.deviations) // 2)
-    while True:
-        removed = False
-        start = 0
-        while start < len(search.best.schedule.deviations):
-            schedule = search.best.schedule
-            rest = schedule.deviations[:start] + schedule.deviations[start + size :]
-            if search.accepts(schedule.settings, rest):
-                removed = True
-            else:
-                start += size
-        if size == 1 and not removed:
-            return
-        if not removed or size > len(search.best.schedule.deviations):
-            size = max(1, min(size // 2, len(search.best.schedule.deviations)))
+    def attempt(rest: list[Action], _: list[Action]) -> tuple[Action, ...] | None:
+        accepted = search.accepts(search.best.schedule.settings, tuple(rest))
+        return search.best.schedule.deviations if accepted else None
+
+    ddmin(search.best.schedule.deviations, attempt)
 
 
 def _reset_settings(search: _Search) -> None:
