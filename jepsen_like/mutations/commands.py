@@ -3,16 +3,25 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from functools import partial
 
 import click
 
+from tercet.sim.process_pool import parallel_map
+
 from ..campaign.progress import echo_json
 from . import MUTATIONS, resolve_mutation
-from .model_search import Row, as_table, hunt
-from .simulator_search import MutationResult, hunt_simulated
+from .model_search import search_model
+from .results import MutationResult, format_results
+from .simulator_search import search_simulator
 
 __all__ = ["zoo"]
+
+_TITLES = {
+    "explored": "explored world: the Raft core only",
+    "simulated": "\nsimulated world: members, disks, sockets and clients",
+}
 
 
 def _resolve_names(_: click.Context, __: click.Parameter, names: tuple[str, ...]) -> tuple[str, ...]:
@@ -57,37 +66,22 @@ def zoo(
     Every bug must be found in the explored world. The exit code is 0 if so, and 1 otherwise.
     """
     names = chosen or tuple(MUTATIONS)
-    missed = False
+    confirmed = {}
     if world != "simulated":
-        wanted = [MUTATIONS[name] for name in names if MUTATIONS[name].world == "both"]
-        found = hunt(
-            wanted,
+        search = partial(
+            search_model,
             first_seed=seed,
             cpu_seconds=minutes * 60,
             replays=replays,
             exhaustive=exhaustive,
             starts=starts,
-            jobs=jobs,
         )
-        missed = _show_explored(found, as_json)
+        in_core = [name for name in names if MUTATIONS[name].world == "both"]
+        confirmed["explored"] = _show("explored", parallel_map(search, in_core, jobs), as_json)
     if world != "explored":
-        failed = _show_simulated(_simulated_results(names, seed, minutes, jobs, replays), as_json)
-        missed = missed or (failed and world == "simulated")
-    sys.exit(1 if missed else 0)
-
-
-def _show_explored(found: Iterator[Row], as_json: bool) -> bool:
-    """Print the rows. Return True if a bug was not found, did not replay, or fails without its mutation."""
-    rows = []
-    try:
-        for row in found:
-            rows.append(row)
-            if as_json:
-                echo_json({"world": "explored", "row": row})
-    finally:  # also after Ctrl-C
-        if rows and not as_json:
-            click.echo("explored world: the Raft core only\n" + as_table(rows))
-    return any(not (row.found and row.replayed and row.shipped_valid) for row in rows)
+        results = _simulated_results(names, seed, minutes, jobs, replays)
+        confirmed["simulated"] = _show("simulated", results, as_json)
+    sys.exit(0 if confirmed["explored" if world == "both" else world] else 1)
 
 
 def _simulated_results(
@@ -95,38 +89,20 @@ def _simulated_results(
 ) -> Iterator[MutationResult]:
     for name in names:
         click.echo(f"searching for {name} in the simulated world", err=True)
-        yield hunt_simulated(
+        yield search_simulator(
             name, first_seed=seed, seeds=100_000, minutes=minutes, jobs=jobs, replays=replays
         )
 
 
-def _show_simulated(found: Iterator[MutationResult], as_json: bool) -> bool:
-    """Print the results. Return True if a bug was not found, did not replay, or fails without its
-    mutation.
-    """
+def _show(world: str, searches: Iterable[MutationResult], as_json: bool) -> bool:
+    """Print the results of one world. Return whether all of them are confirmed."""
     results = []
     try:
-        for result in found:
+        for result in searches:
             results.append(result)
             if as_json:
-                echo_json({"world": "simulated", "row": result})
-    finally:
+                echo_json({"world": world, "row": result})
+    finally:  # also after Ctrl-C
         if results and not as_json:
-            click.echo(
-                "\nsimulated world: members, disks, sockets and clients; alternating between 3 and 5 members"
-            )
-            click.echo("\n".join(_result_table(results)))
-    return any(not (result.found and result.replayed and result.shipped_valid) for result in results)
-
-
-def _result_table(results: list[MutationResult]) -> list[str]:
-    lines = [f"{'bug':<17}{'seeds':>7}{'cpu s':>9}  {'found by':<12}{'faults':>10}  replayed"]
-    for result in results:
-        start = f"{result.mutation:<17}{result.seeds_tried:>7}{result.cpu_seconds:>9.1f}  "
-        if not result.found:
-            lines.append(f"{start}not found")
-            continue
-        good = result.replayed and result.shipped_valid
-        replayed = f"{result.replays}/{result.replays}" if good else "NO"
-        lines.append(f"{start}{result.checker:<12}{f'{result.faults} -> {result.shrunk_to}':>10}  {replayed}")
-    return lines
+            click.echo(f"{_TITLES[world]}\n{format_results(results)}")
+    return all(result.confirmed for result in results)

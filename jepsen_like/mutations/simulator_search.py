@@ -1,4 +1,4 @@
-"""Search for each planted bug in the full-stack simulator, then shrink and replay the failure.
+"""Search for a planted bug in the full-stack simulator, then shrink and replay the failure.
 
 The explorer (``mutations.model_search``) runs only the Raft core and is hundreds of times faster. Here the
 bugs run in members with disks, sockets and clients, and are detected by history checkers or by the invariants
@@ -16,8 +16,9 @@ import msgspec
 
 from ..campaign.plan import Plan, RunResult, run_plan
 from ..campaign.runner import run_campaign, shrink_run
+from .results import MutationResult
 
-__all__ = ["SEARCH_HINTS", "MutationResult", "SearchHint", "hunt_simulated"]
+__all__ = ["SEARCH_HINTS", "SearchHint", "search_simulator"]
 
 
 class SearchHint(msgspec.Struct, frozen=True):
@@ -82,26 +83,7 @@ SEARCH_HINTS: Final[Mapping[str, SearchHint]] = MappingProxyType(
 )
 
 
-class MutationResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The simulator's result for one planted bug. ``faults`` is the length of the schedule that found it."""
-
-    mutation: str
-    found: bool
-    seeds_tried: int
-    seconds: float  # wall-clock time until found
-    cpu_seconds: float = 0.0  # CPU time of the runs until found
-    checker: str = ""
-    reason: str = ""
-    faults: int = 0
-    shrunk_to: int = 0
-    shrink_runs: int = 0
-    replays: int = 0
-    replayed: bool = False  # the shrunk plan gives the same digest and verdict in each of ``replays`` runs
-    shipped_valid: bool = False  # the shrunk plan passes without the mutation
-    plan: Plan | None = None  # the shrunk plan
-
-
-def hunt_simulated(
+def search_simulator(
     mutation: str,
     *,
     first_seed: int = 0,
@@ -131,27 +113,22 @@ def hunt_simulated(
         if time.monotonic() - started > minutes * 60:
             break
     outcomes.close()
-    spent = round(time.monotonic() - started, 1)
+    result = MutationResult(
+        mutation=mutation, found=found is not None, seeds_tried=tried, cpu_seconds=used, worst_seconds=used
+    )
     if found is None:
-        return MutationResult(
-            mutation=mutation, found=False, seeds_tried=tried, seconds=spent, cpu_seconds=round(used, 1)
-        )
+        return result
     shrunk, last = shrink_run(found.plan, runs=shrink_runs)
     again = [run_plan(shrunk.plan)[0] for _ in range(replays)]
-    return MutationResult(
-        mutation=mutation,
-        found=True,
-        seeds_tried=tried,
-        seconds=spent,
-        cpu_seconds=round(used, 1),
-        checker=last.checker,
+    return msgspec.structs.replace(
+        result,
+        violation=last.checker,
         reason=last.reason,
         faults=len(found.plan.schedule or ()),
         shrunk_to=len(shrunk.plan.schedule or ()),
-        shrink_runs=shrunk.runs,
         replays=replays,
         replayed=all((one.digest, one.verdict) == (last.digest, last.verdict) for one in again),
-        shipped_valid=_passes_without_mutation(shrunk.plan),
+        valid_without_mutation=_passes_without_mutation(shrunk.plan),
         plan=shrunk.plan,
     )
 

@@ -10,7 +10,7 @@ from tercet.jepsen_like.campaign.runner import run_campaign
 from tercet.jepsen_like.campaign.scenarios import SCENARIOS, draw_scenarios, scenarios_named
 from tercet.jepsen_like.campaign.worker import Job
 from tercet.jepsen_like.mutations import MUTATIONS
-from tercet.jepsen_like.mutations.simulator_search import SEARCH_HINTS, hunt_simulated
+from tercet.jepsen_like.mutations.simulator_search import SEARCH_HINTS, search_simulator
 from tercet.jepsen_like.workloads.registry import WORKLOADS
 
 
@@ -39,9 +39,9 @@ def test_run_that_kills_its_worker_is_reported_and_the_next_runs(tmp_path: Path)
 
 
 def test_search_reports_when_it_finds_nothing() -> None:
-    catch = hunt_simulated("commit-old-term", seeds=1, seconds=1.0)
-    assert not catch.found
-    assert catch.seeds_tried == 1
+    result = search_simulator("commit-old-term", seeds=1, seconds=1.0)
+    assert not result.found
+    assert result.seeds_tried == 1
 
 
 def test_every_search_hint_names_an_existing_bug_and_scenarios() -> None:

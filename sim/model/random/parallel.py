@@ -6,19 +6,16 @@ first failure do not depend on the number of processes.
 
 from __future__ import annotations
 
-import signal
-from collections import deque
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ProcessPoolExecutor
+from contextlib import closing
 from functools import partial
-from multiprocessing import get_context
 
+from ...process_pool import parallel_map
 from .search import Exploration, explore
 
 __all__ = ["explore_in_processes"]
 
 _BLOCK = 100  # seeds
-_AHEAD = 3  # blocks queued per process
 
 
 def explore_in_processes(
@@ -39,28 +36,15 @@ def explore_in_processes(
         progress: Called after each block with the number of schedules done and the CPU seconds used.
     """
     work = partial(_explore_block, nodes=nodes, seconds=seconds, strict=strict)
-    blocks = _blocks(first_seed, schedules)
-    waiting: deque[Future[Exploration]] = deque()
     found = Exploration(first_seed, 0, 0.0, 0.0, 0, "0" * 16, None)
-    default_sigint = (signal.SIGINT, signal.SIG_DFL)  # Ctrl-C kills the workers immediately
-    with ProcessPoolExecutor(
-        jobs, mp_context=get_context("fork"), initializer=signal.signal, initargs=default_sigint
-    ) as pool:
-        try:
-            while True:
-                while len(waiting) < jobs * _AHEAD and (block := next(blocks, None)) is not None:
-                    waiting.append(pool.submit(work, block))
-                if not waiting:
-                    return found
-                found = _merge(found, waiting.popleft().result())
-                if progress is not None:
-                    progress(found.schedules, found.cpu_seconds)
-                if found.failure is not None or (
-                    cpu_seconds is not None and found.cpu_seconds >= cpu_seconds
-                ):
-                    return found
-        finally:
-            pool.shutdown(cancel_futures=True)
+    with closing(parallel_map(work, _blocks(first_seed, schedules), jobs)) as blocks:
+        for block in blocks:
+            found = _merge(found, block)
+            if progress is not None:
+                progress(found.schedules, found.cpu_seconds)
+            if found.failure is not None or (cpu_seconds is not None and found.cpu_seconds >= cpu_seconds):
+                break
+    return found
 
 
 def _blocks(first_seed: int, schedules: int | None) -> Iterator[tuple[int, int]]:

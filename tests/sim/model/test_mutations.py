@@ -6,10 +6,12 @@ from collections.abc import Mapping
 from typing import Final
 
 import pytest
+from click.testing import CliRunner
 
 from tercet.core.raft import election
 from tercet.jepsen_like.mutations import MUTATIONS
-from tercet.jepsen_like.mutations.model_search import SHORT, Row, as_table, hunt
+from tercet.jepsen_like.mutations.commands import zoo
+from tercet.jepsen_like.mutations.model_search import SHORT, search_model
 from tercet.jepsen_like.mutations.mutation import replaced
 from tercet.jepsen_like.mutations.raft_logs import HARMLESS
 from tercet.sim.model.random.search import explore
@@ -29,16 +31,16 @@ NEAR: Final[Mapping[str, int]] = {
 
 @pytest.mark.parametrize("name", [name for name, bug in MUTATIONS.items() if bug.world == "both"])
 def test_a_planted_bug_is_found_shrunk_and_replayed(name: str) -> None:
-    (row,) = hunt([MUTATIONS[name]], first_seed=NEAR.get(name, 0), cpu_seconds=300.0)
+    row = search_model(name, first_seed=NEAR.get(name, 0), cpu_seconds=300.0)
     assert row.found, row
-    assert row.replayed and row.shipped_valid, row
+    assert row.replayed and row.valid_without_mutation, row
     assert row.shrunk_to <= SHORT, row
 
 
 def test_ack_before_fsync_is_found_without_strict_check() -> None:
     """The bug's consequences are enough to find it, without checking acknowledgments against the disk."""
-    (row,) = hunt([MUTATIONS["ack-before-fsync"]], strict=False, cpu_seconds=60.0)
-    assert row.found and row.rule != "promise before disk"
+    row = search_model("ack-before-fsync", strict=False, cpu_seconds=60.0)
+    assert row.found and row.violation != "promise before disk"
 
 
 def test_harmless_mutation_is_not_reported() -> None:
@@ -60,5 +62,14 @@ def test_replacing_missing_attribute_raises() -> None:
 
 
 def test_table_marks_bugs_not_found() -> None:
-    row = Row("B0", "nowhere", False, 3, 1.0, "", 0, 0, False, True)
-    assert "NOT FOUND" in as_table([row])
+    done = CliRunner().invoke(zoo, "--world explored --mutation commit-old-term --minutes 0")
+    assert done.exit_code == 1
+    assert "NOT FOUND" in done.output
+
+
+def test_table_lists_bugs_in_the_requested_order() -> None:
+    bugs = "--mutation double-vote --mutation ack-before-fsync"
+    done = CliRunner().invoke(zoo, f"--world explored {bugs} --jobs 2 --replays 2")
+    assert done.exit_code == 0, done.output
+    rows = [line.split() for line in done.output.splitlines()[2:4]]
+    assert [(row[0], row[-2]) for row in rows] == [("double-vote", "2/2"), ("ack-before-fsync", "2/2")]

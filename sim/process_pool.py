@@ -1,0 +1,40 @@
+"""An ordered, lazy ``map`` over forked processes, for CPU-bound searches with the model checker.
+
+Full simulations do not use it. They need a fixed hash seed and must survive the death of a worker, so they
+run in the subprocesses of ``jepsen_like.campaign.pool``.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections import deque
+from collections.abc import Callable, Generator, Iterable
+from concurrent.futures import Future, ProcessPoolExecutor
+from multiprocessing import get_context
+from typing import TypeVar
+
+__all__ = ["parallel_map"]
+
+T = TypeVar("T")
+R = TypeVar("R")
+_AHEAD = 3  # items queued per process
+
+
+def parallel_map(function: Callable[[T], R], items: Iterable[T], jobs: int) -> Generator[R, None, None]:
+    """Yield ``function(item)`` for each item in order, computed in ``jobs`` >= 1 processes.
+
+    The processes inherit any planted bug. ``items`` may be infinite. Closing the generator cancels the
+    queued items and waits for the running ones.
+    """
+    pending: deque[Future[R]] = deque()
+    default_sigint = (signal.SIGINT, signal.SIG_DFL)  # Ctrl-C kills the workers immediately
+    pool = ProcessPoolExecutor(jobs, get_context("fork"), initializer=signal.signal, initargs=default_sigint)
+    try:
+        for item in items:
+            pending.append(pool.submit(function, item))
+            if len(pending) == jobs * _AHEAD:
+                yield pending.popleft().result()
+        while pending:
+            yield pending.popleft().result()
+    finally:
+        pool.shutdown(cancel_futures=True)
