@@ -19,6 +19,7 @@ import msgspec
 from .cluster import member_names
 from .faults.catalog import KINDS, Schedule, describe_schedule, generate_schedule, parse_kinds
 from .output_files import OutputFile
+from .progress_bar import ProgressBar
 from .run import Experiment, Result, run_simulation
 
 __all__ = ["Harness", "RunRow", "list_faults_callback", "make_sim_group", "parse_seeds"]
@@ -135,18 +136,19 @@ def _simulate(
 ) -> int:
     """Run and print each seed, and return the worst exit code. ``options`` go to ``run_simulation``."""
     worst = 0
-    for number, seed in enumerate(seeds):
-        _progress(number, len(seeds), seed)
-        parts: list[bytes] = []
-        experiment = harness.experiment(workload, seed)
-        recorder = None if trace is None else parts.append
-        result = run_simulation(seed, experiment, trace=recorder, **options)
-        row = _row(result, *harness.check(experiment))
-        if trace is not None:
-            trace.write_bytes(b"".join(parts))
-        _progress(None, len(seeds), seed)
-        _print(row, result, as_json)
-        worst = max(worst, _EXIT[row.verdict], key=(0, 2, 1).index)
+    with ProgressBar("", len(seeds)) as bar:
+        for number, seed in enumerate(seeds):
+            bar.update(number, f"seed {seed}, {number} of {len(seeds)} done")
+            parts: list[bytes] = []
+            experiment = harness.experiment(workload, seed)
+            recorder = None if trace is None else parts.append
+            result = run_simulation(seed, experiment, trace=recorder, **options)
+            row = _row(result, *harness.check(experiment))
+            if trace is not None:
+                trace.write_bytes(b"".join(parts))
+            with bar.hidden():
+                _print(row, result, as_json)
+            worst = max(worst, _EXIT[row.verdict], key=(0, 2, 1).index)
     return worst
 
 
@@ -215,13 +217,6 @@ def _row(result: Result, verdict: str, reason: str) -> RunRow:
         events=result.events,
         problems=result.problems,
     )
-
-
-def _progress(number: int | None, total: int, seed: int) -> None:
-    """Update the progress line on a terminal, or clear it if ``number`` is None."""
-    if total > 1 and sys.stderr.isatty():
-        text = "" if number is None else f"seed {seed}, {number} of {total} done"
-        click.echo(f"\r{text:<60}\r", nl=False, err=True)
 
 
 def _print(row: RunRow, result: Result, as_json: bool) -> None:

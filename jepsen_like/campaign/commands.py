@@ -31,7 +31,7 @@ from .line_coverage import LineTracer, write_uncovered
 from .plan import Plan, RunResult, mutation_named, run_plan
 from .pool import NoWorkers
 from .progress import (
-    ProgressBar,
+    CampaignProgress,
     cause_lines,
     coverage_lines,
     echo_json,
@@ -217,12 +217,13 @@ def run(**options: Any) -> None:
     seeds = run_options.validated_seeds()
     folder = run_options.folder or run_options.default_directory(seeds)
     click.echo(f"seeds {seeds.start}..{seeds.stop - 1}; failing runs are saved in {folder}", err=True)
-    bar, summary, failures, interrupted = ProgressBar(len(seeds)), Summary(), list[RunResult](), False
+    summary, failures, interrupted = Summary(), list[RunResult](), False
+    bar = CampaignProgress(len(seeds), summary)
     try:
-        _run_seeds(run_options, seeds, folder, summary, bar, failures)
+        with bar:
+            _run_seeds(run_options, seeds, folder, summary, bar, failures)
     except* KeyboardInterrupt:
         interrupted = True
-    bar.clear()
     spent = bar.elapsed
     if interrupted:
         click.echo(f"interrupted after {summary.runs} of {len(seeds)} runs; see {folder}", err=True)
@@ -265,14 +266,14 @@ def _run_seeds(
     seeds: range,
     folder: Path,
     summary: Summary,
-    bar: ProgressBar,
+    bar: CampaignProgress,
     failures: list[RunResult],
 ) -> None:
     """Run the seeds, count and print the results, and append those that are not valid to ``failures``."""
     if run_options.endpoints:
         outcomes = run_observing(_with_progress(run_options.plans(seeds), bar), folder)
     elif run_options.against:
-        outcomes = run_against(_with_progress(run_options.plans(seeds), bar), folder, bar.show_phase)
+        outcomes = run_against(_with_progress(run_options.plans(seeds), bar), folder, bar.show)
     else:
         outcomes = run_campaign(
             run_options.guided_plans(seeds),
@@ -286,30 +287,32 @@ def _run_seeds(
     try:
         for outcome in outcomes:
             summary.add(outcome)
-            bar.show(summary)
+            bar.show()
             if outcome.verdict != "valid":
                 failures.append(outcome)
-            if run_options.as_json:
-                echo_json(outcome)
-            elif outcome.verdict != "valid":
-                bar.clear()
-                show_failure(outcome, folder)
+                with bar.hidden():
+                    if run_options.as_json:
+                        echo_json(outcome)
+                    else:
+                        show_failure(outcome, folder)
+                    _write_report(folder / f"seed-{outcome.seed}", as_json=run_options.as_json)
+            elif run_options.as_json:
+                with bar.hidden():
+                    echo_json(outcome)
             elif outcome.plan.is_real:
                 bar.on_message(valid_line(outcome))
-            if outcome.verdict != "valid":
-                _write_report(folder / f"seed-{outcome.seed}", as_json=run_options.as_json)
             if run_options.should_stop(outcome, bar.elapsed):
                 break
     except (NoWorkers, NeverStarted) as error:
         if summary.runs and not run_options.as_json:
-            bar.clear()
-            _print_summary(run_options, folder, summary, failures, bar.elapsed)
+            with bar.hidden():
+                _print_summary(run_options, folder, summary, failures, bar.elapsed)
         raise click.UsageError(str(error)) from error
     finally:
         outcomes.close()
 
 
-def _with_progress(plans: Iterable[Plan], bar: ProgressBar) -> Iterator[Plan]:
+def _with_progress(plans: Iterable[Plan], bar: CampaignProgress) -> Iterator[Plan]:
     """Yield the plans and show each seed as its run starts, because real runs take a long time."""
     for plan in plans:
         bar.on_running((plan.seed,), 1)

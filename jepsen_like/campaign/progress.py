@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -13,6 +12,7 @@ import msgspec
 
 from tercet.net.command_hints import command
 from tercet.sim.checkers.coverage_marks import COVERAGE_MARKS
+from tercet.sim.progress_bar import ProgressBar
 
 from .dedupe import group_by_cause
 from .explanations import explain_verdict
@@ -22,7 +22,7 @@ from .runner import CampaignListener, Summary, can_shrink
 from .trust import trust_options
 
 __all__ = [
-    "ProgressBar",
+    "CampaignProgress",
     "cause_lines",
     "coverage_lines",
     "echo_json",
@@ -41,14 +41,13 @@ def echo_json(value: object) -> None:
     click.echo(msgspec.json.encode(value).decode())
 
 
-class ProgressBar(CampaignListener):
-    """A progress bar for a campaign of ``total`` runs, shown only on a terminal."""
+class CampaignProgress(ProgressBar, CampaignListener):
+    """The progress bar of a campaign of ``total`` runs, whose results the caller adds to ``summary``."""
 
-    def __init__(self, total: int) -> None:
-        self._total = total
-        self._shown = sys.stderr.isatty()
+    def __init__(self, total: int, summary: Summary) -> None:
+        super().__init__(f"0/{total}", total)
+        self._total, self._summary = total, summary
         self._started = time.monotonic()
-        self._progress = ""  # the progress text
         self._running = ""
 
     @property
@@ -56,40 +55,22 @@ class ProgressBar(CampaignListener):
         """Seconds since the start."""
         return time.monotonic() - self._started
 
-    def show(self, summary: Summary) -> None:
-        """Redraw the bar. ``summary`` must contain at least one run."""
-        share = summary.runs / self._total
-        left = max(0.0, self.elapsed / share - self.elapsed)
-        filled = "#" * int(share * 20)
-        self._progress = (
-            f"[{filled:<20}] {summary.runs}/{self._total}  {summary.invalid} failed  "
-            f"{summary.runs / self.elapsed:.1f}/s  {left:.0f} s left"
-        )
-        self._draw(self._progress + self._running)
+    def show(self, phase: str = "") -> None:
+        """Show the totals, the running seeds and, if only one seed runs, its ``phase``."""
+        runs, failed = self._summary.runs, self._summary.invalid
+        totals = f"{runs}/{self._total}  {failed} failed  {runs / max(self.elapsed, 1e-9):.1f}/s"
+        self.update(runs, f"{totals}  {self._running}{f', {phase}' if phase else ''}")
 
     def on_running(self, running: Sequence[int], capacity: int) -> None:
         """Show the running seeds."""
         seeds = ", ".join(map(str, running)) or "nothing"
-        self._running = f"  {capacity} in parallel: {seeds}" if capacity else "  waiting for a worker"
-        self._draw((self._progress or f"0/{self._total}  {self.elapsed:.0f} s") + self._running)
-
-    def show_phase(self, phase: str) -> None:
-        """Show the current phase of the only running seed."""
-        self._draw(f"{self._progress or f'0/{self._total}  {self.elapsed:.0f} s'}{self._running}, {phase}")
+        self._running = f"{capacity} in parallel: {seeds}" if capacity else "waiting for a worker"
+        self.show()
 
     def on_message(self, message: str) -> None:
         """Print a message above the bar."""
-        self.clear()
-        click.echo(message, err=True)
-
-    def clear(self) -> None:
-        """Erase the bar so that other lines can be printed."""
-        self._draw("")
-
-    def _draw(self, text: str) -> None:
-        if self._shown:
-            short = text if len(text) <= _WIDTH else text[: _WIDTH - 4] + " ..."
-            click.echo(f"\r{short:<{_WIDTH}}\r", nl=False, err=True)
+        with self.hidden():
+            click.echo(message, err=True)
 
 
 def valid_line(outcome: RunResult) -> str:

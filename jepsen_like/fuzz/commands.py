@@ -21,8 +21,8 @@ from typing import Any, Final
 
 import click
 import trio
-from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
+
+from tercet.sim.progress_bar import ProgressBar
 
 from ..bench.targets import Target, TargetFailed
 from ..real.processes import ProcessCluster
@@ -178,7 +178,10 @@ def fuzz_command(
     seed = SystemRandom().getrandbits(32) if seed is None else seed
     tally = Tally()
     try:
-        with _members(clients, peers, FLAGS if auth else ()) as members, _bar(streams) as bar:
+        with (
+            _members(clients, peers, FLAGS if auth else ()) as members,
+            ProgressBar("streams", streams) as bar,
+        ):
             numbers = range(first, first + streams)
             report = _run(members, tally, seed=seed, numbers=numbers, jobs=jobs, bar=bar, vault=canaries)
     except (TargetFailed, OSError, http.client.HTTPException, json.JSONDecodeError) as error:
@@ -190,15 +193,6 @@ def fuzz_command(
     sys.exit(1 if tally.findings else 0)
 
 
-@contextmanager
-def _bar(total: int) -> Iterator[Progress]:
-    columns = (TextColumn("streams"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
-    console = Console(stderr=True)
-    with Progress(*columns, console=console, disable=not console.is_terminal) as bar:
-        bar.add_task("streams", total=total)
-        yield bar
-
-
 def _run(
     members: _Members,
     tally: Tally,
@@ -206,17 +200,17 @@ def _run(
     seed: int,
     numbers: range,
     jobs: int,
-    bar: Progress,
+    bar: ProgressBar,
     vault: Canaries | None,
 ) -> dict[str, Any]:
     """Run the fuzzer and return the report as plain values."""
     before, entries_before, begun = members.rss_bytes(), members.entries(), time.monotonic()
-    task = bar.tasks[0].id
 
     async def main() -> None:
         await fuzz(
             members.endpoints, seed=seed, numbers=numbers, jobs=jobs, tally=tally,
-            progress=lambda done: bar.update(task, completed=done), alive=members.exit_report, vault=vault,
+            progress=lambda done: bar.update(done, f"{done}/{len(numbers)} streams"),
+            alive=members.exit_report, vault=vault,
         )  # fmt: skip
 
     trio.run(main)

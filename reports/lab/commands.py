@@ -17,6 +17,7 @@ from tercet.reports.player.page import play_of
 from tercet.sim.model.lab.adapter import ServerClass
 from tercet.sim.model.lab.parts import PARTS, Part, find_failure, shrink_failure, trace_run
 from tercet.sim.model.random.search import SearchResult
+from tercet.sim.progress_bar import ProgressBar
 
 from .explain import explain_failure, headline
 from .loader import BadProgram, load_server
@@ -115,9 +116,8 @@ def _check(file: Path, server_class: ServerClass, parts: Sequence[Part], runs: i
 
 def _find_failure(part: Part, server_class: ServerClass, runs: int) -> SearchResult | None:
     """Search for a failing run. Show a progress bar if stderr is a terminal."""
-    quiet = not sys.stderr.isatty()
-    with click.progressbar(length=runs, label=part.name, file=sys.stderr, hidden=quiet) as bar:
-        return find_failure(part, server_class, runs, lambda _: bar.update(1))
+    with ProgressBar(part.name, runs) as bar:
+        return find_failure(part, server_class, runs, bar.update)
 
 
 def _show(file: Path, part: Part, server_class: ServerClass, failure: SearchResult) -> None:

@@ -9,11 +9,10 @@ from pathlib import Path
 
 import click
 import msgspec
-from rich.console import Console
-from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
 from tercet.core.raft import ChangeKind
 
+from ...progress_bar import ProgressBar
 from . import search
 from .counterexample import Replayed, moves_of, replay_moves
 from .scope import BUDGETS, Move, Scope, describe_move
@@ -177,13 +176,5 @@ def _progress_reporter() -> Iterator[Callable[[search.Progress], None]]:
     if not sys.stderr.isatty():
         yield _lines()
         return
-    console = Console(stderr=True)
-    columns = (TextColumn("{task.description}"), BarColumn(), TimeElapsedColumn())
-    with Progress(*columns, console=console, transient=True) as bars:
-        task = bars.add_task("searching", total=1.0)
-
-        def update(progress: search.Progress) -> None:
-            done = progress.states - progress.waiting
-            bars.update(task, total=progress.states, completed=done, description=_progress_text(progress))
-
-        yield update
+    with ProgressBar("searching", None) as bar:
+        yield lambda now: bar.update(now.states - now.waiting, _progress_text(now), total=now.states)

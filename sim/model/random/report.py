@@ -12,9 +12,8 @@ from pathlib import Path
 
 import click
 import msgspec
-from rich.console import Console
-from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
+from ...progress_bar import ProgressBar
 from .parallel import explore_in_processes
 from .schedule import Schedule, describe
 from .search import Exploration, SearchResult, replay
@@ -149,14 +148,8 @@ def _progress(schedules: int | None, quiet: bool) -> Iterator[Callable[[int, flo
     elif not sys.stderr.isatty():
         yield _line
     else:
-        columns = (TextColumn("{task.description}"), BarColumn(), TimeElapsedColumn())
-        with Progress(*columns, console=Console(stderr=True), transient=True) as bars:
-            task = bars.add_task("exploring", total=schedules)
-
-            def update(done: int, used: float) -> None:
-                bars.update(task, completed=done, description=_speed(done, used))
-
-            yield update
+        with ProgressBar("exploring", schedules) as bar:
+            yield lambda done, used: bar.update(done, _speed(done, used))
 
 
 def _line(done: int, used: float) -> None:
