@@ -1,7 +1,7 @@
 """At most one scheduler leads at a time, and a failed leader is replaced."""
 
 import trio
-from scheduler import keep_time
+from scheduler import run_scheduler
 
 import tercet
 
@@ -10,7 +10,7 @@ import tercet
 async def test_no_tick_is_duplicated_under_faults(world: tercet.SimulatedWorld) -> None:
     output: list[str] = []
     for host in world.clients:
-        host.start(keep_time, str(host), 99, output.append)
+        host.start(run_scheduler, str(host), 99, output.append)
     await trio.sleep(20)
     ticks = [int(line.rpartition(" ")[2]) for line in output]
     assert ticks == sorted(set(ticks))
@@ -21,9 +21,9 @@ async def test_no_tick_is_duplicated_under_faults(world: tercet.SimulatedWorld) 
 async def test_standby_takes_over_from_a_partitioned_leader(world: tercet.SimulatedWorld) -> None:
     output: list[str] = []
     one, two = world.clients
-    one.start(keep_time, "one", 99, output.append)
+    one.start(run_scheduler, "one", 99, output.append)
     await trio.sleep(3)
-    two.start(keep_time, "two", 99, output.append)
+    two.start(run_scheduler, "two", 99, output.append)
     await trio.sleep(3)
     assert {line[:3] for line in output} == {"one"}
     world.cut(one)

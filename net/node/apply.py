@@ -96,14 +96,14 @@ class Applier:
             count = min(count, self._replayed - self.applied_index)
         begin, waiters, member_id = self.machine.begin, self.waiters, self._member_id
         events: list[Any] = []
-        untold = self.machine.v2.unpublished
+        unpublished = self.machine.v2.unpublished
         custom = self.machine.custom
         call_limit = custom.batched_calls + CHUNK_CALLS
         revision = applied = 0
         while (
             applied < count
             and len(events) < CHUNK_EVENTS
-            and len(untold) < CHUNK_EVENTS
+            and len(unpublished) < CHUNK_EVENTS
             and custom.batched_calls < call_limit
         ):
             entry = queue[0]
@@ -127,8 +127,8 @@ class Applier:
                 if waiter is not None:
                     self.waiting_bytes -= waiter[2]
                     waiter[0](outcome)
-        if untold:
-            self._notify_v2(untold)
+        if unpublished:
+            self._notify_v2(unpublished)
         if self._replayed and self.applied_index >= self._replayed:
             self._replayed = 0
             self.machine.counters.clear()
@@ -137,9 +137,9 @@ class Applier:
                 subscriber(events, revision)
         return applied
 
-    def _notify_v2(self, untold: deque[V2Event]) -> None:
-        events = tuple(untold)
-        untold.clear()
+    def _notify_v2(self, unpublished: deque[V2Event]) -> None:
+        events = tuple(unpublished)
+        unpublished.clear()
         for subscriber in self.v2_subscribers:
             subscriber(events, self._replayed > 0)
 

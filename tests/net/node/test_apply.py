@@ -24,8 +24,8 @@ def test_clearing_the_queue_abandons_a_partially_applied_entry() -> None:
     machine: Any = SimpleNamespace(
         applied_index=0,
         begin=begin,
-        v2=SimpleNamespace(untold=deque()),
-        custom=SimpleNamespace(done_together=0),
+        v2=SimpleNamespace(unpublished=deque()),
+        custom=SimpleNamespace(batched_calls=0),
     )
     applier = Applier(machine, 1)
     applier.enqueue((Entry(1, 1, b""),))

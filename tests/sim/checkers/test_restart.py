@@ -60,8 +60,8 @@ def test_restart_checker_detects_stale_cache_and_lost_row(
     auth.grant_role("u", "r")
     meta = Meta(0, 0, 1, -1, SnapshotMeta(0, 0, ()))
     on_commit: list[Callable[[], None]] = []
-    keeper = SimpleNamespace(on_commit=on_commit, meta=meta, backend=rows)
-    node = SimpleNamespace(keeper=keeper, machine=machine, applies_in_steps=False)
+    committer = SimpleNamespace(on_commit=on_commit, meta=meta, backend=rows)
+    node = SimpleNamespace(committer=committer, machine=machine, applies_in_steps=False)
     seconds = iter(range(100))
     checker = RestartChecker(lambda _: cast("Any", node), lambda: next(seconds))
     checker("n1", Applied(0), None, cast("RaftState", None))
