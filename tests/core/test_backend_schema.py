@@ -78,7 +78,7 @@ def test_load_drops_compacted_records_and_marks_them_gone(compacted: int, size: 
     assert sorted(gone + kept) == places(records)
     for begin in range(0, len(records), size):
         chunk = places(records[begin : begin + size])
-        assert loaded.chunks.wanted(chunk[0]) == len([place for place in chunk if place in kept])
+        assert loaded.chunks.live_count(chunk[0]) == len([place for place in chunk if place in kept])
     again = load_machine(memory)
     assert places(by_age(again.machine)) == kept
     assert again.chunks.take_gone([]) == [], "the gone rows are up to date"
