@@ -51,6 +51,11 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
     return files
 
 
+def on_page_content(html: str, **_: object) -> str:
+    """Remove the second colon of reStructuredText's literal block marker in docstrings."""
+    return html.replace("::</p>", ":</p>")
+
+
 def _site_path(source: str) -> str:
     return "index.md" if source == "README.md" else source.removeprefix("docs/")
 
