@@ -357,17 +357,13 @@ class _Run:
 
     async def _converge(self) -> bool:
         """Check that every member serves a linearizable read and a write after healing."""
-        return await self._until(
-            lambda responses: all(response is not None for response in responses),
-            lambda responses: (
-                "members unavailable: "
-                + ", ".join(
-                    name
-                    for name, response in zip(self.cluster.names, responses, strict=True)
-                    if response is None
-                )
-            ),
-        )
+        probe = _AvailabilityProbe(self.cluster)
+        self.sim.start("probe", probe.program)
+        if not (found := await self._wait(lambda: not probe.errors)):
+            members = ", ".join(f"{name} ({error})" for name, error in sorted(probe.errors.items()))
+            self.problems.append(f"{_HEAL_SECONDS:g} s after healing: members unavailable: {members}")
+        self.sim.kill("probe")
+        return found
 
     async def _wait(self, condition: Callable[[], bool]) -> bool:
         """Wait until ``condition()`` holds or the healing timeout expires, and return whether it holds.
@@ -406,44 +402,32 @@ class _Run:
         if found:
             self.problems.append(f"{_HEAL_SECONDS:g} s after healing: {found}")
 
-    async def _until(
-        self,
-        condition: Callable[[list[str | None]], bool],
-        explain: Callable[[list[str | None]], str],
-    ) -> bool:
-        probe = _AvailabilityProbe(self.cluster)
-        self.sim.start("probe", probe.program)
-        if not (found := await self._wait(lambda: condition(probe.responses))):
-            self.problems.append(f"{_HEAL_SECONDS:g} s after healing: {explain(probe.responses)}")
-        self.sim.kill("probe")
-        return found
-
 
 class _AvailabilityProbe:
-    """Polls every member with a read and a write. ``responses`` holds the latest results.
+    """Polls every member with a read and a write.
 
     The write has no effect: it deletes a key that is never created.
     """
 
     def __init__(self, cluster: Cluster) -> None:
-        self.responses: list[str | None] = [None] * len(cluster.names)
+        #: Why the latest poll failed, by member. A member that serves requests is absent.
+        self.errors = dict.fromkeys(cluster.names, "no response")
         self._cluster = cluster
 
     async def program(self, world: World) -> None:
         async with trio.open_nursery() as nursery:
-            for number in range(len(self.responses)):
-                nursery.start_soon(self._poll, number, world)
+            for name, url in zip(self._cluster.names, self._cluster.endpoints, strict=True):
+                nursery.start_soon(self._poll, name, url, world)
 
-    async def _poll(self, number: int, world: World) -> None:
-        url = self._cluster.endpoints[number]
+    async def _poll(self, name: str, url: str, world: World) -> None:
         async with self._cluster.client("probe", (url,), 2.0) as client:
             while True:
                 try:
                     await client.get(b"\0", limit=1)
                     await client.delete(_UNUSED_KEY)
-                    self.responses[number] = "serves"
-                except TercetError:
-                    self.responses[number] = None
+                    self.errors.pop(name, None)
+                except TercetError as error:
+                    self.errors[name] = str(error)
                 await world.clock.sleep(_POLL_SECONDS)
 
 

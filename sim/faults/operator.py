@@ -35,7 +35,7 @@ _COMPACTION_SECONDS: Final = 0.1
 _RETRY_SECONDS: Final = 0.3
 _TRIES: Final = 5  # attempts at a change that is definitely rejected
 _REQUEST_SECONDS: Final = 2.0
-_LATE_SECONDS: Final = 8.0  # after this, a member has abandoned any request that got no response
+_LATE_SECONDS: Final = 8.0  # after this, a member has abandoned any request that it has read
 _STOP_SECONDS: Final = 2.0  # time for a removed member to exit by itself
 _START_POLLS: Final = 10  # polls of a restarted member before moving on to the next
 #: Configurations for rolling restarts, which must interoperate with the old one.
@@ -239,8 +239,21 @@ class Operator:
             await client.world.clock.sleep(_RETRY_SECONDS)
         await _retry(client, "Auth/AuthDisable", rpc.AuthDisableRequest(), lambda: False)
         if indeterminate:  # an AuthEnable that got no response may still be in flight
-            await client.world.clock.sleep(_LATE_SECONDS)
+            await self._wait_for_late_requests(client.world)
             await _retry(client, "Auth/AuthDisable", rpc.AuthDisableRequest(), lambda: False)
+
+    async def _wait_for_late_requests(self, world: World) -> None:
+        """Wait until no request that was sent earlier can still take effect.
+
+        A request can wait in the socket buffer of a paused or starting member for any length of time. Its
+        timeout starts only when the member reads it, so first wait for a response from every member.
+        """
+        for name in tuple(self._cluster.names):
+            url = self._cluster.client_url(name)
+            async with open_client(world, (url,), request_timeout=_REQUEST_SECONDS) as client:
+                while name in self._cluster.names and not await _responds(client):
+                    await world.clock.sleep(_RETRY_SECONDS)
+        await world.clock.sleep(_LATE_SECONDS)
 
     # -- members ----------------------------------------------------------------------------------
 
@@ -364,8 +377,17 @@ async def _try(client: RpcClient, method: str, request: Any) -> str:
     return ""
 
 
+async def _responds(client: RpcClient) -> bool:
+    """Return whether the client's member responds, even if with an error."""
+    try:
+        await call_unary(client, "Maintenance/Status", rpc.StatusRequest())
+    except TercetError as error:
+        return isinstance(error, RpcError)
+    return True
+
+
 async def _retry(client: RpcClient, method: str, request: Any, should_stop: Callable[[], bool]) -> bool:
-    """Retry a call until it succeeds or ``enough()`` is true. Return whether any attempt failed."""
+    """Retry a call until it succeeds or ``should_stop()`` is true. Return whether any attempt failed."""
     indeterminate = False
     while await _try(client, method, request):
         indeterminate = True

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from tercet.net.client.rpc import RpcClient
+from tercet.sim.faults import operator
 from tercet.sim.faults.catalog import Fault
 from tercet.sim.faults.operator import OPERATIONS
 from tercet.sim.run import Result
@@ -75,3 +77,18 @@ def test_memory_and_disk_converge_after_compaction_and_kill() -> None:
     result, _ = run(5, schedule=(Fault(500, "compact", 3000, ("n1",), 0), Fault(2000, "kill", 500, ("n3",))))
     assert result.problems == []
     assert result.points["committer.commit.after"] > 10
+
+
+def test_auth_ends_disabled_if_a_starting_member_reads_the_enable_request_late(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def make_users_then_use_n2(client: RpcClient) -> None:
+        await make_users(client)
+        client.rotate()
+
+    make_users = operator._make_users
+    monkeypatch.setattr(operator, "_make_users", make_users_then_use_n2)
+    slow_start = (Fault(100, "power-cut", 100, ("n2",)), Fault(150, "slow-disk", 500, ("n2",), 40000))
+    result, _ = run(3, seconds=4.0, clients=1, schedule=(*slow_start, Fault(3000, "auth", 500)))
+    assert result.problems == []
+    assert any("enabled authentication" in line and line[0] > 20e9 for line in result.logs["n1"])
