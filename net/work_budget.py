@@ -37,16 +37,19 @@ _TURN: Final = 1 / 4
 class WorkBudget:
     """The time left for one kind of work. ``now`` returns monotonic seconds.
 
-    A budget that belongs to one task is renewed by that task. Tasks that share one call ``wait`` or ``run``.
+    A task that owns a budget calls ``renew`` and ``end_step``. Tasks that share one call ``wait`` or ``run``.
     """
 
-    __slots__ = ("_competitors", "_renewals", "_turn_end", "_turn_owner", "is_spent", "now", "used")
+    __slots__ = (
+        "_competitors", "_renewals", "_turn_end", "_turn_owner", "is_spent", "now", "step_started", "used",
+    )  # fmt: skip
 
     def __init__(self, now: Callable[[], float]) -> None:
         self.now = now
         self.used = 0.0  # as a fraction of the budget
         self.is_spent = False
         self._renewals = 0
+        self.step_started = 0.0  # the time of the last renewal or ``end_step``
         self._competitors = trio.Semaphore(_COMPETITORS_MAX)
         self._turn_owner: trio.lowlevel.Task | None = None
         self._turn_end = 0.0  # a value of ``used``
@@ -55,6 +58,15 @@ class WorkBudget:
         """Make the whole budget available again."""
         self.used, self.is_spent, self._turn_owner = 0.0, False, None
         self._renewals += 1
+        self.step_started = self.now()
+
+    def end_step(self) -> bool:
+        """Charge the time since the renewal or the previous call as one step; return ``is_spent``."""
+        now = self.now()
+        self.used += (now - self.step_started) / SLICE_SECONDS + 1 / STEPS_MAX
+        self.step_started = now
+        self.is_spent = spent = self.used >= 1
+        return spent
 
     def charge(self, started: float) -> float:
         """Charge a step that began at the time ``started``, and return the current time."""

@@ -12,7 +12,7 @@ from typing import Final
 
 from ..wire.proto import machines_pb2 as rpc
 
-__all__ = ["BATCH", "CALLS_MAX", "calls_in"]
+__all__ = ["BATCH", "CALLS_MAX", "calls_in", "count_calls"]
 
 BATCH: Final = "**"
 #: Maximum number of calls per entry.
@@ -22,6 +22,11 @@ CALLS_MAX: Final = 1024
 def calls_in(request: rpc.CallRequest) -> Sequence[rpc.Calls]:
     """Return the calls of a logged request, which holds either one call or a batch."""
     if request.machine == BATCH:
-        return request.batch.calls
+        return request.batch.calls[:]  # iterating a list is faster
     machine, method = request.machine, request.method
     return [rpc.Calls(machine=machine, method=method, version=request.version, arguments=[request.arguments])]
+
+
+def count_calls(request: rpc.CallManyRequest) -> int:
+    """Return the number of calls in a batch."""
+    return sum([len(calls.arguments) for calls in request.calls[:]])

@@ -77,8 +77,10 @@ class Function:
         result = (
             self.run(machine, *astuple(given)) if self._by_position else self.run(machine, **asdict(given))
         )
+        if type(result) in self._exact:
+            return msgspec.json.encode(result)
         data = self._write(result)
-        if strict and type(result) not in self._exact:
+        if strict:
             what = f"the result of {self.function.__qualname__}"
             try:
                 check_round_trip(result, self._read_result(data), what)

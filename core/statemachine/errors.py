@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from traceback import walk_tb
-from typing import Any, Final, get_type_hints
+from typing import Any, Final, TypeAlias, get_type_hints
 
 import msgspec
 
@@ -20,8 +20,8 @@ from ..wire.proto import machines_pb2 as rpc
 from .sets import with_sorted_sets
 
 __all__ = [
-    "NOT_ANNOUNCED", "RESULT_DROPPED", "SESSION_EXPIRED", "DeclaredError", "Failure", "StateMachineError",
-    "error_of", "failure_of", "format_traceback",
+    "NOT_ANNOUNCED", "RESULT_DROPPED", "SESSION_EXPIRED", "DeclaredError", "Failure", "Outcomes",
+    "StateMachineError", "error_of", "failure_of", "format_traceback",
 ]  # fmt: skip
 
 SESSION_EXPIRED: Final = rpc.CallFailure.SESSION_EXPIRED
@@ -81,6 +81,10 @@ class Failure(msgspec.Struct, frozen=True, array_like=True):
         return rpc.CallFailure(
             position=position, code=self.code, message=self.message, cause=cause, exception=self.exception
         )
+
+
+#: The JSON result of each call of a batch (empty if it failed), and the failures by position.
+Outcomes: TypeAlias = tuple[list[bytes], dict[int, Failure]]
 
 
 def failure_of(error: RpcError, *, detailed: bool = True) -> Failure:

@@ -11,7 +11,7 @@ Apply version 3 adds the replicated time (``clock``), client sessions, timers an
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from inspect import cleandoc
 from typing import Any, Final, NamedTuple
@@ -27,14 +27,14 @@ from ..mvcc.record import Delta
 from ..rpc_errors import MACHINE_CHANGED, RpcError, RpcRejected, RpcUnknown, Status
 from ..wire.proto import machines_pb2 as rpc
 from ..wire.varint import encode_varint
-from .batch import BATCH, CALLS_MAX, calls_in
+from .batch import BATCH, CALLS_MAX, calls_in, count_calls
 from .definition import Definition, Function
 from .effects import Effects
-from .errors import NOT_ANNOUNCED, Failure, failure_of
+from .errors import NOT_ANNOUNCED, Failure, Outcomes, failure_of
 from .events import EventLog, comparable_event_row
 from .fingerprint import conflicts, is_fingerprint
 from .rows import Rows
-from .sessions import Outcomes, Sessions, comparable_session_row
+from .sessions import Sessions, comparable_session_row
 from .state import State
 from .table import pre_log_suffix
 from .timers import Timer, Timers, comparable_timer_row
@@ -121,6 +121,9 @@ class Machines:
         self.problems: dict[str, str] = {}  # why an upgrade failed, by state machine
         #: The mean result size of the latest calls, as an estimate for the next ones.
         self.result_bytes = 0
+        #: Called between the calls of a batch. True ends the step, which changes no result. A driver sets
+        #: this because resuming a step costs more than a cheap call.
+        self.should_pause: Callable[[], bool] = lambda: True
         self._members = members
         self._change = change
         self._log_index = log_index
@@ -150,8 +153,12 @@ class Machines:
 
     def next_timer(self) -> float | None:
         """Return the replicated time at which the next timer is due; None if there is none."""
-        found = (timers.next_due() for name, timers in self._timers.items() if self._is_announced(name))
-        return min((due for due in found if due is not None), default=None)
+        earliest = None
+        for name, timers in self._timers.items():
+            due = timers.next_due()
+            if due is not None and (earliest is None or due < earliest) and self._is_announced(name):
+                earliest = due
+        return earliest
 
     def _is_announced(self, name: str) -> bool:
         return any(name in had for had in self._announced.values())
@@ -216,16 +223,17 @@ class Machines:
         """
         if BATCH not in self.active_versions:
             raise RpcRejected(Status.UNIMPLEMENTED, "not all members support batched calls yet")
-        count = sum(len(calls.arguments) for calls in request.calls)
+        count = count_calls(request)
         if not 0 < count <= CALLS_MAX:
             text = f"a batch must have 1 to {CALLS_MAX} calls, got {count}"
             raise RpcRejected(Status.INVALID_ARGUMENT, text)
-        for calls in request.calls:
-            calls.version = self.active_version(calls.machine, calls.method)
-            if calls.session.id and not self.has_sessions:
+        for calls in request.calls[:]:
+            name, method = calls.machine, calls.method
+            calls.version = self.active_version(name, method)
+            if not self.has_sessions and calls.session.id:
                 raise RpcRejected(Status.FAILED_PRECONDITION, "client sessions require apply version 3")
-            if self.definitions[calls.machine].methods[calls.method].is_query:
-                text = f"{calls.machine}.{calls.method} is a query and cannot be batched"
+            if self.definitions[name].methods[method].is_query:
+                text = f"{name}.{method} is a query and cannot be batched"
                 raise RpcRejected(Status.INVALID_ARGUMENT, text)
         return rpc.CallRequest(machine=BATCH, version=1, batch=request)
 
@@ -345,19 +353,20 @@ class Machines:
         return _body(result), ()
 
     def _call_batch(self, request: rpc.CallRequest) -> Steps[tuple[list[bytes], Delta]]:
-        """Apply the calls in order, independently and one per step. Respond with a ``CallManyResponse``."""
+        """Apply the calls in order and independently. Respond with a ``CallManyResponse``."""
         self._advance_time(request.time_us)
         several = calls_in(request)
         # Resolve first, to fail before any effect.
         prepared = [self._resolve(calls.machine, calls.method, calls.version) for calls in several]
         response, count = rpc.CallManyResponse(), 0
         for (state, function), calls in zip(prepared, several, strict=True):
-            if count:
+            if count and self.should_pause():
                 yield
-            count += len(calls.arguments)
-            results, failures = yield from self._run(state, function, list(calls.arguments), calls.session)
-            failed = [failure.to_message(position) for position, failure in failures.items()]
-            response.groups.add(results=map(bytes.decode, results), failures=failed)
+            results, failures = yield from self._run(state, function, calls.arguments[:], calls.session)
+            count += len(results)
+            group = response.groups.add(results=results)  # protobuf decodes the UTF-8
+            for position, failure in failures.items():
+                group.failures.append(failure.to_message(position))
         body = response.SerializeToString()
         self.result_bytes = len(body) // max(1, count)
         return [body], ()
@@ -366,26 +375,11 @@ class Machines:
         self, state: State, function: Function, calls: list[str], session: rpc.Session
     ) -> Steps[Outcomes]:
         """Apply calls of one command, except those that their session has already seen."""
-
-        def run(arguments: Sequence[str]) -> Steps[Outcomes]:
-            results, errors = yield from state.commands(function, arguments, self._log_index())
-            return results, {
-                position: failure_of(one, detailed=state.strict) for position, one in errors.items()
-            }
-
+        run = partial(state.commands, function, self._log_index(), self.should_pause)
         if not (session.id and state.strict and calls):
-            return (yield from run(calls))
-        sequences = list(session.sequences)
-        if not len(set(sequences)) == len(sequences) == len(calls):
-            failure = Failure(
-                Status.INVALID_ARGUMENT, "a session needs one distinct sequence number per call"
-            )
-            return [b""] * len(calls), dict.fromkeys(range(len(calls)), failure)
-        return (
-            yield from self._sessions.apply(
-                session.id, sequences, session.first_pending, self.time, calls, run
-            )
-        )
+            return run(calls)
+        sequences = session.sequences[:]
+        return self._sessions.apply(session.id, sequences, session.first_pending, self.time, calls, run)
 
     def _resolve(self, name: str, method: str, version: int) -> tuple[State, Function]:
         found = self._ready.get((name, method, version))

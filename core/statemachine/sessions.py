@@ -15,16 +15,16 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from hashlib import blake2b
 from heapq import heappop, heappush
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import msgspec
 
 from ..mvcc.incremental import Steps
 from ..rpc_errors import Status
-from .errors import RESULT_DROPPED, SESSION_EXPIRED, Failure
+from .errors import RESULT_DROPPED, SESSION_EXPIRED, Failure, Outcomes
 from .rows import Rows
 
-__all__ = ["COMMANDS_MAX", "IDLE_SECONDS", "SESSIONS_MAX", "Outcomes", "Sessions", "comparable_session_row"]
+__all__ = ["COMMANDS_MAX", "IDLE_SECONDS", "SESSIONS_MAX", "Sessions", "comparable_session_row"]
 
 #: A session expires after this much replicated time without a command.
 IDLE_SECONDS: Final = 600
@@ -38,9 +38,9 @@ RESULT_BYTES_MAX: Final = 64 << 20
 #: Sessions that one entry expires by time, to bound its work.
 _EXPIRED_PER_ENTRY: Final = 100
 
-#: The JSON result of each call (empty if it failed), and the failures by position.
-Outcomes: TypeAlias = tuple[list[bytes], dict[int, Failure]]
-
+_MISNUMBERED: Final = Failure(
+    Status.INVALID_ARGUMENT, "a session needs one distinct sequence number per call"
+)
 _EXPIRED: Final = Failure(Status.ABORTED, "the client session has expired", SESSION_EXPIRED)
 _DROPPED: Final = Failure(
     Status.ABORTED, "the command was processed, but its result is no longer stored", RESULT_DROPPED
@@ -110,12 +110,15 @@ class Sessions:
 
         Args:
             number: the session's ID.
-            sequences: one distinct number for each element of ``arguments``; not empty.
+            sequences: one distinct number for each element of ``arguments``; otherwise all calls fail.
+            arguments: those of each call; not empty.
             run: applies calls.
         """
         session = self._open.get(number)
-        if session is None:
-            return [b""] * len(sequences), dict.fromkeys(range(len(sequences)), _EXPIRED)
+        is_numbered = len(set(sequences)) == len(sequences) == len(arguments)
+        if session is None or not is_numbered:
+            failure = _EXPIRED if is_numbered else _MISNUMBERED
+            return [b""] * len(arguments), dict.fromkeys(range(len(arguments)), failure)
         known = self._known(session, sequences)
         if known:
             arguments = [one for position, one in enumerate(arguments) if position not in known]

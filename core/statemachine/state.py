@@ -24,7 +24,7 @@ from ..rpc_errors import RpcError, RpcRejected, Status
 from .declare import StateMachine
 from .definition import Definition, Function
 from .effects import Effects
-from .errors import DeclaredError, StateMachineError, format_traceback
+from .errors import DeclaredError, Failure, Outcomes, StateMachineError, failure_of, format_traceback
 from .events import EventLog
 from .round_trip import check_round_trip
 from .rows import Rows
@@ -100,20 +100,20 @@ class State:
         return result
 
     def commands(
-        self, function: Function, calls: Sequence[str], log_index: int
-    ) -> Steps[tuple[list[bytes], dict[int, RpcError]]]:
-        """Apply a command once per element of ``calls``; return the results, and the errors by position.
+        self, function: Function, log_index: int, should_pause: Callable[[], bool], calls: Sequence[str]
+    ) -> Steps[Outcomes]:
+        """Apply a command once per element of ``calls``, and return the outcomes.
 
         This is equivalent to repeated ``command`` calls but twice as fast, because primitive values stay in
-        the instance between calls and are written after the last one. Each call is one step, and no query may
-        run between them.
+        the instance between calls and are written after the last one. A step ends between two calls if
+        ``should_pause`` returns True. No query may run between the steps.
         """
         machine, effects = self._machine.__dict__, self.effects
         results: list[bytes] = []
-        errors: dict[int, RpcError] = {}
+        failures: dict[int, Failure] = {}
         changed: dict[bytes, bytes | None] = {}
         for arguments in calls:
-            if results:
+            if results and should_pause():
                 yield
             try:
                 result = function.call(self._machine, arguments, self.strict)
@@ -124,7 +124,8 @@ class State:
                 if effects.pending:
                     effects.commit()
             except _RESULT_ERRORS as problem:
-                errors[len(results)] = self._roll_back(function.function, problem, log_index)
+                error = self._roll_back(function.function, problem, log_index)
+                failures[len(results)] = failure_of(error, detailed=self.strict)
                 result = b""
             results.append(result)
         if self._plain:
@@ -132,7 +133,7 @@ class State:
         machine.clear()
         for row, data in changed.items():
             self._change(row, data)
-        return results, errors
+        return results, failures
 
     def _is_plain(self) -> bool:
         """Return whether the last call touched only primitive values, whose write can be deferred.

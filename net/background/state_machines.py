@@ -62,8 +62,8 @@ class StateMachineDriver:
 
     def _next_timer(self) -> float | None:
         machine = self._node.machine
-        may_fire = self._node.is_leader and not any(alarm.kind for alarm in machine.alarms)
-        return machine.custom.next_timer() if may_fire else None
+        due = machine.custom.next_timer() if self._node.is_leader else None
+        return None if due is None or any(alarm.kind for alarm in machine.alarms) else due
 
     def _now(self) -> float:
         clock = self._world.clock

@@ -47,6 +47,7 @@ class Applier:
         observer: ApplyObserver | None = None,
     ) -> None:  # fmt: skip
         self.machine = machine
+        machine.custom.should_pause = budget.end_step
         self.applied_index = machine.applied_index
         self.waiters: dict[int, Waiter] = {}  # by sequence
         self.waiting_bytes = 0
@@ -88,6 +89,7 @@ class Applier:
         Proposals covered by the snapshot get no result: they time out with an unknown outcome.
         """
         self.machine = machine
+        machine.custom.should_pause = self._budget.end_step
         self.applied_index = machine.applied_index
         self._replayed = 0
 
@@ -105,16 +107,15 @@ class Applier:
         observer = self._observer
         revision = applied = 0
         budget.renew()
-        started = budget.now()
         while applied < count and not budget.is_spent and len(unpublished) < UNPUBLISHED_MAX // 2:
             entry = queue[0]
             if self._remaining_steps is None:
-                self._entry_started = started
+                self._entry_started = budget.step_started
             outcome = self._remaining_steps or begin(entry)
             if not isinstance(outcome, ApplyResult):
                 finished = self._run_step(outcome)
                 if finished is None:
-                    started = budget.charge(started)
+                    budget.end_step()
                     continue
                 outcome = finished
             queue.popleft()
@@ -132,7 +133,7 @@ class Applier:
                 if waiter is not None:
                     self.waiting_bytes -= waiter[2]
                     waiter[0](outcome)
-            started = budget.charge(started)
+            budget.end_step()
         if unpublished:
             self._notify_v2(unpublished)
         if self._replayed and self.applied_index >= self._replayed:

@@ -45,7 +45,7 @@ class ForkGuard:
 
     def check(self) -> None:
         """Raise ``RuntimeError`` in a child process."""
-        if self.forked:
+        if os.getpid() != self._pid:
             raise RuntimeError(
                 f"this client, watch or scope belongs to process {self._pid} and cannot be used after"
                 " fork(): open a new one in the child process"

@@ -35,6 +35,7 @@ from tercet.core.wal import (
 )
 
 from ..config import default_wal_dir
+from ..telemetry.metrics import histogram_of
 from ..world import DiskFile, DiskLock, World, stall
 
 __all__ = ["DirectoryLocked", "Recovered", "Storage", "StorageFailed", "failure"]
@@ -99,6 +100,8 @@ class Storage:
         self.written_bytes = 0  # since startup
         self._failure: StorageFailed | None = None
         self._appending = False
+        self._write_seconds = histogram_of(world.probe, "etcd_disk_wal_write_duration_seconds")
+        self._fsync_seconds = histogram_of(world.probe, "etcd_disk_wal_fsync_duration_seconds")
 
     @classmethod
     async def open(
@@ -177,7 +180,7 @@ class Storage:
         except BaseException:
             self._failure = StorageFailed("an append was interrupted")
             raise
-        self._world.probe.observe("etcd_disk_wal_write_duration_seconds", write_seconds)
+        self._write_seconds.observe(write_seconds)
         await self._end(position, hard_state, entries, started, offset)
 
     async def restart_at(self, index: int, term: int, hard_state: HardState) -> None:
@@ -265,7 +268,7 @@ class Storage:
         self._appending = False
         probe = self._world.probe
         took = self._world.clock.monotonic() - started
-        probe.observe("etcd_disk_wal_fsync_duration_seconds", took)
+        self._fsync_seconds.observe(took)
         if took > SLOW_SYNC_SECONDS:
             probe.log(
                 "warn", "slow fdatasync: the disk is slow, and may cost this member its leadership",

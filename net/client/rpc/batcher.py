@@ -13,7 +13,7 @@ individually. If the outcome of a batch is unknown, so is the outcome of every c
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol
 
@@ -86,10 +86,11 @@ class ClientSession:
         self.pending[sequence] = None
         return sequence
 
-    def message(self, number: int, sequences: Iterable[int]) -> rpc.Session | None:
-        """Identify pending commands of the session ``number``; None if that is 0."""
-        first = next(iter(self.pending))
-        return rpc.Session(id=number, sequences=sequences, first_pending=first) if number else None
+    def identify(self, message: rpc.Session, number: int, sequences: list[int]) -> None:
+        """Identify pending commands of the session ``number`` in ``message``. Do nothing if it is 0."""
+        if number:
+            message.id, message.first_pending = number, next(iter(self.pending))
+            message.sequences[:] = sequences
 
 
 class _Batch:
@@ -129,30 +130,28 @@ class _Batch:
 
     def send(self, connection: _Connection) -> None:
         """Send the request, unless all its calls were cancelled."""
-        calls = [(command, dict(arguments)) for command, arguments in self.calls.items()]
-        if not calls:
+        slots = [list(arguments) for arguments in self.calls.values()]
+        if not slots:
             self.end(None)
             return
-        (machine, method), first = calls[0]
-        is_one = len(calls) == len(first) == 1
+        message: rpc.CallRequest | rpc.CallManyRequest
+        if len(slots) == len(slots[0]) == 1:
+            (((machine, method), one),) = self.calls.items()
+            path, message = CALL, rpc.CallRequest(
+                machine=machine, method=method, arguments=one[slots[0][0]], inline_failure=True
+            )  # fmt: skip
+            self._session.identify(message.session, self.number, slots[0])
+        else:
+            path, message = CALL_MANY, rpc.CallManyRequest()
+            for ((machine, method), several), sequences in zip(self.calls.items(), slots, strict=True):
+                group = message.calls.add(machine=machine, method=method, arguments=list(several.values()))
+                self._session.identify(group.session, self.number, sequences)
         try:
-            self._request = request = connection.start(CALL if is_one else CALL_MANY, self.metadata)
+            self._request = request = connection.start(path, self.metadata)
         except TercetError as error:
             self.end(error)
             return
-        request.on_end = partial(self._on_response, request, [list(arguments) for _, arguments in calls])
-        message: rpc.CallRequest | rpc.CallManyRequest
-        if is_one:
-            (arguments,) = first.values()
-            message = rpc.CallRequest(
-                machine=machine, method=method, arguments=arguments, inline_failure=True,
-                session=self._session.message(self.number, first),
-            )  # fmt: skip
-        else:
-            message = rpc.CallManyRequest()
-            for (machine, method), several in calls:
-                session = self._session.message(self.number, several)
-                message.calls.add(machine=machine, method=method, arguments=several.values(), session=session)
+        request.on_end = partial(self._on_response, request, slots)
         request.send(message.SerializeToString(), end=True)
 
     def _on_response(self, request: _Call, slots: list[list[int]]) -> None:
@@ -174,9 +173,9 @@ class _Batch:
         self.end(error)
 
     def _read(self, response: rpc.CallManyResponse, slots: list[list[int]]) -> None:
-        for group_results, group_slots in zip(response.groups, slots, strict=True):
-            self.results.update(zip(group_slots, group_results.results, strict=True))
-            for failure in group_results.failures:
+        for group_results, group_slots in zip(response.groups[:], slots, strict=True):
+            self.results.update(zip(group_slots, group_results.results[:], strict=True))
+            for failure in group_results.failures[:]:
                 self.results[group_slots[failure.position]] = failure
 
     def end(self, error: TercetError | None) -> None:

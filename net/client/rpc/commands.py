@@ -153,8 +153,7 @@ class CommandSender:
             left = deadline - clock.monotonic()
             if unknown_outcome is not None and left <= 0:
                 raise unknown_outcome
-            if session := self._session.message(number, (sequence,)):
-                request.session.CopyFrom(session)
+            self._session.identify(request.session, number, [sequence])
             try:
                 response = await self._client.call(CALL, request, rpc.CallResponse.FromString, left * share)
             except OutcomeUnknown as error:

@@ -183,14 +183,14 @@ class GrpcConnection:
         """Dispatch protocol events to handlers and streams. Calls beyond the budget are deferred."""
         budget = self.server.dispatch_budget
         budget.renew()
-        started, was_cancelling = budget.now(), bool(self._reset)
+        was_cancelling = bool(self._reset)
         for event in events:
             if isinstance(event, UnaryRequest):
                 if budget.is_spent or self._deferred:
                     self._deferred.append(partial(_serve_if_open, event))
                 else:
                     serve_unary(event.head.route.handler, event)
-                    started = budget.charge(started)
+                    budget.end_step()
             elif type(event) is StreamOpened:
                 self._open(event.stream)
             elif (call := event.stream.context) is None:

@@ -21,7 +21,7 @@ from tercet.core.auth.values import READ, Identity
 from tercet.core.machine import ApplyResult, Command
 from tercet.core.mvcc.incremental import Steps
 from tercet.core.rpc_errors import MACHINE_CHANGED, RpcError, RpcRejected, Status
-from tercet.core.statemachine.batch import CALLS_MAX
+from tercet.core.statemachine.batch import CALLS_MAX, count_calls
 from tercet.core.statemachine.registry import UnsupportedByMembers
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.core.wire.varint import encode_varint
@@ -60,9 +60,9 @@ class _Batch:
         """Complete the requests with the entry's result."""
         self._finish(self, outcome)
 
-    def join(self, call: UnaryCall, request: rpc.CallManyRequest) -> None:
-        self.requests.append((call, len(request.calls)))
-        self.calls += sum(len(one.arguments) for one in request.calls)
+    def join(self, call: UnaryCall, groups: int, calls: int) -> None:
+        self.requests.append((call, groups))
+        self.calls += calls
 
 
 class MachineService:
@@ -199,14 +199,14 @@ class MachineService:
                 call, Command.MACHINE_CALL, payload, partial(self._finish, call, retry)
             )
             return
-        batch = self._batch
-        calls = batch.calls + sum(len(one.arguments) for one in request.calls)
+        batch, count = self._batch, count_calls(request)
+        calls = batch.calls + count
         is_short = calls <= CALLS_MAX and calls * self._member.machine.custom.result_bytes <= RESPONSE_BYTES
         if is_short and self._member.extend(batch, payload):
-            batch.join(call, request)
+            batch.join(call, len(request.calls), count)
             return
         batch = self._batch = _Batch(self._finish_many)
-        batch.join(call, request)
+        batch.join(call, len(request.calls), count)
         self._member.propose(Command.MACHINE_CALL, payload, batch)
 
     def _finish_many(self, batch: _Batch, outcome: ApplyResult | RpcError) -> None:
@@ -214,7 +214,7 @@ class MachineService:
             for call, _ in batch.requests:
                 self._finish(call, partial(self.call_many, call), outcome)
             return
-        groups = iter(rpc.CallManyResponse.FromString(outcome.body).groups)
+        groups = iter(rpc.CallManyResponse.FromString(outcome.body).groups[:])
         for call, commands in batch.requests:
             body = rpc.CallManyResponse(groups=islice(groups, commands)).SerializeToString()
             self._responses.reply(call, outcome.revision, body)

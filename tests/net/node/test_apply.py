@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Generator
 from itertools import count
 
 from tercet.core.command import Command
@@ -56,3 +57,12 @@ def test_clearing_the_queue_abandons_a_partially_applied_entry() -> None:
     applier.replace(Machine())
     applier.enqueue((Entry(1, 1, b""),))
     assert applier.apply_chunk() == 1
+
+
+def test_batch_is_one_step_while_the_budget_lasts() -> None:
+    machine = member_with(Bank)
+    Applier(machine, 1, WorkBudget(lambda: 0.0))
+    calls = machine.custom.batch_request(batch_of(*[call_request("bank.deposit", '["ann", 1]')] * 100))
+    data = encode_command(Command.MACHINE_CALL, 1, 1, calls.SerializeToString())
+    steps = machine.begin(Entry(1, machine.applied_index + 1, data))
+    assert isinstance(steps, Generator) and list(steps) == []
