@@ -446,6 +446,8 @@ def knobs_for_faults(schedule: Iterable[Fault], scenarios: Sequence[str] = ()) -
                 "net.peers.snapshot_send.CHUNK_BYTES": 500,
                 "net.peers.snapshot_receive.COMMIT_CHUNKS": 1,
             }
+        if (fault.kind == "cut-snapshot" or point.startswith("snapshot.")) and fault.at % 2:
+            knobs["net.peers.snapshot_send.ATTEMPTS_MAX"] = 1  # the transfer fails instead of resuming
         if point.startswith("committer.purge."):
             knobs["compaction_batch_limit"] = 2
     return knobs

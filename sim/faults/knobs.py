@@ -131,6 +131,7 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
 _MIN_PROBABILITY: Final[Mapping[str, float]] = MappingProxyType({
     "core.mvcc.incremental.PAGE_KEYS": 0.4,
     "net.peers.snapshot_receive.COMMIT_CHUNKS": 0.7,
+    "net.peers.snapshot_send.ATTEMPTS_MAX": 0.5,  # a transfer rarely fails five times in a row
     "net.peers.snapshot_send.CHUNK_BYTES": 0.8,
     "net.peers.snapshot_send.PROGRESS_SECONDS": 1.0,  # do not wait for a crashed receiver beyond the run
     "net.peers.snapshot_send.WINDOW_CHUNKS": 0.5,

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from math import inf
 from random import Random
 from typing import Any
@@ -42,7 +43,7 @@ from tercet.net.client.rpc.values import GetResult
 from tercet.net.client.transaction import Transaction
 from tercet.net.client.txn_builder import Key
 from tercet.net.node.read_index import Done, ReadIndexQueue
-from tercet.net.server.services.concurrency import LockQueue
+from tercet.net.server.services.concurrency import LockQueue, Waiter
 from tercet.net.server.services.lease import LeaseService
 from tercet.net.server.startup_gate import StartupGate
 from tercet.sim.faults.catalog import Fault
@@ -324,6 +325,33 @@ def test_lock_workload_finds_canceled_waiter_left_in_queue(
     monkeypatch.setattr(owner, farewell, keep_lease if owner is lease else lambda *_: None)
     outcomes = (run_workload("lock", seed=seed)[0] for seed in range(3, 13))
     assert any("blocked by an earlier waiter that had canceled" in one.reason for one in outcomes)
+
+
+@pytest.mark.parametrize(
+    ("checks_own_key", "symptom"),
+    [(True, "before its holder had released it"), (False, "although its key was deleted")],
+    ids=["waits-once", "ignores-own-key"],
+)
+def test_lock_workload_finds_waiter_that_acquires_wrongly(
+    checks_own_key: bool, symptom: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    wait_for_turn, predecessor = LockQueue.wait_for_turn, LockQueue._predecessor
+    searched: set[bytes] = set()
+
+    async def first_predecessor_only(self: LockQueue, waiter: Waiter) -> object:
+        is_first = waiter.key not in searched
+        searched.add(waiter.key)
+        return await predecessor(self, waiter) if is_first else None
+
+    async def wait_and_ignore_loss(self: LockQueue, *arguments: Any) -> None:
+        with suppress(LookupError):
+            await wait_for_turn(self, *arguments)
+
+    if checks_own_key:
+        monkeypatch.setattr(LockQueue, "_predecessor", first_predecessor_only)
+    else:
+        monkeypatch.setattr(LockQueue, "wait_for_turn", wait_and_ignore_loss)
+    assert any(symptom in run_workload("lock", seed=seed)[0].reason for seed in range(3, 23))
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from tercet.core import raft
-from tercet.core.raft import transfer
+from tercet.core.raft import progress, transfer
 from tercet.core.raft.state import Leadership, RaftState
 from tercet.sim.checkers.liveness import LivenessChecker
 from tercet.sim.faults.catalog import Fault
@@ -70,3 +70,20 @@ def test_transfer_that_never_aborts_is_reported(monkeypatch: pytest.MonkeyPatch)
     assert problems() == []
     monkeypatch.setattr(transfer, "tick", never_abort)
     assert "transfer has blocked proposals for 21 ticks" in problems()[0]
+
+
+def test_leader_that_never_retries_a_failed_snapshot_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    def problems() -> list[str]:
+        knobs = {
+            "snapshot_count": 5, "snapshot_catchup_entries": 3,
+            "net.peers.snapshot_send.CHUNK_BYTES": 500, "net.peers.snapshot_send.ATTEMPTS_MAX": 1,
+        }  # fmt: skip
+        schedule = (Fault(500, "cut-snapshot", 6000, ("n1",), 1),)
+        return load.run(3, seconds=10.0, clients=2, schedule=schedule, knobs=knobs)[0].problems
+
+    assert problems() == []
+    ended = progress.snapshot_ended
+    monkeypatch.setattr(
+        progress, "snapshot_ended", lambda peer, index, ok: ended(peer, index, ok=True) if ok else peer
+    )
+    assert "sent neither entries nor a snapshot to n1 for 31 ticks" in problems()[0]

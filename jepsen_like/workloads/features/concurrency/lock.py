@@ -32,7 +32,7 @@ from tercet.sim.faults.operator import LOGIN
 
 from ..base import Anomaly, FeatureClient, Indeterminate
 from .lock_cancel import run_lock_cancel
-from .lock_eviction import run_eviction
+from .lock_eviction import run_eviction, run_waiter_eviction
 
 __all__ = ["run_lock"]
 
@@ -70,6 +70,7 @@ async def run_lock(feature: FeatureClient) -> None:
         await run_eviction(feature)
     if feature.is_final and not feature.clocks_jump:
         await run_lock_cancel(feature)
+        await run_waiter_eviction(feature)
     kind = "lock" if feature.is_final else _KINDS[_slot(feature) % len(_KINDS)]
     if kind == "election" and rng.random() < _OBSERVERS:
         kind = "observe"

@@ -1,4 +1,4 @@
-"""A canceled waiter leaves the wait queue: the next one acquires soon after the holder releases.
+"""A canceled waiter leaves the wait queue: the next one acquires soon after the release, and not before.
 
 The leases here outlive every wait, so no lock key is removed by lease expiry.
 """
@@ -26,6 +26,7 @@ _Acquire: TypeAlias = Callable[[RpcClient, Client, str], AbstractAsyncContextMan
 _TTL: Final = 30
 _HOLD_SECONDS: Final = 0.5
 _TIMEOUTS: Final = (0.02, 0.1, 0.3)  # timeouts in seconds of the waiter that gives up
+_ARRIVALS: Final = (0.01, 0.05, 0.2, 0.4)  # of the last waiter: before or after the other one gives up
 _SOON_SECONDS: Final = 3.0
 
 
@@ -71,38 +72,48 @@ async def run_lock_cancel(feature: FeatureClient) -> None:
     """One client holds, a second cancels its wait, and a third must acquire. Run only after healing."""
     hold, wait = feature.rng.choice(_RECIPES)
     name, clock = feature.name(), feature.clock
-    held, released = trio.Event(), trio.Event()
+    held, releasing, released = trio.Event(), trio.Event(), trio.Event()
+    through = "etcd's service" if hold in (_lock_by_service, _lead_by_service) else "the client library"
 
-    async def enter(acquire: _Acquire, timeout: float, stay: float = 0.0) -> bool:
+    async def enter(timeout: float, stay: float = 0.0, *, is_first: bool = False) -> bool:
         """Try to acquire within the timeout, then keep the connection for ``stay``. Return the success."""
+        acquire = hold if is_first else wait
         client = feature.context.client(request_timeout=2.0, login=LOGIN)
         async with Client(client) as db:
             with clock.timeout(timeout) as scope:
                 async with acquire(client, db, name):
-                    if acquire is hold and not held.is_set():
+                    if is_first:
                         held.set()
-                        await clock.sleep(_HOLD_SECONDS)
+                        try:
+                            await clock.sleep(_HOLD_SECONDS)
+                        finally:
+                            releasing.set()
+                    feature.check(
+                        releasing.is_set(),
+                        f"mutual exclusion violated: a waiter acquired {name} before its holder had "
+                        f"released it ({through})",
+                    )
             await clock.sleep(stay)
         return not scope.cancelled_caught
 
     async def first() -> None:
         try:
-            if await enter(hold, _TTL):
+            if await enter(_TTL, is_first=True):
                 released.set()
         finally:
+            releasing.set()
             held.set()
 
     async def second() -> None:
         await held.wait()
         stay = feature.rng.choice((0.0, _HOLD_SECONDS + _SOON_SECONDS))
-        await enter(wait, feature.rng.choice(_TIMEOUTS), stay)
+        await enter(feature.rng.choice(_TIMEOUTS), stay)
 
     async def third() -> None:
         await held.wait()
-        await clock.sleep(feature.rng.uniform(0.0, _HOLD_SECONDS))
-        acquired = await enter(wait, _HOLD_SECONDS + _SOON_SECONDS * feature.timeout_scale)
+        await clock.sleep(feature.rng.choice(_ARRIVALS))
+        acquired = await enter(_HOLD_SECONDS + _SOON_SECONDS * feature.timeout_scale)
         late = released.is_set() and not acquired
-        through = "etcd's service" if hold in (_lock_by_service, _lead_by_service) else "the client library"
         feature.check(
             not late, f"a waiter for {name} was blocked by an earlier waiter that had canceled ({through})"
         )

@@ -1,30 +1,36 @@
 """An operator deletes a holder's key or revokes its lease; the holder's scope must raise ``LeaseLost``.
 
-That rule holds under every fault. Once all faults are healed, the holder must also be cancelled promptly.
+That rule holds under every fault. Once all faults are healed, the holder must also be cancelled promptly,
+and an evicted waiter must not acquire the lock.
 Each iteration uses a name of its own, so the eviction does not disturb the mutual exclusion checks.
 """
 
 from __future__ import annotations
 
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from typing import Final
 
-from tercet.core.rpc_errors import LEASE_NOT_FOUND, RpcError
+from tercet.core.rpc_errors import LEASE_NOT_FOUND, MUTEX_SESSION_EXPIRED, RpcError
+from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.net.client.client import Client
 from tercet.net.client.lease import LeaseLost
-from tercet.net.client.recipes.mutex import LockHandle
+from tercet.net.client.recipes.mutex import LockHandle, enqueue_contender
+from tercet.net.client.rpc import RpcClient
 from tercet.sim.faults.operator import LOGIN
 
 from ..base import FeatureClient
 
-__all__ = ["run_eviction"]
+__all__ = ["run_eviction", "run_waiter_eviction"]
 
 _TTL: Final = 3
 #: Seconds that the body runs after the eviction; with 0 it races with the watch event.
 _STAYS: Final = (0.0, 0.0, 0.3)
 #: Seconds within which a healthy cluster must get an evicted holder cancelled.
 _CANCEL_SECONDS: Final = 6.0
+#: The lease of a waiter that does not renew it, and the time that a waiter gets to join the queue.
+_WAITER_TTL: Final = 30
+_ENQUEUE_SECONDS: Final = 0.1
 
 
 async def run_eviction(feature: FeatureClient) -> None:
@@ -44,6 +50,48 @@ async def run_eviction(feature: FeatureClient) -> None:
         except LeaseLost:
             reported = True
     feature.check(reported, f"the holder of {name} was evicted, but its scope ended without an error")
+
+
+async def run_waiter_eviction(feature: FeatureClient) -> None:
+    """Delete the keys of a holder and its waiter together. Run only after healing."""
+    name, operator = feature.name(), feature.client
+    # The Lock service of etcd 3.4 does not check the waiter's own key.
+    by_service = feature.rng.random() < 0.5 and not (await operator.status()).version.startswith("3.4.")
+
+    async def check_key(key: bytes) -> None:
+        through = "etcd's service" if by_service else "the client library"
+        exists = bool((await operator.get(key)).kvs)  # it does if the waiter arrived after the deletion
+        feature.check(exists, f"a waiter acquired {name} although its key was deleted ({through})")
+
+    async def wait() -> None:
+        if by_service:
+            if key := await _lock_by_service(client, name):
+                await check_key(key)
+        else:
+            with suppress(LeaseLost):
+                async with db.lock(name, ttl=_TTL) as held:
+                    await check_key(held.key)
+
+    async def evict() -> None:
+        await feature.clock.sleep(_ENQUEUE_SECONDS)
+        await db.delete(prefix=f"{name}/")
+
+    client = feature.context.client(request_timeout=2.0, login=LOGIN)
+    async with Client(client) as db, db.lease(_TTL) as lease:
+        await enqueue_contender(client, f"{name}/".encode(), lease)
+        with feature.clock.timeout(_CANCEL_SECONDS):  # the deletion may fail
+            await feature.concurrently(wait, evict)
+
+
+async def _lock_by_service(client: RpcClient, name: str) -> bytes | None:
+    """Acquire through the Lock service and return the key; None if the service reports its loss."""
+    request = lockpb.LockRequest(name=name.encode(), lease=(await client.lease_grant(_WAITER_TTL)).id)
+    try:
+        return (await client.call("/v3lockpb.Lock/Lock", request, lockpb.LockResponse.FromString)).key
+    except RpcError as error:
+        if error != MUTEX_SESSION_EXPIRED:
+            raise
+    return None
 
 
 def _acquire(feature: FeatureClient, db: Client, name: str) -> AbstractAsyncContextManager[LockHandle]:
