@@ -39,6 +39,11 @@ _MAIN_WEIGHTS: Final = {"mix": 3, "watch": 2}  # these check the most; the other
 _MAIN: Final = (*(one.name for one in WORKLOADS.values() if one.drawn and not one.is_feature), "v2")
 _FEATURES: Final = tuple(one.name for one in WORKLOADS.values() if one.drawn and one.is_feature)
 _FAILPOINT_FAULTS: Final = tuple(f"{kind}:{point}" for kind in AT_POINTS for point in FAILPOINTS)
+#: After most failpoints, the next disk operation is a WAL write. Only these lead to a write of a backend.
+_FAILPOINT_WEIGHTS: Final = {
+    f"disk-errors:{point}": 3
+    for point in ("committer.commit.before", "snapshot.receive.begun", "snapshot.receive.written")
+}
 #: Scenarios that have their effect within a few seconds: restarts, snapshots, elections and compactions.
 _SHORT_SCENARIOS: Final = (
     "rolling-crash", "power-loss-all", "snapshot-then-lead", "split-vote", "compacting", "slow-watchers",
@@ -154,7 +159,7 @@ class Design:
         if not opening:
             points = [kind for kind in _FAILPOINT_FAULTS if not (small and needs_snapshot(kind))]
             for target in rng.sample(nodes, min(2, plan.nodes)):
-                kind = pick(small + "failpoint", points)
+                kind = pick(small + "failpoint", points, _FAILPOINT_WEIGHTS)
                 faults += reach_failpoint(rng, kind, nodes, target, 0)
                 if kind.startswith("disk-errors"):  # each of the next operations has its own error path
                     faults += reach_failpoint(rng, kind, nodes, target, start // 2)

@@ -146,6 +146,7 @@ _ALL: Final = (
     ), knobs={
         "net.server.services.watcher.CHUNK_BYTES": (50, 500, 100_000),
         "net.server.services.watcher._READ_EVENTS": (1, 5),
+        "core.wire.http2.send._BURST_BYTES": (100, 100, 256 << 10),  # so that events wait in the send queue
     }),
     Workload(
         "quota",

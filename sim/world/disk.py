@@ -60,7 +60,8 @@ class _PendingSync:
 class SimDisk:
     """The disk of one host. Faults are fields that may be set at any time.
 
-    ``error_rate`` is the probability of EIO per write, read and sync; ``Host.arm`` selects one operation.
+    ``error_rate`` is the probability of EIO per write, read and sync. ``Host.arm`` selects one operation,
+    which fails with EIO or ENOSPC.
     ``capacity`` is in bytes; None means unlimited.
     """
 
@@ -234,10 +235,13 @@ class SimDisk:
             raise problem
 
     def _random_error(self) -> OSError | None:
-        if not (self.host.is_due("disk-error") or (self.error_rate and self.rng.random() < self.error_rate)):
+        is_armed = self.host.is_due("disk-error")
+        if not (is_armed or (self.error_rate and self.rng.random() < self.error_rate)):
             return None
         self.host.count("disk.error")
         self.host.crash_at("disk-error")
+        if is_armed and self.rng.random() < 0.5:
+            return OSError(errno.ENOSPC, "No space left on device")
         return OSError(errno.EIO, "Input/output error")
 
     def sync_delay(self) -> int:

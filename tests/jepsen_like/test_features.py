@@ -462,3 +462,18 @@ async def test_member_that_stops_is_not_evidence_about_permissions() -> None:
     assert await error_of(lambda: fail(rpc_errors.AUTH_FAILED)) == rpc_errors.AUTH_FAILED
     with pytest.raises(Indeterminate):
         await error_of(lambda: fail(rpc_errors.STOPPED))
+
+
+def test_ttls_workload_stops_changing_keys_after_healing() -> None:
+    """Otherwise its final wait can outlast the time that clients have to finish."""
+    _, record = run_plan(Plan(seed=3, seconds=0.2, workloads=("register", "ttls"), clients=2, schedule=()))
+    assert 5 < sum(one.f == "ttls.PUT" for one in record.history.operations) < 11
+
+
+def test_feature_that_has_checked_nothing_recovers_from_a_full_database(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("tercet.jepsen_like.workloads.kv.recover_from_quota", do_nothing)
+    outcome, record = run_plan(Plan(seed=3, seconds=6.0, workloads=("quota", "tokens"), schedule=()))
+    errors = {one.error for one in record.history.operations if one.f.startswith("tokens.")}
+    assert rpc_errors.NO_SPACE.message in errors and outcome.verdict == "valid"

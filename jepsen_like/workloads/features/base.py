@@ -26,6 +26,7 @@ from tercet.sim.cluster import Cluster
 from tercet.sim.faults.operator import LOGIN, with_login
 
 from ..clients.gateway import via_gateway
+from ..quota_recovery import recover_from_quota
 from ..recorder import Recorder
 from .call_text import describe_call, describe_response
 
@@ -238,6 +239,8 @@ class FeatureClient:
             for _ in range(_FINAL_ATTEMPTS):
                 if await self._run_iteration(iteration):
                     break
+                if not self.checked and rpc_errors.NO_SPACE.message in self._last_error:
+                    await recover_from_quota(self.context, self.recorder)  # or the run would be inconclusive
             else:
                 self._check_liveness()
         except Anomaly as anomaly:

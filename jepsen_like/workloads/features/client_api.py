@@ -284,6 +284,9 @@ class _Iteration:
         keys = [f"{prefix}{name}" for name in "abc"]
 
         async def write_all(txn: Transaction) -> int:
+            if self.rng.random() < 0.5:  # the range is then read at an older revision
+                await txn.get(total)
+                await self.feature.clock.sleep(self.rng.randrange(_TWINS_APART_MS) / 1000)
             if self.rng.random() < 0.7:
                 seen = {row.key: row.value for row in await txn.range(prefix=prefix)}
             else:

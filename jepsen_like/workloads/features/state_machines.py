@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from copy import deepcopy
 from functools import partial
 from typing import Any, Final
@@ -90,7 +91,10 @@ class _Comparison:
         self.feature.check_equal(f"{method.name}{text}", found, expected)
 
     async def pay_concurrently(self) -> None:
-        """Open several accounts concurrently, so that the calls are batched and the cluster orders them."""
+        """Open several accounts concurrently, so that the calls are batched and the cluster orders them.
+
+        Calls that must fail, of the same and of another command, join the batch.
+        """
         self.serial += 1
         names = [f"{self.serial}/{number}" for number in range(self.rng.randrange(*_CONCURRENT_CALLS))]
 
@@ -100,7 +104,12 @@ class _Comparison:
                 f"the balance of {name}", await self.feature.expect_ok("pay", call, value=name), 1
             )
 
-        await self.feature.concurrently(*(partial(pay, name) for name in names))
+        calls: list[Callable[[], Awaitable[None]]] = [partial(pay, name) for name in names]
+        for name in self.rng.sample(names, 2):
+            calls.append(partial(self.call, Ledger.pay, self.iteration, f"{name} overdrawn", -1))
+            calls.append(partial(self.call, Ledger.close, self.iteration, f"{name} missing"))
+        self.rng.shuffle(calls)
+        await self.feature.concurrently(*calls)
         found = await self.everything()
         order = [name for name, _ in found.accounts if name in names]
         self.feature.check_equal("the paid accounts", sorted(order), names)

@@ -59,6 +59,8 @@ async def run_ttls(feature: FeatureClient) -> None:
             await keys.make(number)
         for _ in range(feature.rng.randrange(*_CHANGES)):
             await keys.change()
+            if feature.context.stop.is_set():  # the final wait needs the remaining time
+                break
             await feature.clock.sleep(feature.rng.random() * _PAUSE_SECONDS)
     feature.deferred_check = keys.finish
 
