@@ -170,7 +170,7 @@ class WatchClient:
         rng, newest = self.rng, self.recorder.newest
         compacted = self.recorder.oldest
         past = max(newest - rng.randrange(100), 1)
-        start = rng.choice((0, 0, past, compacted + rng.randrange(2), newest + 5))
+        start = rng.choice((0, 0, past, max(0, compacted + rng.randrange(-1, 2)), newest + 5))
         return min(start, self._due) if self._due else start
 
     async def _request_progress(self, call: Call) -> None:

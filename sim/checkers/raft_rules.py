@@ -196,6 +196,9 @@ def _check_follower(step: _Step) -> None:
         _require(
             not _acknowledged(step), "snapshot (7)", "a snapshot is acknowledged only once it is durable"
         )
+    elif type(request) is SnapshotRequest and max(_acknowledged(step), default=0) > before.commit_index:
+        matches = before.log.term_at(request.meta.index) == request.meta.term
+        _require(matches, "snapshot (7)", "a follower skips a snapshot only if its log has the last entry")
 
 
 def _check_append(step: _Step, request: AppendRequest) -> None:

@@ -195,7 +195,8 @@ KINDS: Mapping[str, Kind] = MappingProxyType(_Kinds({
     "client-retry": Kind("clients retry calls with indeterminate outcomes", "K1", "client", "all",
                    durations=(1000, 8000)),
     "disk-full": Kind("fail writes with ENOSPC", "D4", "full", "one", "kB", (0, 2)),
-    "disk-errors": Kind("fail the k-th disk operation with EIO or ENOSPC", "D5", "errors", "one", "k", (1, 20)),
+    "disk-errors": Kind("fail the k-th disk operation with EIO or ENOSPC", "D5", "errors", "one", "k",
+                        (1, 20)),
     "lying-disk": Kind("acknowledge fsyncs without persisting", "D3", "lies", "one", destructive=True),
 }))  # fmt: skip
 

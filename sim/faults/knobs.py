@@ -124,6 +124,7 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "sim.world.connection.CAPACITY": (1_000, 8_000, 40_000),  # makes partial sends common
     "pre_vote": (0,),
     "net.background.lease_expiry.RENEWALS_PER_BATCH": (1, 2),
+    "sim.world.backend.THREAD_DELAY_MS": (2, 20),
 })  # fmt: skip
 
 #: Minimum probabilities for knobs that affect every snapshot (which would otherwise be a single chunk) or
@@ -138,6 +139,7 @@ _MIN_PROBABILITY: Final[Mapping[str, float]] = MappingProxyType({
     "net.server.services.watcher._MAX_PENDING": 0.3,
     "net.server.v2.keys.LONG_NODES": 0.4,
     "net.work_budget.STEPS_MAX": 0.7,
+    "sim.world.backend.THREAD_DELAY_MS": 0.3,
     "sim.world.connection.CAPACITY": 0.4,
 })  # fmt: skip
 #: Fraction of the knobs outside ``MEMBER_KNOBS`` that a run sets; each seed picks one value.

@@ -11,6 +11,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Iterable, Iterator
 from functools import partial
+from typing import Final
 from zlib import crc32
 
 from tercet.net.world import Change
@@ -20,6 +21,9 @@ from .disk import SimDisk
 from .host import Process, Waiter
 
 __all__ = ["SimBackend"]
+
+#: A knob. A real commit reads its changes in a thread; this many ms may pass first, while the loop runs.
+THREAD_DELAY_MS: Final = 0
 
 
 class _View:
@@ -68,6 +72,8 @@ class SimBackend:
         self._closed = False
 
     async def commit(self, changes: Iterable[Change]) -> None:
+        if THREAD_DELAY_MS:
+            await self._disk.wait_for_thread(self._process, THREAD_DELAY_MS * 1_000_000)
         state, growth, checksum = self._with_changes(changes)
         await self._disk.commit(_Commit(self._disk, self._inode, self._process, state, growth, checksum))
         self._process.check()

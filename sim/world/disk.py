@@ -267,11 +267,11 @@ class SimDisk:
         if problem is not None:
             raise problem
 
-    async def wait_for_thread(self, process: Process) -> None:
-        """Wait for the latency of one offloaded job, 1/8 of an fsync's; cancellable only on entry."""
+    async def wait_for_thread(self, process: Process, delay_ns: int = 0) -> None:
+        """Wait for an offloaded job, by default for 1/8 of an fsync; cancellable only on entry."""
         await trio.lowlevel.checkpoint_if_cancelled()
         process.check()
-        due = self.program_now() + (self.sync_latency_ns * self.slow_factor >> 3)
+        due = self.program_now() + (delay_ns or self.sync_latency_ns * self.slow_factor >> 3)
         self.busy_until = max(self.busy_until, due)
         waiter = Waiter(process)
         self.engine.at(due, lambda _: waiter.fire())

@@ -22,6 +22,8 @@ from tercet.core.statemachine.registry import Machines
 from tercet.core.statemachine.state import State
 from tercet.core.statemachine.table import Table
 from tercet.core.v2 import auth, tree
+from tercet.core.v2.store import V2Store
+from tercet.core.v2.values import Expiry
 from tercet.jepsen_like.campaign.plan import Plan, Record, RunResult, run_plan
 from tercet.jepsen_like.campaign.scenarios import SCENARIOS
 from tercet.jepsen_like.checkers.dispatch import check_history
@@ -467,7 +469,7 @@ async def test_member_that_stops_is_not_evidence_about_permissions() -> None:
 def test_ttls_workload_stops_changing_keys_after_healing() -> None:
     """Otherwise its final wait can outlast the time that clients have to finish."""
     _, record = run_plan(Plan(seed=3, seconds=0.2, workloads=("register", "ttls"), clients=2, schedule=()))
-    assert 5 < sum(one.f == "ttls.PUT" for one in record.history.operations) < 11
+    assert 5 < sum(one.f == "ttls.PUT" for one in record.history.operations) < 14
 
 
 def test_feature_that_has_checked_nothing_recovers_from_a_full_database(
@@ -477,3 +479,15 @@ def test_feature_that_has_checked_nothing_recovers_from_a_full_database(
     outcome, record = run_plan(Plan(seed=3, seconds=6.0, workloads=("quota", "tokens"), schedule=()))
     errors = {one.error for one in record.history.operations if one.f.startswith("tokens.")}
     assert rpc_errors.NO_SPACE.message in errors and outcome.verdict == "valid"
+
+
+def test_ttls_workload_finds_expiry_that_ignores_a_refresh(monkeypatch: pytest.MonkeyPatch) -> None:
+    expire = V2Store.expire
+
+    def expire_unconditionally(self: V2Store, payload: bytes) -> None:
+        expiry = msgspec.msgpack.decode(payload, type=Expiry)
+        current = tuple((path, self.tree.expirations.get(path, end)) for path, end in expiry.nodes)
+        expire(self, msgspec.msgpack.encode(msgspec.structs.replace(expiry, nodes=current)))
+
+    monkeypatch.setattr(V2Store, "expire", expire_unconditionally)
+    assert any("/race expired" in run_workload("ttls", seed=seed)[0].reason for seed in range(3, 13))

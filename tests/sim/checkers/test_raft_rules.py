@@ -4,11 +4,13 @@ import random
 
 import pytest
 
-from tercet.core.raft import Config, Entry, restart
-from tercet.core.raft.types import HardState
+from tercet.core.raft import Config, Entry, restart, step
+from tercet.core.raft.membership import meta_of
+from tercet.core.raft.types import HardState, Receive, SnapshotRequest
 from tercet.jepsen_like.mutations import MUTATIONS
 from tercet.sim.checkers.invariants import Violation
 from tercet.sim.checkers.raft_probes import probe
+from tercet.sim.checkers.raft_rules import check_step
 
 
 def run_probes(count: int) -> None:
@@ -30,3 +32,16 @@ def test_unmodified_core_breaks_no_rule() -> None:
 def test_planted_bug_breaks_a_rule(name: str) -> None:
     with MUTATIONS[name].apply(), pytest.raises(Violation, match="it would break this rule"):
         run_probes(1000)
+
+
+def test_snapshot_that_is_skipped_despite_a_conflict_breaks_a_rule() -> None:
+    entries = tuple(Entry(1, index, b"x") for index in range(1, 5))
+    before = restart(Config(node_id=1, voters=(1, 2, 3)), HardState(2, 0, 1), entries)
+    matching, conflicting = (
+        Receive(SnapshotRequest(sender=2, to=1, term=2, meta=meta_of(before.configuration, 3, term)))
+        for term in (1, 2)
+    )
+    after, skipped = step(before, matching)
+    check_step(before, matching, skipped, after)
+    with pytest.raises(Violation, match="skips a snapshot only if"):
+        check_step(before, conflicting, skipped, after)

@@ -21,6 +21,7 @@ _KEYS: Final = 5
 _TTLS: Final = (1, 2, 4, 6)
 _CHANGES: Final = (6, 12)
 _PAUSE_SECONDS: Final = 0.5
+_EARLY_SECONDS: Final = (0.001, 0.008)  # of a refresh before the deadline, to allow for the latency
 _BOUND_SECONDS: Final = 3.0  # failure detection plus an election
 _MAX_WAIT_SECONDS: Final = 9.0  # maximum final wait
 _NOT_FOUND: Final = 100
@@ -55,6 +56,8 @@ async def run_ttls(feature: FeatureClient) -> None:
         return
     keys = _Keys(feature)
     async with keys.members():
+        if not feature.is_final:
+            await keys.race_expiry()
         for number in range(_KEYS):
             await keys.make(number)
         for _ in range(feature.rng.randrange(*_CHANGES)):
@@ -76,6 +79,15 @@ class _Keys(AnyMember):
         path, is_dir = f"{self.root}/{number}", self.rng.random() < 0.3
         self.lifetimes[path] = _Lifetime(is_dir)
         await self._set_ttl(path, self.rng.choice(_TTLS), {"dir": "true"} if is_dir else {"value": "made"})
+
+    async def race_expiry(self) -> None:
+        """Refresh a key at about its deadline. If that succeeds, an expiry in flight must not delete it."""
+        path, refresh = f"{self.root}/race", {"refresh": "true", "prevExist": "true"}
+        self.lifetimes[path] = _Lifetime(is_dir=False)
+        await self._set_ttl(path, 1, {"value": "made"})
+        await self.feature.clock.sleep(1 - self.rng.uniform(*_EARLY_SECONDS))
+        for _ in range(2):
+            await self._set_ttl(path, 2, refresh)
 
     async def change(self) -> None:
         """Change or remove a key's TTL with a refresh or an update."""
