@@ -49,7 +49,7 @@ def test_constant_is_patched_in_every_importing_module(name: str) -> None:
     modules = binding_modules(name)
     assert {module.__name__ for module in modules[1:]} == importers().get(name, set())
     default = getattr(modules[0], name.rpartition(".")[2])
-    assert max(KNOBS[name]) < default
+    assert max(KNOBS[name]) < default or default == 0  # a smaller limit, or a delay that is off by default
 
 
 def test_config_knobs_are_fields_and_do_not_exceed_defaults() -> None:
