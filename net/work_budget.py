@@ -62,11 +62,8 @@ class WorkBudget:
 
     def end_step(self) -> bool:
         """Charge the time since the renewal or the previous call as one step; return ``is_spent``."""
-        now = self.now()
-        self.used += (now - self.step_started) / SLICE_SECONDS + 1 / STEPS_MAX
-        self.step_started = now
-        self.is_spent = spent = self.used >= 1
-        return spent
+        self.step_started = self.charge(self.step_started)
+        return self.is_spent
 
     def charge(self, started: float) -> float:
         """Charge a step that began at the time ``started``, and return the current time."""

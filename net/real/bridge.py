@@ -45,7 +45,7 @@ class ForkGuard:
 
     def check(self) -> None:
         """Raise ``RuntimeError`` in a child process."""
-        if os.getpid() != self._pid:
+        if self.forked:
             raise RuntimeError(
                 f"this client, watch or scope belongs to process {self._pid} and cannot be used after"
                 " fork(): open a new one in the child process"

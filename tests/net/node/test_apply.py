@@ -66,3 +66,15 @@ def test_batch_is_one_step_while_the_budget_lasts() -> None:
     data = encode_command(Command.MACHINE_CALL, 1, 1, calls.SerializeToString())
     steps = machine.begin(Entry(1, machine.applied_index + 1, data))
     assert isinstance(steps, Generator) and list(steps) == []
+
+
+def test_slow_calls_of_one_command_span_chunks() -> None:
+    """A client sends concurrent calls of one command as one group."""
+    machine = member_with(Bank)
+    applier = with_batches(machine)
+    request = batch_of(call_request("bank.deposit", '["ann", 1]'))
+    request.calls[0].arguments.extend(['["ann", 1]'] * 3 * STEPS_PER_CHUNK)
+    payload = machine.custom.batch_request(request).SerializeToString()
+    data = encode_command(Command.MACHINE_CALL, 1, 1, payload)
+    applier.enqueue((Entry(1, machine.applied_index + 1, data),))
+    assert [applier.apply_chunk() for _ in range(2)] == [0, 0] and applier.is_mid_entry

@@ -28,8 +28,9 @@ _TTL: Final = 3
 _STAYS: Final = (0.0, 0.0, 0.3)
 #: Seconds within which a healthy cluster must get an evicted holder cancelled.
 _CANCEL_SECONDS: Final = 6.0
-#: The lease of a waiter that does not renew it, and the time that a waiter gets to join the queue.
+#: Seconds; the Lock service does not renew a waiter's lease.
 _WAITER_TTL: Final = 30
+#: Seconds that a waiter gets to join the queue before its key is deleted.
 _ENQUEUE_SECONDS: Final = 0.1
 
 

@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from tercet.core.rpc_errors import RpcError
+from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.client.rpc.batcher import CallBatcher, ClientSession
 from tercet.net.client.rpc.channel import Call
 from tercet.net.client.rpc.errors import ConnectionLost, RequestTimedOut
@@ -90,3 +91,12 @@ def test_malformed_response_fails_each_call_but_not_the_connection(response: byt
 
     trio.run(main)
     assert sorted(messages) == [f"expected one message with results for {calls} calls" for calls in (1, 2, 2)]
+
+
+def test_request_reports_the_oldest_pending_command() -> None:
+    """A higher number would let the cluster discard a result that a retry still needs."""
+    session, message = ClientSession(), rpc.Session()
+    finished, oldest, newest = (session.begin() for _ in range(3))
+    del session.pending[finished]
+    session.identify(message, 7, [newest])
+    assert message == rpc.Session(id=7, sequences=[newest], first_pending=oldest)
