@@ -1,17 +1,30 @@
 # On a fresh machine with Python 3.11 or later and make:
 #   make cluster   start a local three-member cluster
-#   make test      install the test dependencies and run all tests
+#   make test      install the test dependencies and run the tests
 # `make help` lists the other targets.
 
-PYTHON ?= python3
+# Prefer the distribution's interpreter. It has profile-guided optimization, which a pyenv build lacks by default.
+ifndef PYTHON
+PYTHON := $(shell /usr/bin/python3 -c 'import ensurepip, sys, venv; assert sys.version_info >= (3, 11)' 2>/dev/null \
+	&& echo /usr/bin/python3 || echo python3)
+endif
+# Without cached bytecode, every member that a test starts would compile Tercet again.
+unexport PYTHONDONTWRITEBYTECODE
 VENV ?= .venv
 BIN := $(VENV)/bin
 TOOLS := .tools
-# Number of parallel test processes.
-WORKERS ?= 2
-DEBIAN_PACKAGES := etcd-server etcd-client nghttp2-client chromium postgresql golang-go golang-etcd-server-dev prometheus curl iproute2 \
+# Number of parallel test processes. Three keep two cores busy, because many tests wait for servers.
+WORKERS ?= 3
+# Seconds after which a test fails, including the setup of its fixtures.
+TEST_TIMEOUT ?= 600
+PYTEST_OPTIONS = -n $(WORKERS) --dist loadgroup --no-loadscope-reorder --timeout $(TEST_TIMEOUT)
+# What `make test` needs. Keep the programs equal to BASIC_PROGRAMS in tests/conftest.py.
+BASIC_PACKAGES := etcd-server etcd-client curl iproute2
+BASIC_PROGRAMS := etcd etcdctl curl ip
+# What `make test-ecosystem` needs in addition.
+DEBIAN_PACKAGES := nghttp2-client chromium postgresql golang-go golang-etcd-server-dev prometheus \
 	bind9-dnsutils haproxy dnsperf
-PROGRAMS := etcd etcdctl h2load chromium node npm psql prometheus curl ip dig haproxy dnsperf
+PROGRAMS := h2load chromium node npm psql prometheus dig haproxy dnsperf
 # Debian installs HAProxy in a directory that is only on root's path.
 export PATH := $(PATH):/usr/sbin
 # etcd 3.4's v2 tests are built from Debian's sources with Debian's Go compiler.
@@ -22,13 +35,15 @@ ETCD_36 := 3.6.17
 ETCD_37 := 3.7.4
 KUBERNETES := 1.34.3
 
-.PHONY: help install cluster fast test test-wheel docs check lint types unit client-matrix discovery-acceptance fuzz-cost debian tools bench zoo hypothesis-zoo upstream kubernetes proto clean
+.PHONY: help install cluster fast test test-ecosystem basic-tests quiet-checks bytecode seeds test-wheel docs check lint types unit client-matrix discovery-acceptance fuzz-cost debian-basic debian tools etcd-tools bench zoo hypothesis-zoo upstream kubernetes proto clean
 
 help:
 	@echo "make install        install into .venv; then run: . .venv/bin/activate"
 	@echo "make cluster        run a three-member cluster on client ports 2379, 22379 and 32379"
 	@echo "make fast           lint and the quick tests: Python only, under a minute"
-	@echo "make test           install all test dependencies, then lint, type-check, build the docs and test"
+	@echo "make test           lint, type-check, build the docs and test; installs Debian's etcd and etcdctl"
+	@echo "make test-ecosystem test with etcd 3.7, Patroni, Prometheus, a browser and other software; installs it"
+	@echo "make seeds          store the seeds that find planted bugs, after a change to simulated code"
 	@echo "make test-wheel     run the tests against a built and installed wheel instead of the checkout"
 	@echo "make check          lint and type-check only"
 	@echo "make unit           run tests only; select with PYTEST_ARGS='-k wal' or PYTEST_ARGS='-m sim'"
@@ -49,18 +64,36 @@ cluster: $(VENV)/.run-installed
 	@exec $(BIN)/tercet cluster $(CLUSTER_ARGS)
 
 test:
-	@$(MAKE) --no-print-directory -j $(WORKERS) $(VENV)/.dev-installed debian
-	@$(MAKE) --no-print-directory -j $(WORKERS) tools check docs
-	@$(MAKE) --no-print-directory unit
+	@$(MAKE) --no-print-directory -j 3 basic-tests quiet-checks
+
+basic-tests: bytecode debian-basic
+	$(BIN)/pytest -q $(PYTEST_OPTIONS) -m 'not ecosystem' $(PYTEST_ARGS)
+
+# These run during the tests, so they print their output only if they fail.
+quiet-checks: $(VENV)/.dev-installed
+	@mkdir -p build
+	@MAKEFLAGS= $(MAKE) --no-print-directory VENV=$(VENV) check docs >build/checks.log 2>&1 || \
+		{ cat build/checks.log; echo "lint, types or docs failed: see build/checks.log"; exit 1; }
+
+test-ecosystem:
+	@$(MAKE) --no-print-directory -j 3 bytecode debian etcd-tools
+	@$(MAKE) --no-print-directory -j 3 tools
+	$(BIN)/pytest -q $(PYTEST_OPTIONS) -m ecosystem $(PYTEST_ARGS)
+
+bytecode: $(VENV)/.dev-installed
+	@$(BIN)/python -m compileall -q src/tercet core net sim jepsen_like reports
+
+seeds: $(VENV)/.dev-installed
+	$(BIN)/pytest -q -n $(WORKERS) -m scan --store-seeds $(PYTEST_ARGS)
 
 fast: $(VENV)/.dev-installed
 	$(BIN)/ruff check .
-	$(BIN)/pytest -q -n $(WORKERS) -m 'not (sim or e2e or slow)' tests/core tests/net $(PYTEST_ARGS)
+	$(BIN)/pytest -q -n $(WORKERS) --timeout $(TEST_TIMEOUT) -m 'not (sim or e2e or slow)' tests/core tests/net $(PYTEST_ARGS)
 
 test-wheel:
 	rm -rf build/wheel && $(PYTHON) -m venv build/wheel
 	build/wheel/bin/python -m pip install --quiet --disable-pip-version-check '.[dev]'
-	build/wheel/bin/pytest -n $(WORKERS) --dist loadgroup -o pythonpath=examples $(PYTEST_ARGS)
+	build/wheel/bin/pytest $(PYTEST_OPTIONS) -o pythonpath=examples $(PYTEST_ARGS)
 
 docs: $(VENV)/.dev-installed
 	$(BIN)/mkdocs build
@@ -76,7 +109,7 @@ types: $(VENV)/.dev-installed
 	MYPYPATH=src:examples $(BIN)/mypy examples/*.py
 
 unit: $(VENV)/.dev-installed
-	$(BIN)/pytest -n $(WORKERS) --dist loadgroup $(PYTEST_ARGS)
+	$(BIN)/pytest $(PYTEST_OPTIONS) $(PYTEST_ARGS)
 
 client-matrix: $(VENV)/.dev-installed debian $(TOOLS)/bin/etcd35 $(TOOLS)/bin/etcd36 $(TOOLS)/bin/etcd37
 	$(BIN)/pytest -rs tests/e2e/test_client_library.py $(PYTEST_ARGS)
@@ -114,26 +147,34 @@ $(VENV)/.run-installed: pyproject.toml | $(VENV)/bin/python
 
 $(VENV)/.dev-installed: pyproject.toml | $(VENV)/bin/python
 	@echo "installing into $(VENV), with the test dependencies ..."
-	@$(BIN)/python -m pip install --disable-pip-version-check -e '.[dev]' >$(VENV)/install.log 2>&1 || { cat $(VENV)/install.log; exit 1; }
+	@$(BIN)/python -m pip install --disable-pip-version-check --no-compile -e '.[dev]' >$(VENV)/install.log 2>&1 || { cat $(VENV)/install.log; exit 1; }
 	@touch $@ $(VENV)/.run-installed
 
-# Install etcd, etcdctl, h2load and a browser when run as root; otherwise print the command.
-debian:
-	@missing=; for program in $(PROGRAMS); do command -v $$program >/dev/null || missing="$$missing $$program"; done; \
-	for file in $(FILES); do test -e $$file || missing="$$missing $$file"; done; \
+debian-basic:
+	@$(call apt-install,$(BASIC_PROGRAMS),$(BASIC_PACKAGES))
+
+debian: debian-basic
+	@$(call apt-install,$(PROGRAMS) $(FILES),$(DEBIAN_PACKAGES) $(if $(shell command -v npm),,nodejs npm))
+
+# If one of the programs or files $(1) is missing, install the packages $(2) as root, or else print the command.
+define apt-install
+	missing=; for name in $(1); do command -v $$name >/dev/null || test -e $$name || missing="$$missing $$name"; done; \
 	if [ -z "$$missing" ]; then exit 0; fi; \
-	packages="$(DEBIAN_PACKAGES)"; command -v npm >/dev/null || packages="$$packages nodejs npm"; \
+	packages="$(strip $(2))"; \
 	if [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
+		echo "installing $$packages ..."; \
 		apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $$packages >/dev/null; \
 	else \
 		echo "missing:$$missing; tests that need them are skipped. On Debian, as root:"; \
 		echo "  apt-get install $$packages"; \
 	fi
+endef
 
 # Third-party etcd clients, each in its own directory to isolate its dependencies.
 tools: $(TOOLS)/python-etcd3/.installed $(TOOLS)/patroni/.installed $(TOOLS)/node/.installed $(TOOLS)/browser/.installed \
-	$(TOOLS)/node-etcd/.installed $(TOOLS)/vip-manager/.installed $(TOOLS)/bin/etcd37 $(TOOLS)/bin/etcdctl37 \
-	$(TOOLS)/bin/etcdutl37
+	$(TOOLS)/node-etcd/.installed $(TOOLS)/vip-manager/.installed etcd-tools
+
+etcd-tools: $(TOOLS)/bin/etcd37 $(TOOLS)/bin/etcdctl37 $(TOOLS)/bin/etcdutl37
 
 # Go's build cache already has most of their packages from the server.
 $(TOOLS)/bin/etcdctl37 $(TOOLS)/bin/etcdutl37: | $(TOOLS)/bin/etcd37
@@ -144,12 +185,12 @@ $(TOOLS)/bin/etcd%:
 
 $(TOOLS)/python-etcd3/.installed:
 	$(PYTHON) -m venv $(TOOLS)/python-etcd3
-	$(TOOLS)/python-etcd3/bin/python -m pip install --quiet --disable-pip-version-check etcd3==0.12.0 'protobuf<4' 'tenacity<7' grpcio
+	$(TOOLS)/python-etcd3/bin/python -m pip install --quiet --disable-pip-version-check --no-compile etcd3==0.12.0 'protobuf<4' 'tenacity<7' grpcio
 	@touch $@
 
 $(TOOLS)/patroni/.installed:
 	$(PYTHON) -m venv $(TOOLS)/patroni
-	$(TOOLS)/patroni/bin/python -m pip install --quiet --disable-pip-version-check 'patroni[etcd,etcd3]==4.1.5' 'psycopg[binary]' aetcd==1.0.0
+	$(TOOLS)/patroni/bin/python -m pip install --quiet --disable-pip-version-check --no-compile 'patroni[etcd,etcd3]==4.1.5' 'psycopg[binary]' aetcd==1.0.0
 	@touch $@
 
 $(TOOLS)/node/.installed:

@@ -1,7 +1,10 @@
-"""Shared test configuration: required external programs and Hypothesis settings.
+"""Shared test configuration: markers, required external programs and Hypothesis settings.
 
 ``@pytest.mark.needs("etcdctl")`` skips a test if the program is not installed. In continuous integration
 (``CI=true``) the test fails instead, so that no test is skipped silently.
+
+``make test`` installs only ``BASIC_PROGRAMS``. A test that needs any other program gets the marker
+``ecosystem``, and ``make test-ecosystem`` runs it.
 
 Property tests have no deadline, so results do not depend on the speed of the host. They are derandomized in
 continuous integration and use new random examples elsewhere.
@@ -12,10 +15,17 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+from collections import Counter
 from pathlib import Path
 
 import hypothesis
 import pytest
+
+from .durations import Durations
+from .seeds import StoredSeeds
+
+#: The programs that `make test` installs.
+BASIC_PROGRAMS = {"etcd", "etcdctl", "curl", "ip"}
 
 #: These tests run documented commands verbatim on fixed ports, so they must not run concurrently.
 FIXED_PORT_TESTS = ("test_readme.py", "test_runbooks.py")
@@ -27,6 +37,17 @@ MARKERS = {
         "tests that start real servers, command-line programs or a browser",
         ("tests/e2e/", "tests/golden/", "tests/upstream/", "tests/test_readme.py", "tests/test_runbooks.py"),
     ),
+    "ecosystem": (
+        "tests with software that `make test` does not install, and the forced platform fallbacks",
+        (
+            "examples/test_webapp.py",
+            "tests/e2e/test_patroni.py",
+            "tests/e2e/test_platforms.py",
+            "tests/e2e/test_third_party_clients.py",
+            "tests/jepsen_like/test_dask_pool.py",
+        ),
+    ),
+    "scan": ("tests that use the `scan` fixture of tests/seeds.py", ()),
     "slow": (
         "other test files that take more than a few seconds",
         (
@@ -59,6 +80,8 @@ MARKERS = {
     ),
 }
 
+_running: pytest.Item | None = None
+
 hypothesis.settings.register_profile(
     "tercet",
     deadline=None,
@@ -69,7 +92,14 @@ hypothesis.settings.register_profile(
 hypothesis.settings.load_profile("tercet")
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--store-durations", action="store_true", help="update tests/durations.json")
+    parser.addoption("--store-seeds", action="store_true", help="update tests/seeds.json")
+
+
 def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(Durations(config))
+    config.pluginmanager.register(StoredSeeds(config))
     os.environ["PATH"] += (
         f"{os.pathsep}{Path(__file__).parent.parent / '.tools' / 'bin'}"  # from `make tools`
     )
@@ -89,17 +119,37 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         for name, (_, prefixes) in MARKERS.items():
             if item.nodeid.startswith(prefixes) or (name == "e2e" and item.get_closest_marker("needs")):
                 item.add_marker(name)
+        if not BASIC_PROGRAMS.issuperset(_needed_programs(item)):
+            item.add_marker("ecosystem")
         group = "usual ports" if item.path.name in FIXED_PORT_TESTS else str(item.path)
         item.add_marker(pytest.mark.xdist_group(group))
 
 
+def _needed_programs(item: pytest.Item) -> list[str]:
+    return [program for mark in item.iter_markers("needs") for program in mark.args]
+
+
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    for mark in item.iter_markers("needs"):
-        missing = [program for program in mark.args if shutil.which(program) is None]
-        if missing:
-            missing_program(
-                f"{', '.join(missing)} not installed; run `make test` for installation instructions"
-            )
+    global _running
+    _running = item
+    if missing := [program for program in _needed_programs(item) if shutil.which(program) is None]:
+        missing_program(f"not installed: {', '.join(missing)}")
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Print one line for each reason to skip, with the number of tests."""
+    skipped = terminalreporter.stats.get("skipped", [])
+    reasons = Counter(report.longrepr[2].removeprefix("Skipped: ") for report in skipped)
+    if reasons:
+        terminalreporter.section("skipped tests")
+        for reason, count in reasons.most_common():
+            terminalreporter.line(f"{count:5}  {reason}")
+
+
+def require_ecosystem_marker(program: str) -> None:
+    """Fail a test that ``make test`` would run without ``program``, even on a host that has the program."""
+    if _running is not None and not _running.get_closest_marker("ecosystem"):
+        pytest.fail(f"`make test` does not install {program}: add @pytest.mark.ecosystem", pytrace=False)
 
 
 def missing_program(reason: str) -> None:

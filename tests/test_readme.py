@@ -23,8 +23,8 @@ import pytest
 from .e2e.processes import CTL_TIMEOUT_ENV
 
 ROOT = Path(__file__).parent.parent
-#: The first is run by the fixture below, the second by continuous integration.
-SPECIAL = ("make cluster", "make test")
+#: The first is run by the fixture below, the others by continuous integration.
+SPECIAL = ("make cluster", "make test", "make test-ecosystem")
 
 
 @dataclass(frozen=True)
@@ -120,9 +120,9 @@ ORDINARY = [
 ]
 
 
-def test_readme_shows_both_make_targets_and_ci_runs_make_test() -> None:
+def test_readme_shows_the_make_targets_and_ci_runs_both_test_targets() -> None:
     assert [c.line for c in commands() if c.line in SPECIAL] == list(SPECIAL)
-    assert re.search(r"^make test$", (ROOT / ".ci" / "run").read_text(), re.MULTILINE)
+    assert set(SPECIAL[1:]) <= set((ROOT / ".ci" / "run").read_text().splitlines())
 
 
 def test_links_and_images_resolve() -> None:

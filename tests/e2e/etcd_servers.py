@@ -8,12 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from ..conftest import missing_program
+from ..conftest import missing_program, require_ecosystem_marker
 from .processes import Cluster
 
 TOOLS = Path(__file__).parents[2] / ".tools" / "bin"
-#: etcd34 is Debian's ``etcd``; the Makefile builds the others.
-SERVERS = ("tercet", "etcd34", "etcd35", "etcd36", "etcd37")
+#: The releases that the Makefile builds with Go, as test parameters.
+_BUILT = tuple(pytest.param(name, marks=pytest.mark.ecosystem) for name in ("etcd35", "etcd36", "etcd37"))
+#: etcd34 is Debian's ``etcd``.
+SERVERS = ("tercet", "etcd34", *_BUILT)
 #: Tested when present; continuous integration does not require them.
 OPTIONAL = ("etcd35", "etcd36")
 
@@ -23,6 +25,8 @@ def cluster_of(server: str, folder: Path) -> Cluster:
     cluster = Cluster(folder)
     if server == "tercet":
         return cluster
+    if server != "etcd34":
+        require_ecosystem_marker(server)
     path = f"{TOOLS}{os.pathsep}{os.environ.get('PATH', '')}"
     program = shutil.which("etcd" if server == "etcd34" else server, path=path)
     if program is None:

@@ -117,6 +117,7 @@ except Exception as error:
 """
 
 
+@pytest.mark.ecosystem  # PyPI's etcd3
 @pytest.mark.needs("etcdctl")
 def test_common_name_authenticates_only_grpc_and_a_token_overrides_it(tmp_path: Path) -> None:
     authority = Authority(tmp_path)

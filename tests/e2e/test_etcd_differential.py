@@ -28,6 +28,8 @@ from tercet.net.server.gateway.gateway import ROUTES
 from .etcd_servers import cluster_of
 from .processes import TIMEOUT, Member, wait_until
 
+pytestmark = pytest.mark.needs("etcd37")
+
 #: Shrinking is off: it would replay examples at later revisions.
 EXAMPLES = settings(max_examples=5, phases=[Phase.generate], database=None)
 CALLERS = ("anonymous", "root", "root", "alice", "alice", "invalid token")

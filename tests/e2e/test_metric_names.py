@@ -58,6 +58,7 @@ def labels_of(text: str) -> dict[str, set[str]]:
     return found
 
 
+@pytest.mark.needs("etcd37")
 def test_every_etcd_metric_is_exported_or_documented_as_missing(tmp_path: Path) -> None:
     real, ours = scrape(tmp_path / "real", "etcd37", 3), scrape(tmp_path / "ours", "tercet", 3)
     listed = set(re.findall(r"^\| `((?:etcd|go)_\w+)` \| .+ \|$", OPERATIONS.read_text(), re.MULTILINE))

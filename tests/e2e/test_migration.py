@@ -14,7 +14,7 @@ from tercet.net.real.launch import TERCET
 from .etcd_servers import cluster_of
 from .processes import TIMEOUT, UTL, Cluster
 
-pytestmark = pytest.mark.needs("etcdctl")
+pytestmark = [pytest.mark.needs("etcdctl"), pytest.mark.ecosystem]
 
 RELEASES = ("etcd35", "etcd36", "etcd37")
 ROOT = ("--user", "root:secret")

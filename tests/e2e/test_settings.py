@@ -34,6 +34,7 @@ def etcd_help(tmp_path: Path, *command: str) -> str:
     return done.stdout
 
 
+@pytest.mark.needs("etcd37")
 def test_server_has_the_flags_defaults_and_gates_of_etcd(tmp_path: Path) -> None:
     text = etcd_help(tmp_path)
     flags = dict(re.findall(r"^  --([a-z0-9-]+) ?'?(.*?)'?$", text, re.MULTILINE))
@@ -57,6 +58,7 @@ def test_memory_mlock_locks_the_process_or_says_why_not(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("name", "command"), [("gateway", gateway), ("grpc-proxy", grpc_proxy)])
+@pytest.mark.needs("etcd37")
 def test_proxies_accept_the_flags_of_etcd_in_its_syntax(
     tmp_path: Path, name: str, command: click.Command
 ) -> None:
@@ -67,6 +69,7 @@ def test_proxies_accept_the_flags_of_etcd_in_its_syntax(
     assert (given["endpoints"], given["insecure_discovery"]) == (("a:1", "b:1", "c:1"), False)
 
 
+@pytest.mark.needs("etcd37")
 def test_joining_an_etcd_cluster_fails_with_an_explanation(tmp_path: Path) -> None:
     with cluster_of("etcd37", tmp_path) as cluster:
         etcd, (client, peer) = cluster.members[0], free_ports(2)

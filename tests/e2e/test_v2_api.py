@@ -38,6 +38,7 @@ def assert_succeeds(*command: str | Path) -> None:
 
 
 @pytest.mark.parametrize("script", ["python_etcd_client.py", "python_celery_task.py"])
+@pytest.mark.ecosystem
 def test_python_v2_clients_work(cluster: Cluster, script: str) -> None:
     assert_succeeds(sys.executable, HERE / script, HOST, str(cluster.members[1].client_port))
 
@@ -51,6 +52,7 @@ def test_node_v2_client_works(cluster: Cluster) -> None:
     assert_succeeds("node", HERE / "node_etcd_client.js", module, urls)
 
 
+@pytest.mark.ecosystem
 @pytest.mark.needs("curl", "ip")
 def test_vip_manager_moves_the_address_with_the_leader(tmp_path: Path) -> None:
     manager = TOOLS / "vip-manager" / "usr" / "bin" / "vip-manager"

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.needs("etcd37")
 def recorded(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Record every group with tercetctl."""
     directory = tmp_path_factory.mktemp("tercetctl")
-    replay(directory, GROUPS, "--etcdctl", shlex.join(CTL), "--etcdutl", shlex.join(UTL))
+    replay(directory, GROUPS, "--etcdctl", shlex.join(CTL), "--etcdutl", shlex.join(UTL), "--fork")
     return directory
 
 

@@ -26,6 +26,7 @@ def recorded(tmp_path_factory: pytest.TempPathFactory) -> Path:
         "etcd",
         "--etcdctl",
         f"{shlex.quote(sys.executable)} -m tercet.net.cli.ctl",
+        "--fork",
     )
     return directory
 

@@ -50,6 +50,8 @@ from tercet.net.server.services.lease import LeaseService
 from tercet.net.server.startup_gate import StartupGate
 from tercet.sim.faults.catalog import Fault
 
+from ..seeds import Scan
+
 #: Faults that a workload does not request itself but needs in order to find its bug.
 FAULTS = {"monotonic-reads": (Fault(1000, "power-cut-all", 300, (), 0),)}
 
@@ -169,10 +171,12 @@ def test_every_feature_has_a_planted_bug() -> None:
 
 
 @pytest.mark.parametrize("feature", sorted(BUGS))
-def test_feature_workload_finds_its_planted_bug(feature: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_feature_workload_finds_its_planted_bug(
+    feature: str, monkeypatch: pytest.MonkeyPatch, scan: Scan
+) -> None:
     """Try several seeds, because in some runs the bug does not occur, or only breaks a rule."""
     BUGS[feature](monkeypatch)
-    runs = (run_workload(feature, SECONDS.get(feature, 3.0), seed) for seed in range(3, 13))
+    runs = (run_workload(feature, SECONDS.get(feature, 3.0), seed) for seed in scan(range(3, 13)))
     outcome, record = next(run for run in runs if run[0].checker not in ("", "invariants"))
     assert (outcome.verdict, outcome.checker) == ("invalid", feature), outcome.reason
     anomaly = record.verdict.core[-1].error.partition("client ")[0]  # the reason names clients by host
@@ -194,27 +198,27 @@ def test_machines_workload_finds_member_dependent_results(mutation: str) -> None
         ("subscription-resumes-from-now", "event"),
     ],
 )
-def test_exactly_once_workload_finds_a_bug_in_each_mechanism(mutation: str, anomaly: str) -> None:
+def test_exactly_once_workload_finds_a_bug_in_each_mechanism(mutation: str, anomaly: str, scan: Scan) -> None:
     plans = (
         Plan(
             seed=seed, nodes=3, seconds=4.0, clients=2, faults="scenarios:deposed,rolling-crash",
             pause_ms=500, workloads=("register", "exactly-once"), mutation=mutation,
         )
-        for seed in range(1, 13)
+        for seed in scan(range(1, 13))
     )  # fmt: skip
     outcome = next(outcome for outcome, _ in map(run_plan, plans) if outcome.verdict != "valid")
     assert (outcome.verdict, outcome.checker) == ("invalid", "exactly-once"), outcome.reason
     assert anomaly in outcome.reason
 
 
-def test_auto_compaction_workload_finds_early_compaction(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_auto_compaction_workload_finds_early_compaction(monkeypatch: pytest.MonkeyPatch, scan: Scan) -> None:
     compact = Compactor._compact
 
     async def compact_all(compactor: Compactor, _: int) -> bool:
         return await compact(compactor, compactor._member.machine.revision)
 
     monkeypatch.setattr(Compactor, "_compact", compact_all)
-    outcomes = (run_workload("auto-compaction", 6.0, seed)[0] for seed in range(3, 13))
+    outcomes = (run_workload("auto-compaction", 6.0, seed)[0] for seed in scan(range(3, 13)))
     assert any("must be retained" in one.reason for one in outcomes)
 
 
@@ -255,7 +259,9 @@ def test_leases_workload_finds_renewal_of_an_expiring_lease(monkeypatch: pytest.
     assert "the key count of renewed lease" in outcome.reason and ": 0, should be 1" in outcome.reason
 
 
-def test_lease_workload_finds_missed_expiry_after_leader_flap(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lease_workload_finds_missed_expiry_after_leader_flap(
+    monkeypatch: pytest.MonkeyPatch, scan: Scan
+) -> None:
     """A reelected leader wrongly assumes that the expiries it had started are complete."""
     begin = LeaseExpirer.__init__
 
@@ -270,7 +276,7 @@ def test_lease_workload_finds_missed_expiry_after_leader_flap(monkeypatch: pytes
             workloads=("lease-expiry",),
             schedule=tuple(SCENARIOS["leader-flap"](Random(seed), ["n2"], 0)),
         )
-        for seed in range(10)
+        for seed in scan(range(10))
     )
     outcome = next(one for one, _ in map(run_plan, plans) if one.verdict != "valid")
     assert "still existed" in outcome.reason
@@ -290,7 +296,9 @@ def test_call_that_hangs_after_healing_is_invalid(monkeypatch: pytest.MonkeyPatc
     assert "no iteration completed after all faults had healed" in outcome.reason
 
 
-def test_client_api_finds_transaction_reads_at_mixed_revisions(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_api_finds_transaction_reads_at_mixed_revisions(
+    monkeypatch: pytest.MonkeyPatch, scan: Scan
+) -> None:
     read = Transaction._read
 
     async def read_the_newest(transaction: Transaction, start: bytes, end: bytes) -> GetResult:
@@ -298,20 +306,22 @@ def test_client_api_finds_transaction_reads_at_mixed_revisions(monkeypatch: pyte
         return await read(transaction, start, end)
 
     monkeypatch.setattr(Transaction, "_read", read_the_newest)
-    outcomes = (run_workload("client-api", seed=seed)[0] for seed in range(3, 13))
+    outcomes = (run_workload("client-api", seed=seed)[0] for seed in scan(range(3, 13)))
     outcome = next(one for one in outcomes if one.verdict != "valid")
     assert outcome.checker == "client-api"
     assert "in one transaction" in outcome.reason or "read as a range" in outcome.reason
 
 
-def test_client_api_finds_missed_deletion_in_a_transaction_range(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_api_finds_missed_deletion_in_a_transaction_range(
+    monkeypatch: pytest.MonkeyPatch, scan: Scan
+) -> None:
     """A commit that compares only the existing keys misses deletions."""
     monkeypatch.setattr(
         Transaction,
         "_unchanged",
         lambda own, span, _: [Compare.mod_revision(span[0], "<", own._revision + 1, span[1])],
     )
-    outcomes = (run_workload("client-api", seed=seed)[0] for seed in range(3, 13))
+    outcomes = (run_workload("client-api", seed=seed)[0] for seed in scan(range(3, 13)))
     assert any("the range that a transaction recorded" in one.reason for one in outcomes)
 
 
@@ -319,13 +329,13 @@ def test_client_api_finds_missed_deletion_in_a_transaction_range(monkeypatch: py
     ("owner", "farewell"), [(LockQueue, "_withdraw"), (lease, "_revoke")], ids=["service", "client-api"]
 )
 def test_lock_workload_finds_canceled_waiter_left_in_queue(
-    owner: object, farewell: str, monkeypatch: pytest.MonkeyPatch
+    owner: object, farewell: str, monkeypatch: pytest.MonkeyPatch, scan: Scan
 ) -> None:
     async def keep_lease(*_: object) -> bool:
         return True
 
     monkeypatch.setattr(owner, farewell, keep_lease if owner is lease else lambda *_: None)
-    outcomes = (run_workload("lock", seed=seed)[0] for seed in range(3, 13))
+    outcomes = (run_workload("lock", seed=seed)[0] for seed in scan(range(3, 13)))
     assert any("blocked by an earlier waiter that had canceled" in one.reason for one in outcomes)
 
 
@@ -335,7 +345,7 @@ def test_lock_workload_finds_canceled_waiter_left_in_queue(
     ids=["waits-once", "ignores-own-key"],
 )
 def test_lock_workload_finds_waiter_that_acquires_wrongly(
-    checks_own_key: bool, symptom: str, monkeypatch: pytest.MonkeyPatch
+    checks_own_key: bool, symptom: str, monkeypatch: pytest.MonkeyPatch, scan: Scan
 ) -> None:
     wait_for_turn, predecessor = LockQueue.wait_for_turn, LockQueue._predecessor
     searched: set[bytes] = set()
@@ -353,7 +363,7 @@ def test_lock_workload_finds_waiter_that_acquires_wrongly(
         monkeypatch.setattr(LockQueue, "_predecessor", first_predecessor_only)
     else:
         monkeypatch.setattr(LockQueue, "wait_for_turn", wait_and_ignore_loss)
-    assert any(symptom in run_workload("lock", seed=seed)[0].reason for seed in range(3, 23))
+    assert any(symptom in run_workload("lock", seed=seed)[0].reason for seed in scan(range(3, 23)))
 
 
 @pytest.mark.parametrize(
@@ -364,9 +374,9 @@ def test_lock_workload_finds_waiter_that_acquires_wrongly(
         ("unreported-loss", "ended without an error"),
     ],
 )
-def test_lock_workload_finds_planted_bug(mutation: str, symptom: str) -> None:
+def test_lock_workload_finds_planted_bug(mutation: str, symptom: str, scan: Scan) -> None:
     with MUTATIONS[mutation].apply():
-        assert any(symptom in run_workload("lock", seed=seed)[0].reason for seed in range(3, 13))
+        assert any(symptom in run_workload("lock", seed=seed)[0].reason for seed in scan(range(3, 13)))
 
 
 def test_campaign_accepts_keys_only_ranges_without_leases() -> None:
@@ -481,7 +491,9 @@ def test_feature_that_has_checked_nothing_recovers_from_a_full_database(
     assert rpc_errors.NO_SPACE.message in errors and outcome.verdict == "valid"
 
 
-def test_ttls_workload_finds_expiry_that_ignores_a_refresh(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ttls_workload_finds_expiry_that_ignores_a_refresh(
+    monkeypatch: pytest.MonkeyPatch, scan: Scan
+) -> None:
     expire = V2Store.expire
 
     def expire_unconditionally(self: V2Store, payload: bytes) -> None:
@@ -490,4 +502,4 @@ def test_ttls_workload_finds_expiry_that_ignores_a_refresh(monkeypatch: pytest.M
         expire(self, msgspec.msgpack.encode(msgspec.structs.replace(expiry, nodes=current)))
 
     monkeypatch.setattr(V2Store, "expire", expire_unconditionally)
-    assert any("/race expired" in run_workload("ttls", seed=seed)[0].reason for seed in range(3, 13))
+    assert any("/race expired" in run_workload("ttls", seed=seed)[0].reason for seed in scan(range(3, 13)))

@@ -19,6 +19,8 @@ from tercet.jepsen_like.history.format import (
     WatchEvent,
 )
 
+from ..seeds import Scan
+
 SECOND = 1_000_000_000
 
 
@@ -72,8 +74,10 @@ def test_run_under_faults_is_valid(seed: int) -> None:
         ("v2-events-not-persisted", "divergence", {}),
     ],
 )
-def test_planted_v2_bugs_are_found_quickly(mutation: str, checker: str, plan: dict[str, Any]) -> None:
+def test_planted_v2_bugs_are_found_quickly(
+    mutation: str, checker: str, plan: dict[str, Any], scan: Scan
+) -> None:
     """With busy clients, 2 of 3 runs find v2-refresh-keeps-deadline. All find v2-events-not-persisted."""
-    plans = (Plan(seed=seed, workloads=("v2",), mutation=mutation, **plan) for seed in range(1, 31))
+    plans = (Plan(seed=seed, workloads=("v2",), mutation=mutation, **plan) for seed in scan(range(1, 31)))
     outcomes = (run_plan(plan)[0] for plan in plans)
     assert next(outcome.checker for outcome in outcomes if outcome.verdict == "invalid") == checker

@@ -12,7 +12,10 @@ import time
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 PROGRAM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
+needs_browser = pytest.mark.needs(PROGRAM or "chromium")
 _TIMEOUT_SECONDS = 60.0
 #: Collects a page's errors and warnings. Runs before the page's first script.
 _COLLECT_ERRORS = """

@@ -8,7 +8,6 @@ from base64 import b64decode
 from pathlib import Path
 
 import msgspec
-import pytest
 
 from tercet.core.trace import Trace, read_trace, verify
 from tercet.reports.lessons.lesson import load_lesson
@@ -18,7 +17,7 @@ from tercet.reports.player.pyodide_bundle import core_script, zip_modules
 from tercet.reports.player.what_if import Branch, what_if
 
 from ..conftest import missing_program
-from .browser import PROGRAM, Browser
+from .browser import Browser, needs_browser
 
 PYODIDE_DIR = Path(__file__).parents[2] / ".tools" / "browser"
 _STANDALONE_SCRIPT = """
@@ -42,7 +41,7 @@ def test_bundled_modules_depend_only_on_msgspec(trace: Trace, tmp_path: Path) ->
     assert (done.stdout.strip(), done.stderr) == ('{"view":', "")
 
 
-@pytest.mark.skipif(PROGRAM is None, reason="needs chromium")
+@needs_browser
 def test_exported_lesson_runs_what_if_offline(tmp_path: Path) -> None:
     """The in-browser core produces the same records as the local one."""
     if not (PYODIDE_DIR / "msgspec.whl").is_file():

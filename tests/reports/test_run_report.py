@@ -27,7 +27,7 @@ from tercet.reports.trace.view import view_of
 from tercet.sim.faults.catalog import KINDS
 from tercet.sim.faults.nemesis import FaultInterval
 
-from .browser import PROGRAM, Browser
+from .browser import Browser, needs_browser
 
 #: Plans with a planted bug that sends progress notifications ahead of earlier events.
 PLANS = [
@@ -87,7 +87,7 @@ def test_fault_row_describes_the_amount(kind: str, amount: int, label: str) -> N
     assert row.small.endswith(label or KINDS[kind].summary)
 
 
-@pytest.mark.skipif(PROGRAM is None, reason="needs chromium")
+@needs_browser
 def test_latency_chart_contains_every_curve_and_label(tmp_path: Path) -> None:
     series = {f"auto-compaction.some_long_operation_{number}": Latencies() for number in range(30)}
     for latencies in series.values():
@@ -147,7 +147,7 @@ def address(run: Path) -> Iterator[str]:
     server.server_close()
 
 
-@pytest.mark.skipif(PROGRAM is None, reason="needs chromium")
+@needs_browser
 def test_click_opens_player_at_linked_step(address: str, tmp_path: Path) -> None:
     with Browser(tmp_path, 390, 800) as browser:
         browser.open(address)

@@ -22,7 +22,7 @@ from tercet.sim.model.exhaustive.counterexample import Replayed, replay_moves
 from tercet.sim.model.exhaustive.report import command_of
 from tercet.sim.model.exhaustive.scope import Move
 
-from .browser import PROGRAM, Browser
+from .browser import Browser, needs_browser
 
 RUN = (  # the moves as msgpack, found by ``COMMAND``
     "npYBAcAAAMKWAAKaq1ZvdGVSZXF1ZXN0AQIBAADCwgAAAADClgABmalWb3RlUmVwbHkCAQHDwqAAAAAAwpYAApmtQXBwZW5kUmVxdWVz"
@@ -65,9 +65,6 @@ def test_every_received_message_was_sent(history: Trace) -> None:
     received = [step for step in view.steps if step.kind == "receive"]
     assert len(received) == 10
     assert all(step.flight >= 0 for step in received)
-
-
-needs_browser = pytest.mark.skipif(PROGRAM is None, reason="needs chromium")
 
 
 @pytest.fixture(scope="module")

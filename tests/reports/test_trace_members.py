@@ -16,7 +16,7 @@ from tercet.reports.trace.svg import render_still
 from tercet.reports.trace.view import LEARNER, NON_MEMBER, VOTER, StepView, View, view_of
 
 from ..core.traced_members import member_history
-from .browser import PROGRAM, Browser
+from .browser import Browser, needs_browser
 
 
 @pytest.fixture(scope="module")
@@ -118,8 +118,6 @@ def test_svg_of_membership_change_is_well_formed(trace: Trace, view: View) -> No
 
 
 # -- in a browser ---------------------------------------------------------------------------------
-
-needs_browser = pytest.mark.skipif(PROGRAM is None, reason="needs chromium")
 
 
 @pytest.fixture(scope="module")

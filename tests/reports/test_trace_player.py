@@ -17,7 +17,7 @@ from tercet.reports.player.page import render_player
 from tercet.reports.trace.svg import render_still
 from tercet.reports.trace.view import view_of
 
-from .browser import PROGRAM, Browser
+from .browser import Browser, needs_browser
 
 SHIFT = 8
 
@@ -108,8 +108,6 @@ def test_empty_trace_renders(trace: Trace) -> None:
 
 
 # -- in a browser ---------------------------------------------------------------------------------
-
-needs_browser = pytest.mark.skipif(PROGRAM is None, reason="needs chromium")
 
 
 @pytest.fixture(scope="module")

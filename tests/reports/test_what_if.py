@@ -23,7 +23,7 @@ from tercet.reports.player.what_if import Branch, WhatIfRequest, handle_request,
 from tercet.sim.model.transcript import BadCommand
 
 from ..sim import load
-from .browser import PROGRAM, Browser
+from .browser import Browser, needs_browser
 
 
 def branch_trace(trace: Trace, *turns: tuple[int, str]) -> Trace:
@@ -127,7 +127,7 @@ def test_server_rejects_foreign_and_malformed_requests(served: PlayerServer) -> 
             post(served, request, **headers)
 
 
-@pytest.mark.skipif(PROGRAM is None, reason="needs chromium")
+@needs_browser
 def test_click_shows_both_branches_side_by_side(served: PlayerServer, tmp_path: Path) -> None:
     with Browser(tmp_path) as page:
         page.open(served.address)

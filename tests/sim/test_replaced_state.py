@@ -10,10 +10,13 @@ from tercet.core.raft.types import SnapshotMeta
 from tercet.net.node.node import Node
 from tercet.sim.faults.catalog import Fault
 
+from ..seeds import Scan
 from .load import run
 
 
-def test_replaced_state_is_freed_without_garbage_collection(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replaced_state_is_freed_without_garbage_collection(
+    monkeypatch: pytest.MonkeyPatch, scan: Scan
+) -> None:
     """The cycle collector is disabled in simulation, and skips the frozen startup state in production."""
     kept: list[bool] = []
     original = Node._install
@@ -26,7 +29,7 @@ def test_replaced_state_is_freed_without_garbage_collection(monkeypatch: pytest.
     monkeypatch.setattr(Node, "_install", install)
     fault = Fault(100, "black-hole", 2900, ("n2",))
     short = {"snapshot_count": 10, "snapshot_catchup_entries": 3}
-    for seed in range(1, 11):
+    for seed in scan(range(1, 11)):
         run(seed, seconds=3.0, schedule=(fault,), options=short)
         if kept:
             break

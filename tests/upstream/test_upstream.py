@@ -18,6 +18,7 @@ ROBUSTNESS = "TestRobustnessRegression/Issue1"
 
 
 @pytest.mark.xdist_group("upstream")  # they share the compiled suite
+@pytest.mark.ecosystem  # Debian's Go compiler and etcd sources
 @pytest.mark.needs("etcdctl", "curl")
 @pytest.mark.parametrize(("ctl", "test"), [("etcd", "TestV2CurlIssue5182"), ("tercet", "TestCtlV2BackupV3")])
 def test_v2_test_of_etcd_passes(tmp_path: Path, ctl: str, test: str) -> None:

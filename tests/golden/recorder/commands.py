@@ -11,6 +11,7 @@ import subprocess
 import threading
 import time
 
+import forked
 from quiet import wait_until_quiet
 from servers import simple_http
 from wire import pb_text
@@ -46,13 +47,19 @@ class Commands:
         e.update({k: self.sub(v) for k, v in (env or {}).items()})
         return e
 
+    def launch(self, program, args, interrupted, **options):
+        """Start etcdctl or etcdutl. A command that will get a signal always starts as a new program."""
+        if self.cfg.fork and not interrupted and threading.active_count() == 1:
+            return forked.popen(program, args, **options)
+        return subprocess.Popen(shlex.split(getattr(self.cfg, program)) + args, **options)
+
     def ctl(self, id, args, stdin=None, env=None, timeout=60, norm=(), api=3, eps=None, record=True,
             pokes=None, warm=1.0, settle=0.8, sig=signal.SIGINT, note=None, volatile=(), chunks=None, cap=0,
             program="etcdctl"):
         """Run and record a command. With ``pokes`` or ``chunks``, interrupt it after they are done."""
         args = shlex.split(args) if isinstance(args, str) else args
-        process = subprocess.Popen(
-            shlex.split(getattr(self.cfg, program)) + self.sub(args),
+        process = self.launch(
+            program, self.sub(args), interrupted=pokes is not None or chunks is not None,
             stdin=subprocess.PIPE if stdin is not None or chunks else subprocess.DEVNULL,
             stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=self.base_env(api, env, eps), cwd=self.tmp,
             start_new_session=True)

@@ -9,6 +9,7 @@ import pytest
 from tercet.net.client import lease
 from tercet.net.client.rpc.lease import KeepAlive
 
+from ...seeds import Scan
 from .fencing import compete
 
 
@@ -17,9 +18,11 @@ def test_holder_stops_before_the_next_one_starts(seed: int) -> None:
     assert compete(seed).problems == []
 
 
-def test_planted_client_that_does_not_cancel_its_body_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_client_that_does_not_cancel_its_body_is_detected(
+    monkeypatch: pytest.MonkeyPatch, scan: Scan
+) -> None:
     def without_on_lost(*arguments: Any, on_lost: object, **options: Any) -> KeepAlive:
         return KeepAlive(*arguments, **options)
 
     monkeypatch.setattr(lease, "KeepAlive", without_on_lost)
-    assert any(compete(seed).problems for seed in range(1, 16))  # more than half of the seeds detect it
+    assert any(compete(seed).problems for seed in scan(range(1, 16)))  # more than half of the seeds detect it

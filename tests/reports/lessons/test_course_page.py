@@ -12,9 +12,9 @@ from tercet.reports.lessons.lesson import course
 from tercet.reports.lessons.runner import play_lesson, play_view
 from tercet.reports.player.page import Play, render_page
 
-from ..browser import PROGRAM, Browser
+from ..browser import Browser, needs_browser
 
-pytestmark = pytest.mark.skipif(PROGRAM is None, reason="needs chromium")
+pytestmark = needs_browser
 _SCRIPTS = Path(__file__).parents[1]
 _FIND_OVERLAPS = (_SCRIPTS / "overlap.js").read_text().partition("*/")[2].strip()
 _WALK = (_SCRIPTS / "walk.js").read_text().partition("*/")[2].strip()

@@ -12,6 +12,7 @@ from tercet.net.failpoint_names import POINTS
 from tercet.sim.checkers.coverage_marks import COVERAGE_MARKS
 from tercet.sim.faults.catalog import KINDS, Fault, describe_schedule, parse_kinds
 
+from ...seeds import Scan
 from .. import load
 
 
@@ -36,10 +37,10 @@ def test_crash_fires_at_named_failpoint() -> None:
         parse_kinds("crash-at-point:lunch")
 
 
-def test_run_counts_coverage_marks() -> None:
+def test_run_counts_coverage_marks(scan: Scan) -> None:
     schedule = (Fault(1000, "isolate-leader", 3000, ("leader",)),)
     knobs = {"snapshot_count": 20, "snapshot_catchup_entries": 3, "wal_segment_bytes": 4096}
-    runs = (load.run(seed, schedule=schedule, knobs=knobs)[0].points for seed in range(4, 12))
+    runs = (load.run(seed, schedule=schedule, knobs=knobs)[0].points for seed in scan(range(4, 12)))
     points = next(found for found in runs if "snapshot installed" in found)  # true for most seeds
     assert set(points) <= set(COVERAGE_MARKS)
     assert points["leader elected"] >= 2 and points["leader deposed"] == 1

@@ -25,6 +25,8 @@ from tercet.sim.cluster import Cluster
 from tercet.sim.faults.divergence import DIVERGENCES, corrupt_members
 from tercet.sim.world.world import SimWorld
 
+from ...seeds import Scan
+
 ROUND = DEFAULT_SECONDS + 1
 
 
@@ -249,12 +251,12 @@ def test_the_default_interval_grows_when_hashing_is_slow(monkeypatch: pytest.Mon
     members.run(body)
 
 
-def test_alarm_drill_detects_check_that_covers_only_keys() -> None:
+def test_alarm_drill_detects_check_that_covers_only_keys(scan: Scan) -> None:
     def run(mutation: str, seed: int) -> str:
         plan = Plan(seed=seed, seconds=1.0, clients=1, workloads=("any",), schedule=(), mutation=mutation)
         return run_plan(plan)[0].reason
 
-    reasons = ((seed, run("corruption-check-keys-only", seed)) for seed in range(1, 20))
+    reasons = ((seed, run("corruption-check-keys-only", seed)) for seed in scan(range(1, 20)))
     seed, reason = next(found for found in reasons if found[1])
     assert "no CORRUPT alarm was raised" in reason
     assert run("", seed) == ""

@@ -6,6 +6,7 @@ import pytest
 
 from tercet.sim.faults.catalog import KINDS, Fault
 
+from ...seeds import Scan
 from ..load import run
 
 #: By kind: the expected coverage mark, its minimum count, and any additional faults needed.
@@ -37,13 +38,13 @@ EFFECTS: dict[str, tuple[str, int, tuple[Fault, ...]]] = {
 
 
 @pytest.mark.parametrize("kind", EFFECTS)
-def test_fault_takes_effect_and_cluster_recovers(kind: str) -> None:
+def test_fault_takes_effect_and_cluster_recovers(kind: str, scan: Scan) -> None:
     point, least, others = EFFECTS[kind]
     row = KINDS[kind]
     amount = row.amounts[1] and max(1, row.amounts[1] // 10)
     fault = Fault(100, kind, 2900 if row.durations[1] else 0, ("n2",), amount)
     short = {"snapshot_count": 10, "snapshot_catchup_entries": 3}
-    for seed in range(1, 11):  # the fault does not take effect in every run
+    for seed in scan(range(1, 11)):  # the fault does not take effect in every run
         result, _ = run(seed, seconds=3.0, schedule=(fault, *others), options=short)
         assert result.problems == []
         assert result.faults_fired[kind] == 1
