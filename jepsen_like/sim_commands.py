@@ -1,36 +1,134 @@
-"""Connect ``tercet sim run`` and ``tercet sim explore`` to the workloads, checkers and planted bugs."""
+"""``tercet sim run`` and ``tercet sim explore``."""
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
+import sys
+from pathlib import Path
+from random import SystemRandom
 
-from tercet.sim.commands import make_sim_group
+import click
+import msgspec
+
+from tercet.core.suggest import unknown_name_message
+from tercet.sim.commands import list_faults_callback, parse_seeds
+from tercet.sim.faults.catalog import KINDS, Schedule, describe_schedule
 from tercet.sim.model.commands import explore_command
-from tercet.sim.run import Experiment
+from tercet.sim.output_files import OutputFile
+from tercet.sim.progress_bar import ProgressBar
 
-from .checkers.dispatch import check_history
+from .campaign.plan import Plan, RunResult, mutation_named, resolve_plan, run_plan, workload_for
+from .checkers.verdict import EXIT_CODES, Status, worst
 from .mutations import resolve_mutation
-from .workloads.registry import WORKLOADS, WorkloadRun, workload_names
+from .workloads.registry import parse_workloads
 
 __all__ = ["explore", "run"]
 
+_PAUSE_MS = 60  # a single run can afford busier clients than a campaign
 
-class _Harness:
-    """The workloads, checker and mutations that the simulator's commands need from this layer."""
-
-    workloads = workload_names(features=False)
-
-    def experiment(self, workload: str, seed: int) -> WorkloadRun:
-        return WorkloadRun(seed, WORKLOADS[workload], fast_clocks=1.0)
-
-    def check(self, experiment: Experiment) -> tuple[str, str]:
-        assert isinstance(experiment, WorkloadRun)
-        verdict = check_history(experiment.history())
-        return verdict.verdict, verdict.reason
-
-    def mutation(self, name: str) -> AbstractContextManager[None]:
-        return resolve_mutation(name).apply()
-
-
-run = make_sim_group(_Harness()).commands["run"]
 explore = explore_command(lambda name: resolve_mutation(name).apply())
+
+
+@click.command("run")
+@click.option("--nodes", type=click.IntRange(1, 9), default=3, show_default=True)
+@click.option("--clients", type=click.IntRange(1, 64), default=5, show_default=True)
+@click.option("--seconds", type=click.FloatRange(min=0.1), default=15.0, show_default=True,
+              help="Length of the fault phase in virtual time.")  # fmt: skip
+@click.option("--seed", type=int, help="Default: a random seed, which is printed.")
+@click.option("--seeds", help="An inclusive range of seeds, N..M.")
+@click.option("--faults", default="all", show_default=True, callback=list_faults_callback,
+              help="all, none, scenarios, scenarios:NAME, or kinds, families; '?' lists them.")  # fmt: skip
+@click.option("--schedule", "schedule_file", type=click.Path(path_type=Path, exists=True),
+              help="Read the fault schedule from a JSON file instead of generating it.")  # fmt: skip
+@click.option("--write-schedule", "written", type=OutputFile(), metavar="FILE",
+              help="Write the fault schedule as JSON, for --schedule (single seed only).")  # fmt: skip
+@click.option("--workload", metavar="NAME,...|FILE.py", default="mix", show_default=True,
+              help="The workloads, as for tercet campaign run, which lists them.")  # fmt: skip
+@click.option(
+    "--mutation", default="", help="Plant a bug, e.g. commit-old-term; tercet campaign zoo --help lists them."
+)
+@click.option("--trace", type=OutputFile(), help="Write a trace to this file (single seed only).")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
+def run(
+    nodes: int,
+    clients: int,
+    seconds: float,
+    seed: int | None,
+    seeds: str | None,
+    faults: str,
+    schedule_file: Path | None,
+    written: Path | None,
+    workload: str,
+    mutation: str,
+    trace: Path | None,
+    as_json: bool,
+) -> None:
+    """Simulate a cluster for each seed and check its history. The same seed always gives the same run.
+
+    Exit code: 0 if all runs are valid, 1 if any is invalid, otherwise 2 if any is unknown.
+    """
+    chosen = _seeds(seed, seeds)
+    if trace is not None and len(chosen) != 1:
+        raise click.UsageError("--trace requires a single seed")
+    if written is not None and len(chosen) != 1:
+        raise click.UsageError("--write-schedule requires a single seed")
+    plan = Plan(
+        seed=chosen[0], nodes=nodes, seconds=seconds, clients=clients, workloads=parse_workloads(workload),
+        pause_ms=_PAUSE_MS, faults=faults, schedule=_read_schedule(schedule_file), mutation=mutation,
+    )  # fmt: skip
+    try:
+        mutation_named(mutation)
+        resolved = resolve_plan(plan)
+        workload_for(resolved)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from error
+    if written is not None:
+        written.write_bytes(msgspec.json.format(msgspec.json.encode(resolved.schedule)) + b"\n")
+    verdicts: set[Status] = set()
+    with ProgressBar("", len(chosen)) as bar:
+        for number, one in enumerate(chosen):
+            bar.update(number, f"seed {one}, {number} of {len(chosen)} done")
+            parts: list[bytes] = []
+            outcome, _ = run_plan(msgspec.structs.replace(plan, seed=one), parts.append if trace else None)
+            if trace is not None:
+                trace.write_bytes(b"".join(parts))
+            with bar.hidden():
+                click.echo(msgspec.json.encode(outcome).decode() if as_json else _describe(outcome))
+            verdicts.add(outcome.verdict)
+    sys.exit(EXIT_CODES[worst(verdicts)])
+
+
+def _seeds(seed: int | None, seeds: str | None) -> range:
+    if seed is not None and seeds is not None:
+        raise click.UsageError("--seed and --seeds are mutually exclusive")
+    if seeds is not None:
+        try:
+            return parse_seeds(seeds)
+        except ValueError as error:
+            raise click.UsageError(f"--seeds: {error}") from error
+    chosen = SystemRandom().getrandbits(32) if seed is None else seed
+    return range(chosen, chosen + 1)
+
+
+def _read_schedule(path: Path | None) -> Schedule | None:
+    if path is None:
+        return None
+    try:
+        schedule = msgspec.json.decode(path.read_bytes(), type=Schedule)
+    except msgspec.DecodeError as error:
+        raise click.UsageError(f"{path} is not a schedule: {error}") from error
+    for fault in schedule:
+        if fault.kind not in KINDS:
+            raise click.UsageError(f"{path}: {unknown_name_message('fault', fault.kind, KINDS)}")
+    return schedule
+
+
+def _describe(outcome: RunResult) -> str:
+    fired = ", ".join(f"{kind} {count}" for kind, count in outcome.faults_fired.items()) or "none"
+    lines = [
+        f"seed {outcome.seed}  {outcome.verdict}  digest {outcome.digest}  {outcome.operations} operations, "
+        f"{outcome.virtual_seconds:.1f} virtual s in {outcome.cpu_seconds:.2f} CPU s  faults: {fired}"
+    ]
+    if outcome.verdict != "valid":
+        lines.append(f"  {outcome.reason}")
+        lines += (f"    {line}" for line in describe_schedule(outcome.plan.schedule or ()))
+    return "\n".join(lines)

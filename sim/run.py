@@ -35,6 +35,7 @@ from .faults.knobs import Knobs, generate_knobs, member_options, override_knobs
 from .faults.nemesis import FaultInterval, Nemesis
 from .faults.operator import Operator
 from .trace_recorder import Recording
+from .violation import Checker, Violation
 from .world.host import LogLine
 from .world.world import Program, SimWorld
 
@@ -127,7 +128,7 @@ class Experiment(Protocol):
 
 
 class Result(msgspec.Struct, kw_only=True):
-    """The parameters and outcome of a run. ``problems`` is empty if all checks passed."""
+    """The parameters and outcome of a run. ``violations`` is empty if all checks passed."""
 
     seed: int
     nodes: int
@@ -138,8 +139,8 @@ class Result(msgspec.Struct, kw_only=True):
     events: int
     faults_fired: dict[str, int]
     points: dict[str, int]  # hit counts of the coverage marks (see ``sim.checkers.coverage_marks``)
-    problems: list[str]
-    problem_times: dict[str, float] = {}  # in virtual seconds, for problems found before the end
+    violations: list[Violation]
+    began: int = 0  # when the clients and the faults started, in virtual ns
     schedule: Schedule
     intervals: list[FaultInterval]
     compactions: list[tuple[int, int]]  # requested by the operator: (virtual ns, revision)
@@ -178,7 +179,7 @@ def run_simulation(
         options: ``MemberConfig`` fields for all members.
         upgrade: Fields that change in a rolling restart.
         knobs: Knob overrides (``sim.faults.knobs``). None generates them from the seed.
-        drill: End a run that has no problems with ``divergence.alarm_drill``, if it has at least three
+        drill: End a run that has no violations with ``divergence.alarm_drill``, if it has at least three
             voters. ``options`` must set ``corrupt_check_time``.
         until: Stop at this virtual time in seconds, and skip the remaining phases. None runs them all.
     """
@@ -200,8 +201,10 @@ def run_simulation(
     try:
         with override_knobs(knobs):
             sim.run(partial(run.main, drill, until))
-    except (Escape, Livelock, SimulationStuck) as error:
-        run.problems.append(f"{type(error).__name__}: {error}")
+    except Escape as error:
+        run.violations.append(Violation(Checker.ISOLATION, "no escape", str(error)))
+    except (Livelock, SimulationStuck) as error:
+        run.violations.append(Violation(Checker.LIVENESS, "progress", f"{type(error).__name__}: {error}"))
     return run.result(seed, nodes, marks, time.process_time() - started)
 
 
@@ -222,7 +225,7 @@ def _points(sim: SimWorld) -> dict[str, int]:
 
 
 class _Run:
-    """The phases of one run, and the problems that they found."""
+    """The phases of one run, and the violations that they found."""
 
     def __init__(
         self,
@@ -240,8 +243,8 @@ class _Run:
         self.experiment = experiment
         self.plan = plan
         self.seconds = seconds
-        self.problems: list[str] = []
-        self._crash_times: dict[str, float] = {}
+        self.violations: list[Violation] = []
+        self._began = 0
         self.operator = Operator(sim, cluster)
         self.nemesis = Nemesis(sim, cluster.names, cluster.leader, self.operator, cluster.needs_snapshot)
         self._contexts = [ClientContext(sim, cluster, number, clients) for number in range(clients)]
@@ -251,7 +254,6 @@ class _Run:
         self._logs_before_drill: dict[str, list[LogLine]] = {}
 
     def result(self, seed: int, nodes: int, marks: Marks, cpu_seconds: float) -> Result:
-        times = {**self.checkers.times, **self._crash_times}
         return Result(
             seed=seed,
             nodes=nodes,
@@ -262,8 +264,8 @@ class _Run:
             events=self.sim.engine.events,
             faults_fired=dict(sorted(self.nemesis.fired.items())),
             points=dict(sorted({**marks.counts, **_points(self.sim)}.items())),
-            problems=[self._with_names(one) for one in (*self.checkers.problems(), *self.problems)],
-            problem_times={self._with_names(problem): seconds for problem, seconds in times.items()},
+            violations=[self._with_names(one) for one in (*self.checkers.violations(), *self.violations)],
+            began=self._began,
             schedule=self.plan,
             intervals=self.nemesis.intervals,
             compactions=self.operator.compactions,
@@ -272,10 +274,11 @@ class _Run:
             logs=self._logs_before_drill or _logs(self.cluster),
         )
 
-    def _with_names(self, problem: str) -> str:
+    def _with_names(self, violation: Violation) -> Violation:
         """Replace the decimal IDs of current members with their names."""
         names = {str(member): name for member, name in self.cluster.member_ids().items()}
-        return _MEMBER_ID.sub(lambda number: names.get(number[0], number[0]), problem)
+        detail = _MEMBER_ID.sub(lambda number: names.get(number[0], number[0]), violation.detail)
+        return msgspec.structs.replace(violation, detail=detail)
 
     async def main(self, drill: bool, until: float | None) -> None:
         with trio.CancelScope() as scope:
@@ -288,6 +291,7 @@ class _Run:
         sim = self.sim
         self.cluster.start()
         await self._wait_for_leader()
+        self._began = sim.engine.now
         for context in self._contexts:
             sim.start(context.host, self._client_program(context))
         self.nemesis.play(self.plan)
@@ -295,7 +299,7 @@ class _Run:
         self._check_failures()
         self.nemesis.heal()
         self._disks_done = max(sim.host(name).disk.busy_until for name in self.cluster.names) / 1e9
-        failed = self.problems or self.checkers.times
+        failed = self.violations or self.checkers.failed
         if not failed and await self._settle() and await self._converge():
             await self._finish_clients()
             await self._compare()
@@ -303,14 +307,14 @@ class _Run:
             for context in self._contexts:
                 self.sim.kill(context.host)
         self._check_failures()
-        self.problems += self.operator.atlas.problems
-        if drill and not self.problems and _voters(self.cluster) >= 3 and self.checkers.freeze():
+        self.violations += self.operator.atlas.violations
+        if drill and not self.violations and _voters(self.cluster) >= 3 and self.checkers.freeze():
             await self._drill()
 
     async def _drill(self) -> None:
         self._logs_before_drill = _logs(self.cluster)  # the errors that it provokes would mislead the reader
-        if problem := await alarm_drill(self.cluster):
-            self.problems.append(problem)
+        if violation := await alarm_drill(self.cluster):
+            self.violations.append(violation)
             self._logs_before_drill = {}
 
     def _client_program(self, first: ClientContext) -> Program:
@@ -327,7 +331,8 @@ class _Run:
         deadline = self.sim.now + _BOOT_SECONDS
         while self.cluster.leader() is None:
             if self.sim.now > deadline or self.sim.failures:
-                self.problems.append(f"no leader within {_BOOT_SECONDS:g} s of starting")
+                self._check_failures()  # a crash is the more useful report
+                self._timed_out("first election", f"no leader within {_BOOT_SECONDS:g} s of starting")
                 return
             await self.sim.sleep(_POLL_SECONDS / 5)
 
@@ -339,8 +344,7 @@ class _Run:
                 or self.nemesis.expects(error)
                 or self.operator.atlas.expects(when, name, error)
             ):
-                self.problems.append(f"{name} crashed at {when / 1e9:.3f} s: {_describe(error)}")
-                self._crash_times[self.problems[-1]] = when / 1e9
+                self.violations.append(_crash(name, when / 1e9, error))
         self.sim.failures.clear()
 
     async def _finish_clients(self) -> None:
@@ -351,9 +355,14 @@ class _Run:
             await self.sim.sleep(_POLL_SECONDS)
         for context in self._contexts:
             if self.sim.kill(context.host):
-                self.problems.append(f"client {context.host} did not finish within {_FINISH_SECONDS:g} s")
+                self._timed_out(
+                    "client completion", f"it did not finish within {_FINISH_SECONDS:g} s", context.host
+                )
 
     # -- liveness and convergence -----------------------------------------------------------------
+
+    def _timed_out(self, what: str, detail: str, host: str = "") -> None:
+        self.violations.append(Violation(Checker.LIVENESS, what, detail, host))
 
     async def _converge(self) -> bool:
         """Check that every member serves a linearizable read and a write after healing."""
@@ -361,7 +370,11 @@ class _Run:
         self.sim.start("probe", probe.program)
         if not (found := await self._wait(lambda: not probe.errors)):
             members = ", ".join(f"{name} ({error})" for name, error in sorted(probe.errors.items()))
-            self.problems.append(f"{_HEAL_SECONDS:g} s after healing: members unavailable: {members}")
+            self._timed_out(
+                "availability",
+                f"{_HEAL_SECONDS:g} s after healing, unavailable: {members}",
+                min(probe.errors),
+            )
         self.sim.kill("probe")
         return found
 
@@ -387,9 +400,7 @@ class _Run:
         """Wait for the operator to finish or revert its changes."""
         settled = await self._wait(lambda: not self.operator.busy)
         if busy := self.operator.busy:
-            self.problems.append(
-                f"{_HEAL_SECONDS:g} s after healing: operator task did not finish: {', '.join(busy)}"
-            )
+            self._timed_out("operator completion", f"not finished {_HEAL_SECONDS:g} s after healing", busy[0])
             self.operator.stop()
         return settled
 
@@ -397,10 +408,11 @@ class _Run:
         """Check that all members converge on the same state, in memory and on disk."""
         convergence = ConvergenceChecker(self.cluster)
         deadline = self.sim.now + _HEAL_SECONDS
-        while (found := convergence.problem()) and self.sim.now < deadline:
+        while (found := convergence.violation()) and self.sim.now < deadline:
             await self.sim.sleep(_POLL_SECONDS)
         if found:
-            self.problems.append(f"{_HEAL_SECONDS:g} s after healing: {found}")
+            detail = f"{_HEAL_SECONDS:g} s after healing, {found.detail}"
+            self.violations.append(msgspec.structs.replace(found, detail=detail))
 
 
 class _AvailabilityProbe:
@@ -429,6 +441,14 @@ class _AvailabilityProbe:
                 except TercetError as error:
                     self.errors[name] = str(error)
                 await world.clock.sleep(_POLL_SECONDS)
+
+
+def _crash(host: str, seconds: float, error: BaseException) -> Violation:
+    """Describe an uncaught exception. Exceptions of different types count as different bugs."""
+    first = error
+    while isinstance(first, BaseExceptionGroup):
+        first = first.exceptions[0]
+    return Violation(Checker.CRASH, f"uncaught {type(first).__name__}", _describe(error), host, seconds)
 
 
 def _describe(error: BaseException) -> str:

@@ -19,7 +19,6 @@ from tercet.sim.output_files import OutputFile
 
 from ..checkers.verdict import EXIT_CODES, Status
 from ..mutations.commands import zoo
-from ..real.commands import real
 from ..real.external_cluster import parse_endpoints, require_observable, run_observing
 from ..real.processes import NeverStarted
 from ..real.runner import require_supported, run_against
@@ -70,7 +69,6 @@ def campaign() -> None:
     """
 
 
-campaign.add_command(real)
 campaign.add_command(zoo)
 
 

@@ -2,31 +2,36 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import cache
 from importlib import resources
+from typing import Any
+
+from tercet.sim.violation import Violation
 
 from ..workloads.registry import features_of
 
 __all__ = ["explain_verdict"]
 
 
-def explain_verdict(verdict: str, checker: str, reason: str) -> tuple[str, str]:
-    """Return a headline and a description of the guarantee that was checked."""
+def explain_verdict(verdict: str, violations: Sequence[Violation]) -> tuple[str, str]:
+    """Return a headline and a description of the guarantee that the first violation breaks."""
     if verdict == "valid":
         return "No anomalies found", "All responses, watches and members passed every check."
     if verdict == "unknown":
-        return "Inconclusive result", "The checker reached its limits."
-    fallback = "features" if features_of([checker]) else "linearizable"
-    key = next((start for start in _explanations() if " " in start and reason.startswith(start)), checker)
-    headline, guarantee, *others = _explanations().get(key) or _explanations()[fallback]
-    definition = next((line for line in others if line.partition(":")[0].lower() in reason), "")
-    return headline, f"{guarantee} {definition}".strip()
+        return "Inconclusive result", "A checker reached its limits, or had nothing to check."
+    checker, name = violations[0].cause()
+    checkers, own = _explanations()["checkers"], _explanations()["properties"].get(name, "")
+    if isinstance(own, list):
+        return own[0], own[1]
+    headline, guarantee = checkers.get(checker) or checkers["features" if features_of([checker]) else "etcd"]
+    return headline, f"{guarantee} {own}".strip()
 
 
 @cache
-def _explanations() -> dict[str, list[str]]:
+def _explanations() -> dict[str, Any]:
     import yaml
 
     text = (resources.files(__package__) / "explanations.yaml").read_text(encoding="utf-8")
-    found: dict[str, list[str]] = yaml.safe_load(text)
+    found: dict[str, Any] = yaml.safe_load(text)
     return found

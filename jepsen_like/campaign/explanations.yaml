@@ -1,108 +1,121 @@
-# Explanations for readers who do not know the checkers. A key is the name of a checker or feature workload, or
-# (if it contains a space) the beginning of a failure reason, which takes precedence. Each entry has a headline, the
-# guarantee that was checked, and optional definitions of terms that a reason may contain.
-etcd: &linearizability
-  - Linearizability violated
-  - Every operation must appear to take effect atomically between its invocation and its response. No such order exists for these operations.
-linearizable: *linearizability
-v2:
-  - Linearizability violated in the v2 API
-  - Every response carries the index of a change. In index order, these responses cannot all be correct.
-user:
-  - Workload invariant violated
-  - The workload file defines what must hold under any fault.
-watch:
-  - Watch guarantee violated
-  - A watch must deliver every change in its range exactly once, complete and in order.
-  - "Bookmarkable: a progress notification comes after every event up to its revision and never moves backward, so a client can resume from it."
-  - "Resumable: a watch that starts at an older revision delivers every event from that revision on."
-  - "Reliable: no event between the first and the last delivered one is missing."
-  - "Atomic: all events of one revision are delivered together."
-  - "Unique: no event is delivered twice."
-  - "Ordered: revisions never decrease."
-lease:
-  - Lease expired too early or too late
-  - Keys attached to a lease must exist while the client renews it, and must be deleted soon after it stops.
-invariants:
-  - Raft invariant violated
-  - Raft's invariants must hold at every step, under any fault. A violation can lose data, even if no client has observed it yet.
-  - "Election safety: at most one member is the leader of a term."
-  - "Leader append-only: a leader never overwrites or deletes entries of its log."
-  - "Log matching: two logs that share an entry's index and term are equal up to that entry."
-  - "Leader completeness: a leader has every entry that was committed in an earlier term."
-  - "State machine safety: all members apply the same entry at each index."
-  - "Read linearizability: the index that ReadIndex confirms includes every entry that was committed before the read began."
-durability:
-  - Durability violated
-  - A member must persist its vote and its log entries before it reports them to others, or a power cut can undo them. Clients may not have observed the violation yet.
-hashes:
-  - Hash mismatch between members
-  - At the same revision, all members must have the same hash of their keys.
-errors:
-  - Request wrongly rejected or accepted
-  - An error such as "compacted" or "future revision" must match the state of the store, and so must a success.
-crash:
-  - Unexpected crash
-  - Members must tolerate every fault in this run, but a process exited with an error.
-divergence:
-  - Replicas diverged
-  - Members that have applied the same log entries must hold the same data, in memory and on disk.
-liveness:
-  - Liveness violated
-  - After all faults have healed, every member must serve requests again within 30 s.
-determinism:
-  - Determinism violated
-  - A run depends only on its plan, so two runs of the same plan must be identical.
-harness:
-  - Test harness error
-  - This is a failure of the test, not of the store.
+# Explanations of violations (`sim.violation.Violation`) for readers who do not know the checkers.
 
-# Feature workloads. `features` is the default for those without an entry.
-features:
-  - Response contradicts the workload's model
-  - Each feature workload keeps a model of its own operations, which predicts every response.
-lock:
-  - Lock or election guarantee violated
-  - Fencing tokens must increase, only the current holder may write, and a waiter must eventually acquire a free lock.
-leases:
-  - Lease guarantee violated
-  - A lease must have exactly the keys that were attached to it, and must expire neither early nor late.
-ttls:
-  - TTL guarantee violated
-  - A v2 key must live as long as its most recent TTL, and must expire soon after that.
-watchers:
-  - Watch guarantee violated
-  - A watch must deliver every change in its range exactly once, complete and in order.
-members:
-  - Membership guarantee violated
-  - All members must agree on each term's leader, and the member list must reflect every membership change.
-permissions:
-  - Authorization violated
-  - A request must be allowed exactly if the user's roles cover it, and a revocation must take effect immediately.
-tokens: &tokens
-  - Token guarantee violated
-  - An expired token must be rejected, and a client must renew its token transparently.
-signed-tokens: *tokens
-auto-compaction:
-  - Retention guarantee violated
-  - Revisions within the retention period must stay readable, and older ones must eventually be compacted.
-monotonic-reads:
-  - Monotonic reads violated
-  - A member must never return a revision below one that it returned before, even after a restart.
-queues:
-  - Queue, barrier or registry guarantee violated
-  - Every job must be delivered, a barrier must release the right number of parties, and a registry must list exactly its live instances.
+# A headline, and the guarantee that was checked. `etcd` also stands for the other models of linearizability.
+checkers:
+  etcd:
+    - Linearizability violated
+    - Every operation must appear to take effect atomically between its invocation and its response. No such order exists for these operations.
+  v2:
+    - Linearizability violated in the v2 API
+    - Every response carries the index of a change. In index order, these responses cannot all be correct.
+  user:
+    - Workload invariant violated
+    - The workload file defines what must hold under any fault.
+  watch:
+    - Watch guarantee violated
+    - A watch must deliver every change in its range exactly once, complete and in order.
+  lease:
+    - Lease expired too early or too late
+    - Keys attached to a lease must exist while the client renews it, and must be deleted soon after it stops.
+  invariants:
+    - Raft invariant violated
+    - Raft's invariants must hold at every step, under any fault. A violation can lose data, even if no client has observed it yet.
+  durability:
+    - Durability violated
+    - A member must persist its vote and its log entries before it reports them to others, or a power cut can undo them. Clients may not have observed the violation yet.
+  hashes:
+    - Hash mismatch between members
+    - At the same revision, all members must have the same hash of their keys.
+  errors:
+    - Request wrongly rejected or accepted
+    - An error such as "compacted" or "future revision" must match the state of the store, and so must a success.
+  driver:
+    - Driver rule violated
+    - The code around the Raft core must follow the rules in docs/architecture.md at every step. Clients may not have observed the violation yet.
+  corruption:
+    - Corruption went undetected
+    - The simulator damaged a member's disk or memory on purpose. The member must stop, or raise the CORRUPT alarm.
+  isolation:
+    - Code escaped from the simulator
+    - Simulated code must use the simulated clock, network and disk, or its runs cannot be reproduced.
+  crash:
+    - Unexpected crash
+    - Members must tolerate every fault in this run, but a process exited with an error.
+  divergence:
+    - Replicas diverged
+    - Members that have applied the same log entries must hold the same data, in memory and on disk.
+  liveness:
+    - Liveness violated
+    - After all faults have healed, every member must serve requests again within 30 s.
+  determinism:
+    - Determinism violated
+    - A run depends only on its plan, so two runs of the same plan must be identical.
+  harness:
+    - Test harness error
+    - This is a failure of the test, not of the store.
 
-# Reasons.
-mutual exclusion violated:
-  - Mutual exclusion violated
-  - A lock or an election may have only one holder at a time, and a semaphore no more than its size.
-exactly-once violated:
-  - Exactly-once execution violated
-  - The client retries a state machine command within a session, so the cluster must apply it only once.
-stale read:
-  - Stale read
-  - Once one member has acknowledged a revision, a linearizable read on any member must return that revision or a later one.
-no iteration completed:
-  - Liveness violated
-  - After all faults have healed, every workload must be able to complete an iteration.
+  # Feature workloads. `features` is the default for those without an entry.
+  features:
+    - Response contradicts the workload's model
+    - Each feature workload keeps a model of its own operations, which predicts every response.
+  lock:
+    - Lock or election guarantee violated
+    - Fencing tokens must increase, only the current holder may write, and a waiter must eventually acquire a free lock.
+  leases:
+    - Lease guarantee violated
+    - A lease must have exactly the keys that were attached to it, and must expire neither early nor late.
+  ttls:
+    - TTL guarantee violated
+    - A v2 key must live as long as its most recent TTL, and must expire soon after that.
+  watchers:
+    - Watch guarantee violated
+    - A watch must deliver every change in its range exactly once, complete and in order.
+  members:
+    - Membership guarantee violated
+    - All members must agree on each term's leader, and the member list must reflect every membership change.
+  permissions:
+    - Authorization violated
+    - A request must be allowed exactly if the user's roles cover it, and a revocation must take effect immediately.
+  tokens: &tokens
+    - Token guarantee violated
+    - An expired token must be rejected, and a client must renew its token transparently.
+  signed-tokens: *tokens
+  auto-compaction:
+    - Retention guarantee violated
+    - Revisions within the retention period must stay readable, and older ones must eventually be compacted.
+  monotonic-reads:
+    - Monotonic reads violated
+    - A member must never return a revision below one that it returned before, even after a restart.
+  queues:
+    - Queue, barrier or registry guarantee violated
+    - Every job must be delivered, a barrier must release the right number of parties, and a registry must list exactly its live instances.
+
+# A definition that is added to the checker's explanation, or a headline and a guarantee that replace it.
+properties:
+  bookmarkable: A progress notification comes after every event up to its revision, so a client can resume from it.
+  monotonic progress: A progress notification never moves backward, so a client can resume from it.
+  resumable: A watch that starts at an older revision delivers every event from that revision on.
+  reliable: No event between the first and the last delivered one is missing.
+  reliable start: A deletion at the start revision is delivered, even if that revision has been compacted.
+  atomic: All events of one revision are delivered together.
+  unique: No event is delivered twice.
+  ordered: Revisions never decrease.
+  election safety: At most one member is the leader of a term.
+  leader append-only: A leader never overwrites or deletes entries of its log.
+  log matching: Two logs that share an entry's index and term are equal up to that entry.
+  leader completeness: A leader has every entry that was committed in an earlier term.
+  state machine safety: All members apply the same entry at each index.
+  read linearizability: The index that ReadIndex confirms includes every entry that was committed before the read began.
+  confirmed leadership: A linearizable read or a lease renewal needs a ReadIndex round that began after the request.
+  mutual exclusion:
+    - Mutual exclusion violated
+    - A lock or an election may have only one holder at a time, and a semaphore no more than its size.
+  exactly-once:
+    - Exactly-once execution violated
+    - The client retries a state machine command within a session, so the cluster must apply it only once.
+  fresh read:
+    - Stale read
+    - Once one member has acknowledged a revision, a linearizable read on any member must return that revision or a later one.
+  progress:
+    - Liveness violated
+    - After all faults have healed, every program and workload must make progress.

@@ -7,7 +7,7 @@ Times are nanoseconds on the history's clock. Clients are named after their host
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -15,6 +15,7 @@ import msgspec
 from tercet.core.trace import Note, read_trace, write_trace
 from tercet.sim.faults.client_faults import client_names
 from tercet.sim.run import Result
+from tercet.sim.violation import Violation
 
 from ..checkers.verdict import Verdict
 from ..history.format import History, Operation, Watch, WatchBatch
@@ -45,14 +46,16 @@ class FailureTimeline(msgspec.Struct, frozen=True):
 
     Attributes:
         clients: The number of client hosts, >= 1.
-        problems: The violations that were found outside the history, with their virtual times in seconds.
+        found: The run's violations.
+        end: The duration of the run in seconds, which is the time of a violation that has none.
         origin: The time that is shown as 0.
     """
 
     history: History
     verdict: Verdict
     clients: int
-    problems: Mapping[str, float]
+    found: Sequence[Violation] = ()
+    end: float = 0.0
     origin: int = 0
 
     def client(self, process: int) -> str:
@@ -63,14 +66,23 @@ class FailureTimeline(msgspec.Struct, frozen=True):
         """Replace "process 0" and "client 0" with "client c1"."""
         return re.sub(r"\b(?:process|client) (\d+)\b", lambda one: f"client {self.client(int(one[1]))}", text)
 
+    def with_history_violation(self, others: Sequence[Violation]) -> list[Violation]:
+        """Return the history's violation, if it has one, followed by the others. Clients get their names."""
+        verdict, found = self.verdict, list(others)
+        if verdict.verdict == "invalid":
+            involved = verdict.core or self.history.operations
+            time = verdict.time or max((one.returned or one.invoke for one in involved), default=0)
+            witness = verdict.watch or (verdict.core[-1] if verdict.core else None)
+            host = "" if witness is None else self.client(witness.process)
+            found.insert(0, Violation(verdict.checker, verdict.property, verdict.reason, host, time / 1e9))
+        return [msgspec.structs.replace(one, detail=self.with_client_names(one.detail)) for one in found]
+
     def violations(self) -> list[Event]:
         """Return the violations, starting with the one that determines the run's verdict."""
-        found = [Event(round(seconds * 1e9), text) for text, seconds in self.problems.items()]
-        if self.verdict.verdict == "invalid":
-            involved = self.verdict.core or self.history.operations
-            last = max((one.returned or one.invoke for one in involved), default=0)
-            found.insert(0, Event(self.verdict.time or last, self.with_client_names(self.verdict.reason)))
-        return found
+        return [
+            Event(round((self.end if one.seconds is None else one.seconds) * 1e9), str(one))
+            for one in self.found
+        ]
 
     def operations(self) -> list[Operation]:
         """Return the operations that the checker names and the last ones before the violation, in order.

@@ -10,6 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
+from typing import TypeAlias
 
 import msgspec
 
@@ -19,8 +20,10 @@ from tercet.sim.faults.catalog import Schedule, generate_schedule, parse_kinds
 from tercet.sim.faults.client_faults import generate_client_faults, hits_members
 from tercet.sim.faults.knobs import generate_knobs
 from tercet.sim.run import Result, run_simulation
+from tercet.sim.violation import Violation
 
 from ..checkers.dispatch import check_history
+from ..checkers.inline import is_feature_operation
 from ..checkers.kubernetes import normalize_to_etcd
 from ..checkers.quorum_rounds import find_unconfirmed_response
 from ..checkers.verdict import Limits, Status, Verdict
@@ -40,17 +43,18 @@ from ..workloads.registry import (
     require_workloads,
     with_main,
 )
+from ..workloads.scripted import Script, ScriptedWorkload
 from ..workloads.user import UserWorkload, user_faults
 from .explanations import explain_verdict
 from .failure_timeline import FailureTimeline
 from .scenarios import draw_scenarios, knobs_for_faults, scenarios_named
 
 __all__ = [
+    "Clients",
     "Plan",
     "Record",
     "RunResult",
     "check_run",
-    "checker_of",
     "mutation_named",
     "resolve_plan",
     "run_plan",
@@ -66,6 +70,9 @@ _GENTLE = ("move-leader", "compact", "defragment", "tcp-split")
 #: The most that a leader change may extend a lease: the time since the last checkpoint (one interval, one
 #: sweep, one commit), rounded up to seconds, plus an election timeout.
 _HANDOVER_SECONDS = 3.5
+
+#: The clients of a run, with their recorder and the member options that they need.
+Clients: TypeAlias = WorkloadRun | UserWorkload | ScriptedWorkload
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -84,6 +91,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     seconds: float = 8.0
     clients: int = 0
     workloads: tuple[str, ...] = ()
+    script: Script | None = None  # if set, the clients make these requests instead of running workloads
     pause_ms: int = 0  # a client's maximum pause between two operations
     faults: str = "all"
     schedule: Schedule | None = None
@@ -117,8 +125,8 @@ class RunResult(msgspec.Struct, kw_only=True):
     seed: int
     digest: str
     verdict: Status
-    checker: str = ""
-    reason: str = ""
+    checker: str = ""  # of the first violation, or the checker that could not decide
+    reason: str = ""  # all violations, or why the verdict is unknown; for people
     virtual_seconds: float
     cpu_seconds: float
     check_seconds: float
@@ -127,10 +135,10 @@ class RunResult(msgspec.Struct, kw_only=True):
     lines: dict[str, list[int]] = {}  # with line coverage: lines that were new to the worker process
     operations: int
     unknown_operations: int
-    problems: list[str]
-    problem_times: dict[str, float] = {}  # see ``sim.run.Result``
+    violations: list[Violation] = []  # the first one determines the headline
     plan: Plan  # with all random choices resolved, including the schedule
     version: str = ""  # the version that real members report
+    write_gap_ms: float = 0.0  # with ``against``: the longest time between two acknowledged writes
 
 
 class Record(msgspec.Struct, frozen=True):
@@ -181,26 +189,28 @@ def run_plan(plan: Plan, trace: Callable[[bytes], None] | None = None) -> tuple[
     if trace is not None and outcome.verdict == "valid":
         trace(b"".join(parts))
     elif trace is not None:
-        headline, _ = explain_verdict(outcome.verdict, outcome.checker, outcome.reason)
+        headline, _ = explain_verdict(outcome.verdict, outcome.violations)
         verdict = f"{outcome.verdict} ({outcome.checker}): {headline}\n{outcome.reason}"
         trace(timeline_of(outcome, record.history, record.verdict).annotate(b"".join(parts), verdict))
     return outcome, record
 
 
 def timeline_of(outcome: RunResult, history: History, verdict: Verdict) -> FailureTimeline:
-    """Return the timeline of a run. A problem without a time of its own was found at the end."""
-    times = {one: outcome.problem_times.get(one, outcome.virtual_seconds) for one in outcome.problems}
-    return FailureTimeline(history, verdict, outcome.plan.clients, times)
+    """Return the timeline of a run."""
+    return FailureTimeline(
+        history, verdict, outcome.plan.clients, outcome.violations, outcome.virtual_seconds
+    )
 
 
-def check_run(plan: Plan, workload: WorkloadRun | UserWorkload, result: Result) -> tuple[RunResult, Record]:
+def check_run(plan: Plan, workload: Clients, result: Result) -> tuple[RunResult, Record]:
     """Check a finished run, simulated or real, and return its result and record."""
     workload.recorder.add_compactions(result.compactions)
     if workload.options.get("enable_lease_checkpoint") and _is_gentle(plan.schedule or ()):
         workload.recorder.add_leader_changes(result.elections, _HANDOVER_SECONDS)
     history = workload.history()
-    if result.rounds is not None and (problem := find_unconfirmed_response(history, result.rounds)):
-        result.problems.append(problem)
+    violations = list(result.violations)
+    if result.rounds is not None and (unconfirmed := find_unconfirmed_response(history, result.rounds)):
+        violations.append(unconfirmed)
     if is_limited(plan.main_workload):
         history = normalize_to_etcd(history)
     if plan.ignore_progress:
@@ -208,9 +218,12 @@ def check_run(plan: Plan, workload: WorkloadRun | UserWorkload, result: Result) 
     started = time.process_time()
     verdict = check_history(history, limits=Limits(seconds=_CHECK_SECONDS, clock=time.process_time))
     spent = time.process_time() - started
-    status, checker, reason = _combine_verdicts(verdict, result)
+    if verdict.verdict == "valid" and not _main_workload_succeeded(history):
+        reason = f"no operation of the workload {plan.main_workload or 'script'} succeeded"
+        verdict = Verdict(verdict="unknown", checker=verdict.checker, reason=reason, total=verdict.total)
+    violations = FailureTimeline(history, verdict, plan.clients).with_history_violation(violations)
+    status, checker, reason = _combine_verdicts(verdict, violations)
     if status != "valid":
-        reason = FailureTimeline(history, verdict, plan.clients, {}).with_client_names(reason)
         history = msgspec.structs.replace(history, operations=workload.recorder.described(history.operations))
         verdict = msgspec.structs.replace(verdict, core=workload.recorder.described(verdict.core))
     outcome = RunResult(
@@ -226,15 +239,16 @@ def check_run(plan: Plan, workload: WorkloadRun | UserWorkload, result: Result) 
         points=result.points,
         operations=result.operations,
         unknown_operations=sum(1 for o in history.operations if o.outcome == "info"),
-        problems=result.problems,
-        problem_times=result.problem_times,
+        violations=violations,
         plan=plan,
     )
     return outcome, Record(history, verdict, result, workload.recorder.activity)
 
 
-def workload_for(plan: Plan) -> WorkloadRun | UserWorkload:
+def workload_for(plan: Plan) -> Clients:
     """Return the clients of a resolved plan."""
+    if plan.script is not None:
+        return ScriptedWorkload(plan.seed, plan.script)
     if plan.main_workload.endswith(".py"):
         return UserWorkload(plan.seed, plan.main_workload, plan.pause_ms)
     main = msgspec.structs.replace(WORKLOADS[plan.main_workload], pause_ms=plan.pause_ms)
@@ -247,6 +261,11 @@ def workload_for(plan: Plan) -> WorkloadRun | UserWorkload:
 def resolve_plan(plan: Plan) -> Plan:
     """Return the plan with all random choices resolved, so that each part can be changed independently."""
     require_workloads(plan.workloads)
+    if plan.script is not None:
+        clients = len(plan.script.steps) + 1
+        return msgspec.structs.replace(
+            plan, clients=clients, schedule=plan.schedule or (), knobs=plan.knobs or {}
+        )
     rng = stream(plan.seed, "campaign")
     drawn = draw_workloads(plan.seed, rng)
     workloads = with_main(plan.workloads or drawn, drawn[0])
@@ -300,25 +319,15 @@ def _is_gentle(schedule: Schedule) -> bool:
     return all(fault.kind in _GENTLE for fault in schedule)
 
 
-def _combine_verdicts(verdict: Verdict, result: Result) -> tuple[Status, str, str]:
-    """Combine the verdicts. An invalid history takes precedence over problems detected during the run."""
-    if verdict.verdict == "invalid":
-        return "invalid", verdict.checker, "; ".join([verdict.reason, *result.problems])
-    if result.problems:
-        return "invalid", checker_of(result.problems[0]), "; ".join(result.problems)
+def _main_workload_succeeded(history: History) -> bool:
+    """Return whether one of its operations succeeded. Otherwise the checks prove nothing."""
+    return any(one.outcome == "ok" and not is_feature_operation(one) for one in history.operations)
+
+
+def _combine_verdicts(verdict: Verdict, violations: list[Violation]) -> tuple[Status, str, str]:
+    """Return a run's status, checker and reason."""
+    if violations:
+        return "invalid", violations[0].checker, "; ".join(map(str, violations))
     if verdict.verdict == "unknown":
         return "unknown", verdict.checker, verdict.reason
     return "valid", "", ""
-
-
-def checker_of(problem: str) -> str:
-    """Return the checker that a problem belongs to. Shrinking preserves it, to stay on the same bug."""
-    if problem.startswith(("safety violation on", "liveness violation on")):
-        return "invariants"
-    if problem.startswith("durability violation on"):
-        return "durability"
-    if " crashed at " in problem or " exited at " in problem:
-        return "crash"
-    if "state divergence" in problem or "data differ" in problem:
-        return "divergence"
-    return "liveness"

@@ -115,12 +115,13 @@ def valid_line(outcome: RunResult) -> str:
     return (
         f"seed {outcome.seed}: valid, {outcome.operations} operations in {outcome.virtual_seconds:.0f} "
         f"s{f', despite {faults}' if faults else ''}"
+        + (f"; longest write gap {outcome.write_gap_ms:.0f} ms" if outcome.write_gap_ms else "")
     )
 
 
 def show_failure(outcome: RunResult, folder: Path) -> None:
     """Print a run's failure and the commands that replay and shrink it."""
-    headline, _ = explain_verdict(outcome.verdict, outcome.checker, outcome.reason)
+    headline, _ = explain_verdict(outcome.verdict, outcome.violations)
     click.echo(
         f"seed {outcome.seed}: {click.style(outcome.verdict, fg='red')} ({outcome.checker}): {headline}"
     )
@@ -157,8 +158,9 @@ def cause_lines(outcomes: Iterable[RunResult], folder: Path) -> list[str]:
     for cause in group_by_cause(outcomes):
         runs = "1 run" if len(cause.seeds) == 1 else f"{len(cause.seeds)} runs"
         one = cause.example
-        lines += wrap(f"{runs} ({cause.checker}): {cause.shape}", _WIDTH, subsequent_indent="  ")
-        for text in (". ".join(explain_verdict(one.verdict, one.checker, one.reason)), known_issue(one)):
+        shown = one.violations[0] if one.violations else one.reason
+        lines += wrap(f"{runs} ({one.checker}): {shown}"[:_MAX_REASON], _WIDTH, subsequent_indent="  ")
+        for text in (". ".join(explain_verdict(one.verdict, one.violations)), known_issue(one)):
             lines += wrap(text, _WIDTH, initial_indent="  ", subsequent_indent="  ", break_on_hyphens=False)
         lines.append(f"  simplest run: {folder / f'seed-{one.seed}'}")
     return lines

@@ -15,10 +15,11 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
+from tercet.sim.violation import Checker, Violation
+
 from .dask_pool import DaskPool
-from .explanations import explain_verdict
 from .guided import GuidedSearch
-from .plan import Plan, Record, RunResult, checker_of, run_plan, timeline_of
+from .plan import Plan, Record, RunResult, run_plan
 from .pool import NoWorkers, Pool
 from .shrink import Reproduction, Shrunk, shrink_plan
 from .store import write_files
@@ -27,6 +28,7 @@ from .worker import Job, JobResult
 __all__ = ["CampaignListener", "Summary", "can_shrink", "confirm", "run_campaign", "shrink_run"]
 
 _OTHER_HASH_SEED: Final = 20_011
+_NOT_OF_THE_STORE: Final = (Checker.DETERMINISM, Checker.HARNESS)  # failures that a rerun cannot confirm
 _UPDATE_SECONDS: Final = 1.0  # maximum interval between listener updates
 
 
@@ -62,7 +64,7 @@ class Summary(msgspec.Struct, kw_only=True):
         """Count one seed."""
         self.runs += 1
         setattr(self, outcome.verdict, getattr(self, outcome.verdict) + 1)
-        if outcome.checker == "determinism":
+        if outcome.checker == Checker.DETERMINISM:
             self.mismatches += 1
         if outcome.verdict != "valid":
             self.failing.append(outcome.seed)
@@ -125,7 +127,7 @@ def run_campaign(
             results_file = stack.enter_context((folder / "campaign.jsonl").open("wb"))
         for first, second in _run_all(plans, pool, other, lines, listener):
             outcome = first if second is None else _compared(first, second)
-            if outcome.verdict != "valid" and outcome.checker not in ("determinism", "harness"):
+            if outcome.verdict != "valid" and outcome.checker not in _NOT_OF_THE_STORE:
                 outcome = confirm(outcome, pool, folder)
             if results_file is not None:
                 results_file.write(msgspec.json.encode(outcome) + b"\n")
@@ -184,13 +186,12 @@ def _outcome(future: Future[JobResult]) -> RunResult:
 def _compared(first: RunResult, second: RunResult) -> RunResult:
     if first.digest == second.digest and first.verdict == second.verdict:
         return first
-    if second.checker == "harness":
+    if second.checker == Checker.HARNESS:
         return second
+    detail = f"two runs differ: {first.digest} {first.verdict}, then {second.digest} {second.verdict}"
+    violation = Violation(Checker.DETERMINISM, "same digest", detail)
     return msgspec.structs.replace(
-        first,
-        verdict="invalid",
-        checker="determinism",
-        reason=f"two runs differ: {first.digest} {first.verdict}, then {second.digest} {second.verdict}",
+        first, verdict="invalid", checker=violation.checker, reason=str(violation), violations=[violation]
     )
 
 
@@ -208,7 +209,7 @@ def can_shrink(outcome: RunResult) -> bool:
     """Return whether the run can be shrunk: the system under test failed under faults that we injected."""
     if outcome.verdict != "invalid" or outcome.plan.endpoints:
         return False
-    return outcome.checker not in ("determinism", "harness")
+    return outcome.checker not in _NOT_OF_THE_STORE
 
 
 def shrink_run(
@@ -232,7 +233,7 @@ def shrink_run(
         ValueError: The plan does not fail.
     """
     first, record = run_plan(plan)
-    if first.verdict == "valid":
+    if first.verdict != "invalid":
         raise ValueError(f"seed {plan.seed} does not fail: there is nothing to shrink")
     wanted, reproduction = _first_violation(first, record)
 
@@ -251,13 +252,9 @@ def shrink_run(
     return msgspec.structs.replace(shrunk, plan=best.outcome.plan), best.outcome
 
 
-def _first_violation(outcome: RunResult, record: Record) -> tuple[tuple[str, str], Reproduction]:
+def _first_violation(outcome: RunResult, record: Record) -> tuple[tuple[str, str] | None, Reproduction]:
     """Return the checker and the property of a run's earliest violation, and its time if it has one."""
-    checker, reason, seconds = outcome.checker, outcome.reason, None
-    if violations := timeline_of(outcome, record.history, record.verdict).violations():
-        time, reason, _ = min(violations, key=lambda violation: violation.time)
-        in_history = reason not in outcome.problems
-        checker = checker if in_history else checker_of(reason)
-        seconds = time / 1e9 if in_history or reason in outcome.problem_times else None
-    headline, _ = explain_verdict(outcome.verdict, checker, reason)
-    return (checker, headline), Reproduction(seconds, record.activity, outcome)
+    if not outcome.violations:
+        return None, Reproduction()
+    first = min(outcome.violations, key=lambda one: inf if one.seconds is None else one.seconds)
+    return first.cause(), Reproduction(first.seconds, record.activity, outcome)

@@ -100,7 +100,7 @@ def run_files(
 def describe_run(directory: Path, outcome: RunResult, record: Record) -> list[str]:
     """Return a text description of the run, starting with the replay command."""
     plan = outcome.plan
-    headline, guarantee = explain_verdict(outcome.verdict, outcome.checker, outcome.reason)
+    headline, guarantee = explain_verdict(outcome.verdict, outcome.violations)
     lines = [
         shlex.join(["tercet", "campaign", "replay", str(directory), *trust_options(plan)]),
         "",

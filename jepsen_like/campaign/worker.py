@@ -21,6 +21,7 @@ import msgspec
 
 import tercet
 from tercet.net.real import portable
+from tercet.sim.violation import Checker, Violation
 
 from .line_coverage import LineTracer
 from .plan import Plan, RunResult, run_plan
@@ -112,7 +113,7 @@ def harness_failure(plan: Plan, details: str) -> RunResult:
         seed=plan.seed,
         digest="",
         verdict="invalid",
-        checker="harness",
+        checker=Checker.HARNESS,
         reason=details,
         virtual_seconds=0.0,
         cpu_seconds=0.0,
@@ -120,7 +121,7 @@ def harness_failure(plan: Plan, details: str) -> RunResult:
         faults_fired={},
         operations=0,
         unknown_operations=0,
-        problems=[details.strip().splitlines()[-1]],
+        violations=[Violation(Checker.HARNESS, "run completes", details.strip().splitlines()[-1])],
         plan=plan,
     )
 

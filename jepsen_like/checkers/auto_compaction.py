@@ -82,6 +82,7 @@ def check_retention(history: History) -> Verdict:
             return Verdict(
                 verdict="invalid",
                 checker="auto-compaction",
+                property="retention",
                 reason=reason,
                 core=(operation,),
                 checked=position,

@@ -47,6 +47,7 @@ def check_errors(history: History) -> Verdict:
         if problem := checker.problem(operation):
             return Verdict(
                 verdict="invalid", checker="errors", core=(operation,), checked=position, total=total,
+                property="justified result",
                 reason=f"the {operation.f} of process {operation.process} {problem}",
             )  # fmt: skip
     return Verdict(verdict="valid", checker="errors", checked=total, total=total)

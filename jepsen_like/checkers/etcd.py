@@ -102,6 +102,7 @@ def _invalid(found: Contradiction, history: History, budget: Budget, facts: Evid
     return Verdict(
         verdict="invalid",
         checker="etcd",
+        property="linearizability",
         reason=found.reason,
         core=core,
         checked=checked,

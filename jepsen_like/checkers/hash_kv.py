@@ -27,6 +27,6 @@ def check_hashes(history: History) -> Verdict:
             )
             return Verdict(
                 verdict="invalid", checker="hashes", reason=reason, core=(other, operation),
-                checked=position, total=len(requests),
+                property="equal hashes", checked=position, total=len(requests),
             )  # fmt: skip
     return Verdict(verdict="valid", checker="hashes", checked=len(requests), total=len(requests))

@@ -42,14 +42,17 @@ def check_leases(history: History, *, bound_seconds: float = 3.0) -> Verdict:
             ``header.healed`` is set.
     """
     leases = _leases(history)
-    violation = _early_expiry(history, leases, history.header.fast_clocks) or _late_expiry(
-        history, leases, bound_seconds
-    )
     total = len(leases)
-    if violation is None:
-        return Verdict(verdict="valid", checker="lease", checked=total, total=total)
-    reason, core = violation
-    return Verdict(verdict="invalid", checker="lease", reason=reason, core=core, total=total)
+    for name, violation in (
+        ("no early expiry", _early_expiry(history, leases, history.header.fast_clocks)),
+        ("timely expiry", _late_expiry(history, leases, bound_seconds)),
+    ):
+        if violation is not None:
+            reason, core = violation
+            return Verdict(
+                verdict="invalid", checker="lease", property=name, reason=reason, core=core, total=total
+            )
+    return Verdict(verdict="valid", checker="lease", checked=total, total=total)
 
 
 _Violation = tuple[str, tuple[Operation, ...]]

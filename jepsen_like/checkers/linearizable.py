@@ -68,6 +68,7 @@ def check_linearizable(
         return Verdict(
             verdict="invalid",
             checker=model.name,
+            property="linearizability",
             reason=_reason(part, found.frontier, model, key),
             key=key,
             core=tuple(failing),

@@ -15,6 +15,8 @@ from collections.abc import Iterable
 from itertools import accumulate
 from typing import Final
 
+from tercet.sim.violation import Checker, Violation
+
 from ..history.format import History
 
 __all__ = ["find_unconfirmed_response"]
@@ -26,8 +28,8 @@ _CONFIRMED: Final = frozenset({
 })  # fmt: skip
 
 
-def find_unconfirmed_response(history: History, rounds: Iterable[tuple[int, int]]) -> str:
-    """Describe the first response without a round, or return "". Rounds are (requested, confirmed) in ns."""
+def find_unconfirmed_response(history: History, rounds: Iterable[tuple[int, int]]) -> Violation | None:
+    """Report the first response without a round. Rounds are (requested, confirmed) in ns."""
     ordered = sorted(rounds)
     # position k: the earliest confirmation of round k or a later one
     confirmed = list(accumulate((end for _, end in reversed(ordered)), min))[::-1]
@@ -38,8 +40,9 @@ def find_unconfirmed_response(history: History, rounds: Iterable[tuple[int, int]
             continue  # another API's operation of the same name
         first = bisect_left(ordered, (one.invoke, 0))
         if first == len(ordered) or confirmed[first] > one.returned:
-            return (
-                f"safety violation on a member: read (thesis 6.4): the {one.f} of process {one.process} at "
-                f"{one.invoke / 1e9:.3f} s got a response, but no ReadIndex round began after it"
+            detail = (
+                f"the {one.f} of process {one.process} at {one.invoke / 1e9:.3f} s got a response, but no "
+                "ReadIndex round began after it"
             )
-    return ""
+            return Violation(Checker.DRIVER, "confirmed leadership", detail, one.member, one.returned / 1e9)
+    return None

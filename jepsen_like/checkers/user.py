@@ -18,6 +18,7 @@ def check_user_workload(history: History) -> Verdict:
             return Verdict(
                 verdict="invalid",
                 checker="user",
+                property=f"assertions of {operation.f}",
                 reason=reason,
                 core=(operation,),
                 checked=position,

@@ -53,20 +53,18 @@ def check_v2(history: History, *, bound_seconds: float = 4.0) -> Verdict:
     calls.sort(key=lambda one: one.invoke)
     changes = _changes(calls)
     lost = [one for one in history.operations if one.f == "delete" and one.outcome == "info"]
-    violation = (
-        _first(_index_regressions(calls))
-        or _first(_wrong_reads(calls, changes, lost))
-        or _first(_watch_violations(history.watches, changes))
-        or _first(_ttl_violations(history, calls, bound_seconds))
-    )
     total = len(history.operations)
-    if violation is None:
-        return Verdict(verdict="valid", checker="v2", checked=total, total=total)
-    return Verdict(verdict="invalid", checker="v2", reason=violation[0], core=violation[1], total=total)
-
-
-def _first(found: Iterator[_Violation]) -> _Violation | None:
-    return next(found, None)
+    for name, violations in (
+        ("linearizability", _index_regressions(calls)),
+        ("linearizability", _wrong_reads(calls, changes, lost)),
+        ("reliable watch", _watch_violations(history.watches, changes)),
+        ("time to live", _ttl_violations(history, calls, bound_seconds)),
+    ):
+        for reason, core in violations:
+            return Verdict(
+                verdict="invalid", checker="v2", property=name, reason=reason, core=core, total=total
+            )
+    return Verdict(verdict="valid", checker="v2", checked=total, total=total)
 
 
 def _response(operation: Operation) -> Response:

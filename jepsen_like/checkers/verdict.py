@@ -69,6 +69,7 @@ class Verdict(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
 
     verdict: Status
     checker: str
+    property: str = ""  # the violated property, as in ``sim.violation.Violation``
     reason: str = ""
     key: str | None = None  # the partition that failed
     core: tuple[Operation, ...] = ()
@@ -78,10 +79,6 @@ class Verdict(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     total: int = 0
     steps: int = 0
     states: int = 0
-
-    @property
-    def exit_code(self) -> int:
-        return EXIT_CODES[self.verdict]
 
 
 def worst(verdicts: Iterable[Status]) -> Status:

@@ -85,7 +85,8 @@ def check_watches(history: History, found: EtcdCheck) -> Verdict:
             return Verdict(
                 verdict="invalid",
                 checker="watch",
-                reason=f"the watch of process {watch.process} on {watch.key!r} is not {guarantee}: {text}",
+                property=guarantee,
+                reason=f"the watch of process {watch.process} on {watch.key!r} is wrong: {text}",
                 core=core,
                 watch=watch,
                 time=_first_wrong_batch(watch, expected, compactions, closed=history.header.closed),
@@ -174,9 +175,9 @@ def _progress_regressions(watch: Watch) -> Iterator[_Violation]:
         if not batch.events:
             text = f"progress regressed to revision {batch.revision}, below"
             if batch.revision < reached:
-                yield "bookmarkable", f"{text} revision {reached}, which it had already reached", None
+                yield "monotonic progress", f"{text} revision {reached}, which it had already reached", None
             elif batch.revision + 1 < first:
-                yield "bookmarkable", f"{text} its start revision {first}", None
+                yield "monotonic progress", f"{text} its start revision {first}", None
         reached = max(reached, _covered_revision(batch))
 
 
@@ -238,7 +239,7 @@ def _against_the_log(
             continue
         if change.after is None and revision == first:
             yield (
-                "reliable",
+                "reliable start",
                 (f"the deletion of {key!r} at revision {revision}, its start revision, is missing"),
                 change,
             )
@@ -276,7 +277,7 @@ def _event(event: WatchEvent, change: Change, prev_kv: bool) -> Iterator[_Violat
         shown = _version(kv)
         if shown != change.after:
             created = kv.create_revision == kv.mod_revision
-            guarantee = "correct in is_create" if created != (change.before is None) else "reliable"
+            guarantee = "correct is_create" if created != (change.before is None) else "reliable"
             yield (
                 guarantee,
                 f"{kv.key!r} was delivered as {format_version(shown)}, expected "
@@ -293,7 +294,7 @@ def _event(event: WatchEvent, change: Change, prev_kv: bool) -> Iterator[_Violat
         delivered = None if event.prev is None else _version(event.prev)
         if delivered != change.before:
             yield (
-                "correct in prev_kv",
+                "correct prev_kv",
                 f"the previous value of {kv.key!r} at revision {kv.mod_revision} was delivered as "
                 f"{format_version(delivered)}, expected {format_version(change.before)}",
                 change,

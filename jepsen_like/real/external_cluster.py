@@ -25,6 +25,7 @@ from tercet.net.proxies.grpc.server import ProxyConfig, run_proxy
 from tercet.net.real.world import real_world
 from tercet.sim.engine.seeds import stream
 from tercet.sim.run import Result
+from tercet.sim.violation import Checker, Violation
 
 from ..campaign.plan import Plan, Record, RunResult, check_run, resolve_plan, workload_for
 from ..campaign.store import save_run
@@ -94,7 +95,7 @@ def _without_faults(plan: Plan) -> Plan:
 
 
 async def _observe(plan: Plan) -> tuple[RunResult, Record]:
-    workload, problems = workload_for(plan), list[str]()
+    workload = workload_for(plan)
     began, used = time.monotonic_ns(), time.process_time()
     prefix = f"tercet/{secrets.token_hex(8)}/".encode()
     world = real_world("observer", write_log=lambda line: None)
@@ -116,7 +117,7 @@ async def _observe(plan: Plan) -> tuple[RunResult, Record]:
                 await trio.sleep(plan.seconds)
                 stop.set()
                 clients.cancel_scope.deadline = trio.current_time() + _FINISH_SECONDS
-            problems += await _compare_hashes(client, plan.endpoints)
+            violations = await _compare_hashes(client, plan.endpoints)
         finally:
             with trio.CancelScope(shield=True, deadline=trio.current_time() + _FINISH_SECONDS):
                 await _remove(client, prefix)
@@ -125,7 +126,7 @@ async def _observe(plan: Plan) -> tuple[RunResult, Record]:
     result = Result(
         seed=plan.seed, nodes=len(plan.endpoints), digest="", virtual_seconds=spent,
         cpu_seconds=time.process_time() - used, operations=workload.operations, events=0, faults_fired={},
-        points={}, problems=problems, schedule=(), intervals=[], compactions=[], elections=[],
+        points={}, violations=violations, schedule=(), intervals=[], compactions=[], elections=[],
     )  # fmt: skip
     outcome, record = check_run(plan, workload, result)
     return msgspec.structs.replace(outcome, version=version), record
@@ -151,7 +152,7 @@ async def _start_proxy(nursery: trio.Nursery, url: str, prefix: bytes) -> str:
     return f"http://{running.address}"
 
 
-async def _compare_hashes(client: RpcClient, endpoints: tuple[str, ...]) -> list[str]:
+async def _compare_hashes(client: RpcClient, endpoints: tuple[str, ...]) -> list[Violation]:
     """Report members that have the same compaction revision but different hashes at one revision."""
     found: dict[str, tuple[int, int]] = {}
     for _ in range(_COMPARISONS):
@@ -171,4 +172,4 @@ async def _compare_hashes(client: RpcClient, endpoints: tuple[str, ...]) -> list
         await trio.sleep(1)
     hashes = ", ".join(f"{url} hash {value:08x}" for url, (_, value) in found.items())
     keys = await differing_keys({url: open_client(client.world, (url,)) for url in found}, at)
-    return [f"data differ at revision {at}: {hashes}{keys}"]
+    return [Violation(Checker.DIVERGENCE, "convergence", f"data differ at revision {at}: {hashes}{keys}")]

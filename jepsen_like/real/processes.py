@@ -26,7 +26,7 @@ from ..workloads.registry import WORKLOADS, is_limited
 from .key_diff import differing_keys
 from .port_reservation import HOST, held_ports
 
-__all__ = ["TOKEN", "ClusterFailed", "NeverStarted", "ProcessCluster", "require_whole_api"]
+__all__ = ["TOKEN", "ClusterFailed", "Diverged", "NeverStarted", "ProcessCluster", "require_whole_api"]
 
 #: The initial cluster token, from which member IDs are derived.
 TOKEN = "real"
@@ -39,6 +39,10 @@ _TIMEOUT_SECONDS = 90.0
 
 class ClusterFailed(RuntimeError):
     """A member did not reach the expected state in time."""
+
+
+class Diverged(ClusterFailed):
+    """The members did not converge on the same data."""
 
 
 class NeverStarted(ClusterFailed):
@@ -244,7 +248,9 @@ class ProcessCluster:
                 await trio.sleep(0.1)
         found = ", ".join(f"{name} revision {at} hash {value:08x}" for name, (at, value) in hashes.items())
         keys = await differing_keys({name: self.client(name) for name in hashes})
-        raise ClusterFailed(f"data differ: {found or 'no member responded'}{keys}")
+        if not found:
+            raise ClusterFailed("no member responded")
+        raise Diverged(f"data differ: {found}{keys}")
 
     async def _hash(self, name: str) -> tuple[int, int]:
         async with self.client(name) as client:

@@ -24,17 +24,17 @@ from tercet.sim.faults.catalog import LEADER, Fault, Schedule, generate_schedule
 from tercet.sim.faults.nemesis import Nemesis
 from tercet.sim.faults.operator import Operator
 from tercet.sim.run import Result
+from tercet.sim.violation import Checker, Violation
 
-from ..campaign.plan import Plan, Record, RunResult, check_run, resolve_plan, workload_for
+from ..campaign.plan import Clients, Plan, Record, RunResult, check_run, resolve_plan, workload_for
 from ..campaign.store import save_run
-from ..workloads.registry import WORKLOADS, WorkloadRun, faults_for, is_limited, with_main
-from ..workloads.user import UserWorkload
+from ..workloads.registry import WORKLOADS, faults_for, is_limited, with_main
 from .disk import DAMAGES
 from .fault_atlas import ProcessFaultAtlas
 from .flags import entries_retained, flags_of_fields, format_flags, generate_flags
-from .load import RealClientContext
+from .load import RealClientContext, longest_write_gap_ms
 from .logs import parse_log
-from .processes import ClusterFailed, NeverStarted, ProcessCluster, require_whole_api
+from .processes import ClusterFailed, Diverged, NeverStarted, ProcessCluster, require_whole_api
 from .world import Members, Processes
 
 __all__ = [
@@ -180,7 +180,7 @@ def _supports_options(program: Sequence[str], options: Mapping[str, object]) -> 
     return all(flags_of_fields({field: value}, program) for field, value in options.items())
 
 
-def _flags(plan: Plan, workload: WorkloadRun | UserWorkload) -> tuple[str, ...]:
+def _flags(plan: Plan, workload: Clients) -> tuple[str, ...]:
     """Return the plan's randomized flags and the flags that its workloads need."""
     return (*format_flags(plan.knobs or {}), *flags_of_fields(workload.options, parse_program(plan.against)))
 
@@ -210,7 +210,7 @@ def run_plan_on_processes(plan: Plan, progress: Callable[[str], None] = _ignore_
         events=0,
         faults_fired=dict(sorted(run.nemesis.fired.items())),
         points={},
-        problems=run.problems,
+        violations=run.violations,
         schedule=plan.schedule or (),
         intervals=run.nemesis.intervals,
         compactions=run.operator.compactions,
@@ -219,7 +219,8 @@ def run_plan_on_processes(plan: Plan, progress: Callable[[str], None] = _ignore_
     )
     progress("checking the history")
     outcome, record = check_run(plan, workload, result)
-    return RealRun(msgspec.structs.replace(outcome, version=run.members.version), record, logs)
+    outcome.version, outcome.write_gap_ms = run.members.version, longest_write_gap_ms(record.history)
+    return RealRun(outcome, record, logs)
 
 
 class _Run:
@@ -230,11 +231,9 @@ class _Run:
     world: Processes
     members: Members
 
-    def __init__(
-        self, plan: Plan, workload: WorkloadRun | UserWorkload, progress: Callable[[str], None]
-    ) -> None:
+    def __init__(self, plan: Plan, workload: Clients, progress: Callable[[str], None]) -> None:
         self.plan, self.workload, self.progress = plan, workload, progress
-        self.problems: list[str] = []
+        self.violations: list[Violation] = []
         self.never_started: NeverStarted | None = None
         self.began = 0  # the start of the run, in ns since 1970
 
@@ -258,7 +257,7 @@ class _Run:
             except NeverStarted as error:
                 self.never_started = error
             except ClusterFailed as error:
-                self._record_problem(error)
+                self._record_failure(error)
             self._check_exits()
             nursery.cancel_scope.cancel()
 
@@ -294,13 +293,18 @@ class _Run:
         try:
             await cluster.wait_converged(self.members.names)
         except ClusterFailed as error:
-            self._record_problem(error, first=True)  # it may be the cause of the other problems
+            self._record_failure(error)
         for name in self.members.names:
             await cluster.healthy(name)
 
-    def _record_problem(self, error: ClusterFailed, first: bool = False) -> None:
+    def _record_failure(self, error: ClusterFailed) -> None:
         """Record the error's first line. The members' logs are saved with the run."""
-        self.problems.insert(0 if first else len(self.problems), str(error).partition("\n")[0])
+        detail = str(error).partition("\n")[0]
+        if isinstance(error, Diverged):  # first, because it may be the cause of the other violations
+            self.violations.insert(0, Violation(Checker.DIVERGENCE, "convergence", detail))
+        else:
+            self._check_exits()
+            self.violations.append(Violation(Checker.LIVENESS, "availability", detail))
 
     def _client_context(self, number: int, stop: trio.Event, began: int) -> RealClientContext:
         return RealClientContext(lambda: self.members.endpoints, number, self.plan.clients, stop, began)
@@ -308,7 +312,7 @@ class _Run:
     def _check_exits(self) -> None:
         for name in self.members.names:
             self.world.check_exit(name)
-        self.problems += self.world.failures
+        self.violations += self.world.failures
         self.world.failures.clear()
 
     async def _settle(self) -> None:
@@ -317,7 +321,6 @@ class _Run:
             while self.operator.busy:  # noqa: ASYNC110 - jobs have no event
                 await trio.sleep(_POLL_SECONDS)
         if busy := self.operator.busy:
-            self.problems.append(
-                f"{_SETTLE_SECONDS:g} s after healing: operator task did not finish: {', '.join(busy)}"
-            )
+            detail = f"not finished {_SETTLE_SECONDS:g} s after healing"
+            self.violations.append(Violation(Checker.LIVENESS, "operator completion", detail, busy[0]))
             self.operator.stop()

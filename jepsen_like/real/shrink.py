@@ -21,7 +21,6 @@ __all__ = ["TRIES", "shrink_on_processes"]
 
 #: How many runs of a plan must pass before it counts as passing.
 TRIES: Final = 3
-_DIFFER: Final = "data differ"
 
 
 def shrink_on_processes(
@@ -76,7 +75,6 @@ def _size(plan: Plan) -> str:
 
 
 def _same_failure(one: RunResult, other: RunResult) -> bool:
-    """Return whether both runs failed the same checker, or both found diverged members."""
-    if one.verdict != "invalid":
-        return False
-    return one.checker == other.checker or (_DIFFER in one.reason and _DIFFER in other.reason)
+    """Return whether the runs have a violation in common. Which one a real run shows first varies."""
+    causes = {violation.cause() for violation in other.violations}
+    return any(violation.cause() in causes for violation in one.violations)

@@ -18,6 +18,7 @@ from tercet.core.errors import TercetError
 from tercet.net.client.rpc import RpcClient
 from tercet.net.real.world import real_world
 from tercet.net.world import World
+from tercet.sim.violation import Checker, Violation
 
 from .disk import ProcessDisk
 from .flags import flags_of_fields
@@ -69,7 +70,7 @@ class Processes:
         self.processes = processes
         self._nursery = nursery
         self.retired: dict[str, None] = {}  # removed members, which are not restarted
-        self.failures: list[str] = []  # unexpected exits of members
+        self.failures: list[Violation] = []  # unexpected exits of members
         self.seed = seed
         self._killed: dict[str, None] = {}
         self._programs: dict[str, trio.CancelScope] = {}
@@ -144,7 +145,7 @@ class Processes:
             return
         self._killed[name] = None
         last = self.processes.tail(name).rpartition("\n")[2]
-        self.failures.append(f"{name} exited at {self.now:.3f} s or earlier: {last[:500]}")
+        self.failures.append(Violation(Checker.CRASH, "unexpected exit", last[:500], name, self.now))
 
     def pause(self, name: str) -> None:
         self.host(name).paused = True

@@ -59,7 +59,7 @@ def write_report(directory: Path) -> Path:
 def render_report(run: StoredRun, name: str) -> str:
     """Return the report as HTML. ``name`` is the run's directory as shown in the replay commands."""
     outcome = run.outcome
-    headline, guarantee = explain_verdict(outcome.verdict, outcome.checker, outcome.reason)
+    headline, guarantee = explain_verdict(outcome.verdict, outcome.violations)
     timeline = timeline_of(outcome, run.history, run.verdict)
     charts, logs, player = _render_sections(run, timeline, headline)
     plan = msgspec.json.format(msgspec.json.encode(outcome.plan))
@@ -70,7 +70,7 @@ def render_report(run: StoredRun, name: str) -> str:
         "LOOK": outcome.verdict,
         "WHERE": escape(_run_summary(run)),
         "PROMISE": escape(guarantee),
-        "REASON": "".join(f"<p>{escape(line)}</p>" for line in _reasons(run, timeline)),
+        "REASON": "".join(f"<p>{escape(line)}</p>" for line in _reasons(run)),
         "CHARTS": charts,
         "LOGS": logs,
         "LATENCIES": latency_plot(_latencies(run.history), "Operation latency by percentile"),
@@ -97,18 +97,19 @@ def _run_summary(run: StoredRun) -> str:
     return f"A cluster of {members} served {clients} for {length}: {operations}, {faults}."
 
 
-def _reasons(run: StoredRun, timeline: FailureTimeline) -> list[str]:
-    """Return the checker's reason as a sentence, followed by the other problems of the run."""
+def _reasons(run: StoredRun) -> list[str]:
+    """Return a sentence for each violation, or for the reason why the verdict is unknown."""
     outcome = run.outcome
-    problems = [timeline.with_client_names(problem) for problem in outcome.problems]
-    own = outcome.reason.removesuffix("; ".join(problems)).removesuffix("; ")
-    found = [own, *problems, known_issue(outcome)]
+    found = [
+        *(map(str, outcome.violations) if outcome.violations else [outcome.reason]),
+        known_issue(outcome),
+    ]
     return [_sentence(text) for text in dict.fromkeys(found) if text]
 
 
 def _sentence(text: str) -> str:
     words = text.strip()
-    return f"{words[:1].upper() if words.startswith('the ') else words[:1]}{words[1:]}."
+    return f"{words[:1].upper()}{words[1:]}."
 
 
 def _render_sections(run: StoredRun, timeline: FailureTimeline, title: str) -> tuple[str, str, str]:
@@ -119,7 +120,7 @@ def _render_sections(run: StoredRun, timeline: FailureTimeline, title: str) -> t
         play = play_of(trace, title=title)
         steps, members = (
             Steps(trace, play.view),
-            member_rows(play.view, run.outcome.problems),
+            member_rows(play.view, run.outcome.violations),
         )
         player = base64.b64encode(zlib.compress(render_page([play]).encode(), 9)).decode()
     violations = violation_rows(timeline, steps)

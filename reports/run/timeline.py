@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 
@@ -14,6 +13,7 @@ from tercet.jepsen_like.history.format import Operation, Request, Txn, Watch, Wa
 from tercet.jepsen_like.history.timeline import describe_batch, describe_watch
 from tercet.sim.faults.catalog import KINDS
 from tercet.sim.faults.nemesis import FaultInterval
+from tercet.sim.violation import Checker, Violation
 
 from ..trace.view import STATE_CHANGE, View
 from .chart import Bar, Row
@@ -21,7 +21,6 @@ from .chart import Bar, Row
 __all__ = ["Steps", "fault_rows", "member_rows", "operation_rows", "violation_rows", "watch_rows"]
 
 _SECOND = 1e9
-_CRASH = re.compile(r"(\S+) (?:crashed|exited) at (?:or before )?([\d.]+) s")
 
 
 class Steps:
@@ -72,7 +71,7 @@ def violation_rows(timeline: FailureTimeline, steps: Steps | None) -> list[Row]:
     """Return one row for each violation."""
     rows = []
     for time, text, _ in timeline.violations():
-        when = float(crash[2]) if (crash := _CRASH.match(text)) else time / _SECOND
+        when = time / _SECOND
         step = -1 if steps is None else steps.at_seconds(when)
         bar = Bar(begin=when, end=when, css_class="delivery wrong", title=text, step=step)
         small = f"at {when:.3f} s"
@@ -95,9 +94,11 @@ def fault_rows(intervals: Sequence[FaultInterval], steps: Steps | None) -> list[
     return rows
 
 
-def member_rows(view: View, problems: Sequence[str]) -> list[Row]:
+def member_rows(view: View, violations: Sequence[Violation]) -> list[Row]:
     """Return one row per member with its roles over time. A member that crashed is shown as down."""
-    ends = {crash[1]: float(crash[2]) * _SECOND for crash in map(_CRASH.match, problems) if crash}
+    ends = {
+        one.host: one.seconds * _SECOND for one in violations if one.checker == Checker.CRASH and one.seconds
+    }
     histories = [[(0.0, "down", 0, 0)] for _ in view.nodes]
     known: list[dict[str, int]] = [{"up": 0, "role": 0, "term": 0} for _ in view.nodes]
     for position, step in enumerate(view.steps):

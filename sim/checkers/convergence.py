@@ -14,6 +14,7 @@ from tercet.core.mvcc.hashing import hash_history
 from tercet.net.node.node import Node
 
 from ..cluster import Cluster
+from ..violation import Checker, Violation
 from .state_diff import describe_difference, describe_rows
 
 __all__ = ["ConvergenceChecker"]
@@ -25,32 +26,33 @@ class ConvergenceChecker:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
-    def problem(self) -> str:
-        """Return a description of what has not converged yet, or ""."""
+    def violation(self) -> Violation | None:
+        """Return what has not converged yet, or None."""
         nodes: dict[str, Node] = {}
         for name in self._cluster.names:
             node = self._cluster.nodes.get(name)
             if node is None or not self._cluster.sim.running(name):
-                return f"{name} is not running"
+                return Violation(Checker.LIVENESS, "availability", "it is not running", name)
             nodes[name] = node
         indexes = {name: node.machine.applied_index for name, node in nodes.items()}
         if len(dict.fromkeys(indexes.values())) > 1:
-            return ("state divergence: applied indexes are ") + ", ".join(
-                f"{n} {index}" for n, index in indexes.items()
-            )
+            listed = ", ".join(f"{name} {index}" for name, index in indexes.items())
+            return Violation(Checker.DIVERGENCE, "convergence", f"the applied indexes are {listed}")
         late = [name for name, node in nodes.items() if _unwritten(node)]
         if late:
-            return f"applied state is not persisted on {', '.join(late)}"
+            return Violation(
+                Checker.LIVENESS, "backend commit", "its applied state is not persisted", late[0]
+            )
         if found := _difference({name: node.machine for name, node in nodes.items()}):
-            return f"state divergence: {found}"
+            return Violation(Checker.DIVERGENCE, "convergence", found)
         for name, node in nodes.items():
             try:
                 found = _difference({name: node.machine, "its disk": _on_disk(node)})
             except (TercetError, OSError) as error:
                 found = f"the backend cannot be loaded: {type(error).__name__}: {error}"
             if found:
-                return f"state divergence: memory and disk of {name} differ: {found}"
-        return ""
+                return Violation(Checker.DIVERGENCE, "memory equals disk", found, name)
+        return None
 
 
 def _unwritten(node: Node) -> bool:

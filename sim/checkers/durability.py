@@ -25,6 +25,7 @@ from tercet.core.raft.types import AppendReply, Effects, Message, Persisted, Rea
 from tercet.core.wire.peer import FRAME_BYTES_MAX, MAGIC, Batch, FrameDecoder, PeerProtocolError
 
 from ..engine.seeds import stream
+from ..violation import Checker, Violation
 from ..world.host import Process
 from ..world.world import SimWorld
 from .crash_image import CrashImage, simulate_crash_recovery
@@ -46,6 +47,11 @@ class _Promise(NamedTuple):
     entry: int = 0
     entry_term: int = 0
 
+    @property
+    def rule(self) -> str:
+        """The name of the property that breaking this promise violates."""
+        return "durable vote" if self.vote else "durable entries"
+
     def is_kept_by(self, disk: DurableMember | CrashImage) -> bool:
         """Return whether the promise would survive a power cut."""
         if not self.vote:
@@ -59,7 +65,7 @@ class DurabilityChecker:
     violation."""
 
     def __init__(self, sim: SimWorld, data_dir: str = "/data") -> None:
-        self.violation = ""
+        self.violation: Violation | None = None
         self._sim = sim
         self._data_dir = data_dir
         self._disks: dict[str, DurableMember] = {}
@@ -113,7 +119,11 @@ class DurabilityChecker:
         file = self._sim.hosts[name].disk.durable_file(f"{self._data_dir}/member/incarnation")
         kept = 0 if file is None else int(file.durable_bytes() or b"0")
         if self._is_checked(name) and not last < number <= kept:
-            self._report(name, f"it uses incarnation {number} after {last}, and its disk has {kept}")
+            self._report(
+                name,
+                "fresh incarnation",
+                f"it uses incarnation {number} after {last}, and its disk has {kept}",
+            )
 
     def _forget(self, name: str) -> None:
         """Discard a host's promises because a new member runs on it."""
@@ -135,10 +145,12 @@ class DurabilityChecker:
         if vote and (state.current_term, state.voted_for) != (vote.term, vote.vote):
             if state.current_term <= vote.term:
                 now = f"with a vote for {state.voted_for} in term {state.current_term}"
-                self._report(name, f"{vote.description}, but restarted {now}")
+                self._report(name, vote.rule, f"{vote.description}, but restarted {now}")
         if held and held.term == state.current_term and held.entry > log.base_index:
             if log.term_at(held.entry) != held.entry_term:
-                self._report(name, f"{held.description}, but restarted with last index {log.last_index}")
+                self._report(
+                    name, held.rule, f"{held.description}, but restarted with last index {log.last_index}"
+                )
 
     def _tap(self, process: Process, port: int) -> Callable[[bytes], None] | None:
         """Return a tap for a connection to a peer port, or None for other ports."""
@@ -212,12 +224,16 @@ class DurabilityChecker:
         try:
             start = simulate_crash_recovery(host.disk, self._data_dir, rng)
         except TercetError as error:
-            self._report(name, f"it could not recover from a power cut during an fsync: {error}")
+            self._report(
+                name, "recoverable disk", f"it could not recover from a power cut during an fsync: {error}"
+            )
             return
         for promise in self._permanent_promises(name):
             if not promise.is_kept_by(start):
                 self._report(
-                    name, f"{promise.description}, but a power cut during an fsync would leave {start}"
+                    name,
+                    promise.rule,
+                    f"{promise.description}, but a power cut during an fsync would leave {start}",
                 )
 
     def _is_checked(self, name: str) -> bool:
@@ -236,20 +252,18 @@ class DurabilityChecker:
         try:
             disk.refresh()
         except TercetError as error:
-            self._report(name, f"it could not recover from a power cut: {error}")
+            self._report(name, "recoverable disk", f"it could not recover from a power cut: {error}")
             return
         if problem := disk.problem():
-            self._report(name, f"it could not recover from a power cut: {problem}")
+            self._report(name, "recoverable disk", f"it could not recover from a power cut: {problem}")
             return
         for promise in promises:
             if not promise.is_kept_by(disk):
-                self._report(name, f"{promise.description}, but its disk has {disk}")
+                self._report(name, promise.rule, f"{promise.description}, but its disk has {disk}")
                 return
 
-    def _report(self, name: str, description: str) -> None:
-        self.violation = (
-            self.violation or f"durability violation on {name} at {self._sim.now:.3f} s: {description}"
-        )
+    def _report(self, name: str, rule: str, detail: str) -> None:
+        self.violation = self.violation or Violation(Checker.DURABILITY, rule, detail, name, self._sim.now)
 
 
 class _MessageTap:

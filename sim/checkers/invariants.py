@@ -39,13 +39,13 @@ from tercet.core.raft import (
 )
 from tercet.core.raft.types import ReadIndex
 
-__all__ = ["Invariants", "Violation", "check_commit_quorum", "voted_for"]
+__all__ = ["Invariants", "RuleViolation", "check_commit_quorum", "voted_for"]
 
 _LEADER = int(Role.LEADER)
 _PROBE_READ = ReadIndex(0)
 
 
-class Violation(Exception):
+class RuleViolation(Exception):
     """A violated property. ``rule`` is its short name and ``text`` gives the details."""
 
     def __init__(self, rule: str, text: str) -> None:
@@ -70,7 +70,7 @@ def _is_unannounced_leader(state: RaftState) -> bool:
 
 
 class Invariants:
-    """Checks every step of every node of one cluster, and raises ``Violation`` at the first failure."""
+    """Checks every step of every node of one cluster, and raises ``RuleViolation`` at the first failure."""
 
     def __init__(self) -> None:
         self.leaders: dict[int, int] = {}  # term -> node
@@ -96,7 +96,7 @@ class Invariants:
             return
         self._states[node_id] = after
         if after.current_term != before.current_term and after.current_term < before.current_term:
-            raise Violation(
+            raise RuleViolation(
                 "term", f"node {node_id} regressed from {before.current_term} to {after.current_term}"
             )
         if after.log is not before.log:
@@ -133,11 +133,11 @@ class Invariants:
         """Check that a read index covers everything committed when the read was requested."""
         requester, floor = self._reads.get(context, (0, 0))
         if requester != node_id:
-            raise Violation(
+            raise RuleViolation(
                 "read", f"node {node_id} received the response to read {context} of node {requester}"
             )
         if read_index < floor:
-            raise Violation(
+            raise RuleViolation(
                 "read linearizability",
                 f"node {node_id} got read index {read_index}, but {floor} was committed before the request",
             )
@@ -150,7 +150,7 @@ class Invariants:
         if state.role != _LEADER or state.commit_index >= len(self.committed):
             return
         for read in step(state, _PROBE_READ).effects.reads:
-            raise Violation(
+            raise RuleViolation(
                 "read linearizability",
                 f"node {node_id} would serve reads at index {read.read_index} in term "
                 f"{state.current_term}, but {len(self.committed)} is committed",
@@ -159,7 +159,7 @@ class Invariants:
     def _check_append_only(self, node_id: int, before: RaftState, after: RaftState, effects: Effects) -> None:
         last = before.log.last_index
         if (effects.entries and effects.entries[0].index != last + 1) or after.log.last_index < last:
-            raise Violation("leader append-only", f"node {node_id} changed its log before {last + 1}")
+            raise RuleViolation("leader append-only", f"node {node_id} changed its log before {last + 1}")
 
     def _check_entries(self, node_id: int, after: RaftState, entries: tuple[Entry, ...]) -> None:
         if not entries:
@@ -173,7 +173,7 @@ class Invariants:
             theirs = known.setdefault((entry.index, entry.term), mine)
             if theirs is not mine and theirs != mine:
                 location = f"index {entry.index} of term {entry.term}"
-                raise Violation(
+                raise RuleViolation(
                     "log matching", f"node {node_id} has {mine} at {location}, another has {theirs}"
                 )
             previous = entry.term
@@ -182,13 +182,13 @@ class Invariants:
         term = after.current_term
         leader = self.leaders.setdefault(term, node_id)
         if leader != node_id:
-            raise Violation("election safety", f"nodes {leader} and {node_id} both lead term {term}")
+            raise RuleViolation("election safety", f"nodes {leader} and {node_id} both lead term {term}")
         log = after.log
         for entry, commit_term in zip(self.committed, self._commit_terms, strict=True):
             if entry.index < log.base_index:
                 continue  # covered by a snapshot, which contains only committed entries
             if commit_term < term and log.term_at(entry.index) != entry.term:
-                raise Violation(
+                raise RuleViolation(
                     "leader completeness",
                     f"node {node_id} leads term {term} without entry {entry.index} of term {entry.term}, "
                     f"committed in term {commit_term}",
@@ -197,7 +197,7 @@ class Invariants:
     def _check_commit(self, node_id: int, old_commit: int, after: RaftState) -> None:
         commit = after.commit_index
         if commit < old_commit:
-            raise Violation("commit index", f"node {node_id} regressed from {old_commit} to {commit}")
+            raise RuleViolation("commit index", f"node {node_id} regressed from {old_commit} to {commit}")
         if commit > after.log.last_index:
             raise _beyond_log(node_id, after)
         committed = self.committed
@@ -211,7 +211,7 @@ class Invariants:
                 continue
             other = committed[entry.index - 1]
             if other is not entry and other != entry:
-                raise Violation(
+                raise RuleViolation(
                     "state machine safety",
                     f"node {node_id} commits {entry} where another committed {other}",
                 )
@@ -223,11 +223,11 @@ class Invariants:
             description = (
                 f"node {node_id} has a snapshot at {base}, but only {len(self.committed)} is committed"
             )
-            raise Violation("snapshot", description)
+            raise RuleViolation("snapshot", description)
         if term and self.committed[base - 1].term != term:
             right = self.committed[base - 1].term
             description = f"node {node_id} has a snapshot at {base} of term {term} instead of {right}"
-            raise Violation("snapshot", description)
+            raise RuleViolation("snapshot", description)
 
     def _check_matches(self, before: RaftState, after: RaftState) -> None:
         """Check that each follower's log matches the leader's up to its newly advanced match index."""
@@ -244,7 +244,9 @@ class Invariants:
             other = self._states.get(peer.node_id)
             if other is after and match > after.persisted_index:
                 description = f"leader {peer.node_id} has match index {match} for itself"
-                raise Violation("match index", f"{description}, but persisted only {after.persisted_index}")
+                raise RuleViolation(
+                    "match index", f"{description}, but persisted only {after.persisted_index}"
+                )
             if match == 0 or other is None or other is after or other.current_term > after.current_term:
                 continue
             log = other.log
@@ -252,7 +254,7 @@ class Invariants:
                 continue
             if log.term_at(match) != after.log.term_at(match):
                 ends = f"that log ends at {log.last_index}"
-                raise Violation(
+                raise RuleViolation(
                     "match index",
                     f"leader {after.config.node_id} has match index {match} for node {peer.node_id}, but "
                     f"{ends if log.last_index < match else 'the logs differ at that index'}",
@@ -263,7 +265,7 @@ class Invariants:
         known = self._configurations.setdefault(meta.index, meta)
         if known != meta:
             description = f"node {node_id} derived {meta}, but another node derived {known}"
-            raise Violation("configuration", description)
+            raise RuleViolation("configuration", description)
 
 
 def _check_durable(node_id: int, before: RaftState, after: RaftState, first: int) -> None:
@@ -271,7 +273,7 @@ def _check_durable(node_id: int, before: RaftState, after: RaftState, first: int
     if after.persisted_index > min(before.persisted_index, first - 1):
         description = f"node {node_id} treats its log as durable up to {after.persisted_index}"
         description += f", but persisted {before.persisted_index} and must still write from {first}"
-        raise Violation("durable", description)
+        raise RuleViolation("durable", description)
 
 
 def check_commit_quorum(node_id: int, leader: RaftState) -> None:
@@ -284,7 +286,7 @@ def check_commit_quorum(node_id: int, leader: RaftState) -> None:
             description = (
                 f"leader {node_id} committed {commit}, stored only on {held} of voters {list(group)}"
             )
-            raise Violation("joint safety", description)
+            raise RuleViolation("joint safety", description)
 
 
 def voted_for(message: Message) -> int:
@@ -294,6 +296,6 @@ def voted_for(message: Message) -> int:
     return message.sender if isinstance(message, VoteRequest) and not message.pre_vote else 0
 
 
-def _beyond_log(node_id: int, state: RaftState) -> Violation:
+def _beyond_log(node_id: int, state: RaftState) -> RuleViolation:
     description = f"node {node_id} committed {state.commit_index} of {state.log.last_index} entries"
-    return Violation("commit beyond log", description)
+    return RuleViolation("commit beyond log", description)

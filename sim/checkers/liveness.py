@@ -25,6 +25,8 @@ from tercet.core.raft.types import (
     Tick,
 )
 
+from ..violation import Checker, Violation
+
 __all__ = ["LivenessChecker"]
 
 _FOLLOWER = int(Role.FOLLOWER)
@@ -50,7 +52,7 @@ class LivenessChecker:
     """A ``cluster.StepListener``. ``violation`` describes the first bound that was exceeded."""
 
     def __init__(self) -> None:
-        self.violation = ""
+        self.violation: Violation | None = None
         self._clocks: dict[str, _Clock] = {}
         self._roles: dict[str, tuple[int, int]] = {}
 
@@ -84,14 +86,20 @@ class LivenessChecker:
         clock.transfer = clock.transfer + 1 if leadership is not None and leadership.transfer_target else 0
         waited = clock.ticks - clock.began
         if clock.transfer > 2 * timeout:  # a transfer that replaces another restarts the timeout
-            self._report(name, f"leadership transfer has blocked proposals for {clock.transfer} ticks")
+            self._report(
+                name,
+                "transfer timeout",
+                f"leadership transfer has blocked proposals for {clock.transfer} ticks",
+            )
         if state.role == _FOLLOWER and waited > 2 * timeout + 1 and node_id in state.configuration.voters:
             if all(
                 clock.ticks - last_received > 2 * timeout + 1
                 for last_received in clock.last_received.values()
             ):
                 self._report(
-                    name, f"follower received no message for {2 * timeout + 2} ticks and did not campaign"
+                    name,
+                    "election timeout",
+                    f"follower received no message for {2 * timeout + 2} ticks and did not campaign",
                 )
         if state.role == _LEADER and state.config.check_quorum:
             active = [
@@ -102,7 +110,9 @@ class LivenessChecker:
             ]
             if waited > 3 * timeout and not reached(state.configuration, active):
                 self._report(
-                    name, f"leader of term {state.current_term} had no quorum contact for {3 * timeout} ticks"
+                    name,
+                    "check quorum",
+                    f"leader of term {state.current_term} had no quorum contact for {3 * timeout} ticks",
                 )
 
     def _check_replication(self, name: str, clock: _Clock, state: RaftState) -> None:
@@ -113,9 +123,10 @@ class LivenessChecker:
                 if ticks > 3 * state.config.election_ticks:
                     self._report(
                         name,
+                        "replication progress",
                         f"leader sent neither entries nor a snapshot to {peer.node_id} for {ticks} ticks, "
                         f"although it responds and is in the state {ProgressState(peer.state).name}",
                     )
 
-    def _report(self, name: str, description: str) -> None:
-        self.violation = self.violation or f"liveness violation on {name}: {description}"
+    def _report(self, name: str, bound: str, detail: str) -> None:
+        self.violation = self.violation or Violation(Checker.INVARIANTS, bound, detail, name)

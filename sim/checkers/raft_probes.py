@@ -19,7 +19,8 @@ from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Change, ChangeKind, Effects, Entry, Event, Receive, Role
 
 from ..engine.seeds import stream
-from .invariants import Violation
+from ..violation import Checker, Violation
+from .invariants import RuleViolation
 from .raft_rules import check_step
 
 __all__ = ["RuleChecker", "probe"]
@@ -34,7 +35,7 @@ class RuleChecker:
     """A ``cluster.StepListener``. ``violation`` describes the first broken rule."""
 
     def __init__(self, seed: int) -> None:
-        self.violation = ""
+        self.violation: Violation | None = None
         self._rng = stream(seed, "probes")
         self._states: dict[str, RaftState] = {}
         self._probes = 0
@@ -51,12 +52,12 @@ class RuleChecker:
             if self._probes < _PROBES_MAX and self._steps > self._probes * _PROBE_INTERVAL:
                 self._probes, self._steps = self._probes + 1, 0
                 probe(state, self._rng)
-        except Violation as violation:
-            self.violation = f"safety violation on {name}: {violation}"
+        except RuleViolation as violation:
+            self.violation = Violation(Checker.INVARIANTS, violation.rule, violation.text, name)
 
 
 def probe(state: RaftState, rng: random.Random) -> None:
-    """Take a random walk from ``state``, which stays valid. Raise ``Violation`` if a step breaks a rule."""
+    """Take a random walk from ``state``, which stays valid. Raise ``RuleViolation`` at a broken rule."""
     for _ in range(_PROBE_MOVES):
         for event in _Moves(state, rng).draw():
             try:
@@ -71,9 +72,9 @@ def _check(before: RaftState, event: object, effects: Effects, after: RaftState,
     """Call ``check_step``, and add the event and the node's state to a violation."""
     try:
         check_step(before, event, effects, after)
-    except Violation as violation:
+    except RuleViolation as violation:
         log, what = before.log, event.message if type(event) is Receive else event
-        raise Violation(
+        raise RuleViolation(
             violation.rule,
             f"{violation.text}; {how} {what!r:.300} as {Role(before.role).name.lower()} of term "
             f"{before.current_term} with commit index {before.commit_index} and last entry {log.last_index} "

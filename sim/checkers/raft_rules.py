@@ -41,7 +41,7 @@ from tercet.core.raft.types import (
     VoteRequest,
 )
 
-from .invariants import Violation, voted_for
+from .invariants import RuleViolation, voted_for
 
 __all__ = ["check_step"]
 
@@ -59,7 +59,7 @@ class _Step(NamedTuple):
 
 
 def check_step(before: RaftState, event: object, effects: Effects, after: RaftState) -> None:
-    """Raise ``Violation`` if the step from ``before`` to ``after`` breaks a rule."""
+    """Raise ``RuleViolation`` if the step from ``before`` to ``after`` breaks a rule."""
     message = event.message if type(event) is Receive and event.message.to == before.config.node_id else None
     step = _Step(before, event, effects, after, message, effects.send + effects.send_after_persist)
     if message is not None and message.term < before.current_term and type(message) not in _ANY_TERM:
@@ -82,7 +82,7 @@ def check_step(before: RaftState, event: object, effects: Effects, after: RaftSt
 
 def _require(holds: object, rule: str, text: str) -> None:
     if not holds:
-        raise Violation(rule, text)
+        raise RuleViolation(rule, text)
 
 
 def _is_quorum(configuration: Configuration, nodes: Collection[int]) -> bool:

@@ -24,6 +24,7 @@ from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Applied
 from tercet.net.node.node import Node
 
+from ..violation import Checker, Violation
 from .state_diff import describe_difference, describe_rows
 
 __all__ = ["INTERVAL_SECONDS", "RestartChecker"]
@@ -53,7 +54,7 @@ class RestartChecker:
     """
 
     def __init__(self, node_of: Callable[[str], Node | None], now: Callable[[], float]) -> None:
-        self.violation = ""
+        self.violation: Violation | None = None
         self.compared = 0
         self._node_of, self._now = node_of, now
         self._known: dict[str, Node] = {}
@@ -95,7 +96,7 @@ class RestartChecker:
         self.compared += 1
         if order or len(set(snapshots.values())) > 1:
             place = f"at entry {machine.applied_index}: {describe_difference(snapshots) or order}"
-            self.violation = f"state divergence: memory and disk of {name} differ {place}"
+            self.violation = Violation(Checker.DIVERGENCE, "memory equals disk", place, name)
 
     def _compare_permissions(self, name: str, auth: AuthStore) -> None:
         for role in auth.roles.values():
@@ -113,4 +114,4 @@ class RestartChecker:
                     f"{name} lets {user!r} {_KINDS[kind]} {span}: {allowed_live}, but after a "
                     f"restart: {allowed_reloaded}"
                 )
-                self.violation = f"state divergence: {what}"
+                self.violation = Violation(Checker.DIVERGENCE, "permission cache", what, name)

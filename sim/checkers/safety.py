@@ -8,9 +8,10 @@ from typing import NamedTuple, ParamSpec
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Effects, ReadIndex, Receive
 
+from ..violation import Checker, Violation
 from ..world.host import Process
 from ..world.world import SimWorld
-from .invariants import Invariants, Violation
+from .invariants import Invariants, RuleViolation
 
 __all__ = ["SafetyChecker"]
 
@@ -38,7 +39,7 @@ class SafetyChecker:
     def __init__(self, sim: SimWorld) -> None:
         self.rounds: list[tuple[int, int]] = []  # confirmed reads: (requested, confirmed) in virtual ns
         self._requested: dict[int, int] = {}  # by read context
-        self._violations: list[str] = []
+        self.violation: Violation | None = None
         self._invariants = Invariants()
         self._sim = sim
         self._ahead: list[_Step] = []
@@ -69,15 +70,10 @@ class SafetyChecker:
             self.rounds.append((self._requested.get(context, 0), self._sim.engine.now))
             self._check(name, self._invariants.read_confirmed, node_id, context, read.read_index)
 
-    @property
-    def violation(self) -> str:
-        """The violation found so far, or ""."""
-        return "".join(self._violations)
-
-    def finish(self) -> list[str]:
-        """Check the remaining steps and return the run's violations (at most one)."""
+    def finish(self) -> Violation | None:
+        """Check the remaining steps and return the run's first violation."""
         self._catch_up(self._sim.engine.now)
-        return self._violations
+        return self.violation
 
     def _catch_up(self, now: int) -> None:
         waiting, self._ahead = self._ahead, []
@@ -98,9 +94,11 @@ class SafetyChecker:
                 self._check(name, self._invariants.probe_read, state.config.node_id, state)
 
     def _check(self, name: str, rule: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
-        if self._violations:
+        if self.violation:
             return
         try:
             rule(*args, **kwargs)
-        except Violation as violation:
-            self._violations.append(f"safety violation on {name}: {violation}")
+        except RuleViolation as violation:
+            self.violation = Violation(
+                Checker.INVARIANTS, violation.rule, violation.text, name, self._sim.now
+            )

@@ -7,19 +7,20 @@ from collections.abc import Callable
 from tercet.core.raft.state import RaftState
 from tercet.net.node.node import Node
 
+from ..violation import Checker, Violation
+
 __all__ = ["ServingChecker"]
 
 
 class ServingChecker:
-    """A ``cluster.StepListener``; ``violation`` describes the first violation and is empty while there is
-    none.
+    """A ``cluster.StepListener``; ``violation`` is the first violation, or None.
 
     Args:
         node_of: returns the node that started last on a host, or None before the first start.
     """
 
     def __init__(self, node_of: Callable[[str], Node | None]) -> None:
-        self.violation = ""
+        self.violation: Violation | None = None
         self._node_of = node_of
         self._highest: dict[int, int] = {}  # applied index by member ID, across incarnations
 
@@ -31,7 +32,7 @@ class ServingChecker:
         if applied > before:
             self._highest[node.member_id] = applied
         elif applied < before and node.serves_clients and not self.violation:
-            self.violation = (
-                f"safety violation on {name}: monotonic state: it serves clients at applied index "
-                f"{applied}, but had applied index {before} before its restart"
+            detail = (
+                f"it serves clients at applied index {applied}, but had applied {before} before its restart"
             )
+            self.violation = Violation(Checker.INVARIANTS, "monotonic state", detail, name)

@@ -16,6 +16,7 @@ from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Applied
 from tercet.net.node.node import Node
 
+from ..violation import Checker, Violation
 from .state_diff import describe_difference
 
 __all__ = ["HASH_INTERVAL", "StateChecker"]
@@ -32,7 +33,7 @@ class StateChecker:
     """
 
     def __init__(self, node_of: Callable[[str], Node | None]) -> None:
-        self.violation = ""
+        self.violation: Violation | None = None
         self.compared = 0
         self._node_of = node_of
         self._due: dict[str, int] = {}  # the next index to be hashed, by host
@@ -75,4 +76,6 @@ class StateChecker:
             details = f"{name} differs from {first}"
             if index in self._snapshots:
                 details = describe_difference({name: snapshot, first: self._snapshots[index]}) or details
-            self.violation = f"state divergence: at entry {index}, {details}"
+            self.violation = Violation(
+                Checker.DIVERGENCE, "same state at an index", f"at entry {index}, {details}", name
+            )

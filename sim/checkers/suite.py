@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from msgspec.structs import replace
+
 from tercet.core.statemachine.definition import Definition
 from tercet.net.node.node import Node
 
 from ..cluster import StepListener
 from ..faults.divergence import FalseAlarmChecker
+from ..violation import Checker, Violation
 from ..world.world import SimWorld
 from .determinism import CommittedLog, find_nondeterminism
 from .durability import DurabilityChecker
@@ -45,29 +48,33 @@ class Checkers:
         )
         #: When each confirmed ReadIndex round was requested and confirmed, in virtual ns.
         self.rounds = self._safety.rounds
-        self._frozen: list[str] | None = None
+        self._frozen = False
         self._machines = machines
         self._log = CommittedLog()
         self._sim = sim
-        #: When each violation was first seen, in virtual seconds.
-        self.times: dict[str, float] = {}
         #: Must be called after every step.
         self.listeners: tuple[StepListener, ...] = (self._safety, *self._checkers, self._note_times)
         if machines:
             self.listeners += (self._log,)
 
     def _note_times(self, *_: object) -> None:
-        for checker in (self._safety, *self._checkers):
-            if checker.violation:
-                self.times.setdefault(checker.violation, self._sim.now)
+        for checker in self._checkers:
+            if checker.violation and checker.violation.seconds is None:
+                checker.violation = replace(checker.violation, seconds=self._sim.now)
+
+    @property
+    def failed(self) -> bool:
+        """Whether a checker has found a violation so far."""
+        return any(checker.violation for checker in (self._safety, *self._checkers))
 
     def freeze(self) -> bool:
-        """Ignore later divergence, which is injected on purpose. Return whether all checks have passed."""
-        self._frozen = [checker.violation for checker in self._checkers]
-        return not any(self._frozen)
+        """If all checks have passed, return True and ignore later divergence, which is deliberate."""
+        self._frozen = not self.failed
+        return self._frozen
 
-    def problems(self) -> list[str]:
-        """Return all violations. Call this after the run."""
-        nondeterminism = find_nondeterminism(self._machines, self._log.entries())
-        violations = self._frozen or [checker.violation for checker in self._checkers]
-        return [*self._safety.finish(), *filter(None, [*violations, nondeterminism])]
+    def violations(self) -> list[Violation]:
+        """Return the first violation of each checker. Call this after the run."""
+        found = [self._safety.finish(), *(one.violation for one in self._checkers if not self._frozen)]
+        if detail := find_nondeterminism(self._machines, self._log.entries()):
+            found.append(Violation(Checker.DIVERGENCE, "deterministic state machine", detail))
+        return [one for one in found if one]

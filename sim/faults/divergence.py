@@ -22,6 +22,7 @@ from tercet.net.node.node import Node
 
 from ..cluster import Cluster
 from ..engine.seeds import stream
+from ..violation import Checker, Violation
 
 __all__ = ["DIVERGENCES", "FalseAlarmChecker", "alarm_drill", "corrupt_members"]
 
@@ -69,7 +70,7 @@ class FalseAlarmChecker:
     """
 
     def __init__(self, node_of: Callable[[str], Node | None]) -> None:
-        self.violation = ""
+        self.violation: Violation | None = None
         self._node_of = node_of
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
@@ -77,14 +78,15 @@ class FalseAlarmChecker:
             if members := corrupt_members(node.machine):
                 names = {member.id: member.name for member in node.machine.members.all()}
                 member = names.get(members[0]) or f"{members[0]:x}"
-                self.violation = f"state divergence: CORRUPT alarm for {member} at entry {event.index}"
+                detail = f"a CORRUPT alarm was raised at entry {event.index}"
+                self.violation = Violation(Checker.DIVERGENCE, "corruption alarm", detail, member)
 
 
-async def alarm_drill(cluster: Cluster) -> str:
-    """Make one member of a healthy cluster diverge, and return a problem unless it gets the CORRUPT alarm.
+async def alarm_drill(cluster: Cluster) -> Violation | None:
+    """Make one member of a healthy cluster diverge, and return a violation unless it gets the alarm.
 
     The seed selects the member and the component. The cluster needs at least three voters and the periodic
-    corruption check. Returns "" on success.
+    corruption check.
     """
     sim, rng = cluster.sim, stream(cluster.sim.seed, "divergence")
     name, component = rng.choice(cluster.names), rng.choice(list(DIVERGENCES))
@@ -96,6 +98,7 @@ async def alarm_drill(cluster: Cluster) -> str:
     while not (found := corrupt_members(node.machine)) and sim.now < deadline:
         await sim.sleep(_POLL_SECONDS)
     if found == [node.member_id]:
-        return ""
+        return None
     alarm = f"the CORRUPT alarm names member {found[0]:x}" if found else "no CORRUPT alarm was raised"
-    return f"state divergence: the simulator changed '{component}' on {name}, but {alarm}"
+    detail = f"the simulator changed '{component}', but {alarm}"
+    return Violation(Checker.CORRUPTION, "divergence detection", detail, name)

@@ -12,6 +12,7 @@ from tercet.core.errors import Corruption
 
 from ..cluster import Cluster
 from ..engine.seeds import stream
+from ..violation import Checker, Violation
 from ..world.world import SimWorld
 from .wal_corruption import CORRUPTIONS
 
@@ -27,7 +28,7 @@ class FaultAtlas:
         self._sim = sim
         self._cluster = cluster
         self._quarantines: list[tuple[str, int, int | None]] = []  # (host, start, end) in virtual ns
-        self.problems: list[str] = []  # corruption that a member failed to detect
+        self.violations: list[Violation] = []  # corruption that a member failed to detect
 
     def quarantine(self, name: str) -> None:
         """Cut a member's power and take it out of service, so that other faults do not restart it."""
@@ -66,7 +67,10 @@ class FaultAtlas:
             process = self._sim.host(name).process
             while process is not None and process.alive:
                 if self._cluster.nodes.get(name) is not before:
-                    self.problems.append(f"undetected corruption: {name} started with a corrupt WAL ({kind})")
+                    detail = f"it started with a corrupt WAL ({kind})"
+                    self.violations.append(
+                        Violation(Checker.CORRUPTION, "WAL corruption detection", detail, name, self._sim.now)
+                    )
                     return False
                 await self._sim.sleep(_POLL_SECONDS)
             if process is not None and process.error is not None:

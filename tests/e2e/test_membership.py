@@ -1,4 +1,4 @@
-"""Membership changes on real processes under load: small versions of ``tercet campaign real``."""
+"""Membership changes on real processes under load."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ import pytest
 import trio
 
 from tercet.core.rpc_errors import RpcError
-from tercet.jepsen_like.real import Report, catch_up, grow, move_leaders, replace
-from tercet.jepsen_like.real.commands import format_report
 from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.config import MemberConfig
 from tercet.net.real.world import real_world
 
 from .processes import HOST, TIMEOUT, Cluster, Member, free_ports, wait_until
+from .reconfigurations import catch_up, grow, move_leaders, replace
+from .write_load import Report
 
 NO_STRICT_RECONFIG = "--strict-reconfig-check=false"
 TOO_MANY = "etcdserver: too many requests"
@@ -32,7 +32,6 @@ def run_scenario(scenario: Any, directory: Path, **options: Any) -> Report:
     report = trio.run(main)
     assert report.verdict == "valid", report.reason
     assert report.operations > 100
-    assert "no acknowledged write was lost" in format_report(report)
     return report
 
 

@@ -161,7 +161,7 @@ def test_summary_aggregates_results() -> None:
     def outcome(seed: int, verdict: str, checker: str = "") -> RunResult:
         return RunResult(
             seed=seed, digest="", verdict=verdict, checker=checker, virtual_seconds=1, cpu_seconds=2,
-            check_seconds=0, faults_fired={"kill": 2}, operations=10, unknown_operations=0, problems=[],
+            check_seconds=0, faults_fired={"kill": 2}, operations=10, unknown_operations=0,
             plan=Plan(seed=seed),
         )  # type: ignore[arg-type]  # fmt: skip
 

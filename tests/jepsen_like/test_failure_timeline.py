@@ -104,7 +104,7 @@ def test_invariant_violation_names_members_instead_of_ids() -> None:
     plan = replace(TWO_HOLDERS, workloads=("register",), mutation="read-without-quorum", until=2.0)
     outcome, _ = run_plan(plan)
     assert re.search(r"sender=n\d, to=n\d", outcome.reason), outcome.reason
-    assert outcome.problem_times[outcome.problems[0]] < 2.0
+    assert 0 < (outcome.violations[0].seconds or 0) < 2.0
 
 
 def test_operation_is_printable_and_shows_its_options() -> None:

@@ -177,10 +177,10 @@ def test_feature_workload_finds_its_planted_bug(
     """Try several seeds, because in some runs the bug does not occur, or only breaks a rule."""
     BUGS[feature](monkeypatch)
     runs = (run_workload(feature, SECONDS.get(feature, 3.0), seed) for seed in scan(range(3, 13)))
-    outcome, record = next(run for run in runs if run[0].checker not in ("", "invariants"))
+    outcome, record = next(run for run in runs if run[0].checker not in ("", "invariants", "driver"))
     assert (outcome.verdict, outcome.checker) == ("invalid", feature), outcome.reason
     anomaly = record.verdict.core[-1].error.partition("client ")[0]  # the reason names clients by host
-    assert outcome.reason.startswith(anomaly), "the anomaly must come before other problems"
+    assert outcome.violations[0].detail.startswith(anomaly), "the anomaly must come first"
 
 
 @pytest.mark.parametrize("mutation", ["apply-depends-on-clock", "set-order-per-member"])
@@ -285,7 +285,7 @@ def test_lease_workload_finds_missed_expiry_after_leader_flap(
 def test_renewal_without_a_quorum_round_is_found_without_faults(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tercet.net.background.lease_expiry._wait_read_index", do_nothing)
     outcome, _ = run_plan(Plan(seed=1, seconds=2.0, clients=2, workloads=("lease-expiry",), schedule=()))
-    assert outcome.checker == "invariants" and "the keepalive of" in outcome.reason
+    assert outcome.checker == "driver" and "the keepalive of" in outcome.reason
     assert "no ReadIndex round began after it" in outcome.reason
 
 
@@ -369,7 +369,7 @@ def test_lock_workload_finds_waiter_that_acquires_wrongly(
 @pytest.mark.parametrize(
     ("mutation", "symptom"),
     [
-        ("keys-only-lease", "mutual exclusion violated"),
+        ("keys-only-lease", "mutual exclusion on c"),
         ("unwatched-key", "after its eviction"),
         ("unreported-loss", "ended without an error"),
     ],

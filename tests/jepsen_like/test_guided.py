@@ -14,7 +14,7 @@ def result_of(plan: Plan, **points: int) -> RunResult:
     """Return the result of a run that hit these coverage marks."""
     return RunResult(
         seed=plan.seed, digest="", verdict="valid", virtual_seconds=1, cpu_seconds=1, check_seconds=0,
-        faults_fired={}, operations=1, unknown_operations=0, problems=[], plan=resolve_plan(plan),
+        faults_fired={}, operations=1, unknown_operations=0, plan=resolve_plan(plan),
         points={"wal.append.after": 100, **points},
     )  # fmt: skip
 

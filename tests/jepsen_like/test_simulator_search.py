@@ -27,7 +27,7 @@ def test_harness_error_becomes_an_invalid_result() -> None:
         outcome = pool.submit(Job(Plan(seed=1, workloads=("no such workload",)))).result().outcome
     assert outcome is not None
     assert (outcome.verdict, outcome.checker) == ("invalid", "harness")
-    assert "unknown workload" in outcome.problems[0]
+    assert "unknown workload" in outcome.violations[0].detail
 
 
 def test_run_that_kills_its_worker_is_reported_and_the_next_runs(tmp_path: Path) -> None:

@@ -3,7 +3,6 @@
 import msgspec
 import pytest
 
-from tercet.jepsen_like.campaign.dedupe import signature_of
 from tercet.jepsen_like.checkers.dispatch import check_history
 from tercet.jepsen_like.checkers.kubernetes import normalize_to_etcd
 from tercet.jepsen_like.checkers.watch import without_progress
@@ -54,7 +53,7 @@ def batches(*events: WatchEvent) -> tuple[WatchBatch, ...]:
 def check(watch: Watch) -> str:
     verdict = check_history(History(OPERATIONS, (watch,)))
     assert (verdict.verdict == "valid") == (not verdict.reason)
-    return verdict.reason
+    return verdict.reason and f"{verdict.property}: {verdict.reason}"
 
 
 def watch(*received: WatchBatch, **options: object) -> Watch:
@@ -100,9 +99,11 @@ def test_violated_guarantee_is_named(promise: str, received: tuple[WatchBatch, .
 def test_premature_progress_has_one_cause_for_late_and_lost_events() -> None:
     late = check(watch(WatchBatch(90, 5), *batches(*EVENTS)))
     never = check(watch(WatchBatch(90, 5)))
-    assert late.startswith("the watch of process 7 on 'a' is not bookmarkable: after a progress notification")
+    assert late.startswith(
+        "bookmarkable: the watch of process 7 on 'a' is wrong: after a progress notification"
+    )
     assert "for revision 5, 'a' at revision 2 was still undelivered; it arrived later" in late
-    assert signature_of(late) == signature_of(never) != late
+    assert never.startswith("bookmarkable: ")
     assert never.endswith("it never arrived")
 
 
@@ -120,7 +121,7 @@ def test_premature_progress_has_one_cause_for_late_and_lost_events() -> None:
 )
 def test_progress_that_moves_the_resume_revision_backward_is_invalid(recorded: Watch, bound: str) -> None:
     reason = check(recorded)
-    assert "not bookmarkable: progress regressed" in reason
+    assert reason.startswith("monotonic progress: ")
     assert reason.endswith(bound)
 
 

@@ -26,6 +26,7 @@ from tercet.reports.run.timeline import fault_rows
 from tercet.reports.trace.view import view_of
 from tercet.sim.faults.catalog import KINDS
 from tercet.sim.faults.nemesis import FaultInterval
+from tercet.sim.violation import Violation
 
 from .browser import Browser, needs_browser
 
@@ -76,7 +77,7 @@ def test_report_explains_failure_and_how_to_reproduce_it(run: Path) -> None:
     ("cas-register", "Linearizability violated"),
 ])  # fmt: skip
 def test_headline_matches_checker(checker: str, headline: str) -> None:
-    assert explain_verdict("invalid", checker, "")[0] == headline
+    assert explain_verdict("invalid", [Violation(checker, "", "")])[0] == headline
 
 
 @pytest.mark.parametrize(("kind", "amount", "label"), [

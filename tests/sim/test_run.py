@@ -6,7 +6,6 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -15,11 +14,14 @@ import pytest
 from click.testing import CliRunner
 
 from tercet.core.trace import read_trace, verify
+from tercet.jepsen_like import sim_commands
+from tercet.jepsen_like.campaign import plan as plans
+from tercet.jepsen_like.workloads.registry import WORKLOADS
 from tercet.net.node.node import Node
 from tercet.sim.cluster import Cluster
-from tercet.sim.commands import make_sim_group, parse_seeds
+from tercet.sim.commands import parse_seeds
 from tercet.sim.faults.catalog import Fault
-from tercet.sim.run import Experiment, run_simulation
+from tercet.sim.run import run_simulation
 from tercet.sim.world.world import SimWorld
 
 from . import load
@@ -27,7 +29,7 @@ from . import load
 
 def test_three_members_serve_and_converge_without_faults() -> None:
     result, clients = load.run(1, schedule=())
-    assert result.problems == []
+    assert result.violations == []
     assert result.operations == clients.completed > 300
     assert result.faults_fired == {}
 
@@ -36,7 +38,7 @@ def test_three_members_serve_and_converge_without_faults() -> None:
 def test_other_cluster_sizes_survive_a_power_cut(nodes: int) -> None:
     schedule = (Fault(1000, "power-cut", 1000, ("n1",)),)
     result, clients = load.run(2, nodes=nodes, schedule=schedule)
-    assert result.problems == []
+    assert result.violations == []
     assert result.faults_fired == {"power-cut": 1}
     assert clients.completed > 100
 
@@ -46,7 +48,7 @@ def test_runs_with_random_faults_pass_and_reproduce_across_processes() -> None:
     here = []
     for seed in seeds:
         result, _ = load.run(seed)
-        assert result.problems == []
+        assert result.violations == []
         assert result.faults_fired
         here.append(result.digest)
     command = [sys.executable, str(Path(load.__file__)), *map(str, reversed(seeds))]
@@ -58,7 +60,7 @@ def test_runs_with_random_faults_pass_and_reproduce_across_processes() -> None:
 def test_acknowledged_writes_survive_power_loss_on_all_members() -> None:
     schedule = (Fault(2000, "power-cut-all", 1000), Fault(4000, "power-cut-all", 500))
     result, clients = load.run(3, schedule=schedule)
-    assert result.problems == []
+    assert result.violations == []
     assert result.faults_fired == {"power-cut-all": 2}
     assert clients.completed > 100
 
@@ -88,7 +90,8 @@ def test_member_exception_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(Node, "_iterate", turn)
     result, _ = load.run(5, schedule=())
-    assert any("ZeroDivisionError: planted" in problem for problem in result.problems)
+    assert result.violations[0].cause() == ("crash", "uncaught ZeroDivisionError")
+    assert result.violations[0].host.startswith("n") and result.violations[0].seconds
 
 
 def test_unavailability_after_healing_is_reported() -> None:
@@ -105,29 +108,11 @@ def test_unavailability_after_healing_is_reported() -> None:
             await super().client(context)
 
     result = run_simulation(6, Sabotage(), seconds=2.0, schedule=())
-    assert any("after healing: members unavailable: n2" in problem for problem in result.problems)
+    assert [(one.cause(), one.host) for one in result.violations] == [(("liveness", "availability"), "n2")]
 
 
-class _Harness:
-    workloads = ("load",)
-
-    def __init__(self, verdict: str = "valid") -> None:
-        self.verdict = verdict
-
-    def experiment(self, workload: str, seed: int) -> Experiment:
-        return load.Load()
-
-    def check(self, experiment: Experiment) -> tuple[str, str]:
-        return self.verdict, "because"
-
-    def mutation(self, name: str) -> AbstractContextManager[None]:
-        if name != "commit-old-term":
-            raise ValueError(f"no mutation {name}")
-        return nullcontext()
-
-
-def _invoke(*arguments: str, verdict: str = "valid") -> Any:
-    return CliRunner().invoke(make_sim_group(_Harness(verdict)), ["run", "--seconds", "1", *arguments])
+def _invoke(*arguments: str) -> Any:
+    return CliRunner().invoke(sim_commands.run, ["--seconds", "1", "--clients", "2", *arguments])
 
 
 def test_written_schedule_replays_with_same_digest(tmp_path: Path) -> None:
@@ -142,7 +127,7 @@ def test_written_schedule_replays_with_same_digest(tmp_path: Path) -> None:
 
 
 def test_command_prints_one_json_object_per_seed() -> None:
-    found = _invoke("--seeds", "1..2", "--faults", "none", "--json", "--mutation", "commit-old-term")
+    found = _invoke("--seeds", "1..2", "--faults", "none", "--json")
     assert found.exit_code == 0, found.output
     rows = [msgspec.json.decode(line) for line in found.stdout.splitlines()]
     assert [row["seed"] for row in rows] == [1, 2]
@@ -150,12 +135,25 @@ def test_command_prints_one_json_object_per_seed() -> None:
     assert needed <= set(rows[0])
 
 
-@pytest.mark.parametrize(("verdict", "code"), [("invalid", 1), ("unknown", 2)])
-def test_exit_code_reflects_verdict(verdict: str, code: int) -> None:
-    found = _invoke("--seed", "1", "--faults", "kill", verdict=verdict)
-    assert found.exit_code == code
-    assert f"seed 1  {verdict}" in found.stdout
-    assert "because" in found.stdout
+def test_violation_exits_with_1() -> None:
+    found = _invoke(
+        "--seed", "1", "--faults", "none", "--nodes", "1", "--mutation", "single-node-skips-fsync"
+    )
+    assert found.exit_code == 1
+    assert "seed 1  invalid" in found.stdout and "durable entries on n1" in found.stdout
+
+
+def test_members_get_the_options_of_the_workload() -> None:
+    found = _invoke("--seed", "1", "--faults", "none", "--workload", "v2")
+    assert found.exit_code == 0, found.output
+
+
+def test_run_in_which_every_operation_fails_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
+    without_machine = msgspec.structs.replace(WORKLOADS["machine-register"], options={})
+    monkeypatch.setattr(plans, "WORKLOADS", {**WORKLOADS, "machine-register": without_machine})
+    found = _invoke("--seed", "1", "--faults", "none", "--workload", "machine-register")
+    assert found.exit_code == 2
+    assert "no operation of the workload machine-register succeeded" in found.stdout
 
 
 def test_seed_is_random_and_printed_by_default() -> None:
@@ -188,7 +186,7 @@ def test_a_question_mark_lists_the_faults() -> None:
         (("--faults", "rain"), "unknown fault 'rain'"),
         (("--faults", "crahs"), "did you mean crash?"),
         (("--faults", "kil"), "did you mean kill?"),
-        (("--mutation", "B99"), "no mutation B99"),
+        (("--mutation", "B99"), "B99"),
         (("--seeds", "1..2", "--trace", "x"), "--trace requires a single seed"),
     ],
 )

@@ -40,6 +40,7 @@ T = TypeVar("T")
 
 _CALL_SECONDS: Final = 2.0
 _FINAL_ATTEMPTS: Final = 3
+_MODEL: Final = "expected response"  # the property of a check that names none
 _GATEWAY_FRACTION: Final = 0.25  # fraction of eligible clients that use the JSON gateway
 #: Transient errors: they reflect the cluster's state, or authentication being enabled or disabled.
 _TRANSIENT: Final = frozenset(
@@ -66,11 +67,16 @@ class Indeterminate(Exception):
 
 
 class Anomaly(Exception):
-    """A response that violates the model. ``calls`` are the invocation times of the calls that show it."""
+    """A response that violates the model.
 
-    def __init__(self, text: str, *calls: int) -> None:
+    Attributes:
+        calls: The invocation times of the calls that show it.
+        violates: The name of the property (``sim.violation.Violation``).
+    """
+
+    def __init__(self, text: str, *calls: int, violates: str = _MODEL) -> None:
         super().__init__(text)
-        self.calls = calls
+        self.calls, self.violates = calls, violates
 
 
 class FeatureClient:
@@ -216,11 +222,11 @@ class FeatureClient:
         if found != expected:
             raise Anomaly(f"{what}: {_short(found)}, should be {_short(expected)}")
 
-    def check(self, holds: bool, what: str, *calls: int) -> None:
+    def check(self, holds: bool, what: str, *calls: int, violates: str = _MODEL) -> None:
         """Raise ``Anomaly`` with these arguments unless the condition holds."""
         self.checked += 1
         if not holds:
-            raise Anomaly(what, *calls)
+            raise Anomaly(what, *calls, violates=violates)
 
     # -- iterations -------------------------------------------------------------------------------
 
@@ -244,7 +250,7 @@ class FeatureClient:
             else:
                 self._check_liveness()
         except Anomaly as anomaly:
-            self.record("wrong", value=anomaly.calls, error=str(anomaly))
+            self.record("wrong", key=anomaly.violates, value=anomaly.calls, error=str(anomaly))
         finally:  # also if the client is killed or the run stops early
             self.record("checked", value=self.checked)
 
@@ -255,7 +261,9 @@ class FeatureClient:
             and rpc_errors.NO_SPACE.message not in self._last_error  # the v2 API wraps it
             and self.timeout_scale <= 1
         ):
-            raise Anomaly(f"no iteration completed after all faults had healed: {self._last_error}")
+            raise Anomaly(
+                f"no iteration completed after all faults had healed: {self._last_error}", violates="progress"
+            )
 
     async def _run_iteration(self, iteration: Iteration) -> bool:
         """Run one iteration and return whether it completed."""

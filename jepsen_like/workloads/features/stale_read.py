@@ -72,9 +72,10 @@ class _Register:
         (known, earlier), found = self.acknowledged, await self._newest()
         self.feature.check(
             found >= known,
-            f"stale read: a member returned revision {found} after {known} had been acknowledged",
+            f"a member returned revision {found} after {known} had been acknowledged",
             earlier,
             self.feature.last_call,
+            violates="fresh read",
         )
         self.acknowledged = max(self.acknowledged, (found, self.feature.last_call))
 

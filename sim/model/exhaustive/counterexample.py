@@ -14,7 +14,7 @@ import msgspec
 from tercet.core.raft import Effects, Event, HardState, Message, RaftState, restart
 from tercet.core.raft.log import empty_log
 from tercet.core.trace import Header, TraceEncoder
-from tercet.sim.checkers.invariants import Violation
+from tercet.sim.checkers.invariants import RuleViolation
 
 from .concretize import concretize, node_config
 from .moves import execute_move
@@ -88,7 +88,7 @@ class _Cluster:
             self.chunks.append(self.encoder.record(self.now_ns, event, effects, state))
 
     def move(self, move: Move) -> None:
-        """Execute a move. Raise ``Violation`` if it violates a rule."""
+        """Execute a move. Raise ``RuleViolation`` if it violates a rule."""
         self.now_ns += _MOVE_NS
         kind = "crash" if move.how in (IoMode.LOST, IoMode.TORN) else "client"
         if kind == "crash" or move.kind != Kind.DELIVER:
@@ -108,11 +108,11 @@ class _Cluster:
         self.nodes[move.node] = outcome.local
         self.sent |= {without_reason(message): message for message in outcome.sent}
         if outcome.broken is not None:
-            raise Violation(*outcome.broken)
+            raise RuleViolation(*outcome.broken)
         self.check(move.node, outcome)
 
     def check(self, moved: int, outcome: StepResult) -> None:
-        """Check a move's observation against the history and the other nodes, or raise ``Violation``."""
+        """Check a move's observation against the history and the other nodes, or raise ``RuleViolation``."""
         observation = outcome.fact
         if observation is None:
             return
@@ -121,11 +121,11 @@ class _Cluster:
         for node, other in self.nodes.items():
             if observation.log_changed and node != moved and not logs_agree(mine.log, other.state.log):
                 description = f"nodes {moved} and {node} share an entry but differ before it"
-                raise Violation("log matching", description)
+                raise RuleViolation("log matching", description)
         for peer, match_index in observation.matches:
             if not match_index_valid(mine, self.nodes[peer].state, match_index):
                 description = f"leader {moved} has an incorrect match index {match_index} for node {peer}"
-                raise Violation("match index", description)
+                raise RuleViolation("match index", description)
 
 
 def replay_moves(scope: Scope, moves: Sequence[Move], comment: str = "") -> Replayed:
@@ -140,7 +140,7 @@ def replay_moves(scope: Scope, moves: Sequence[Move], comment: str = "") -> Repl
     for move in moves:
         try:
             cluster.move(move)
-        except Violation as violation:
+        except RuleViolation as violation:
             rule, text = violation.rule, violation.text
             cluster.chunks.append(cluster.encoder.note(cluster.now_ns, "other", f"{rule}: {text}"))
         digests.append(cluster.chunks[-1])

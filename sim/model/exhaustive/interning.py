@@ -23,7 +23,7 @@ from tercet.core.raft import (
     VoteReply,
     VoteRequest,
 )
-from tercet.sim.checkers.invariants import Violation
+from tercet.sim.checkers.invariants import RuleViolation
 
 from .concretize import node_config
 from .moves import enabled_events, execute_move
@@ -234,7 +234,7 @@ class Interner:
                 found = self.history_number(
                     update_history(self.histories[history], self.observations[observation])
                 )
-            except Violation as violation:
+            except RuleViolation as violation:
                 found = (violation.rule, violation.text)
             self._after_observation[key] = found
         return found

@@ -37,7 +37,7 @@ from tercet.core.raft import (
 from tercet.core.raft.log import empty_log
 from tercet.core.raft.membership import meta_of
 from tercet.core.raft.quorum import configuration_of
-from tercet.sim.checkers.invariants import Violation, check_commit_quorum
+from tercet.sim.checkers.invariants import RuleViolation, check_commit_quorum
 
 from ..random.configurations import after_change, quorums_intersect
 from .observations import Observation, observation_of
@@ -141,10 +141,10 @@ class _Run:
         try:
             after, effects = step(state, event)
         except Corruption as error:
-            raise Violation("corruption", f"node {state.config.node_id}: {error}") from error
+            raise RuleViolation("corruption", f"node {state.config.node_id}: {error}") from error
         except Exception as error:  # any exception from the core is a violation
             description = f"node {state.config.node_id} at {event}: {type(error).__name__}: {error}"
-            raise Violation("core failed", description) from error
+            raise RuleViolation("core failed", description) from error
         _check_step(state, after, effects)
         if self.steps is not None:
             self.steps.append((event, effects, after))
@@ -195,7 +195,7 @@ class _Run:
             return tuple(self.sent)
         return tuple([without_reason(message) for message in self.sent])
 
-    def outcome(self, how: IoMode, broken: Violation | None = None) -> StepResult:
+    def outcome(self, how: IoMode, broken: RuleViolation | None = None) -> StepResult:
         faithful = self.steps is not None
         local = self.local if faithful else replace(self.local, state=_normalized(self.local.state))
         fact = observation_of(self.before.state, local.state, tuple(self.reads))
@@ -247,7 +247,7 @@ def apply_events(
             run.settle(effects)
             effects = run.step(event)
         run.send(effects.send)
-    except Violation as violation:
+    except RuleViolation as violation:
         return [run.outcome(IoMode.DONE, violation)]
     writes = effects.hard_state is not None or bool(effects.entries)
     if writes and not run.local.pending:
@@ -277,7 +277,7 @@ def _done(run: _Run, effects: Effects, stall: bool = False) -> StepResult:
         else:
             run.write(effects)
         run.apply()
-    except Violation as violation:
+    except RuleViolation as violation:
         return run.outcome(IoMode.STALL if stall else IoMode.DONE, violation)
     return run.outcome(IoMode.STALL if stall else IoMode.DONE)
 
@@ -297,7 +297,7 @@ def _failed_writes(run: _Run, effects: Effects, only: IoMode | None) -> list[Ste
         try:
             slow.apply()
             found.append(slow.outcome(IoMode.SLOW))
-        except Violation as violation:
+        except RuleViolation as violation:
             found.append(slow.outcome(IoMode.SLOW, violation))
     return found
 
@@ -319,7 +319,7 @@ def sync(local: NodeModel, strict: bool = True, steps: Steps | None = None) -> S
         run.send(local.held)
         if last is not None:
             run.settle(run.step(Persisted(last.index, last.term, run.local.state.current_term)))
-    except Violation as violation:
+    except RuleViolation as violation:
         return run.outcome(IoMode.DONE, violation)
     return run.outcome(IoMode.DONE)
 
@@ -330,7 +330,7 @@ def resume(local: NodeModel, strict: bool = True, steps: Steps | None = None) ->
     run.local = replace(local, stalled=False)
     try:
         run.apply()
-    except Violation as violation:
+    except RuleViolation as violation:
         return run.outcome(IoMode.DONE, violation)
     return run.outcome(IoMode.DONE)
 
@@ -339,13 +339,15 @@ def _check_step(before: RaftState, after: RaftState, effects: Effects) -> None:
     """Check the node-local invariants."""
     node = after.config.node_id
     if after.current_term < before.current_term:
-        raise Violation("term", f"node {node} regressed from {before.current_term} to {after.current_term}")
+        raise RuleViolation(
+            "term", f"node {node} regressed from {before.current_term} to {after.current_term}"
+        )
     if after.commit_index < before.commit_index:
         description = f"node {node} regressed from {before.commit_index} to {after.commit_index}"
-        raise Violation("commit index", description)
+        raise RuleViolation("commit index", description)
     if after.commit_index > after.log.last_index:
         description = f"node {node} committed {after.commit_index} of {after.log.last_index} entries"
-        raise Violation("commit beyond log", description)
+        raise RuleViolation("commit beyond log", description)
     if after.leadership is not None and after.commit_index > before.commit_index:
         check_commit_quorum(node, after)
     if effects.configuration is not None:
@@ -353,7 +355,7 @@ def _check_step(before: RaftState, after: RaftState, effects: Effects) -> None:
     if before.role == _LEADER == after.role and before.current_term == after.current_term:
         last = before.log.last_index
         if (effects.entries and effects.entries[0].index != last + 1) or after.log.last_index < last:
-            raise Violation("leader append-only", f"node {node} changed its log before {last + 1}")
+            raise RuleViolation("leader append-only", f"node {node} changed its log before {last + 1}")
 
 
 def _check_configuration(state: RaftState, meta: SnapshotMeta) -> None:
@@ -364,10 +366,10 @@ def _check_configuration(state: RaftState, meta: SnapshotMeta) -> None:
             before, configuration = configuration, after_change(configuration, entry)
             if not quorums_intersect(before, configuration):
                 description = f"{before} and {configuration} (entry {entry.index}) have disjoint quorums"
-                raise Violation("joint safety", description)
+                raise RuleViolation("joint safety", description)
     if meta_of(configuration, meta.index, meta.term) != meta:
         description = f"node {state.config.node_id} derived {meta}, but its log gives {configuration}"
-        raise Violation("configuration", description)
+        raise RuleViolation("configuration", description)
 
 
 def _check_promise(local: NodeModel, message: Message) -> None:
@@ -382,7 +384,9 @@ def _check_promise(local: NodeModel, message: Message) -> None:
     else:
         return
     if not kept:
-        raise Violation("promise before disk", f"{message} with {hard} and {local.disk.last_index} entries")
+        raise RuleViolation(
+            "promise before disk", f"{message} with {hard} and {local.disk.last_index} entries"
+        )
 
 
 def _is_durable(local: NodeModel, reply: AppendReply) -> bool:

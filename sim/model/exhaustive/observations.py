@@ -13,7 +13,7 @@ from __future__ import annotations
 import msgspec
 
 from tercet.core.raft import Entry, Log, RaftState, Role
-from tercet.sim.checkers.invariants import Violation
+from tercet.sim.checkers.invariants import RuleViolation
 
 __all__ = [
     "History",
@@ -103,16 +103,16 @@ def update_history(history: History, observation: Observation) -> History:
     """Return the history updated with ``observation``.
 
     Raises:
-        Violation: The observation contradicts the history.
+        RuleViolation: The observation contradicts the history.
     """
     elected, committed, commit_terms = history.elected, history.committed, history.commit_terms
     if observation.elected:
         if any(term == observation.term and node_id != observation.node_id for term, node_id in elected):
-            raise Violation("election safety", f"term {observation.term} has a second leader")
+            raise RuleViolation("election safety", f"term {observation.term} has a second leader")
         for entry, commit_term in zip(committed, commit_terms, strict=True):
             held = entry.index <= len(observation.terms) and observation.terms[entry.index - 1] == entry.term
             if commit_term < observation.term and not held:
-                raise Violation(
+                raise RuleViolation(
                     "leader completeness",
                     f"the leader of term {observation.term} lacks entry {entry.index} of term {entry.term}, "
                     f"committed in term {commit_term}",
@@ -122,14 +122,14 @@ def update_history(history: History, observation: Observation) -> History:
         if entry.index > len(committed):
             committed, commit_terms = (*committed, entry), (*commit_terms, observation.term)
         elif committed[entry.index - 1] != entry:
-            raise Violation(
+            raise RuleViolation(
                 "state machine safety", f"{entry} is committed where {committed[entry.index - 1]} was before"
             )
     floors = history.floors
     for context, read_index in observation.reads:
         for requested, floor in history.floors:
             if requested == context and read_index < floor:
-                raise Violation(
+                raise RuleViolation(
                     "read linearizability",
                     f"read {context} got read index {read_index}, but {floor} was committed before the "
                     "request",

@@ -22,7 +22,7 @@ from tercet.core import raft
 from tercet.core.raft import NO_EFFECTS, Config, Effects, Event, HardState, RaftState, Transition
 from tercet.core.raft.log import Log, log_of
 from tercet.core.raft.state import election_timeout
-from tercet.sim.checkers.invariants import Violation, voted_for
+from tercet.sim.checkers.invariants import RuleViolation, voted_for
 
 from .server import (
     AppendEntries,
@@ -78,12 +78,12 @@ class LabCore:
         """Deliver an event to the server and return the transition.
 
         Raises:
-            Violation: The server raised an exception or acknowledged unsaved state, or there is a message
+            RuleViolation: The server raised an exception or acknowledged unsaved state, or there is a message
                 storm.
         """
         self._steps += 1
         if self._steps > _MAX_STEPS:
-            raise Violation(
+            raise RuleViolation(
                 "storm", f"{_MAX_STEPS} steps so far, the last one at node {state.config.node_id}"
             )
         with self._capture(state.config.node_id):
@@ -96,10 +96,10 @@ class LabCore:
         try:
             with redirect_stdout(output):
                 yield
-        except Violation:
+        except RuleViolation:
             raise
         except (Exception, SystemExit) as error:
-            raise Violation("exception", _format_exception(server, error)) from error
+            raise RuleViolation("exception", _format_exception(server, error)) from error
         finally:
             if self._on_output is not None and output.tell():
                 self._on_output(server, output.getvalue())
@@ -155,7 +155,7 @@ class _Incarnation:
         for message in self._sent[: max(0, self._sent_first)]:
             if not _is_durable(message, kept) and _is_durable(message, self._saved):
                 what = "its vote" if voted_for(message) else "an acknowledgement"
-                raise Violation(
+                raise RuleViolation(
                     "promise before disk", f"server {message.sender} sent {what} before saving it"
                 )
         self._sent, self._sent_first = [], -1
@@ -209,7 +209,9 @@ class _Incarnation:
             log, entries = _rewritten(log, kept[2], self._saved[2])
             same = entries[0].index - 1 if entries else log.last_index
             if same < before.commit_index:
-                raise Violation("commit undone", f"server {server.me} removes entry {same + 1} from its log")
+                raise RuleViolation(
+                    "commit undone", f"server {server.me} removes entry {same + 1} from its log"
+                )
             if same < before.log.last_index:
                 persisted, conflict_term = min(persisted, same), server.current_term
         if isinstance(event, raft.Applied):
@@ -283,7 +285,9 @@ def _rewritten(log: Log, old: list[Entry], new: list[Entry]) -> tuple[Log, tuple
     )
     for before, entry in pairwise(new[max(0, same - 1) :]):
         if entry.term < before.term:
-            raise Violation("log order", f"an entry of term {entry.term} follows one of term {before.term}")
+            raise RuleViolation(
+                "log order", f"an entry of term {entry.term} follows one of term {before.term}"
+            )
     entries = to_entries(new[same:], same + 1)
     log = log.truncated(same)
     return (log.append(entries) if entries else log), entries

@@ -13,7 +13,7 @@ from functools import lru_cache
 from tercet.core.raft import Entry, EntryKind, RaftState
 from tercet.core.raft.membership import ImpossibleChange, apply_change, decode_change
 from tercet.core.raft.quorum import Configuration, VoteResult, configuration_of, vote_result
-from tercet.sim.checkers.invariants import Violation
+from tercet.sim.checkers.invariants import RuleViolation
 
 from ..disk import Disk
 
@@ -36,7 +36,7 @@ class Configurations:
                 configuration = after_change(before, entry)
                 if not quorums_intersect(before, configuration):
                     description = f"{before} and {configuration} (entry {entry.index}) have disjoint quorums"
-                    raise Violation("joint safety", description)
+                    raise RuleViolation("joint safety", description)
                 self._chain.append((entry.index, configuration))
                 self._voted.update(dict.fromkeys(configuration.voters))
         self._read = len(self._committed)

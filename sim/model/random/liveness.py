@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import msgspec
 
 from tercet.core.raft import AppendRequest, Event, Propose, ProposeRequest, Receive
-from tercet.sim.checkers.invariants import Violation
+from tercet.sim.checkers.invariants import RuleViolation
 
 from .world import Node, World
 
@@ -46,13 +46,13 @@ def check_election(world: World) -> None:
     while not _agreed_leader(chosen)[0]:
         if world.now >= end:
             side = ", ".join(str(node.node_id) for node in chosen)
-            raise Violation("liveness", f"majority {side} elected no leader in {_ELECTION_US // 1000} ms")
+            raise RuleViolation("liveness", f"majority {side} elected no leader in {_ELECTION_US // 1000} ms")
         world.run_until(world.now + _FINAL_PROPOSALS_US)
     leader, term = _agreed_leader(chosen)
     world.run_until(world.now + _STABLE_US)
     if _agreed_leader(chosen) != (leader, term):
         description = f"leader {leader} of term {term} was replaced although no fault was active"
-        raise Violation("stable leader", description)
+        raise RuleViolation("stable leader", description)
 
 
 def _agreed_leader(nodes: list[Node]) -> tuple[int, int]:
@@ -97,7 +97,7 @@ def _check_commit(world: World, chosen: Sequence[Node], bound: int) -> None:
         if world.now >= end:
             side = ", ".join(str(node.node_id) for node in chosen)
             waited = f"{bound // 1000} ms"
-            raise Violation("liveness", f"majority {side} committed nothing in {waited}")
+            raise RuleViolation("liveness", f"majority {side} committed nothing in {waited}")
         for node in chosen:
             world.step(node, Propose((b"final",)))
         world.run_until(world.now + _FINAL_PROPOSALS_US)
@@ -113,7 +113,7 @@ def _catch_up(world: World, chosen: Sequence[Node], bound: int) -> None:
             return
         if world.now >= end:
             description = f"nodes {behind} did not commit entry {goal} in {bound // 1000} ms"
-            raise Violation("liveness", description)
+            raise RuleViolation("liveness", description)
         world.run_until(world.now + _FINAL_PROPOSALS_US)
 
 
@@ -147,4 +147,4 @@ def _bridge(world: World, chosen: Sequence[Node]) -> None:
     world.run_until(world.now + _BRIDGE_US)
     if leader.state.leadership is None or leader.state.current_term != term:
         description = f"leader {leader.node_id} was deposed although only node {cut} could not reach it"
-        raise Violation("stable leader", description)
+        raise RuleViolation("stable leader", description)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 
 import msgspec
 
-from tercet.sim.checkers.invariants import Violation
+from tercet.sim.checkers.invariants import RuleViolation
 
 from .choices import Choices, FixedChoices, RandomChoices, generate_settings
 from .liveness import check_progress
@@ -71,7 +71,7 @@ def run_world(world: World, end: Callable[[World], None] = check_progress) -> Se
     try:
         world.run()
         end(world)
-    except Violation as violation:
+    except RuleViolation as violation:
         rule, text = violation.rule, violation.text
     schedule = Schedule(world.settings, tuple(world.choices.taken))
     digest = f"{world.digest:016x}"

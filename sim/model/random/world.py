@@ -49,7 +49,7 @@ from tercet.core.raft import (
     VoteRequest,
     snapshot_meta,
 )
-from tercet.sim.checkers.invariants import Invariants, Violation, voted_for
+from tercet.sim.checkers.invariants import Invariants, RuleViolation, voted_for
 
 from ..disk import Disk
 from .choices import Choices
@@ -155,7 +155,7 @@ class World:
         """Run the fault phase. ``liveness.check_progress`` runs the liveness phase.
 
         Raises:
-            Violation: A property was violated. The world is left in the state at the violation.
+            RuleViolation: A property was violated. The world is left in the state at the violation.
         """
         drift = self.settings.drift_permille
         for node in self.nodes[1:]:
@@ -227,7 +227,7 @@ class World:
         self.steps += 1
         try:
             after, effects = self._core.step(before, event)
-        except Violation:
+        except RuleViolation:
             if self.recorder is not None:
                 self.recorder.step(self.now, event, NO_EFFECTS, before)
             raise
@@ -305,7 +305,7 @@ class World:
 
     def _apply(self, node: Node, last: Entry) -> None:
         if node.disk.term_at(last.index) != last.term:
-            raise Violation("applied before durable", f"node {node.node_id} may apply entry {last.index}")
+            raise RuleViolation("applied before durable", f"node {node.node_id} may apply entry {last.index}")
         latency = self.settings.apply_us
         if self.faults:
             nth = self.links.begin(node.node_id * 16, self.now)
@@ -416,7 +416,7 @@ class World:
                 what = f"entries up to {message.match_index}"
             held = f"term {durable.current_term}, vote {durable.voted_for} and a log up to {disk.last_index}"
             claim = f"node {message.sender} confirmed {what} to node {message.to} in term {message.term}"
-            raise Violation("promise before disk", f"{claim}, but has {held} on disk")
+            raise RuleViolation("promise before disk", f"{claim}, but has {held} on disk")
 
     # --- actions ---------------------------------------------------------------------------------------
 
@@ -538,7 +538,7 @@ class World:
                 base_term=disk.base_term,
             )
         except ValueError as error:
-            raise Violation("lost on disk", f"node {node.node_id} cannot start: {error}") from error
+            raise RuleViolation("lost on disk", f"node {node.node_id} cannot start: {error}") from error
         node.apply_end = self.now
         node.update_digest(node.state)
         self.invariants.restarted(node.node_id, node.state)
@@ -559,9 +559,9 @@ def _tracked_members(state: RaftState) -> tuple[int, ...]:
     return state.configuration.members if state.leadership is not None else ()
 
 
-def _violation_from(node_id: int, event: Event, error: Exception) -> Violation:
+def _violation_from(node_id: int, event: Event, error: Exception) -> RuleViolation:
     rule = "corruption" if isinstance(error, Corruption) else "core failed"
-    return Violation(rule, f"node {node_id} at {event}: {type(error).__name__}: {error}")
+    return RuleViolation(rule, f"node {node_id} at {event}: {type(error).__name__}: {error}")
 
 
 class Links:

@@ -28,7 +28,7 @@ from tercet.core.raft import (
     step,
 )
 from tercet.core.trace import Note, Record, Step, start_of
-from tercet.sim.checkers.invariants import Invariants, Violation
+from tercet.sim.checkers.invariants import Invariants, RuleViolation
 
 from ..disk import Disk
 from .format import effect_lines, message_text
@@ -233,7 +233,7 @@ class InteractionEnv:
             return
         try:
             check(self._invariants)
-        except Violation as violation:
+        except RuleViolation as violation:
             self._invariants = None  # later violations would be consequences of this one
             self.violation = str(violation)
             self.note("broken", self.violation)

@@ -29,7 +29,7 @@ def test_crash_fires_at_named_failpoint() -> None:
     kind = "crash-at-point:wal.rotate.renamed"
     schedule = (Fault(500, kind, 5000, ("n2",), 1),)
     result, _ = load.run(7, schedule=schedule, knobs={"wal_segment_bytes": 4096, "snapshot_count": 20})
-    assert result.problems == []
+    assert result.violations == []
     assert result.faults_fired == {kind: 1}
     assert kind in describe_schedule(schedule)[0]
     assert parse_kinds(kind) == (kind,) and KINDS[kind] == KINDS["crash-at-point"]

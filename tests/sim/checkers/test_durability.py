@@ -140,8 +140,8 @@ def test_planted_durability_bug_is_detected(
     knobs = {"wal_segment_bytes": 4096, "snapshot_count": 20, "snapshot_catchup_entries": 3}
     faults = (Fault(500, "black-hole", 4000, ("n3",)), Fault(1000, "isolate-leader", 1500, ("leader",)))
     result, _ = load.run(4, schedule=faults, knobs=knobs)
-    found = [problem for problem in result.problems if problem.startswith("durability violation")]
-    assert bool(found) == (plant is not None), result.problems
+    found = [one.detail for one in result.violations if one.checker == "durability"]
+    assert bool(found) == (plant is not None), result.violations
     assert re.search(words, "".join(found)), found
 
 
@@ -153,7 +153,7 @@ def test_stepping_the_core_from_a_second_task_fails_the_run(monkeypatch: pytest.
     original = Node._on_durable
     monkeypatch.setattr(Node, "_on_durable", on_durable)
     result, _ = load.run(4, schedule=(), nodes=1, seconds=0.1)
-    assert "n1 stepped its Raft core from a second task" in str(result.problems)
+    assert "n1 stepped its Raft core from a second task" in str(result.violations)
 
 
 def test_a_blocking_disk_call_on_the_event_loop_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -162,13 +162,13 @@ def test_a_blocking_disk_call_on_the_event_loop_fails_the_run(monkeypatch: pytes
 
     monkeypatch.setattr(DiskPort, "offload", inline)
     result, _ = load.run(4, schedule=(), nodes=1, seconds=4.0, knobs={"wal_segment_bytes": 4096})
-    assert "n1 called open on the event loop" in str(result.problems)
+    assert "n1 called open on the event loop" in str(result.violations)
 
 
 def test_single_member_skipping_fsync_is_detected() -> None:
     with resolve_mutation("single-node-skips-fsync").apply():
         result, _ = load.run(4, schedule=(), nodes=1, seconds=1.0)
-    assert "it reported entry" in result.problems[0]
+    assert "it reported entry" in result.violations[0].detail
 
 
 @pytest.mark.parametrize(("seed", "pause", "kills"), [(1, 100, (300, 600, 900)), (3, 30, (290, 387, 501))])
@@ -181,7 +181,7 @@ def test_incarnation_reuse_after_kill_in_blocking_sync_is_allowed(
     crashes = (Fault(at, "kill", pause, ("n1",)) for at in kills)
     schedule = (Fault(100, "slow-disk", 1300, ("n1",), 70), *crashes)
     result, _ = load.run(seed, schedule=schedule, nodes=1, seconds=1.5)
-    assert result.problems == []
+    assert result.violations == []
 
 
 def test_persisted_index_stays_durable_after_disk_error() -> None:

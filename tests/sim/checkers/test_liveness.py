@@ -23,7 +23,7 @@ def violation_after_ticks(state: RaftState, *, receives: bool) -> str:
         checker("a", raft.Tick(), raft.NO_EFFECTS, state)
         if receives:
             checker("a", message, raft.NO_EFFECTS, state)
-    return checker.violation
+    return checker.violation.detail if checker.violation else ""
 
 
 def test_stuck_follower_and_leader_without_quorum_are_reported() -> None:
@@ -52,7 +52,7 @@ def test_new_member_gets_full_timeout_to_respond() -> None:
     assert not checker.violation
     for _ in range(9):
         checker("a", raft.Tick(), raft.NO_EFFECTS, leader(1, 2))
-    assert "had no quorum contact for 9 ticks" in checker.violation
+    assert "had no quorum contact for 9 ticks" in str(checker.violation)
 
 
 def test_transfer_that_never_aborts_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -64,7 +64,7 @@ def test_transfer_that_never_aborts_is_reported(monkeypatch: pytest.MonkeyPatch)
         found: list[str] = []
         for name in ("n2", "n3"):
             schedule = (Fault(500, "isolate", 5000, (name,)), Fault(700, "move-leader", 0, (name,)))
-            found += load.run(1, schedule=schedule)[0].problems
+            found += map(str, load.run(1, schedule=schedule)[0].violations)
         return found
 
     assert problems() == []
@@ -79,7 +79,9 @@ def test_leader_that_never_retries_a_failed_snapshot_is_reported(monkeypatch: py
             "net.peers.snapshot_send.CHUNK_BYTES": 500, "net.peers.snapshot_send.ATTEMPTS_MAX": 1,
         }  # fmt: skip
         schedule = (Fault(500, "cut-snapshot", 6000, ("n1",), 1),)
-        return load.run(3, seconds=10.0, clients=2, schedule=schedule, knobs=knobs)[0].problems
+        return list(
+            map(str, load.run(3, seconds=10.0, clients=2, schedule=schedule, knobs=knobs)[0].violations)
+        )
 
     assert problems() == []
     ended = progress.snapshot_ended

@@ -8,7 +8,7 @@ from tercet.core.raft import Config, Entry, restart, step
 from tercet.core.raft.membership import meta_of
 from tercet.core.raft.types import HardState, Receive, SnapshotRequest
 from tercet.jepsen_like.mutations import MUTATIONS
-from tercet.sim.checkers.invariants import Violation
+from tercet.sim.checkers.invariants import RuleViolation
 from tercet.sim.checkers.raft_probes import probe
 from tercet.sim.checkers.raft_rules import check_step
 
@@ -30,7 +30,7 @@ def test_unmodified_core_breaks_no_rule() -> None:
 
 @pytest.mark.parametrize("name", [name for name, bug in MUTATIONS.items() if bug.world == "both"])
 def test_planted_bug_breaks_a_rule(name: str) -> None:
-    with MUTATIONS[name].apply(), pytest.raises(Violation, match="it would break this rule"):
+    with MUTATIONS[name].apply(), pytest.raises(RuleViolation, match="it would break this rule"):
         run_probes(1000)
 
 
@@ -43,5 +43,5 @@ def test_snapshot_that_is_skipped_despite_a_conflict_breaks_a_rule() -> None:
     )
     after, skipped = step(before, matching)
     check_step(before, matching, skipped, after)
-    with pytest.raises(Violation, match="skips a snapshot only if"):
+    with pytest.raises(RuleViolation, match="skips a snapshot only if"):
         check_step(before, conflicting, skipped, after)

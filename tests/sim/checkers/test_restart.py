@@ -75,10 +75,10 @@ def test_restart_checker_detects_stale_cache_and_lost_row(
 
     commit()
     on_commit[0]()
-    assert (checker.violation, checker.compared) == ("", 1)
+    assert (checker.violation, checker.compared) == (None, 1)
     checker("n1", Applied(0), None, cast("RaftState", None))
     act(machine, rows)
     commit()
     checker("n1", Applied(0), None, cast("RaftState", None))
     on_commit[0]()
-    assert wrong in checker.violation and bool(wrong) == bool(checker.violation)
+    assert wrong in str(checker.violation) and bool(wrong) == bool(checker.violation)

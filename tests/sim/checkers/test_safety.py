@@ -17,6 +17,10 @@ async def idle(world: World) -> None:
     await trio.sleep_forever()
 
 
+def _found(checker: SafetyChecker) -> list[str]:
+    return [str(violation)] if (violation := checker.finish()) else []
+
+
 def run_blocked_member(*, killed: bool) -> tuple[list[str], list[str]]:
     """Block a member for 10 ms before an invalid step. Return the violations after 5 ms and after 15 ms."""
     sim = SimWorld(1, ("a",))
@@ -31,11 +35,11 @@ def run_blocked_member(*, killed: bool) -> tuple[list[str], list[str]]:
         sim.host("a").stall(10_000_000)
         checker("a", raft.Tick(), raft.NO_EFFECTS, wrong)
         await sim.sleep(0.005)
-        found.append(list(checker.finish()))
+        found.append(_found(checker))
         if killed:
             sim.kill("a")
         await sim.sleep(0.01)
-        found.append(list(checker.finish()))
+        found.append(_found(checker))
 
     sim.run(main)
     return found[0], found[1]
@@ -44,7 +48,7 @@ def run_blocked_member(*, killed: bool) -> tuple[list[str], list[str]]:
 def test_step_is_checked_when_virtual_time_reaches_it() -> None:
     before, after = run_blocked_member(killed=False)
     assert before == []
-    assert len(after) == 1 and after[0].startswith("safety violation on a: commit")
+    assert len(after) == 1 and after[0].startswith("commit")
 
 
 def test_step_is_discarded_if_member_dies_first() -> None:
@@ -71,7 +75,7 @@ def test_stale_read_index_is_detected() -> None:
                 effects = replace(effects, reads=(raft.ReadState(7, effects.reads[0].read_index - 1),))
             checker("a", event, effects, state)
         assert [read.context for read in reads] == [7]
-        found.append(checker.finish())
+        found.append(_found(checker))
     assert found[0] == []
     assert "node 1 got read index 1, but 2 was committed before the request" in found[1][0]
 
@@ -96,7 +100,7 @@ def test_unwritten_entry_marked_durable_is_detected() -> None:
             if forged and state.log.last_term == 2:
                 state = replace(state, persisted_index=2)
             checker("a", event, effects, state)
-        found.append(checker.finish())
+        found.append(_found(checker))
     assert found[0] == []
     assert "as durable up to 2, but persisted 1 and must still write from 3" in found[1][0]
 
@@ -124,7 +128,7 @@ def test_probe_read_detects_new_leader_serving_too_early(
             replies = map(_response_from_3, (*effects.send, *effects.send_after_persist))
             events[:0] = [raft.Receive(reply) for reply in replies if reply is not None]
         assert state.role == raft.Role.LEADER and leader_lease.valid(state) and state.commit_index == 0
-        found.append(checker.finish())
+        found.append(_found(checker))
     assert found[0] == []
     assert "node 1 would serve reads at index 0 in term 2, but 1 is committed" in found[1][0]
 

@@ -31,8 +31,10 @@ def test_transient_divergence_is_detected(planted: bool, monkeypatch: pytest.Mon
     if planted:
         monkeypatch.setattr(Applier, "apply_chunk", apply_and_diverge)
     result, _ = load.run(1, schedule=())
-    assert bool(result.problems) == planted, result.problems
+    assert bool(result.violations) == planted, result.violations
     if planted:
-        assert result.problems[0].startswith("state divergence: at entry")
-        assert re.search(r"lease 5 is .*\(TTL 100 s, checkpoint 0 s, keys \[\]\) on n\d", result.problems[0])
-        assert re.search(r"absent on n\d", result.problems[0])
+        assert result.violations[0].cause() == ("divergence", "same state at an index")
+        assert re.search(
+            r"lease 5 is .*\(TTL 100 s, checkpoint 0 s, keys \[\]\) on n\d", result.violations[0].detail
+        )
+        assert re.search(r"absent on n\d", result.violations[0].detail)

@@ -46,7 +46,7 @@ def test_fault_takes_effect_and_cluster_recovers(kind: str, scan: Scan) -> None:
     short = {"snapshot_count": 10, "snapshot_catchup_entries": 3}
     for seed in scan(range(1, 11)):  # the fault does not take effect in every run
         result, _ = run(seed, seconds=3.0, schedule=(fault, *others), options=short)
-        assert result.problems == []
+        assert result.violations == []
         assert result.faults_fired[kind] == 1
         if result.points.get(point, 0) >= least:
             return
@@ -57,11 +57,11 @@ def test_fault_takes_effect_and_cluster_recovers(kind: str, scan: Scan) -> None:
 def test_io_error_at_a_failpoint_stops_the_member_until_it_is_restarted(point: str) -> None:
     fault = Fault(100, f"disk-errors:{point}", 2900, ("n2",), 1)
     result, _ = run(1, seconds=3.0, schedule=(fault,), options={"wal_segment_bytes": 4096})
-    assert result.problems == []
+    assert result.violations == []
     assert (result.faults_fired, result.points["disk.error"]) == ({fault.kind: 1}, 1)
     assert result.points["start.counted"] == 4
 
 
 def test_disk_error_that_never_occurs_does_not_count_as_fired() -> None:
     result, _ = run(1, seconds=1.0, schedule=(Fault(100, "disk-errors:start.counted", 800, ("n2",), 1),))
-    assert (result.problems, result.faults_fired) == ([], {})
+    assert (result.violations, result.faults_fired) == ([], {})

@@ -20,7 +20,7 @@ def run_with(kind: str, *, targets: tuple[str, ...] = ("n2",), amount: int = 0, 
     duration = DURATION_MS if kind in ("compact", "grow", "auth") else 0
     fault = Fault(1000, kind, duration, () if kind in ("grow", "auth") else targets, amount)
     result, _ = run(3, nodes=size, schedule=(fault,))
-    assert result.problems == []
+    assert result.violations == []
     assert result.faults_fired == {kind: 1}
     return result
 
@@ -46,25 +46,25 @@ def test_move_leader_causes_an_election() -> None:
 
 @pytest.mark.parametrize("amount", [0, 1])
 def test_grow_adds_and_removes_a_voter_or_learner(amount: int) -> None:
-    assert run_with("grow", amount=amount).problems == []
+    assert run_with("grow", amount=amount).violations == []
 
 
 def test_replaced_member_does_not_return() -> None:
     faults = (Fault(500, "replace", 0, ("n1",)), Fault(4000, "kill", 500, ("n1",)))
     result, load = run(4, schedule=faults)
-    assert result.problems == []
+    assert result.violations == []
     assert load.completed > 50
 
 
 def test_replace_skips_single_member_cluster() -> None:
     result, _ = run(4, nodes=1, schedule=(Fault(500, "replace", 0, ("n1",)),), seconds=2.0)
-    assert (result.problems, result.faults_fired) == ([], {})
+    assert (result.violations, result.faults_fired) == ([], {})
 
 
 def test_wiped_member_restarts_after_power_cut() -> None:
     faults = (Fault(100, "wipe", 0, ("n2",)), Fault(4000, "power-cut-all", 1000))
     result, _ = run(3, schedule=faults)
-    assert result.problems == []
+    assert result.violations == []
 
 
 def test_job_on_removed_member_does_not_fire() -> None:
@@ -75,7 +75,7 @@ def test_job_on_removed_member_does_not_fire() -> None:
 
 def test_memory_and_disk_converge_after_compaction_and_kill() -> None:
     result, _ = run(5, schedule=(Fault(500, "compact", 3000, ("n1",), 0), Fault(2000, "kill", 500, ("n3",))))
-    assert result.problems == []
+    assert result.violations == []
     assert result.points["committer.commit.after"] > 10
 
 
@@ -90,5 +90,5 @@ def test_auth_ends_disabled_if_a_starting_member_reads_the_enable_request_late(
     monkeypatch.setattr(operator, "_make_users", make_users_then_use_n2)
     slow_start = (Fault(100, "power-cut", 100, ("n2",)), Fault(150, "slow-disk", 500, ("n2",), 40000))
     result, _ = run(3, seconds=4.0, clients=1, schedule=(*slow_start, Fault(3000, "auth", 500)))
-    assert result.problems == []
+    assert result.violations == []
     assert any("enabled authentication" in line and line[0] > 20e9 for line in result.logs["n1"])

@@ -15,7 +15,7 @@ from tercet.core.raft import AppendRequest, Entry, EntryKind, VoteRequest, encod
 from tercet.core.raft.types import Change, ChangeKind, ConfChange
 from tercet.core.trace import read_trace, verify
 from tercet.jepsen_like.mutations import MUTATIONS, resolve_mutation
-from tercet.sim.checkers.invariants import Violation
+from tercet.sim.checkers.invariants import RuleViolation
 from tercet.sim.model.commands import _scope, explore_command
 from tercet.sim.model.exhaustive import interning, node_states, report
 from tercet.sim.model.exhaustive.counterexample import moves_of, replay_moves
@@ -219,11 +219,11 @@ def test_message_renamings_are_distinct_and_compose() -> None:
 def test_history_detects_safety_violations() -> None:
     history = update_history(History(), Observation(1, commits=(Entry(1, 1),)))
     assert update_history(history, Observation(2, elected=True, terms=(1,), node_id=3)).elected == ((2, 3),)
-    with pytest.raises(Violation, match="leader completeness"):
+    with pytest.raises(RuleViolation, match="leader completeness"):
         update_history(history, Observation(2, elected=True, terms=(2,)))
-    with pytest.raises(Violation, match="state machine safety"):
+    with pytest.raises(RuleViolation, match="state machine safety"):
         update_history(history, Observation(2, commits=(Entry(2, 1),)))
-    with pytest.raises(Violation, match="election safety"):
+    with pytest.raises(RuleViolation, match="election safety"):
         first = update_history(history, Observation(2, elected=True, terms=(1,), node_id=1))
         update_history(first, Observation(2, elected=True, terms=(1,), node_id=2))
 

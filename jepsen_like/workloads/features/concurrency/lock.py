@@ -193,8 +193,9 @@ def _check_exclusion(feature: FeatureClient, name: str, token: int, state: _Lock
     )
     feature.check(
         len(holders) <= state.size,
-        f"mutual exclusion violated: {' and '.join(names)} hold {name} at the same time",
+        f"{' and '.join(names)} hold {name} at the same time",
         *(since for since, _ in holders.values()),
+        violates="mutual exclusion",
     )
     feature.check(
         token > state.highest or state.size > 1,

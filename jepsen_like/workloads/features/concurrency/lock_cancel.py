@@ -90,8 +90,8 @@ async def run_lock_cancel(feature: FeatureClient) -> None:
                             releasing.set()
                     feature.check(
                         releasing.is_set(),
-                        f"mutual exclusion violated: a waiter acquired {name} before its holder had "
-                        f"released it ({through})",
+                        f"a waiter acquired {name} before its holder had released it ({through})",
+                        violates="mutual exclusion",
                     )
             await clock.sleep(stay)
         return not scope.cancelled_caught

@@ -11,11 +11,11 @@ import trio
 
 from tercet.core.errors import TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.jepsen_like.real.port_reservation import HOST
+from tercet.jepsen_like.real.processes import ClusterFailed, ProcessCluster
+from tercet.jepsen_like.real.tcp_relay import ChunkFilter, Relay
 
-from .load import Load, Report
-from .port_reservation import HOST
-from .processes import ClusterFailed, ProcessCluster
-from .tcp_relay import ChunkFilter, Relay
+from .write_load import Load, Report
 
 __all__ = ["catch_up", "grow", "move_leaders", "replace"]
 

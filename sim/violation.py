@@ -1,0 +1,50 @@
+"""``Violation``: what every checker reports, in the simulator, on real processes and in a history."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+import msgspec
+
+__all__ = ["Checker", "Violation"]
+
+
+class Checker(StrEnum):
+    """The checkers that observe a run directly. History checkers have the name of their model or workload."""
+
+    INVARIANTS = "invariants"  # Raft's safety properties and rules, and bounds on its timeouts
+    DRIVER = "driver"  # the rules for the code around the Raft core
+    DURABILITY = "durability"
+    DIVERGENCE = "divergence"
+    CORRUPTION = "corruption"  # damage that the simulator injected must be detected
+    CRASH = "crash"
+    LIVENESS = "liveness"
+    ISOLATION = "isolation"  # simulated code must not reach the real host
+    DETERMINISM = "determinism"
+    HARNESS = "harness"
+
+
+class Violation(msgspec.Struct, frozen=True):
+    """A violated property. Two violations with the same ``cause()`` count as the same bug.
+
+    Attributes:
+        checker: A ``Checker``, or the name of a history checker or feature workload.
+        property: The name of the property, such as "election safety". It contains no values of the run.
+        detail: What happened, for people. No code may parse it.
+        host: The member or client on which it happened, or "" if there is no single one.
+        seconds: When it became visible, in seconds since the start of the run. None if the checks at the end
+            of the run found it.
+    """
+
+    checker: str
+    property: str
+    detail: str
+    host: str = ""
+    seconds: float | None = None
+
+    def cause(self) -> tuple[str, str]:
+        """Return the checker and the property."""
+        return self.checker, self.property
+
+    def __str__(self) -> str:
+        return f"{self.property}{f' on {self.host}' if self.host else ''}: {self.detail}"
