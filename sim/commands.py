@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from .faults.catalog import KINDS
+from .faults.catalog import KINDS, Trait
 
 __all__ = ["list_faults_callback", "parse_seeds"]
 
@@ -13,10 +13,10 @@ def list_faults_callback(context: click.Context, _: click.Parameter, value: str)
     """Click callback for a faults option: if the value is "?", list the faults by family and exit."""
     if value != "?":
         return value
-    for family in dict.fromkeys(kind.family for kind in KINDS.values() if not kind.testbed):
+    for family in dict.fromkeys(kind.family for kind in KINDS.values() if Trait.TESTBED not in kind.traits):
         click.echo(f"{family}:")
         for name, kind in KINDS.items():
-            if kind.family == family and not kind.testbed:
+            if kind.family == family and Trait.TESTBED not in kind.traits:
                 click.echo(f"  {name:<20} {kind.summary}")
     click.echo(
         "\nSeparate names with commas. A family selects all its kinds; all selects every "

@@ -28,7 +28,7 @@ from .checkers.suite import Checkers
 from .cluster import Cluster, StepListener
 from .engine.engine import Livelock, SimulationStuck, seconds_to_ns
 from .engine.escape_guard import Escape
-from .faults.catalog import KINDS, Schedule, generate_schedule
+from .faults.catalog import Schedule, Trait, generate_schedule, has_trait
 from .faults.client_faults import client_names
 from .faults.divergence import alarm_drill
 from .faults.knobs import Knobs, generate_knobs, member_options, override_knobs
@@ -248,7 +248,7 @@ class _Run:
         self.operator = Operator(sim, cluster)
         self.nemesis = Nemesis(sim, cluster.names, cluster.leader, self.operator, cluster.needs_snapshot)
         self._contexts = [ClientContext(sim, cluster, number, clients) for number in range(clients)]
-        self._may_lose = any(KINDS[fault.kind].destructive for fault in plan)
+        self._may_lose = any(has_trait(fault, Trait.DESTRUCTIVE) for fault in plan)
         # when the last fsync started before healing completes; a slow disk lasts until then
         self._disks_done = 0.0
         self._logs_before_drill: dict[str, list[LogLine]] = {}

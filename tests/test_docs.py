@@ -12,6 +12,7 @@ from __future__ import annotations
 import ast
 import operator
 import re
+import runpy
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cache
@@ -24,7 +25,6 @@ import pytest
 
 from tercet.__main__ import COMMANDS, SIM_COMMANDS
 from tercet.core.raft import RULES
-from tercet.sim.faults.catalog import KINDS
 
 ROOT = Path(__file__).parent.parent
 PACKAGES = ("core", "jepsen_like", "net", "reports", "sim")
@@ -34,8 +34,6 @@ FAULTS = ROOT / "docs" / "faults.md"
 RAFT = ROOT / "docs" / "raft.md"
 FINDINGS = ROOT / "findings"
 TRANSCRIPTS = ROOT / "tests" / "core" / "transcripts"
-#: Number of rows in the fault catalog for each ID prefix.
-CATALOG: Final[Mapping[str, int]] = {"N": 15, "P": 8, "D": 8, "C": 4, "M": 3, "L": 1, "O": 5, "K": 1}
 
 PATH = re.compile(r"(?:core|jepsen_like|net|reports|sim|src|tests|docs)/[\w./-]*")
 FILE = re.compile(r"\w+\.(?:py|proto)")
@@ -260,39 +258,6 @@ def wrong_values(text: str) -> list[str]:
     return found
 
 
-FaultRow = tuple[str, str, str, str, str, bool]
-
-
-def documented_faults(text: str) -> list[FaultRow]:
-    """Return (kind, code, family, targets, amount, destructive) for each documented fault."""
-    for headers, rows in tables(text):
-        if headers[0] == "Kind":
-            return [
-                (code_spans(row[0])[0], row[1], row[2], row[3], row[4], row[0].endswith("(destructive)"))
-                for row in rows
-            ]
-    return []
-
-
-def real_faults() -> list[FaultRow]:
-    return [
-        (
-            name,
-            kind.code,
-            kind.family,
-            kind.targets,
-            {"": "", "k": "k = {}..{}"}.get(kind.unit, f"{{}}..{{}} {kind.unit}").format(*kind.amounts),
-            kind.destructive,
-        )
-        for name, kind in KINDS.items()
-    ]
-
-
-def missing_rows(text: str) -> list[str]:
-    """Return the catalog IDs that a document lists as not implemented."""
-    return [row[0] for headers, rows in tables(text) if headers[0] == "Id" for row in rows]
-
-
 def figures(text: str) -> list[tuple[str, str]]:
     """Return the name and text of each fenced transcript excerpt."""
     return re.findall(r"^```text (raft_\w+)\n(.*?)\n```$", text, re.MULTILINE | re.DOTALL)
@@ -342,16 +307,10 @@ def test_every_finding_is_listed() -> None:
     assert sorted(listed) == sorted(path.stem for path in FINDINGS.glob("*.sh"))
 
 
-def test_fault_table_matches_the_simulator() -> None:
-    assert documented_faults(FAULTS.read_text()) == real_faults()
-
-
-def test_each_catalog_row_is_implemented_or_listed_as_missing() -> None:
-    missing = missing_rows(FAULTS.read_text())
-    catalog = [f"{letter}{n}" for letter, count in CATALOG.items() for n in range(1, count + 1)]
-    codes = {code for kind in KINDS.values() for code in kind.code.split(", ")}
-    assert missing == [row for row in catalog if row not in codes]
-    assert codes <= set(catalog)
+def test_fault_and_workload_tables_are_up_to_date() -> None:
+    updated, text = runpy.run_path(str(ROOT / "docs" / "update_tables.py"))["updated"], FAULTS.read_text()
+    assert updated(text) == text, "run: python docs/update_tables.py"
+    assert updated(text.replace("1..100 ms", "1..99 ms")) == text != text.replace("1..100 ms", "1..99 ms")
 
 
 def test_raft_guide_figures_match_the_transcripts() -> None:
@@ -396,10 +355,3 @@ def test_value_check_detects_a_wrong_number(value: str) -> None:
     table = "| Name | Value |\n|---|---|\n| `net.node.node.Limits.inbox_messages` | {} |\n"
     assert wrong_values(table.format("8192")) == wrong_values(table.format("1 << 13")) == []
     assert len(wrong_values(table.format(value))) == 1
-
-
-def test_fault_check_detects_a_wrong_description() -> None:
-    text = FAULTS.read_text()
-    for right, wrong in (("`clog`", "`clogs`"), ("1..100 ms", "1..99 ms"), (" (destructive)", "")):
-        assert right in text
-        assert documented_faults(text.replace(right, wrong)) != real_faults()

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from tercet.sim.cluster import member_names
 from tercet.sim.engine.seeds import stream
-from tercet.sim.faults.catalog import AT_POINTS, KINDS, Fault, generate_fault, parse_kinds
+from tercet.sim.faults.catalog import AT_POINTS, KINDS, Fault, Trait, generate_fault, parse_kinds
 from tercet.sim.faults.client_faults import generate_client_faults
 from tercet.sim.faults.knobs import KNOBS, generate_knobs
 
@@ -35,7 +35,7 @@ OPENING_RUNS: Final = 6
 COVERING_RUNS: Final = 60
 
 _SIZES: Final = {3: 10, 1: 2, 5: 2, 2: 1}  # with their weights
-_MAIN_WEIGHTS: Final = {"mix": 3, "watch": 2}  # these check the most; the others have weight 1
+_MAIN_WEIGHTS: Final = {one.name: one.weight for one in WORKLOADS.values()}
 _MAIN: Final = (*(one.name for one in WORKLOADS.values() if one.drawn and not one.is_feature), "v2")
 _FEATURES: Final = tuple(one.name for one in WORKLOADS.values() if one.drawn and one.is_feature)
 _FAILPOINT_FAULTS: Final = tuple(f"{kind}:{point}" for kind in AT_POINTS for point in FAILPOINTS)
@@ -48,8 +48,6 @@ _FAILPOINT_WEIGHTS: Final = {
 _SHORT_SCENARIOS: Final = (
     "rolling-crash", "power-loss-all", "snapshot-then-lead", "split-vote", "compacting", "slow-watchers",
 )  # fmt: skip
-#: The fault families that apply with fewer than three members.
-_LOCAL_FAMILIES: Final = ("crash", "pause", "stall", "clock", "disk", "compaction", "full", "errors", "reset")
 _OPENING_MS: Final = 3000
 _FAILPOINT_MS: Final = 2500  # a later run starts with this phase, in which only its failpoints are armed
 _SCENARIO_MS: Final = (3500, 9500)  # bounds of the phase that follows
@@ -164,9 +162,7 @@ class Design:
                 if kind.startswith("disk-errors"):  # each of the next operations has its own error path
                     faults += reach_failpoint(rng, kind, nodes, target, start // 2)
         if self._runs % _CALM_EVERY:
-            kinds = [
-                kind for kind in parse_kinds("all") if not small or KINDS[kind].family in _LOCAL_FAMILIES
-            ]
+            kinds = [kind for kind in parse_kinds("all") if not small or Trait.LOCAL in KINDS[kind].traits]
             for _ in range(1 if opening else 3):
                 fault = generate_fault(rng, pick(small + "kind", kinds), nodes, total - start)
                 faults.append(replace(fault, at=start + fault.at))

@@ -9,7 +9,7 @@ from typing import Any
 
 from tercet.sim.violation import Violation
 
-from ..workloads.registry import features_of
+from ..workloads.registry import WORKLOADS, features_of
 
 __all__ = ["explain_verdict"]
 
@@ -24,7 +24,8 @@ def explain_verdict(verdict: str, violations: Sequence[Violation]) -> tuple[str,
     checkers, own = _explanations()["checkers"], _explanations()["properties"].get(name, "")
     if isinstance(own, list):
         return own[0], own[1]
-    headline, guarantee = checkers.get(checker) or checkers["features" if features_of([checker]) else "etcd"]
+    default = WORKLOADS[checker].explanation if features_of([checker]) else checkers["etcd"]
+    headline, guarantee = checkers.get(checker, default)
     return headline, f"{guarantee} {own}".strip()
 
 

@@ -1,6 +1,7 @@
 # Explanations of violations (`sim.violation.Violation`) for readers who do not know the checkers.
 
 # A headline, and the guarantee that was checked. `etcd` also stands for the other models of linearizability.
+# Feature workloads have theirs in `Workload.explanation`.
 checkers:
   etcd:
     - Linearizability violated
@@ -53,42 +54,6 @@ checkers:
   harness:
     - Test harness error
     - This is a failure of the test, not of the store.
-
-  # Feature workloads. `features` is the default for those without an entry.
-  features:
-    - Response contradicts the workload's model
-    - Each feature workload keeps a model of its own operations, which predicts every response.
-  lock:
-    - Lock or election guarantee violated
-    - Fencing tokens must increase, only the current holder may write, and a waiter must eventually acquire a free lock.
-  leases:
-    - Lease guarantee violated
-    - A lease must have exactly the keys that were attached to it, and must expire neither early nor late.
-  ttls:
-    - TTL guarantee violated
-    - A v2 key must live as long as its most recent TTL, and must expire soon after that.
-  watchers:
-    - Watch guarantee violated
-    - A watch must deliver every change in its range exactly once, complete and in order.
-  members:
-    - Membership guarantee violated
-    - All members must agree on each term's leader, and the member list must reflect every membership change.
-  permissions:
-    - Authorization violated
-    - A request must be allowed exactly if the user's roles cover it, and a revocation must take effect immediately.
-  tokens: &tokens
-    - Token guarantee violated
-    - An expired token must be rejected, and a client must renew its token transparently.
-  signed-tokens: *tokens
-  auto-compaction:
-    - Retention guarantee violated
-    - Revisions within the retention period must stay readable, and older ones must eventually be compacted.
-  monotonic-reads:
-    - Monotonic reads violated
-    - A member must never return a revision below one that it returned before, even after a restart.
-  queues:
-    - Queue, barrier or registry guarantee violated
-    - Every job must be delivered, a barrier must release the right number of parties, and a registry must list exactly its live instances.
 
 # A definition that is added to the checker's explanation, or a headline and a guarantee that replace it.
 properties:

@@ -16,7 +16,7 @@ import msgspec
 
 from tercet.sim.cluster import member_names
 from tercet.sim.engine.seeds import stream
-from tercet.sim.faults.catalog import Schedule, generate_schedule, parse_kinds
+from tercet.sim.faults.catalog import Schedule, Trait, generate_schedule, has_trait, parse_kinds
 from tercet.sim.faults.client_faults import generate_client_faults, hits_members
 from tercet.sim.faults.knobs import generate_knobs
 from tercet.sim.run import Result, run_simulation
@@ -65,8 +65,6 @@ __all__ = [
 _CHECK_SECONDS = 30.0
 _CORRUPT_CHECK_SECONDS = 1.3  # several corruption checks per run, so that false alarms show
 _DRILL_FRACTION = 0.25  # fraction of runs that end with ``sim.faults.divergence.alarm_drill``
-_WALL_CLOCK_FAULTS = ("clock-skew", "clock-jump", "clock-strobe")
-_GENTLE = ("move-leader", "compact", "defragment", "tcp-split")
 #: The most that a leader change may extend a lease: the time since the last checkpoint (one interval, one
 #: sweep, one commit), rounded up to seconds, plus an election timeout.
 _HANDOVER_SECONDS = 3.5
@@ -209,7 +207,10 @@ def check_run(plan: Plan, workload: Clients, result: Result) -> tuple[RunResult,
         workload.recorder.add_leader_changes(result.elections, _HANDOVER_SECONDS)
     history = workload.history()
     violations = list(result.violations)
-    if result.rounds is not None and (unconfirmed := find_unconfirmed_response(history, result.rounds)):
+    calls = (f"{name}.{call}" for name in plan.features for call in WORKLOADS[name].confirmed)
+    if result.rounds is not None and (
+        unconfirmed := find_unconfirmed_response(history, result.rounds, calls)
+    ):
         violations.append(unconfirmed)
     if is_limited(plan.main_workload):
         history = normalize_to_etcd(history)
@@ -307,8 +308,8 @@ def _fast_clocks(schedule: Schedule, *, wall_clock: bool) -> float:
     With ``wall_clock``, its faults count too: after a restart or a snapshot, v2 keys expire by wall time.
     """
     own = [fault for fault in schedule if hits_members(fault)]
-    leaps = ("clock-leap", *(_WALL_CLOCK_FAULTS if wall_clock else ()))
-    if any(fault.kind in leaps for fault in own):
+    leaps = Trait.CLOCK_LEAP | (Trait.WALL_CLOCK if wall_clock else Trait.NONE)
+    if any(has_trait(fault, leaps) for fault in own):
         return 1.0
     rates = [fault.amount for fault in own if fault.kind == "clock-rate"]
     return max([0, *rates]) / 1_000_000
@@ -316,7 +317,7 @@ def _fast_clocks(schedule: Schedule, *, wall_clock: bool) -> float:
 
 def _is_gentle(schedule: Schedule) -> bool:
     """Return whether leader changes leave no interval in which leases are not timed or checkpointed."""
-    return all(fault.kind in _GENTLE for fault in schedule)
+    return all(has_trait(fault, Trait.GENTLE) for fault in schedule)
 
 
 def _main_workload_succeeded(history: History) -> bool:

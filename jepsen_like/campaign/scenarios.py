@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from tercet.core.suggest import unknown_name_message
 from tercet.net.failpoint_names import POINTS
 from tercet.sim.engine.seeds import stream
-from tercet.sim.faults.catalog import LEADER, Fault, Schedule, failpoint_of, generate_fault
+from tercet.sim.faults.catalog import LEADER, Fault, Schedule, Trait, failpoint_of, generate_fault, has_trait
 
 __all__ = [
     "FAILPOINTS",
@@ -435,11 +435,7 @@ def knobs_for_faults(schedule: Iterable[Fault], scenarios: Sequence[str] = ()) -
         knobs["net.peers.snapshot_send.CHUNK_BYTES"] = 1 << 20
     for fault in schedule:
         point = failpoint_of(fault.kind)
-        if (
-            fault.kind in ("black-hole", "cut-snapshot", "disk-full")
-            or ".rotate." in point
-            or ".release." in point
-        ):
+        if has_trait(fault, Trait.SHORT_LOG) or ".rotate." in point or ".release." in point:
             knobs |= _SHORT_LOG
         if point.startswith("snapshot."):
             knobs |= {

@@ -21,23 +21,26 @@ from ..history.format import History
 
 __all__ = ["find_unconfirmed_response"]
 
-#: The operations that need a round, unless they are marked as serializable.
-_CONFIRMED: Final = frozenset({
-    "get", "keepalive", "leases.renew", "leases.ttl", "leases.list", "stale-read.get",
-    *(f"concurrent-calls.{f}" for f in ("get", "txn", "renew", "ttl")),
-})  # fmt: skip
+#: The operations of the etcd model that need a round, unless they are marked as serializable.
+_ETCD: Final = ("get", "keepalive")
 
 
-def find_unconfirmed_response(history: History, rounds: Iterable[tuple[int, int]]) -> Violation | None:
-    """Report the first response without a round. Rounds are (requested, confirmed) in ns."""
+def find_unconfirmed_response(
+    history: History, rounds: Iterable[tuple[int, int]], calls: Iterable[str] = ()
+) -> Violation | None:
+    """Report the first response without a round.
+
+    Args:
+        rounds: (requested, confirmed) in ns.
+        calls: The operations of feature workloads that need a round, such as "leases.renew".
+    """
+    checked = {*calls, *(_ETCD if history.header.model == "etcd" else ())}
     ordered = sorted(rounds)
     # position k: the earliest confirmation of round k or a later one
     confirmed = list(accumulate((end for _, end in reversed(ordered)), min))[::-1]
     for one in history.operations:
-        if one.f not in _CONFIRMED or one.outcome != "ok" or one.serializable or one.returned is None:
+        if one.f not in checked or one.outcome != "ok" or one.serializable or one.returned is None:
             continue
-        if history.header.model != "etcd" and "." not in one.f:
-            continue  # another API's operation of the same name
         first = bisect_left(ordered, (one.invoke, 0))
         if first == len(ordered) or confirmed[first] > one.returned:
             detail = (

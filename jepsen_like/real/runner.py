@@ -20,7 +20,7 @@ import trio
 
 from tercet.sim.cluster import member_names
 from tercet.sim.engine.seeds import stream
-from tercet.sim.faults.catalog import LEADER, Fault, Schedule, generate_schedule, parse_kinds
+from tercet.sim.faults.catalog import KINDS, LEADER, Fault, Schedule, Trait, generate_schedule, parse_kinds
 from tercet.sim.faults.nemesis import Nemesis
 from tercet.sim.faults.operator import Operator
 from tercet.sim.run import Result
@@ -29,7 +29,6 @@ from tercet.sim.violation import Checker, Violation
 from ..campaign.plan import Clients, Plan, Record, RunResult, check_run, resolve_plan, workload_for
 from ..campaign.store import save_run
 from ..workloads.registry import WORKLOADS, faults_for, is_limited, with_main
-from .disk import DAMAGES
 from .fault_atlas import ProcessFaultAtlas
 from .flags import entries_retained, flags_of_fields, format_flags, generate_flags
 from .load import RealClientContext, longest_write_gap_ms
@@ -48,13 +47,7 @@ __all__ = [
 
 #: The kinds in ``sim.faults.catalog.KINDS`` that can be injected into processes on one host. docs/faults.md
 #: explains why the others cannot.
-SUPPORTED_FAULTS: Final = (
-    "partition", "isolate", "isolate-leader", "one-way", "deaf", "mute", "bridge", "ring",
-    "latency", "wan-latency", "loss", "bandwidth", "clog", "reset", "half-open", "refuse",
-    "kill", "pause",
-    "compact", "defragment", "move-leader", "grow", "replace", "rolling-restart", "auth",
-    "black-hole", "cut-snapshot", "wipe", *DAMAGES, "disk-full",
-)  # fmt: skip
+SUPPORTED_FAULTS: Final = tuple(name for name, kind in KINDS.items() if Trait.REAL in kind.traits)
 _ALWAYS: Final = "heavy-writes"  # keeps members busy while they are killed
 #: ``MemberConfig`` fields for which every etcd has a flag. Feature workloads may need only these.
 _FLAGS: Final = frozenset({"auto_compaction_retention", "auth_token_ttl"})

@@ -17,22 +17,13 @@ from hypothesis import strategies as st
 
 from tercet.core.suggest import unknown_name_message
 from tercet.sim.cluster import member_names
-from tercet.sim.faults.catalog import KINDS, Fault, Schedule, generate_fault, parse_kinds
+from tercet.sim.faults.catalog import KINDS, Fault, Schedule, Trait, generate_fault, parse_kinds
 
 from ..workloads.generator import GENERATORS
 from .scripted import ClusterConfig, Step, Workload
 
 __all__ = ["clusters", "fault_schedules", "faults", "faults_for", "workloads"]
 
-#: Operator actions, client faults and disk failures. These families are injected only when named.
-_OPERATOR: Final = frozenset(
-    {"compaction", "members", "auth", "transfer", "disk-corruption", "full", "errors", "client"}
-)
-_MEMBER_ONLY: Final = frozenset({
-    "duplicate", "reorder", "corrupt", "no-appends", "no-responses", "no-heartbeats", "no-votes", "no-reads",
-    "black-hole", "cut-snapshot", "stall-after-fsync", "stall-after-apply", "torn-write",
-    "isolate-leader", "crash-at-disk", "crash-in-sync", "crash-at-point", "crash-at-rare-point", "slow-disk",
-})  # fmt: skip
 #: The weights of fault families other than 1. Most consistency bugs need a crash, a pause or a partition.
 _WEIGHTS: Final = {"crash": 6, "partition": 2, "pause": 3, "step": 8}
 _OPERATIONS: Final = ("get", "put", "cas", "delete", "list", "swap", "stale-get", "range", "txn")
@@ -66,11 +57,8 @@ def faults_for(faults: str, members: int) -> tuple[str, ...]:
     """Return the fault kinds that ``faults`` selects. "all" means the spontaneous host and network faults."""
     if faults != "all":
         return parse_kinds(faults)
-    return tuple(
-        name
-        for name, kind in KINDS.items()
-        if not kind.destructive and kind.family not in _OPERATOR and (members or name not in _MEMBER_ONLY)
-    )
+    excluded = Trait.DESTRUCTIVE | Trait.ON_REQUEST | (Trait.NONE if members else Trait.MEMBER_ONLY)
+    return tuple(name for name, kind in KINDS.items() if not kind.traits & excluded)
 
 
 def clusters(members: Sequence[int] = (1, 3, 5)) -> st.SearchStrategy[ClusterConfig]:
@@ -110,7 +98,11 @@ def faults(
     """
     if not hosts:
         raise ValueError("expected at least one host")
-    names = [name for name in faults_for(kinds, members=leader) if kinds != "all" or not KINDS[name].testbed]
+    names = [
+        name
+        for name in faults_for(kinds, members=leader)
+        if kinds != "all" or Trait.TESTBED not in KINDS[name].traits
+    ]
     menu = [name for name in names for _ in range(_WEIGHTS.get(KINDS[name].family, 1))]
 
     @st.composite

@@ -6,47 +6,27 @@ workloads (``features.base``) run next to it on private keys and check their own
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from functools import partial
+import pkgutil
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from importlib import import_module
 from random import Random
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
-import msgspec
 import trio
 
 from tercet.core.statemachine.definition import definition_of
 from tercet.core.suggest import unknown_name_message
-from tercet.sim.cluster import SIGNED_TOKENS
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import KINDS, Fault, Schedule
 
 from ..history.format import Header, History
-from .features.auth.permissions import run_permissions
-from .features.auth.tokens import TOKEN_TTL_SECONDS, run_tokens
-from .features.auto_compaction import RETENTION_SECONDS, run_auto_compaction
-from .features.base import Iteration, run_feature
-from .features.client_api import run_client_api
-from .features.concurrency.lock import run_lock
-from .features.concurrency.queues import run_queues
-from .features.concurrent_calls import run_concurrent_calls
-from .features.exactly_once import Meter, run_exactly_once
-from .features.heavy_writes import run_heavy_writes
-from .features.large_range import run_large_range
-from .features.leases import run_leases
-from .features.ledger import Ledger
-from .features.membership import run_members
-from .features.monotonic_reads import run_monotonic_reads
-from .features.stale_read import run_stale_read
-from .features.state_machine_upgrade import Tally, TallyNext, run_upgrades
-from .features.state_machines import run_machines
-from .features.v2.keys import run_v2_keys
-from .features.v2.ttl import run_ttls
-from .features.watchers import run_watchers
+from . import features as feature_modules
 from .kv import KvClient, Requests, lease_client
 from .recorder import Recorder
 from .registers import Registers, run_registers
 from .v2 import run_v2
+from .workload import FEATURES, Workload
 
 if TYPE_CHECKING:
     from tercet.sim.run import ClientContext
@@ -69,159 +49,89 @@ __all__ = [
 ]
 
 ANY: Final = "any"  # stands for the main workload that the seed selects
-_INLINE: Final = "inline"
 _V2_FRACTION: Final = 0.08  # fraction of runs that use the v2 API
 _FEATURES_PER_RUN: Final = (1, 2)
 
 
-class Workload(msgspec.Struct, frozen=True):
-    """The description of a workload: its client, its checker, and what it needs from the cluster.
-
-    Attributes:
-        client: Runs one client until ``context.stop``. Its last argument is ``pause_ms``.
-        checker: The model that the history is checked against (``checkers.dispatch``), or "inline" for a
-            feature workload.
-        pause_ms: The maximum pause between two operations or iterations. Plans set it for the main workload.
-        hosts: The number of client hosts that run a feature workload. All of them run the main workload.
-        options: The ``MemberConfig`` fields that it needs on every member.
-        upgrade: The ``MemberConfig`` fields that members have after a rolling restart.
-        knobs: Choices of small knob values (``sim.faults.knobs``) that trigger the behavior under test.
-        faults: The fault kinds that it needs, with their amounts. They are active for nearly the whole run.
-        scenarios: The ``campaign.scenarios.SCENARIOS`` that exercise a main workload best.
-        seconds: The duration of faults that it needs with those scenarios.
-        wall_clock: Whether it also depends on the members' wall clocks.
-        drawn: Whether campaigns select it by default.
-    """
-
-    name: str
-    client: Callable[[Recorder, ClientContext, int], Awaitable[None]]
-    checker: str = "etcd"
-    pause_ms: int = 60
-    hosts: int = 1
-    options: Mapping[str, Any] = {}
-    upgrade: Mapping[str, Any] = {}
-    knobs: Mapping[str, tuple[int, ...]] = {}
-    faults: Mapping[str, int] = {}
-    scenarios: tuple[str, ...] = ()
-    seconds: int = 8
-    wall_clock: bool = False
-    drawn: bool = True
-
-    @property
-    def is_feature(self) -> bool:
-        """Whether it checks its own responses, so that it can run next to any other workload."""
-        return self.checker == _INLINE
-
-
-def _feature(
-    name: str, iteration: Iteration, pause_ms: int, *, gateway: bool = True, **needs: Any
-) -> Workload:
-    """Describe a feature workload. ``gateway`` tells whether the JSON gateway supports all of its calls."""
-    return Workload(name, partial(run_feature, name, iteration, gateway=gateway), _INLINE, pause_ms, **needs)
-
-
-# The order determines which workloads a seed selects. Feature names also name random streams.
-_ALL: Final = (
-    Workload("mix", KvClient(
+# The order determines which workload a seed selects.
+_MAIN: Final = (
+    Workload(
+        "mix", KvClient(
         Requests({
             "put": 30, "get": 12, "stale-get": 6, "range": 16, "past-get": 4, "delete": 5,
             "delete-range": 1, "cas": 8, "swap": 4, "txn": 12, "fill": 1,
         }),
         maintenance=True, gateway=True,
-    ), knobs={"core.mvcc.incremental.PAGE_KEYS": (1, 3, 1000), "core.mvcc.history.LONG": (2, 5)}),
-    Workload("register", KvClient(
+    ), knobs={"core.mvcc.incremental.PAGE_KEYS": (1, 3, 1000), "core.mvcc.history.LONG": (2, 5)},
+        weight=3, summary="Puts, deletes, ranges, transactions, and serializable and historical reads.",
+    ),
+    Workload(
+        "register", KvClient(
         Requests({"put": 50, "get": 50}, keys=2, bursts=(1,), plain=True), watchers=0
-    )),
-    Workload("txn", KvClient(Requests({"cas": 50, "swap": 20, "get": 20, "delete": 10}, keys=3), watchers=1)),
-    Workload("append", KvClient(Requests({"append": 60, "get": 40}, keys=2), watchers=1)),
-    Workload("lease-expiry", lease_client(ttls=(2, 4)), scenarios=("leader-flap",)),
+    ),
+        summary="Puts and gets on 2 keys.",
+    ),
+    Workload(
+        "txn", KvClient(Requests({"cas": 50, "swap": 20, "get": 20, "delete": 10}, keys=3), watchers=1),
+        summary="Mostly compare-and-swap transactions, on 3 keys.",
+    ),
+    Workload(
+        "append", KvClient(Requests({"append": 60, "get": 40}, keys=2), watchers=1),
+        summary="Appends and gets on 2 keys.",
+    ),
+    Workload(
+        "lease-expiry", lease_client(ttls=(2, 4)), scenarios=("leader-flap",),
+        summary="Keys attached to leases that are renewed or left to expire.",
+    ),
     Workload(
         "lease-checkpoint", lease_client(ttls=(12, 13)),
         options={"enable_lease_checkpoint": True, "lease_checkpoint_interval": 0.5},
         scenarios=("leader-transfers",), seconds=24,
+        summary="The same with lease checkpoints, which replicate the remaining TTL.",
     ),
-    Workload("watch", KvClient(
+    Workload(
+        "watch", KvClient(
         Requests({"put": 60, "delete": 15, "delete-range": 3, "swap": 12, "get": 10}),
         watchers=5, gateway=True
     ), knobs={
         "net.server.services.watcher.CHUNK_BYTES": (50, 500, 100_000),
         "net.server.services.watcher._READ_EVENTS": (1, 5),
         "core.wire.http2.send._BURST_BYTES": (100, 100, 256 << 10),  # so that events wait in the send queue
-    }),
+    },
+        weight=2, summary="Mostly writes, observed by 5 watchers.",
+    ),
     Workload(
         "quota",
         KvClient(Requests({"put": 60, "swap": 10, "get": 20, "past-get": 5, "delete": 5}), watchers=1),
         options={"quota_backend_bytes": 48 << 10},
+        summary="Writes against a 48 KiB quota, the NOSPACE alarm, and recovery from it.",
     ),
     Workload(
         "machine-register", KvClient(run_registers, watchers=0), "cas-register",
         options={"machines": (definition_of(Registers),)}, drawn=False,
+        summary="Calls to registers in a replicated state machine.",
     ),
-    Workload("v2", run_v2, "v2", options={"enable_v2": True}, wall_clock=True, drawn=False),
+    Workload(
+        "v2", run_v2, "v2", options={"enable_v2": True}, wall_clock=True, drawn=False,
+        summary="Key operations through the v2 API.",
+    ),
     Workload(
         "kubernetes",
         KvClient(Requests({"cas": 45, "drop": 10, "get": 25, "list": 20}, plain=True), limited=True),
         drawn=False,
-    ),
-    _feature("v2-keys", run_v2_keys, 2000, gateway=False, options={"enable_v2": True}),
-    _feature("lock", run_lock, 400, hosts=3),
-    _feature(
-        "stale-read", run_stale_read, 500, gateway=False, faults={"wan-latency": 40},
-        knobs={"net.node.read_index.ROUNDS_IN_FLIGHT": (1, 1, 2)},
-    ),
-    _feature("leases", run_leases, 500),
-    _feature("concurrent-calls", run_concurrent_calls, 1000, gateway=False),
-    _feature("client-api", run_client_api, 1500),
-    _feature(
-        "machines", run_machines, 1500, options={"machines": (definition_of(Ledger), definition_of(Meter))}
-    ),
-    _feature(  # ``machines`` includes it
-        "exactly-once", run_exactly_once, 300, hosts=2, options={"machines": (definition_of(Meter),)},
-        drawn=False,
-    ),
-    _feature("members", run_members, 800, gateway=False, options={"strict_reconfig_check": False}),
-    _feature("monotonic-reads", run_monotonic_reads, 20),
-    _feature(
-        "auto-compaction", run_auto_compaction, 500, options={"auto_compaction_retention": RETENTION_SECONDS}
-    ),
-    _feature("permissions", run_permissions, 2000, gateway=False, faults={"auth": 0}),
-    _feature("queues", run_queues, 800, hosts=2),
-    _feature(
-        "large-range", run_large_range, 2500, gateway=False,
-        options={
-            "corrupt_check_time": 0.9, "compact_hash_check_enabled": True, "compact_hash_check_time": 0.7,
-        },
-        knobs={
-            "core.mvcc.incremental.FIRST_BATCH": (1,),
-            "core.mvcc.incremental.PAGE_KEYS": (1, 3, 10),
-            "limits.stream_queue_bytes": (500,),
-            "net.client.rpc.framing.STREAM_WINDOW": (300,),
-        },
-    ),
-    _feature("heavy-writes", run_heavy_writes, 5, hosts=4, drawn=False),  # cheap only on real processes
-    _feature(
-        "signed-tokens", run_tokens, 500, gateway=False, faults={"auth": 0}, wall_clock=True,
-        options={"auth_token": SIGNED_TOKENS},
-    ),
-    _feature(
-        "tokens", run_tokens, 500, gateway=False, faults={"auth": 0},
-        options={"auth_token_ttl": TOKEN_TTL_SECONDS},
-    ),
-    _feature("ttls", run_ttls, 100, gateway=False, options={"enable_v2": True}, wall_clock=True),
-    _feature(
-        "upgrades", run_upgrades, 50, hosts=3, faults={"rolling-restart": 0},
-        options={"machines": (definition_of(Tally),)}, upgrade={"machines": (definition_of(TallyNext),)},
-    ),
-    _feature(
-        "watchers", run_watchers, 500, options={"watch_progress_notify_interval": 1.0},
-        knobs={
-            "limits.stream_queue_bytes": (500,),
-            "net.client.rpc.framing.STREAM_WINDOW": (300,),
-            "net.server.services.watch_hub._MANY_EVENTS": (2, 10_000),
-            "net.server.services.watcher._MAX_PENDING": (1, 5),
-        },
+        summary="Only the requests that Kubernetes needs.",
     ),
 )  # fmt: skip
+
+
+def _load_features() -> list[Workload]:
+    """Import every module of ``features``. Sort by name, so that the import order cannot change a seed."""
+    for module in pkgutil.walk_packages(feature_modules.__path__, f"{feature_modules.__name__}."):
+        import_module(module.name)
+    return [FEATURES[name] for name in sorted(FEATURES)]
+
+
+_ALL: Final = (*_MAIN, *_load_features())
 WORKLOADS: Final[Mapping[str, Workload]] = MappingProxyType({one.name: one for one in _ALL})
 
 

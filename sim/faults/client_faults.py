@@ -12,10 +12,8 @@ from .catalog import KINDS, Fault, Schedule
 
 __all__ = ["client_names", "generate_client_faults", "hits_members"]
 
-#: Relative weight of each kind.
-_KINDS: Final = {
-    "kill": 6, "pause": 6, "isolate": 3, "latency": 2, "clock-rate": 3, "clock-leap": 2, "clock-jump": 1,
-}  # fmt: skip
+_BY_WEIGHT: Final = sorted(KINDS, key=lambda name: -KINDS[name].client_weight)
+_WEIGHTS: Final = {name: KINDS[name].client_weight for name in _BY_WEIGHT if KINDS[name].client_weight}
 _NO_FAULT_RATE: Final = 0.5  # fraction of runs without client faults
 _MAX_FAULTS: Final = 4
 
@@ -38,7 +36,7 @@ def generate_client_faults(seed: int, clients: int, seconds: float) -> Schedule:
     total = int(seconds * 1000)
     found = []
     for _ in range(rng.randint(1, _MAX_FAULTS)):
-        name = rng.choices(list(_KINDS), list(_KINDS.values()))[0]
+        name = rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()))[0]
         kind, at = KINDS[name], rng.randrange(max(1, total - 200))
         duration = min(rng.randint(*kind.durations), total - at) if kind.durations[1] else 0
         target = rng.choice(client_names(clients))

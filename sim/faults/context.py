@@ -8,7 +8,8 @@ from typing import Protocol, TypeAlias
 from ..world.link import Link
 from ..world.overrides import Overrides
 from ..world.world import SimWorld
-from .catalog import Fault
+from .kind import Fault
+from .operator import Job
 
 __all__ = ["FaultContext", "Heal", "Injector", "cut", "others"]
 
@@ -42,8 +43,8 @@ class FaultContext(Protocol):
     def end_early(self, heal: Heal) -> None:
         """End the fault that ``heal`` heals ahead of schedule."""
 
-    def operate(self, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
-        """Delegate a fault to the operator. Return None if there is no operator or nothing to do."""
+    def operate(self, job: Job, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+        """Have the operator run a job. Return None if there is no operator or nothing to do."""
 
 
 Injector: TypeAlias = Callable[[FaultContext, Fault, tuple[str, ...]], Heal | None]

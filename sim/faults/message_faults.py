@@ -1,30 +1,20 @@
-"""Injectors for peer message faults, implemented with ``sim.world.message_proxy``."""
+"""The mechanisms of peer message faults, which use ``sim.world.message_proxy``."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from types import MappingProxyType
+from collections.abc import Callable
 from typing import Final
 
 from ..engine.engine import SECOND
 from ..world.message_proxy import Proxy
-from .catalog import Fault
-from .context import FaultContext, Heal, Injector, cut, others
+from .context import FaultContext, Heal, cut, others
 
-__all__ = ["MESSAGE_INJECTORS"]
+__all__ = ["install_proxies", "isolate_until_snapshot_needed", "withhold"]
 
 _POLL_INTERVAL: Final = SECOND // 10  # polling interval for an isolated member
-#: The message types that each filter drops.
-_DROPPED_TYPES: Final[Mapping[str, frozenset[str]]] = MappingProxyType({
-    "no-appends": frozenset({"AppendRequest"}),
-    "no-responses": frozenset({"AppendReply"}),
-    "no-heartbeats": frozenset({"HeartbeatRequest", "HeartbeatReply"}),
-    "no-votes": frozenset({"VoteRequest", "VoteReply", "TimeoutNow"}),
-    "no-reads": frozenset({"ReadIndexRequest", "ReadIndexReply"}),
-})  # fmt: skip
 
 
-def _install_proxies(
+def install_proxies(
     context: FaultContext, name: str, field: str, value: object, default: object
 ) -> Heal | None:
     """Install faulty proxies between a member and its peers, and reset their connections to use them."""
@@ -49,42 +39,12 @@ def _reset(context: FaultContext, name: str, peers: list[str]) -> None:
         context.sim.network.reset_between(context.sim.host(name), context.sim.host(other))
 
 
-def _duplicate(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
-    return _install_proxies(context, targets[0], "duplicate_rate", fault.amount / 100, 0.0)
+def withhold(context: FaultContext, name: str, *message_types: str) -> Heal | None:
+    """Drop the messages of these types to and from a member."""
+    return install_proxies(context, name, "withheld", frozenset(message_types), frozenset())
 
 
-def _reorder(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
-    return _install_proxies(context, targets[0], "delay_rate", fault.amount / 100, 0.0)
-
-
-def _corrupt(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
-    return _install_proxies(context, targets[0], "corrupt_rate", fault.amount / 100, 0.0)
-
-
-def _filter(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
-    return _install_proxies(context, targets[0], "withheld", _DROPPED_TYPES[fault.kind], frozenset())
-
-
-def _black_hole(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
-    """Isolate a member until it needs a snapshot or the fault ends."""
-    return _isolate_until_snapshot_needed(context, targets[0], lambda heal: context.end_early(heal))
-
-
-def _cut_snapshot(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
-    """Isolate a member until it needs a snapshot, then abort every snapshot transfer until the fault ends."""
-    allow_snapshots = _install_proxies(context, targets[0], "snapshot_frames", fault.amount, 0)
-    reconnect = _isolate_until_snapshot_needed(context, targets[0], lambda heal: heal())
-    if allow_snapshots is None or reconnect is None:
-        return None
-
-    def heal() -> None:
-        reconnect()
-        allow_snapshots()
-
-    return heal
-
-
-def _isolate_until_snapshot_needed(
+def isolate_until_snapshot_needed(
     context: FaultContext, name: str, then: Callable[[Heal], None]
 ) -> Heal | None:
     """Isolate a member and call ``then`` once it needs a snapshot. Healing resets connections, losing their
@@ -110,13 +70,3 @@ def _isolate_until_snapshot_needed(
 
     context.sim.engine.after(_POLL_INTERVAL, poll)
     return heal
-
-
-MESSAGE_INJECTORS: Final[Mapping[str, Injector]] = MappingProxyType({
-    "duplicate": _duplicate,
-    "reorder": _reorder,
-    "corrupt": _corrupt,
-    "black-hole": _black_hole,
-    "cut-snapshot": _cut_snapshot,
-    **dict.fromkeys(_DROPPED_TYPES, _filter),
-})  # fmt: skip

@@ -17,17 +17,17 @@ from tercet.core.errors import Corruption
 from ..world.host import DISK_FAILURES, Process
 from ..world.overrides import Overrides
 from ..world.world import SimWorld
-from .catalog import LEADER, Fault, Schedule, failpoint_of
+from .catalog import KINDS, LEADER, Fault, Schedule, Trait, failpoint_of
 from .context import Heal
 from .fault_atlas import all_errors_are
-from .injectors import ARMED, INJECTORS
+from .operator import Job
 
 __all__ = ["FaultInterval", "Nemesis"]
 
 _MS = 1_000_000
 _DOWN_MS = 300  # how long a fault at a named failpoint lasts after it has fired
 
-OperatorInjector: TypeAlias = Callable[[Fault, tuple[str, ...]], Heal | None]
+OperatorInjector: TypeAlias = Callable[[Job, Fault, tuple[str, ...]], Heal | None]
 
 
 class FaultInterval(msgspec.Struct):
@@ -136,11 +136,11 @@ class Nemesis:
         if targets is None:
             return None
         interval = self._starting = FaultInterval(fault.kind, targets, self.sim.now, amount=fault.amount)
-        kind = fault.kind.partition(":")[0]
-        heal = INJECTORS[kind](self, fault, targets)
+        kind = KINDS[fault.kind]
+        heal = kind.inject(self, fault, targets)
         if heal is None:
             return None
-        if kind not in ARMED:  # armed faults are counted when they fire
+        if Trait.ARMED not in kind.traits:  # armed faults are counted when they fire
             self._count(interval)
         self._number += 1
         self._active[self._number] = (interval, heal)
@@ -214,8 +214,8 @@ class Nemesis:
             if entry[1] is heal:
                 self.end(number)
 
-    def operate(self, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
-        return None if self._operator is None else self._operator(fault, targets)
+    def operate(self, job: Job, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+        return None if self._operator is None else self._operator(job, fault, targets)
 
     def _crashed_at_point(self, name: str, operation: str) -> None:
         if operation in DISK_FAILURES:

@@ -10,8 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from types import MappingProxyType
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.rpc_errors import RpcError
@@ -22,11 +21,10 @@ from tercet.net.world import World
 
 from ..cluster import Cluster
 from ..world.world import SimWorld
-from .catalog import Fault
 from .fault_atlas import FaultAtlas
-from .wal_corruption import CORRUPTIONS
+from .kind import Fault
 
-__all__ = ["CONFIGURATIONS", "LOGIN", "OPERATIONS", "USER", "Operator", "call_unary", "with_login"]
+__all__ = ["CONFIGURATIONS", "LOGIN", "USER", "Job", "Operator", "call_unary", "with_login"]
 
 #: Credentials of root, and of a user who may read and write ``k/``.
 LOGIN: Final = ("root", "root's")
@@ -45,13 +43,17 @@ CONFIGURATIONS: Final[tuple[Mapping[str, Any], ...]] = (
     {"heartbeat_interval_ms": 50, "election_timeout_ms": 700, "pre_vote": False},
     {"initial_corrupt_check": True, "value_cache_bytes": 0, "strict_reconfig_check": False},
 )
-#: Jobs that corrupt a disk, and all jobs that change membership. Only one runs at a time.
-_CORRUPTING: Final = frozenset({"wipe", "forgetful-disk", *CORRUPTIONS})
-_RECONFIGURING: Final = _CORRUPTING | {"grow", "replace", "rolling-restart"}
 _TOKEN_ERRORS: Final = ("etcdserver: user name is empty", "etcdserver: invalid auth token")
 
 Heal: TypeAlias = Callable[[], None]
-_Job: TypeAlias = "Callable[[Operator, RpcClient, _Task], Awaitable[None]]"
+
+
+class Job(NamedTuple):
+    """What the operator does for one fault. Only one job that reconfigures or corrupts runs at a time."""
+
+    run: Callable[[Operator, RpcClient, _Task], Awaitable[None]]
+    reconfigures: bool = False  # changes the membership
+    corrupts: bool = False  # damages a disk, and then replaces its member
 
 
 class _Task:
@@ -85,36 +87,36 @@ class Operator:
         for host in self._hosts:
             self._sim.kill(host)
 
-    def __call__(self, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    def __call__(self, job: Job, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
         """Start a fault's job and return a function that asks it to finish, or None if it does not apply."""
         target = targets[0] if targets else ""
         if target and target not in self._cluster.names:
             return None
         host = f"op{len(self._hosts) + 1}"
-        if fault.kind in _RECONFIGURING:
+        if job.reconfigures or job.corrupts:
             others = len(self._cluster.names) - 1
-            if (fault.kind in _CORRUPTING and others < 2) or (fault.kind == "replace" and not others):
+            if (job.corrupts and others < 2) or (fault.kind == "replace" and not others):
                 return None  # the cluster would lose its quorum
             if self._reconfiguring_host is not None and self._sim.running(self._reconfiguring_host):
                 return None
             self._reconfiguring_host = host
         self._hosts.append(host)
         task = _Task(fault, target)
-        self._sim.start(host, partial(self._work, task))
+        self._sim.start(host, partial(self._work, job, task))
 
         def heal() -> None:
             task.ending = True
 
         return heal
 
-    async def _work(self, task: _Task, world: World) -> None:
+    async def _work(self, job: Job, task: _Task, world: World) -> None:
         urls = self._cluster.endpoints
         if task.target in self._cluster.names:
             first = self._cluster.names.index(task.target)
             urls = urls[first:] + urls[:first]
         login = open_client(world, urls, request_timeout=_REQUEST_SECONDS, login=LOGIN)
         async with login as client:
-            await OPERATIONS[task.fault.kind](self, client, task)
+            await job.run(self, client, task)
 
     # -- jobs -------------------------------------------------------------------------------------
 
@@ -335,20 +337,6 @@ class Operator:
                 return list(await self._ids(client))
             except TercetError:
                 await client.world.clock.sleep(_RETRY_SECONDS)
-
-
-OPERATIONS: Final[Mapping[str, _Job]] = MappingProxyType({
-    "compact": Operator.compact,
-    "defragment": Operator.defragment,
-    "move-leader": Operator.move_leader,
-    "grow": Operator.grow,
-    "replace": Operator.replace,
-    "rolling-restart": Operator.restart,
-    "wipe": Operator.wipe,
-    **dict.fromkeys(CORRUPTIONS, Operator.corrupt_wal),
-    "forgetful-disk": Operator.lose_syncs,
-    "auth": Operator.authenticate,
-})  # fmt: skip
 
 
 async def call_unary(client: RpcClient, method: str, request: Any) -> Any:

@@ -10,8 +10,8 @@ from __future__ import annotations
 from typing import Final
 
 from ..engine.engine import SECOND
-from .catalog import Fault
 from .context import FaultContext, Heal, others
+from .kind import Fault
 
 __all__ = ["fault_at_rare_point"]
 

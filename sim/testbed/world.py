@@ -26,8 +26,7 @@ from ..cluster import Cluster
 from ..engine.engine import seconds_to_ns
 from ..engine.escape_guard import NO_ASYNCIO, Escape
 from ..engine.seeds import stream
-from ..faults.catalog import Fault, Schedule
-from ..faults.injectors import INJECTORS
+from ..faults.catalog import KINDS, Fault, Schedule
 from ..faults.nemesis import Nemesis
 from ..faults.operator import Operator
 from ..trace_recorder import Recording
@@ -224,8 +223,8 @@ class SimulatedWorld:
         unknown = [name for name in names if name not in self._nemesis.nodes]
         if unknown:
             raise ValueError(unknown_name_message("host", unknown[0], self._nemesis.nodes))
-        if kind not in INJECTORS:
-            raise ValueError(unknown_name_message("fault", kind, INJECTORS))
+        if kind not in KINDS:
+            raise ValueError(unknown_name_message("fault", kind, KINDS))
         number = self._nemesis.begin(Fault(0, kind, 0, names, amount))
         return [] if number is None else [number]
 

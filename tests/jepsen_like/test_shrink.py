@@ -10,7 +10,7 @@ from tercet.jepsen_like.campaign.plan import Plan
 from tercet.jepsen_like.campaign.scenarios import SCENARIOS, draw_scenarios
 from tercet.jepsen_like.campaign.shrink import Reproduction, shrink_plan
 from tercet.jepsen_like.workloads.recorder import MAIN, Activity
-from tercet.sim.faults.catalog import KINDS, Fault, Schedule, parse_kinds
+from tercet.sim.faults.catalog import KINDS, Fault, Schedule, Trait, has_trait, parse_kinds
 from tercet.sim.faults.knobs import generate_knobs
 from tercet.strategies import fault_schedules
 
@@ -97,7 +97,7 @@ def test_generated_schedules_stay_within_the_catalog(schedule: Schedule) -> None
     assert list(schedule) == sorted(schedule)
     for fault in schedule:
         kind = KINDS[fault.kind]
-        assert not kind.destructive
+        assert Trait.DESTRUCTIVE not in kind.traits
         assert 0 <= fault.at < 15_000
         assert kind.amounts[0] <= fault.amount <= kind.amounts[1]
         assert kind.durations[0] <= fault.duration <= kind.durations[1]
@@ -116,5 +116,5 @@ def test_scenarios_are_deterministic_and_within_the_catalog(seed: int) -> None:
     schedule = draw_scenarios(seed, NODES, 15.0)
     assert schedule == draw_scenarios(seed, NODES, 15.0)
     assert schedule and list(schedule) == sorted(schedule)
-    assert all(fault.kind in KINDS and not KINDS[fault.kind].destructive for fault in schedule)
+    assert all(fault.kind in KINDS and not has_trait(fault, Trait.DESTRUCTIVE) for fault in schedule)
     assert all(0 <= fault.at < 15_000 for fault in schedule)

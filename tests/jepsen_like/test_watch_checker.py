@@ -165,7 +165,7 @@ def test_revision_split_across_batches_is_invalid() -> None:
     together = Watch(7, "a", 1, range_end="c", start_revision=4, batches=(WatchBatch(50, 4, tuple(gone)),))
     apart = Watch(7, "a", 1, range_end="c", start_revision=4, batches=batches(*gone))
     assert check_history(History(swap, (together,))).verdict == "valid"
-    assert "atomic" in check_history(History(swap, (apart,))).reason
+    assert "atomic" in check_history(History(swap, (apart,))).property
 
 
 def test_read_older_than_a_delivered_event_is_invalid() -> None:

@@ -5,7 +5,11 @@ from __future__ import annotations
 import sys
 
 from tercet.core.errors import TercetError
+from tercet.sim.faults.catalog import KINDS
 from tercet.sim.run import ClientContext, Result, run_simulation
+
+#: The kinds of faults that the operator performs.
+OPERATIONS = tuple(name for name, kind in KINDS.items() if "operate" in kind.inject.__code__.co_names)
 
 
 class Load:

@@ -14,6 +14,7 @@ from typing import Final
 from tercet.core import rpc_errors
 from tercet.core.rpc_errors import RpcError
 
+from ..workload import feature_workload
 from .base import Anomaly, FeatureClient
 from .kv_model import KvModel
 
@@ -28,6 +29,22 @@ _MAX_TIMEOUT_SECONDS: Final = 25.0  # real clients are stopped soon after this
 _POLL_SECONDS: Final = 0.2
 
 
+@feature_workload(
+    "auto-compaction",
+    pause_ms=500,
+    summary=(
+        "With a retention of 2 s, historical reads are correct or report a compaction. Compaction "
+        "happens, and never early."
+    ),
+    options={"auto_compaction_retention": RETENTION_SECONDS},
+    explanation=(
+        "Retention guarantee violated",
+        (
+            "Revisions within the retention period must stay readable, and older ones must eventually be "
+            "compacted."
+        ),
+    ),
+)
 async def run_auto_compaction(feature: FeatureClient) -> None:
     """Run one iteration."""
     iteration = _Iteration(feature)

@@ -22,6 +22,7 @@ from tercet.net.client.txn_builder import Key, TxnOp
 from tercet.net.client.values import Event, KeyValue
 from tercet.sim.faults.operator import LOGIN
 
+from ..workload import feature_workload
 from .base import Anomaly, FeatureClient, Indeterminate
 
 __all__ = ["run_client_api"]
@@ -47,6 +48,11 @@ class _Row(msgspec.Struct):
     lease: int = 0
 
 
+@feature_workload(
+    "client-api",
+    pause_ms=1500,
+    summary=("The Python client's keys, ranges, conditions, transactions, lease scopes, views and watches."),
+)
 async def run_client_api(feature: FeatureClient) -> None:
     """Run one iteration."""
     client = feature.context.client(request_timeout=2.0, login=LOGIN)

@@ -17,6 +17,7 @@ from tercet.net.client.rpc import Get, RpcClient
 from tercet.net.client.rpc.values import GetResult
 from tercet.sim.faults.operator import LOGIN
 
+from ..workload import feature_workload
 from .base import FeatureClient
 
 __all__ = ["run_concurrent_calls"]
@@ -30,6 +31,16 @@ _CALL_SECONDS: Final = 2.0
 _PAUSE_MS: Final = 300
 
 
+@feature_workload(
+    "concurrent-calls",
+    pause_ms=1000,
+    summary=(
+        "Concurrent reads, writes, renewals and TTL queries each get their own response, also after "
+        "others were cancelled."
+    ),
+    gateway=False,
+    confirmed=("get", "txn", "renew", "ttl"),
+)
 async def run_concurrent_calls(feature: FeatureClient) -> None:
     """Run one iteration."""
     rng, name = feature.rng, feature.name()

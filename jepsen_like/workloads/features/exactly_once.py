@@ -19,8 +19,10 @@ from typing import Final
 
 from tercet.core.errors import OutcomeUnknown, Rejected
 from tercet.core.statemachine.declare import StateMachine, command, query
+from tercet.core.statemachine.definition import definition_of
 from tercet.net.client.state_machines import Subscription, call_machine
 
+from ..workload import feature_workload
 from .base import FeatureClient, Indeterminate
 
 __all__ = ["Meter", "run_exactly_once"]
@@ -80,6 +82,17 @@ class Meter(StateMachine):
         return self.counts.get(client, 0), self.last_event()
 
 
+@feature_workload(
+    "exactly-once",
+    pause_ms=300,
+    summary=(
+        "A retried command is applied once, each timer fires once, and a subscription has no gap or "
+        "duplicate."
+    ),
+    hosts=2,
+    options={"machines": (definition_of(Meter),)},
+    drawn=False,
+)
 async def run_exactly_once(feature: FeatureClient) -> None:
     """Make concurrent calls, and check everything that has happened so far."""
     key = f"g/{feature.kind}/meter/{feature.context.number}"

@@ -11,6 +11,7 @@ from typing import Final
 
 from tercet.net.client.rpc import Compare, Put
 
+from ..workload import feature_workload
 from .base import FeatureClient
 
 __all__ = ["run_heavy_writes"]
@@ -21,6 +22,16 @@ _BATCH: Final = 100  # puts per transaction; etcd allows 128
 _GUARD_RANGE: Final = (b"g/rush/ledger/", b"g/rush/ledger0")
 
 
+@feature_workload(
+    "heavy-writes",
+    pause_ms=5,
+    summary=(
+        "No acknowledged write is lost when members are killed while applying. Chosen by default only"
+        " for real processes."
+    ),
+    hosts=4,
+    drawn=False,
+)
 async def run_heavy_writes(feature: FeatureClient) -> None:
     """Write consecutive numbers to a key, then verify the last one."""
     client, key = feature.client, feature.name()

@@ -26,6 +26,7 @@ from tercet.net.client.rpc.range_stream import RANGE_STREAM
 from tercet.net.client.rpc.values import GetResult, KeyValue, read_get
 from tercet.sim.faults.operator import LOGIN
 
+from ..workload import feature_workload
 from .base import FeatureClient
 from .kv_model import KvModel
 from .snapshot import save_keys
@@ -44,6 +45,22 @@ _RECENT: Final = 4  # recent revisions to read at; older ones are usually compac
 _Rows = tuple[KeyValue[bytes], ...]
 
 
+@feature_workload(
+    "large-range",
+    pause_ms=2500,
+    summary=(
+        "Slowly consumed range responses, saved snapshots and watches stay correct during writes and "
+        "compactions."
+    ),
+    gateway=False,
+    options={"corrupt_check_time": 0.9, "compact_hash_check_enabled": True, "compact_hash_check_time": 0.7},
+    knobs={
+        "core.mvcc.incremental.FIRST_BATCH": (1,),
+        "core.mvcc.incremental.PAGE_KEYS": (1, 3, 10),
+        "limits.stream_queue_bytes": (500,),
+        "net.client.rpc.framing.STREAM_WINDOW": (300,),
+    },
+)
 async def run_large_range(feature: FeatureClient) -> None:
     """Run one iteration."""
     iteration = _Iteration(feature)

@@ -19,6 +19,7 @@ from tercet.net.client.rpc import Compare, Delete, Get, Put
 from tercet.net.client.rpc.lease import KeepAlive
 from tercet.net.client.rpc.values import PutResult
 
+from ..workload import feature_workload
 from .base import FeatureClient, Indeterminate
 from .kv_model import KvModel
 from .lease_expiry import run_lease_expiry
@@ -42,6 +43,22 @@ class _Lease(msgspec.Struct):
     seen: list[tuple[int, int, int, float]] = []  # member, term, remaining seconds, request time
 
 
+@feature_workload(
+    "leases",
+    pause_ms=500,
+    summary=(
+        "Attaching, moving and detaching keys; renewals that race with expiry. No lease expires "
+        "early, or late after healing."
+    ),
+    explanation=(
+        "Lease guarantee violated",
+        (
+            "A lease must have exactly the keys that were attached to it, and must expire neither early "
+            "nor late."
+        ),
+    ),
+    confirmed=("renew", "ttl", "list"),
+)
 async def run_leases(feature: FeatureClient) -> None:
     """Run one iteration."""
     if feature.clocks_jump:

@@ -21,6 +21,7 @@ from tercet.net.client.rpc.values import Member
 from tercet.sim.faults.operator import LOGIN
 
 from ..clients.gateway import via_gateway
+from ..workload import feature_workload
 from .base import FeatureClient
 
 __all__ = ["run_members"]
@@ -28,6 +29,23 @@ __all__ = ["run_members"]
 _STATUS_CALLS: Final = (2, 6)
 
 
+@feature_workload(
+    "members",
+    pause_ms=800,
+    summary=(
+        "All members agree on each term's leader. After healing, the member list tracks a learner "
+        "that is added, updated and removed."
+    ),
+    gateway=False,
+    options={"strict_reconfig_check": False},
+    explanation=(
+        "Membership guarantee violated",
+        (
+            "All members must agree on each term's leader, and the member list must reflect every "
+            "membership change."
+        ),
+    ),
+)
 async def run_members(feature: FeatureClient) -> None:
     """Run one iteration."""
     for _ in range(feature.rng.randrange(*_STATUS_CALLS)):

@@ -15,6 +15,7 @@ from tercet.core.rpc_errors import RpcError
 from tercet.net.client.rpc import RpcClient
 from tercet.sim.faults.operator import LOGIN
 
+from ..workload import feature_workload
 from .base import FeatureClient, Indeterminate
 
 __all__ = ["run_monotonic_reads"]
@@ -26,6 +27,18 @@ _FAILURES_MAX: Final = 10  # failed reads in one iteration
 _CALL_SECONDS: Final = 1.0
 
 
+@feature_workload(
+    "monotonic-reads",
+    pause_ms=20,
+    summary=(
+        "A serializable read never returns a revision below one that the same member has returned, "
+        "across restarts."
+    ),
+    explanation=(
+        "Monotonic reads violated",
+        ("A member must never return a revision below one that it returned before, even after a restart."),
+    ),
+)
 async def run_monotonic_reads(feature: FeatureClient) -> None:
     """Run one iteration on all members concurrently."""
 

@@ -16,6 +16,7 @@ from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.client.rpc.values import GetResult
 from tercet.sim.faults.operator import LOGIN
 
+from ..workload import feature_workload
 from .base import FeatureClient
 
 __all__ = ["run_stale_read"]
@@ -26,6 +27,17 @@ _PAUSE_MS: Final = 200
 _CALL_SECONDS: Final = 2.0
 
 
+@feature_workload(
+    "stale-read",
+    pause_ms=500,
+    summary=(
+        "Once one member acknowledges a write, a linearizable read on any other sees it. Uses `wan-latency`."
+    ),
+    gateway=False,
+    faults={"wan-latency": 40},
+    knobs={"net.node.read_index.ROUNDS_IN_FLIGHT": (1, 1, 2)},
+    confirmed=("get",),
+)
 async def run_stale_read(feature: FeatureClient) -> None:
     """Run one iteration."""
     count = len(feature.context.endpoints)

@@ -15,8 +15,10 @@ import msgspec
 
 from tercet.core.rpc_errors import RpcError
 from tercet.core.statemachine.declare import StateMachine, command, query
+from tercet.core.statemachine.definition import definition_of
 from tercet.net.client.state_machines import call_machine
 
+from ..workload import feature_workload
 from .base import FeatureClient, Indeterminate
 
 __all__ = ["Tally", "TallyNext", "run_upgrades"]
@@ -77,6 +79,15 @@ class _Known(msgspec.Struct):
     lowest: int = 0
 
 
+@feature_workload(
+    "upgrades",
+    pause_ms=50,
+    summary="A new state machine version takes effect atomically on all members, under load.",
+    hosts=3,
+    faults={"rolling-restart": 0},
+    options={"machines": (definition_of(Tally),)},
+    upgrade={"machines": (definition_of(TallyNext),)},
+)
 async def run_upgrades(feature: FeatureClient) -> None:
     """Call the counter repeatedly, then verify the totals."""
     known: _Known = feature.recorder.shared.setdefault("g/upgrades", _Known())

@@ -10,10 +10,12 @@ from typing import Any, Final
 from tercet.core.errors import Rejected
 from tercet.core.rpc_errors import RpcError
 from tercet.core.statemachine.declare import Method
+from tercet.core.statemachine.definition import definition_of
 from tercet.net.client.state_machines import call_machine
 
+from ..workload import feature_workload
 from .base import FeatureClient
-from .exactly_once import run_exactly_once
+from .exactly_once import Meter, run_exactly_once
 from .ledger import Ledger, LedgerState
 
 __all__ = ["run_machines"]
@@ -23,6 +25,15 @@ _CONCURRENT_CALLS: Final = (3, 9)
 _NAMES: Final = ("ann", "bob", "cy", "ößi", "")
 
 
+@feature_workload(
+    "machines",
+    pause_ms=1500,
+    summary=(
+        "A state machine with every field type returns the same results and errors as a local "
+        "instance. Includes `exactly-once`."
+    ),
+    options={"machines": (definition_of(Ledger), definition_of(Meter))},
+)
 async def run_machines(feature: FeatureClient) -> None:
     """Run one iteration, after one of the ``exactly-once`` workload."""
     await run_exactly_once(feature)

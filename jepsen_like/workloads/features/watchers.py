@@ -16,6 +16,7 @@ from tercet.net.client.rpc import Compacted, Event, Put, WatchCancelled
 from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.client.rpc.watch import Watch
 
+from ..workload import feature_workload
 from .base import FeatureClient, Indeterminate
 from .kv_model import KvModel
 
@@ -40,6 +41,22 @@ class _Watcher(msgspec.Struct):
     received: list[Event] = []
 
 
+@feature_workload(
+    "watchers",
+    pause_ms=500,
+    summary=("While concurrent watches on overlapping keys start and stop, each receives all of its events."),
+    options={"watch_progress_notify_interval": 1.0},
+    knobs={
+        "limits.stream_queue_bytes": (500,),
+        "net.client.rpc.framing.STREAM_WINDOW": (300,),
+        "net.server.services.watch_hub._MANY_EVENTS": (2, 10000),
+        "net.server.services.watcher._MAX_PENDING": (1, 5),
+    },
+    explanation=(
+        "Watch guarantee violated",
+        "A watch must deliver every change in its range exactly once, complete and in order.",
+    ),
+)
 async def run_watchers(feature: FeatureClient) -> None:
     """Run one iteration."""
     iteration = _Iteration(feature)

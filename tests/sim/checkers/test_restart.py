@@ -47,7 +47,7 @@ def drop_row(machine: Machine, rows: Rows) -> None:
 
 @pytest.mark.parametrize(
     ("act", "wrong"),
-    [(revoke, ""), (revoke_with_stale_cache, "lets 'u' read"), (drop_row, "memory and disk of n1 differ")],
+    [(revoke, ""), (revoke_with_stale_cache, "lets 'u' read"), (drop_row, "memory equals disk on n1")],
 )
 def test_restart_checker_detects_stale_cache_and_lost_row(
     act: Callable[[Machine, Rows], None], wrong: str

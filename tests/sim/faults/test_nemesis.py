@@ -16,16 +16,18 @@ from tercet.sim.faults.catalog import (
     LEADER,
     Fault,
     Schedule,
+    Trait,
     describe_schedule,
     generate_schedule,
     parse_kinds,
 )
-from tercet.sim.faults.injectors import ARMED, INJECTORS
 from tercet.sim.faults.nemesis import Nemesis
-from tercet.sim.faults.operator import OPERATIONS
+from tercet.sim.faults.operator import Job
 from tercet.sim.testbed.scheduler_hook import HostScheduler
 from tercet.sim.world.message_proxy import Proxy
 from tercet.sim.world.world import SimWorld
+
+from ..load import OPERATIONS
 
 NODES = ("n1", "n2", "n3")
 
@@ -47,7 +49,7 @@ class FakeOperator:
     def __init__(self) -> None:
         self.jobs = 0
 
-    def __call__(self, fault: Fault, targets: tuple[str, ...]) -> Callable[[], None]:
+    def __call__(self, job: Job, fault: Fault, targets: tuple[str, ...]) -> Callable[[], None]:
         self.jobs += 1
 
         def heal() -> None:
@@ -119,16 +121,12 @@ def sample_fault(kind: str) -> Fault:
                  amount=max(row.amounts[1] // 2, row.amounts[0], 2) if row.unit else 0)  # fmt: skip
 
 
-def test_injectors_match_catalog() -> None:
-    assert set(INJECTORS) == set(KINDS)
-
-
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_kind_fires_and_changes_the_world(kind: str) -> None:
     fault = sample_fault(kind)
     if kind == "crash-at-network":
         fault = msgspec.structs.replace(fault, kind="crash-at-disk", amount=3)
-    elif kind in ARMED:
+    elif Trait.ARMED in KINDS[kind].traits:
         fault = msgspec.structs.replace(fault, amount=3)
     nemesis, middle, _ = play((fault,), 3.0)
     assert nemesis.fired == {fault.kind: 1}
@@ -217,11 +215,13 @@ def test_armed_fault_is_described_with_its_ordinal() -> None:
 def test_generator_covers_exactly_the_non_destructive_kinds() -> None:
     faults = [fault for seed in range(400) for fault in generate_schedule(seed, NODES, 15.0)]
     drawn = {fault.kind.partition(":")[0] for fault in faults}
-    assert drawn == {name for name, kind in KINDS.items() if not kind.destructive and not kind.testbed}
+    assert drawn == {
+        name for name, kind in KINDS.items() if not kind.traits & (Trait.DESTRUCTIVE | Trait.TESTBED)
+    }
 
 
 def test_every_seed_disables_some_families() -> None:
-    families = {kind.family for kind in KINDS.values() if not kind.destructive}
+    families = {kind.family for kind in KINDS.values() if Trait.DESTRUCTIVE not in kind.traits}
     for seed in range(50):
         schedule = generate_schedule(seed, NODES, 60.0)
         assert {KINDS[fault.kind].family for fault in schedule} < families
@@ -239,8 +239,7 @@ def test_kinds_are_selected_by_name_family_or_code() -> None:
     assert parse_kinds("none") == ()
     assert "lying-disk" not in parse_kinds("all")
     assert parse_kinds("crash") == tuple(name for name, kind in KINDS.items() if kind.family == "crash")
-    assert parse_kinds("M1") == parse_kinds("M2") == ("grow",)
-    assert parse_kinds("N7, pause") == ("one-way", "deaf", "mute", "pause", "slow-cpu")
+    assert parse_kinds("deaf, pause") == ("deaf", "pause", "slow-cpu")
     with pytest.raises(ValueError, match="unknown fault 'rain'"):
         parse_kinds("rain")
 

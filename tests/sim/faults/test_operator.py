@@ -7,10 +7,9 @@ import pytest
 from tercet.net.client.rpc import RpcClient
 from tercet.sim.faults import operator
 from tercet.sim.faults.catalog import Fault
-from tercet.sim.faults.operator import OPERATIONS
 from tercet.sim.run import Result
 
-from ..load import run
+from ..load import OPERATIONS, run
 from .test_effects import EFFECTS
 
 DURATION_MS = 2500

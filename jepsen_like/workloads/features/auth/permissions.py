@@ -18,6 +18,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc import Compare, Delete, Get, Put, RpcClient, WatchCancelled
 from tercet.net.client.rpc.values import Operation as Step
 
+from ...workload import feature_workload
 from ..base import FeatureClient, Indeterminate
 from .admin import AuthAdmin
 from .model import READ, WRITE, Need
@@ -38,6 +39,23 @@ _TRIES: Final = (4, 9)
 _Attempt: TypeAlias = tuple[str, list[Need], Callable[[], Awaitable[Any]], Callable[[Any], None]]
 
 
+@feature_workload(
+    "permissions",
+    pause_ms=2000,
+    summary=(
+        "Changes to users, roles, grants and passwords take effect on every member, including for "
+        "watches, leases and tokens."
+    ),
+    gateway=False,
+    faults={"auth": 0},
+    explanation=(
+        "Authorization violated",
+        (
+            "A request must be allowed exactly if the user's roles cover it, and a revocation must take "
+            "effect immediately."
+        ),
+    ),
+)
 async def run_permissions(feature: FeatureClient) -> None:
     """Run one iteration, after waiting for authentication to be enabled."""
     admin = AuthAdmin(feature)

@@ -18,7 +18,9 @@ from tercet.core.rpc_errors import RpcError, RpcRejected
 from tercet.core.rpc_errors import Status as Code
 from tercet.net.client.rpc import Compacted, RpcClient, WatchCancelled
 from tercet.net.client.rpc.retry import wants_token
+from tercet.sim.cluster import SIGNED_TOKENS
 
+from ...workload import feature_workload
 from ..base import Anomaly, FeatureClient, Indeterminate
 from ..kv_model import ModelEvent
 from .admin import AuthAdmin
@@ -39,6 +41,31 @@ _LEASE_SECONDS: Final = 600
 _WATCH_SECONDS: Final = 3.0
 
 
+@feature_workload(
+    "signed-tokens",
+    pause_ms=500,
+    summary="The same with JWTs, which every change to users invalidates.",
+    gateway=False,
+    faults={"auth": 0},
+    wall_clock=True,
+    options={"auth_token": SIGNED_TOKENS},
+    explanation=(
+        "Token guarantee violated",
+        "An expired token must be rejected, and a client must renew its token transparently.",
+    ),
+)
+@feature_workload(
+    "tokens",
+    pause_ms=500,
+    summary="Clients replace expired tokens, members reject them, and no write runs as another user.",
+    gateway=False,
+    faults={"auth": 0},
+    options={"auth_token_ttl": TOKEN_TTL_SECONDS},
+    explanation=(
+        "Token guarantee violated",
+        "An expired token must be rejected, and a client must renew its token transparently.",
+    ),
+)
 async def run_tokens(feature: FeatureClient) -> None:
     """Run one iteration, after waiting for authentication to be enabled."""
     admins = AuthAdmin(feature), AuthAdmin(feature)

@@ -30,6 +30,7 @@ from tercet.net.client.rpc import RpcClient
 from tercet.net.client.transaction import Transaction
 from tercet.sim.faults.operator import LOGIN
 
+from ...workload import feature_workload
 from ..base import Anomaly, FeatureClient, Indeterminate
 from .lock_cancel import run_lock_cancel
 from .lock_eviction import run_eviction, run_waiter_eviction
@@ -63,6 +64,24 @@ class _LockState(msgspec.Struct):
     acknowledged: dict[int, str] = {}  # token -> its last acknowledged proclamation
 
 
+@feature_workload(
+    "lock",
+    pause_ms=400,
+    summary=(
+        "Locks, semaphores and elections of the client and of etcd's services. Holders never overlap,"
+        " fencing tokens increase, and observers see leaders in order. An evicted holder gets "
+        "`LeaseLost`, an evicted waiter does not acquire, and a cancelled waiter neither delays nor "
+        "promotes another."
+    ),
+    hosts=3,
+    explanation=(
+        "Lock or election guarantee violated",
+        (
+            "Fencing tokens must increase, only the current holder may write, and a waiter must "
+            "eventually acquire a free lock."
+        ),
+    ),
+)
 async def run_lock(feature: FeatureClient) -> None:
     """Run one iteration: hold a lock, a semaphore or leadership, count, or observe an election."""
     rng = feature.rng

@@ -13,6 +13,7 @@ import msgspec
 from tercet.net.client.client import Client
 from tercet.sim.faults.operator import LOGIN
 
+from ...workload import feature_workload
 from ..base import FeatureClient, Indeterminate
 
 __all__ = ["run_queues"]
@@ -33,6 +34,22 @@ class _QueueState(msgspec.Struct):
     rounds: dict[int, int] = {}  # revision -> number of parties released
 
 
+@feature_workload(
+    "queues",
+    pause_ms=800,
+    summary=(
+        "A job runs once unless its lease was lost, barrier parties start together, and registered "
+        "services are found."
+    ),
+    hosts=2,
+    explanation=(
+        "Queue, barrier or registry guarantee violated",
+        (
+            "Every job must be delivered, a barrier must release the right number of parties, and a "
+            "registry must list exactly its live instances."
+        ),
+    ),
+)
 async def run_queues(feature: FeatureClient) -> None:
     """Run one random queue, barrier or registry step."""
     state: _QueueState = feature.recorder.shared.setdefault("g/queues", _QueueState())

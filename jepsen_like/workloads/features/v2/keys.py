@@ -14,6 +14,7 @@ import msgspec
 from tercet.core.errors import OutcomeUnknown
 from tercet.jepsen_like.workloads.clients.v2 import V2Client, V2Reply
 
+from ...workload import feature_workload
 from ..base import FeatureClient, Indeterminate
 from .auth import run_v2_auth
 from .client import CALL_SECONDS, AnyMember
@@ -35,6 +36,13 @@ class _Node(msgspec.Struct, frozen=True):
     modified: int
 
 
+@feature_workload(
+    "v2-keys",
+    pause_ms=2000,
+    summary="v2 API keys, directories, hidden and in-order keys, comparisons, watches, users and roles.",
+    gateway=False,
+    options={"enable_v2": True},
+)
 async def run_v2_keys(feature: FeatureClient) -> None:
     """Run one iteration."""
     if not feature.is_final and feature.rng.random() < _AUTH_FRACTION:

@@ -12,6 +12,7 @@ from typing import Final
 
 import msgspec
 
+from ...workload import feature_workload
 from ..base import FeatureClient, Indeterminate
 from .client import CALL_SECONDS, AnyMember
 
@@ -50,6 +51,21 @@ class _Lifetime(msgspec.Struct):
         self.early, self.late = min(early, self.early_in_doubt), max(late, self.late_in_doubt)
 
 
+@feature_workload(
+    "ttls",
+    pause_ms=100,
+    summary=(
+        "v2 API keys and directories whose TTLs are refreshed, changed or removed expire neither "
+        "early nor, after healing, late."
+    ),
+    gateway=False,
+    options={"enable_v2": True},
+    wall_clock=True,
+    explanation=(
+        "TTL guarantee violated",
+        "A v2 key must live as long as its most recent TTL, and must expire soon after that.",
+    ),
+)
 async def run_ttls(feature: FeatureClient) -> None:
     """Run one iteration. The final one does nothing if earlier ones have checked something."""
     if feature.is_final and feature.checked:

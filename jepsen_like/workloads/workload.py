@@ -1,0 +1,97 @@
+"""The record that describes a workload.
+
+To add a feature workload, add a module to ``workloads.features`` with a function that has the decorator
+``feature_workload``. To add a main workload, add a record to ``workloads.registry``. Then run
+``docs/update_tables.py``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from .features.base import Iteration, run_feature
+from .recorder import Recorder
+
+if TYPE_CHECKING:
+    from tercet.sim.run import ClientContext
+
+__all__ = ["FEATURES", "Workload", "feature_workload"]
+
+_INLINE: Final = "inline"
+
+
+class Workload(msgspec.Struct, frozen=True):
+    """The description of a workload: its client, its checker, and what it needs from the cluster.
+
+    Attributes:
+        client: Runs one client until ``context.stop``. Its last argument is ``pause_ms``.
+        checker: The model that the history is checked against (``checkers.dispatch``), or "inline" for a
+            feature workload.
+        pause_ms: The maximum pause between two operations or iterations. Plans set it for the main workload.
+        hosts: The number of client hosts that run a feature workload. All of them run the main workload.
+        options: The ``MemberConfig`` fields that it needs on every member.
+        upgrade: The ``MemberConfig`` fields that members have after a rolling restart.
+        knobs: Choices of small knob values (``sim.faults.knobs``) that trigger the behavior under test.
+        faults: The fault kinds that it needs, with their amounts. They are active for nearly the whole run.
+        scenarios: The ``campaign.scenarios.SCENARIOS`` that exercise a main workload best.
+        seconds: The duration of faults that it needs with those scenarios.
+        wall_clock: Whether it also depends on the members' wall clocks.
+        drawn: Whether campaigns select it by default.
+        weight: How often they select a main workload, relative to the others.
+        summary: What it does or checks, in Markdown, for docs/faults.md.
+        explanation: The headline and the guarantee that a report shows for a feature workload's violations.
+        confirmed: The calls of a feature workload that need a ReadIndex round (``checkers.quorum_rounds``).
+    """
+
+    name: str
+    client: Callable[[Recorder, ClientContext, int], Awaitable[None]]
+    checker: str = "etcd"
+    pause_ms: int = 60
+    hosts: int = 1
+    options: Mapping[str, Any] = {}
+    upgrade: Mapping[str, Any] = {}
+    knobs: Mapping[str, tuple[int, ...]] = {}
+    faults: Mapping[str, int] = {}
+    scenarios: tuple[str, ...] = ()
+    seconds: int = 8
+    wall_clock: bool = False
+    drawn: bool = True
+    weight: int = 1
+    summary: str = ""
+    explanation: tuple[str, str] = (
+        "Response contradicts the workload's model",
+        "Each feature workload keeps a model of its own operations, which predicts every response.",
+    )
+    confirmed: tuple[str, ...] = ()
+
+    @property
+    def is_feature(self) -> bool:
+        """Whether it checks its own responses, so that it can run next to any other workload."""
+        return self.checker == _INLINE
+
+
+#: The feature workloads registered so far. Use ``registry.WORKLOADS``, which is complete and ordered.
+FEATURES: Final[dict[str, Workload]] = {}
+
+
+def feature_workload(name: str, *, gateway: bool = True, **fields: Any) -> Callable[[Iteration], Iteration]:
+    """Return a decorator that registers a function as the iteration of a feature workload.
+
+    Args:
+        name: Also names its random streams and its checker.
+        gateway: Whether the JSON gateway supports all of its calls.
+        fields: Attributes of ``Workload``.
+    """
+
+    def register(iteration: Iteration) -> Iteration:
+        assert name not in FEATURES, f"the workload {name} is registered twice"
+        FEATURES[name] = Workload(
+            name, partial(run_feature, name, iteration, gateway=gateway), _INLINE, **fields
+        )
+        return iteration
+
+    return register
