@@ -19,6 +19,19 @@ class TercetError(Exception):
             print("the request failed:", error)
     """
 
+    def __reduce__(self) -> tuple[object, ...]:
+        """Support ``pickle`` and ``copy`` without ``__init__``, whose parameters need not match ``args``."""
+        state = object.__getstate__(self)  # a pair if the class has slots
+        attributes, slots = state if isinstance(state, tuple) else (state, None)
+        return _restore, (type(self), self.args, {**(attributes or {}), **(slots or {})})
+
+
+def _restore(kind: type[TercetError], args: tuple[object, ...], attributes: dict[str, object]) -> TercetError:
+    error = kind.__new__(kind)
+    for name, value in {"args": args, **attributes}.items():
+        object.__setattr__(error, name, value)  # a subclass may be a frozen dataclass
+    return error
+
 
 class Rejected(TercetError):
     """The operation did not and will not take effect. The state is unchanged.

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, AnyStr, ParamSpec, TypeVar, cast, overloa
 
 import trio
 
-from ..real.bridge import ForkGuard
+from ..real.trio_thread import ForkGuard
 from .conflict import Conflict, write_if
 from .encoding import decode, encode, span_of
 from .leadership import LeadershipChanges, LeadershipSource
@@ -70,13 +70,14 @@ class Client:
         if self._entered is None:
             raise RuntimeError("not connected: use the client inside `async with tercet.connect(...) as db:`")
         self._entered.check()
+        self._rpc.check_loop()
         return self._rpc
 
     async def __aenter__(self) -> Client:
         if not trio.lowlevel.in_trio_run():
             from ..real.asyncio_bridge import AsyncioScope  # imported lazily: Trio programs never need it
 
-            self._asyncio_scope = AsyncioScope(self)
+            self._asyncio_scope = AsyncioScope(self, self._rpc.request_timeout)
             self._rpc.ping_application = self._asyncio_scope.thread.ping
             return cast("Client", await self._asyncio_scope.__aenter__())
         await self._rpc.__aenter__()

@@ -110,14 +110,17 @@ def member(
         raise ValueError(f"timeout must be > 0 seconds, got {timeout}")
     flags = {"name": name, "log_level": "warn", **flags}
     login = (user, password) if user else None
-    return _MemberScope(partial(_run, flags, tuple(map(definition_of, machines)), timeout, login))
+    return _MemberScope(partial(_run, flags, tuple(map(definition_of, machines)), timeout, login), timeout)
 
 
 class _MemberScope:
     """Enters ``run`` directly on Trio, and through the bridge on asyncio."""
 
-    def __init__(self, run: Callable[[_Ping | None], AbstractAsyncContextManager[Client]]) -> None:
+    def __init__(
+        self, run: Callable[[_Ping | None], AbstractAsyncContextManager[Client]], timeout: float
+    ) -> None:
         self._run = run
+        self._timeout = timeout
         self._scope: AbstractAsyncContextManager[Client]
 
     async def __aenter__(self) -> Client:
@@ -128,6 +131,9 @@ class _MemberScope:
 
             bridge: AsyncioScope = AsyncioScope(self._run(lambda: bridge.thread.ping()))
             self._scope = cast("AbstractAsyncContextManager[Client]", bridge)
+            db = await self._scope.__aenter__()
+            bridge.thread.timeout = self._timeout  # only now: reading the data directory can block the loop
+            return db
         return await self._scope.__aenter__()
 
     async def __aexit__(self, *error: Any) -> bool | None:

@@ -58,8 +58,9 @@ class SyncClient:
     """
 
     def __init__(self, create: Callable[[], Client]) -> None:
-        self._connector = Connector(create)
-        self._proxy = BlockingProxy(self._connector, lambda session: session.root())
+        client = create()  # report invalid arguments now instead of at the first request
+        self._connector = Connector(create, client._rpc.request_timeout)
+        self._proxy = BlockingProxy(self._connector, lambda session: session.value)
 
     def __enter__(self) -> Self:
         self._connector.session()
@@ -226,7 +227,6 @@ def _with_arguments_of(create: Callable[P, Client]) -> Callable[P, SyncClient]:
                 db.put("greeting", "hello")
                 assert db.get("greeting") == "hello"
         """
-        create(*args, **kwargs)  # report invalid arguments now instead of at the first request
         return SyncClient(partial(create, *args, **kwargs))
 
     return connect_sync

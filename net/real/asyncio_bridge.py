@@ -9,6 +9,9 @@ asyncio can cancel a task after the operation that it awaits has completed; Trio
   wait, but not the cleanup.
 - An iterator keeps the item that a cancelled ``anext`` produced, and returns it from the next one.
 - A scope that was entered for a cancelled caller is exited again.
+
+Any asyncio loop, in any thread, can use a proxy. Results, callbacks and the pings that precede the renewal of
+a lease go to the loop of the caller. ``trio_thread`` describes how a call waits.
 """
 
 from __future__ import annotations
@@ -17,98 +20,132 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial
+from math import inf
 from types import TracebackType
 from typing import Any
 
 import trio
 
-from .bridge import BodyFailed, ClientClosed, ForkGuard, Operation, needs_proxy
-from .trio_thread import TrioThread
+from .bridge import BodyFailed, HeldScope, ItemBuffer, needs_proxy
+from .trio_thread import CannotWait, ClientClosed, Deadline, Notifier, Operation, Stalled, TrioThread
 
 __all__ = ["AsyncioScope"]
 
+#: On Trio: the loop of the asyncio task for which the current task works.
+_CALLER_LOOP: ContextVar[asyncio.AbstractEventLoop] = ContextVar("caller_loop")
+
+
+def _running_loop() -> asyncio.AbstractEventLoop:
+    loop = asyncio._get_running_loop()
+    if loop is None:
+        raise CannotWait(
+            "this client was opened on asyncio, and no asyncio loop runs in this thread: open another client"
+            " with tercet.connect or tercet.connect_sync"
+        )
+    return loop
+
+
+def _on_asyncio(loop: asyncio.AbstractEventLoop, function: Callable[..., object], *arguments: object) -> None:
+    """Schedule a function on an asyncio loop, unless that loop is closed."""
+    with suppress(RuntimeError):
+        loop.call_soon_threadsafe(function, *arguments)
+
+
+def _resolve(slot: asyncio.Future[bool], woken: bool) -> None:
+    if not slot.done():
+        slot.set_result(woken)
+
 
 class _BridgeThread(TrioThread):
-    """A Trio loop in a thread, for the asyncio loop that creates it."""
+    """A Trio loop in a thread, for asyncio callers."""
 
-    def __init__(self) -> None:
-        super().__init__()
-        self._loop = asyncio.get_running_loop()
-        self.guard = ForkGuard()
-        self.stopped_by: asyncio.Task[Any] | None = None
+    stopped_by: asyncio.Task[Any] | None = None
 
-    async def stop(self) -> None:
+    async def until(self, condition: Callable[[], bool], source: Notifier) -> None:
+        """Wait until ``source`` makes ``condition`` true, and yield at least once. See ``Deadline``."""
+        loop, deadline = _running_loop(), Deadline(self)
+        while True:
+            slot: asyncio.Future[bool] = loop.create_future()
+            wake = partial(_on_asyncio, loop, _resolve, slot, True)
+            source.waiters.add(wake)
+            timer = loop.call_later(0 if condition() else deadline.interval, _resolve, slot, False)
+            try:
+                woken = await slot
+            finally:
+                timer.cancel()
+                source.waiters.discard(wake)
+            if condition():
+                return
+            if not woken:
+                deadline.check(condition)
+
+    async def wait_for(self, operation: Operation, condition: Callable[[], bool]) -> None:
+        """Wait until ``condition`` is true. A cancellation cancels the operation and waits for its end."""
+        try:
+            await self.until(condition, operation)
+        except Stalled as stalled:
+            raise operation.abandon(stalled) from None
+        except asyncio.CancelledError:
+            operation.cancel()
+            with suppress(CannotWait, Stalled):
+                await self.until(operation.is_done, operation)
+            raise
+        except BaseException:  # such as GeneratorExit, when the task of a closed loop is collected
+            operation.cancel()
+            raise
+
+    async def run(self, function: Callable[[], Awaitable[Any]]) -> Any:
+        """Run an async function on Trio, and return its result."""
+        loop = _running_loop()
+
+        async def run_for_caller() -> Any:
+            _CALLER_LOOP.set(loop)
+            return await function()
+
+        operation = Operation(self, run_for_caller)
+        operation.start()
+        await self.wait_for(operation, operation.is_done)
+        return operation.result()
+
+    async def aclose(self) -> None:
         """Cancel all operations and wait for the thread. It also ends if this wait is cancelled."""
-        self.stopped_by = asyncio.current_task()
+        with suppress(RuntimeError):
+            self.stopped_by = asyncio.current_task()
         self.request_stop()
-        await self._loop.run_in_executor(None, self._thread.join)
+        with suppress(CannotWait, Stalled):
+            await self.until(lambda: self.ended, self)
+            self.join()
 
     async def call_back(self, function: Callable[..., Coroutine[Any, Any, Any]], *arguments: Any) -> Any:
-        """Await an asyncio function from Trio. A cancellation is forwarded and waited for."""
-        ended = trio.Event()
+        """Await an asyncio function from Trio. Forward a cancellation, and wait up to ``timeout``."""
+        loop, ended = _CALLER_LOOP.get(), trio.Event()
         tasks: list[asyncio.Task[Any]] = []
 
         async def call() -> Any:
             return await function(*arguments)
 
         def begin() -> None:
-            task = self._loop.create_task(call())
+            task = loop.create_task(call())
             tasks.append(task)
             task.add_done_callback(lambda _: self.on_trio(ended.set))
 
-        self.on_asyncio(begin)
+        _on_asyncio(loop, begin)
         try:
             await ended.wait()
         except trio.Cancelled:
-            self.on_asyncio(lambda: tasks[0].cancel())
-            with trio.CancelScope(shield=True):
+            _on_asyncio(loop, lambda: tasks[0].cancel())
+            with trio.move_on_after(self.timeout if loop.is_running() else 0, shield=True):
                 await ended.wait()
             raise
         return tasks[0].result()
 
     async def ping(self) -> None:
-        """On Trio: return once the asyncio loop has run a callback; never, while it is blocked or closed."""
+        """On Trio: return once the caller's loop has run a callback; never, while it is blocked or closed."""
         responded = trio.Event()
-        self.on_asyncio(partial(self.on_trio, responded.set))
+        _on_asyncio(_CALLER_LOOP.get(), self.on_trio, responded.set)
         await responded.wait()
-
-    def on_asyncio(self, function: Callable[[], object]) -> None:
-        """Schedule a function on the asyncio loop, unless that loop is closed."""
-        with suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(function)
-
-
-class _Operation(Operation):
-    """An ``Operation`` that asyncio awaits. ``on_finished`` is called on asyncio when it has ended."""
-
-    def __init__(
-        self,
-        thread: _BridgeThread,
-        function: Callable[[], Awaitable[Any]],
-        on_finished: Callable[[], object] = lambda: None,
-    ) -> None:
-        thread.guard.check()
-        self._finished = asyncio.Event()
-
-        def finish() -> None:
-            self._finished.set()
-            on_finished()
-
-        super().__init__(thread, function, partial(thread.on_asyncio, finish))
-
-    async def cancel(self) -> None:
-        """Cancel the function and wait until it has ended."""
-        self.request_cancel()
-        await self._finished.wait()
-
-    async def wait(self) -> None:
-        """Wait until the function has ended. Cancelling the caller cancels the function."""
-        try:
-            await self._finished.wait()
-        except asyncio.CancelledError:
-            await self.cancel()
-            raise
 
 
 def to_asyncio(thread: _BridgeThread, value: Any) -> Any:
@@ -124,8 +161,7 @@ class AsyncioProxy:
         self._thread = thread
         self._target = target
         self._scope: _Scope | None = None
-        self._iterating = asyncio.Lock()
-        self._next: _Operation | None = None  # an ``anext`` whose outcome no caller has received yet
+        self._buffer = ItemBuffer()
 
     def __repr__(self) -> str:
         return repr(self._target)
@@ -160,9 +196,7 @@ class AsyncioProxy:
         return function
 
     async def _await(self, function: Callable[[], Awaitable[Any]]) -> Any:
-        operation = _Operation(self._thread, function)
-        await operation.wait()
-        return to_asyncio(self._thread, operation.result())
+        return to_asyncio(self._thread, await self._thread.run(function))
 
     def __enter__(self) -> None:
         raise TypeError("this client is asynchronous: write `async with`, or use tercet.connect_sync")
@@ -174,14 +208,16 @@ class AsyncioProxy:
         return self
 
     async def __anext__(self) -> Any:
-        self._thread.guard.check()
-        async with self._iterating:
-            while True:
-                operation = self._next = self._next or _Operation(self._thread, self._target.__anext__)
-                await operation.wait()
-                self._next = None
-                if not operation.cancelled:
-                    return to_asyncio(self._thread, operation.result())
+        fill = partial(self._buffer.fill, self._target, partial(to_asyncio, self._thread))
+        while True:
+            await self._thread.run(fill)
+            try:
+                item, error = self._buffer.outcomes.popleft()
+            except IndexError:  # another task took the item
+                continue
+            if error is not None:
+                raise error
+            return item
 
     async def __aenter__(self) -> Any:
         scope = _Scope(self._thread, self._target)
@@ -197,90 +233,85 @@ class AsyncioProxy:
         await self._scope.leave(error)
 
 
-class _Scope:
-    """A scope that is held on the Trio loop while its body runs on asyncio."""
+class _Scope(HeldScope):
+    """A scope whose body runs in the asyncio task that entered it."""
+
+    thread: _BridgeThread
 
     def __init__(self, thread: _BridgeThread, target: Any) -> None:
+        super().__init__(thread, target)
+        self._loop = _running_loop()
         owner = asyncio.current_task()
         assert owner is not None
-        self._thread = thread
-        self._target = target
         self._owner = owner
         self._earlier_cancellations = owner.cancelling()
-        self._decided = asyncio.Event()  # the scope was entered, or has failed
-        self._leave = trio.Event()
-        self._value: Any = None
-        self._holding = False  # written on Trio
         self._in_body = False
-        self._body_error: BaseException | None = None
         self._body_cancelled = False  # by this scope
-        self._held = _Operation(thread, self._hold, self._decided.set)
 
     async def enter(self) -> Any:
         """Return the scope's value, or raise its error. After a cancellation the scope is not held."""
-        try:
-            await self._decided.wait()
-        except asyncio.CancelledError:
-            await self._held.cancel()
-            raise
-        if not self._holding:  # entering failed, or the scope was lost before this task could run
-            await self._held.wait()
-            self._held.result()
+        self.waiters.add(partial(_on_asyncio, self._loop, self._cancel_body_if_lost))
+        self.start()
+        await self.thread.wait_for(self, self.is_decided)
+        if self.lost:  # before this task could run
+            await self.thread.wait_for(self, self.is_done)
+        if self.is_done():
+            self.result()
         self._in_body = True
-        return self._value
+        return self.value
 
-    async def _hold(self) -> None:
-        """On Trio: enter the scope, wait for the end of the body, and exit."""
-        async with self._target as self._value:
-            self._holding = True
-            self._thread.on_asyncio(self._decided.set)
-            try:
-                await self._leave.wait()
-            except trio.Cancelled:
-                self._holding = False
-                self._thread.on_asyncio(self._cancel_body)
-                raise
-            if self._body_error is not None:
-                raise BodyFailed from self._body_error
+    async def _hold(self, target: Any) -> None:
+        _CALLER_LOOP.set(self._loop)
+        await super()._hold(target)
 
-    def _cancel_body(self) -> None:
+    def _cancel_body_if_lost(self) -> None:
         # A task that closes the client is past the body, for example one in an abandoned async generator.
-        if self._in_body and self._owner is not self._thread.stopped_by:
+        if self.lost and self._in_body and self._owner is not self.thread.stopped_by:
+            self._in_body = False
             self._body_cancelled = self._owner.cancel()
 
     async def leave(self, error: BaseException | None) -> None:
         """Exit the scope after a body that raised ``error``, or None. Raise only the scope's own error."""
-        self._thread.guard.check()
-        self._in_body, self._body_error = False, error
+        self._in_body = False
         if self._body_cancelled:
             self._owner.uncancel()
         cancelled_by_others = self._owner.cancelling() > self._earlier_cancellations
-        self._thread.on_trio(self._leave.set)
-        await self._held.wait()
-        if cancelled_by_others and isinstance(error, asyncio.CancelledError):
-            return
+        self.request_exit(error)
+        if error is not None and (self.thread.guard.forked or asyncio._get_running_loop() is None):
+            return  # the parent process holds the scope, or the garbage collector closes the body
+        self.thread.guard.check()
         try:
-            self._held.result()
+            await self.thread.wait_for(self, self.is_done)
+            if not (cancelled_by_others and isinstance(error, asyncio.CancelledError)):
+                self.result()
         except BodyFailed:
             pass
-        except ClientClosed:
+        except (ClientClosed, Stalled):
             if self._body_cancelled or error is None:
                 raise
 
 
 class AsyncioScope:
-    """A Trio scope that is entered from asyncio, with its own Trio thread for as long as it lasts."""
+    """A Trio scope that is entered from asyncio, with its own Trio thread for as long as it lasts.
 
-    def __init__(self, target: Any) -> None:
-        self.thread = _BridgeThread()
+    Args:
+        target: The scope.
+        timeout: See ``TrioThread``.
+    """
+
+    def __init__(self, target: Any, timeout: float = inf) -> None:
+        self.thread = _BridgeThread(timeout)
         self._proxy = AsyncioProxy(self.thread, target)
 
     async def __aenter__(self) -> Any:
-        self.thread.start()
+        thread = self.thread
         try:
+            thread.start()
+            await thread.until(lambda: thread.ready or thread.ended, thread)
+            thread.check_started()
             return await self._proxy.__aenter__()
         except BaseException:
-            await self.thread.stop()
+            await thread.aclose()
             raise
 
     async def __aexit__(
@@ -291,4 +322,4 @@ class AsyncioScope:
         try:
             await self._proxy.__aexit__(kind, error, trace)
         finally:
-            await self.thread.stop()
+            await self.thread.aclose()

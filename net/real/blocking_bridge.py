@@ -8,6 +8,9 @@ error. Exiting the scope raises that error too, unless the body raised.
   An iterator keeps the item that it produced meanwhile, and a scope that was entered meanwhile is exited.
 - Each process has its own Trio thread, which starts on first use. A child process never touches the parent's
   thread, sockets or leases: it rebuilds objects without state, and rejects iterators and entered scopes.
+- The end of a ``with`` statement always releases its scope, even where the thread cannot wait for that.
+
+``trio_thread`` describes how a call waits.
 """
 
 from __future__ import annotations
@@ -18,32 +21,44 @@ import re
 import sys
 import threading
 import weakref
-from collections import deque
 from collections.abc import Awaitable, Callable
-from concurrent.futures import Future
 from contextlib import suppress
 from functools import cache, partial
 from itertools import starmap
 from math import inf
-from queue import SimpleQueue
 from typing import Any
 
 import outcome
 import trio
 
-from .bridge import BodyFailed, ClientClosed, ForkGuard, Operation, needs_proxy
-from .trio_thread import TrioThread
+from .bridge import HeldScope, ItemBuffer, needs_proxy
+from .trio_thread import (
+    BlockingWait,
+    CannotWait,
+    ClientClosed,
+    Operation,
+    Stalled,
+    TrioThread,
+    check_interpreter,
+)
 
 __all__ = ["BlockingProxy", "Connector"]
 
 
 def _reject_event_loop() -> None:
-    asyncio = sys.modules.get("asyncio")  # no loop runs unless the application has imported it
-    if trio.lowlevel.in_trio_run() or (asyncio is not None and asyncio._get_running_loop() is not None):
-        raise RuntimeError(
+    if trio.lowlevel.in_trio_run() or _in_asyncio_service():
+        raise CannotWait(
             "the synchronous client would block this thread's event loop: use `async with tercet.connect(...)"
             " as db:`, or move the call to asyncio.to_thread or trio.to_thread.run_sync"
         )
+
+
+def _in_asyncio_service() -> bool:
+    """Return whether this thread runs an asyncio loop, other than that of a notebook or a shell."""
+    asyncio = sys.modules.get("asyncio")  # no loop runs unless the application has imported it
+    if asyncio is None or asyncio._get_running_loop() is None:
+        return False
+    return not ("ipykernel" in sys.modules or "marimo" in sys.modules or hasattr(sys, "ps1"))
 
 
 @cache
@@ -59,51 +74,65 @@ def _async_callbacks(function: Callable[..., Any]) -> set[int | str]:
     return found
 
 
-class _Caller:
-    """One application thread: the scopes whose bodies it runs, and its queue of callbacks from Trio."""
-
+class _ThreadState(threading.local):
     def __init__(self) -> None:
-        self.scopes: list[_Scope] = []
-        self._inbox: SimpleQueue[Callable[[], object]] = SimpleQueue()
+        self.scopes: list[_Scope] = []  # that this thread has entered, outermost first
 
-    def wake(self) -> None:
-        """Make ``wait`` check its condition again."""
-        self._inbox.put(lambda: None)
 
-    def wait(self, condition: Callable[[], bool]) -> None:
-        """Block until ``condition`` is true, and run callbacks meanwhile."""
-        while not condition():
-            self._inbox.get()()
+class _Session(TrioThread):
+    """The Trio thread of one process. It removes itself from ``sessions`` when it ends."""
 
-    def wait_for(self, operation: Operation, ready: Callable[[], bool] = lambda: False) -> None:
-        """Block until the operation has ended or is ``ready``. A lost scope or an exception cancels it."""
-        try:
-            self.wait(lambda: operation.done or ready() or any(scope.lost for scope in self.scopes[:]))
-            if not operation.done and not ready():
-                self.check_scopes()
-        except BaseException:
-            operation.request_cancel()
-            self.wait(lambda: operation.done)
-            raise
+    def __init__(self, timeout: float, scope: Any, sessions: dict[int, _Session]) -> None:
+        super().__init__(timeout, scope)
+        self.local = _ThreadState()
+        self._sessions = sessions
 
-    def check_scopes(self) -> None:
-        """Raise the error of the outermost lost scope, if there is one."""
-        for scope in self.scopes[:]:
-            if scope.lost:
-                self.wait(lambda: scope.held.done)  # noqa: B023 - called in this iteration
-                scope.held.result()
+    def _end(self, failure: BaseException | None) -> None:
+        if self._sessions.get(os.getpid()) is self:
+            self._sessions.pop(os.getpid(), None)
+        super()._end(failure)
 
-    async def call_back(self, function: Callable[[], Any]) -> Any:
-        """On Trio: run a function in this thread while it waits. A cancellation abandons the function."""
-        token, ended = trio.lowlevel.current_trio_token(), trio.Event()
+    def check_may_block(self) -> None:
+        """Raise ``CannotWait`` if the calling thread must not wait for the loop."""
+        self.check_alive()
+        _reject_event_loop()
+
+    def run(self, function: Callable[[], Awaitable[Any]], wait: BlockingWait | None = None) -> Any:
+        """Run an async function on Trio, and return its result."""
+        operation = Operation(self, function)
+        self.start_and_wait(operation, operation.is_done, wait)
+        return operation.result()
+
+    def start_and_wait(
+        self, operation: Operation, ready: Callable[[], bool], wait: BlockingWait | None = None
+    ) -> None:
+        """Start an operation and block until it is ``ready``. A lost scope of this thread cancels it."""
+        self.check_may_block()
+        scopes = self.local.scopes[:]
+
+        def raise_if_lost() -> bool:
+            for scope in scopes:
+                if scope.lost and scope.in_body:
+                    BlockingWait(self).until(scope.is_done, scope)
+                    scope.result()
+            return False
+
+        raise_if_lost()
+        condition = (lambda: ready() or raise_if_lost()) if scopes else ready
+        (wait or BlockingWait(self)).run(operation, operation.start, condition, *scopes)
+
+    async def call_back(self, wait: BlockingWait, function: Callable[[], Any]) -> Any:
+        """On Trio: run a function in the thread that waits. A cancellation abandons the function."""
+        ended = trio.Event()
         pending, results = [function], list[outcome.Outcome[Any]]()
 
         def run() -> None:
             results.extend(map(outcome.capture, pending[:]))
-            with suppress(trio.RunFinishedError):
-                token.run_sync_soon(ended.set)
+            if self.guard.forked and results:  # the function forked: only the parent continues the operation
+                results[0].unwrap()
+            self.on_trio(ended.set)
 
-        self._inbox.put(run)
+        wait.post(run)
         try:
             await ended.wait()
         finally:
@@ -111,139 +140,131 @@ class _Caller:
         return results[0].unwrap()
 
 
-class _Session(TrioThread):
-    """The Trio thread of one process. It exits ``scope`` last, so that inner scopes can release leases."""
-
-    def __init__(self, scope: Any) -> None:
-        super().__init__()
-        self.guard = ForkGuard()
-        self._scope = scope
-        self._entered: Future[Any] = Future()
-        self._started = threading.Lock()  # acquired once, by the first caller
-        self._local = threading.local()
-
-    def root(self) -> Any:
-        """Start the thread unless it runs, and return the scope's value or raise its error."""
-        if self._started.acquire(blocking=False):
-            self._thread.start()
-        return self._entered.result()
-
-    async def _main(self, on_ready: Callable[[], object] = lambda: None) -> None:
-        try:
-            async with self._scope as value:
-                await super()._main(partial(self._entered.set_result, value))
-        except Exception as error:
-            if self._entered.done():
-                raise
-            self._entered.set_exception(error)
-
-    def close(self, *, wait: bool) -> None:
-        """Cancel all operations and exit the scope."""
-        self._entered.add_done_callback(lambda entered: None if entered.exception() else self.request_stop())
-        if wait and self._thread.is_alive():
-            self._thread.join()
-
-    def caller(self) -> _Caller:
-        """Return the calling thread's state, after checking that it may block."""
-        self.guard.check()
-        _reject_event_loop()
-        caller: _Caller = self._local.__dict__.setdefault("caller", _Caller())
-        return caller
-
-    def run(self, function: Callable[[], Awaitable[Any]]) -> Any:
-        """Run an async function on Trio, and return its result."""
-        caller = self.caller()
-        caller.check_scopes()
-        operation = Operation(self, function, caller.wake)
-        caller.wait_for(operation)
-        return operation.result()
-
-
 class Connector:
-    """Provides the session of the current process. ``create`` returns the scope that a new session enters."""
+    """Provides the session of the current process.
 
-    def __init__(self, create: Callable[[], Any]) -> None:
+    Args:
+        create: Returns the scope that a new session enters.
+        timeout: The client's timeout in seconds.
+    """
+
+    def __init__(self, create: Callable[[], Any], timeout: float) -> None:
         self._create = create
+        self._timeout = timeout
         self._closed = False
         #: By process ID. A child keeps its parent's session, because finalizers could write to its sockets.
         self._sessions: dict[int, _Session] = {}
-        weakref.finalize(self, _close_own, self._sessions, wait=False).atexit = False
+        weakref.finalize(self, _stop_own, self._sessions, _Session.request_stop).atexit = False
 
     def session(self) -> _Session:
         """Return the running session. If it fails to start, raise the error; the next call starts another."""
         pid = os.getpid()
         session = self._sessions.get(pid)
         if session is None and not self._closed:
+            check_interpreter()
             _reject_event_loop()
-            session = self._sessions.setdefault(pid, _Session(self._create()))
+            session = self._sessions.setdefault(pid, _Session(self._timeout, self._create(), self._sessions))
         if session is None or self._closed:
             raise ClientClosed
-        try:
-            session.root()
-        except Exception:
-            if self._sessions.get(pid) is session:
-                self._sessions.pop(pid, None)
-            raise
+        if not session.ready:
+            check_interpreter()
+            _reject_event_loop()
+            session.__enter__()
         return session
 
     def close(self) -> None:
         """End this process's session and wait for its thread."""
         self._closed = True
-        _close_own(self._sessions, wait=True)
+        _stop_own(self._sessions, _Session.stop)
 
 
-def _close_own(sessions: dict[int, _Session], *, wait: bool) -> None:
+def _stop_own(sessions: dict[int, _Session], stop: Callable[[_Session], None]) -> None:
     if (session := sessions.get(os.getpid())) is not None:
-        session.close(wait=wait)
+        stop(session)
 
 
-class _Scope:
-    """A scope that is held on the Trio loop while its body runs in the thread that entered it."""
+class _Scope(HeldScope):
+    """A scope whose body runs in the thread that entered it."""
 
     def __init__(self, session: _Session, target: Any) -> None:
+        super().__init__(session, target)
         self.session = session
-        self.owner = session.caller()
-        self.owner.check_scopes()
-        self.value: Any = None
-        self.lost = False
-        self._entered = False
-        self._leave = trio.Event()
-        self._body_error: BaseException | None = None
-        self._waiter = self.owner
-        self.held = Operation(session, partial(self._hold, target), self._wake)
-        self.owner.wait_for(self.held, lambda: self._entered)
-        if self.held.done:
-            self.held.result()
-        self.owner.scopes.append(self)
+        self.owner = threading.get_ident()
+        self.in_body = False
+        self._lists: list[list[_Scope]] = []
+        #: Calls ``release`` when the ``with`` statement ends; see ``_Exit``.
+        self.statement_end: weakref.ref[Any] | None = None
 
-    def _wake(self) -> None:
-        self.owner.wake()
-        self._waiter.wake()
-
-    async def _hold(self, target: Any) -> None:
-        async with target as self.value:
-            self._entered = True
-            self.owner.wake()
-            try:
-                await self._leave.wait()
-            except trio.Cancelled:
-                self.lost = True
-                self.owner.wake()
-                raise
-            if self._body_error is not None:
-                raise BodyFailed from self._body_error
+    def enter(self, scopes: list[_Scope]) -> None:
+        """Enter the scope or raise its error. It is listed in ``scopes`` while its body runs."""
+        self.session.start_and_wait(self, self.is_decided)
+        if self.is_done():
+            self.result()
+        self._lists = [scopes, self.session.local.scopes]
+        for one in self._lists:
+            one.append(self)
+        self.in_body = True
 
     def leave(self, error: BaseException | None) -> None:
         """Exit after a body that raised ``error``, or None. Raise the scope's error only in that case."""
-        if self.session.guard.forked and error is not None:
+        self._unlist()
+        self.request_exit(error)
+        try:
+            if not self.is_done() or self.session.guard.forked:
+                self.session.check_may_block()
+        except CannotWait:  # for example, the garbage collector closes a generator on the Trio thread
+            self.statement_end = None
+            if error is None:
+                raise
             return
-        self._waiter = self.session.caller()
-        self.owner.scopes.remove(self)
-        self._body_error = error
-        self.session.on_trio(self._leave.set)
-        self._waiter.wait(lambda: self.held.done)
+        with suppress(*(() if error is None else (ClientClosed, Stalled))):
+            BlockingWait(self.session).run(self, lambda: None, self.is_done)
+        self.statement_end = None
         if error is None:
-            self.held.result()
+            self.result()
+
+    def release(self, _: object = None) -> None:
+        """Cancel the scope, because an interrupt has prevented the start of its body or its exit."""
+        self._unlist()
+        self.cancel()
+
+    def _unlist(self) -> None:
+        self.in_body = False
+        for one in self._lists:
+            with suppress(ValueError):
+                one.remove(self)
+
+
+class _Statement:
+    """One execution of a ``with`` statement, and a weak reference to the ``__exit__`` that it holds."""
+
+    exit_method: Callable[[], object | None]
+    scope: _Scope | None = None
+
+    def bind(self, scope: _Scope) -> None:
+        """Release ``scope`` at the end of the statement. Do nothing if the lookup had another purpose."""
+        if self.exit_method() is not None:  # no variable, which the traceback of an interrupt would keep
+            scope.statement_end = weakref.ref(self.exit_method(), scope.release)
+            self.scope = scope
+
+
+class _Exit:
+    """``BlockingProxy.__exit__``, as a descriptor that reveals the end of a ``with`` statement.
+
+    A signal handler can raise at the last instruction of ``__enter__`` or the first of ``__exit__``, where no
+    ``try`` applies. The Trio thread would then renew the lock for as long as the process runs. But a ``with``
+    statement looks up ``__exit__`` before it calls ``__enter__``, and drops the result when it ends. So each
+    lookup returns a new object, and a scope is released if that object disappears before the scope's exit.
+    """
+
+    def __get__(self, proxy: BlockingProxy | None, kind: type[BlockingProxy]) -> Callable[..., None]:
+        if proxy is None:  # as in ``ExitStack``
+            return kind._exit
+        statement = _Statement()
+        method = partial(kind._exit, proxy, statement=statement)
+        statement.exit_method = weakref.ref(method)
+        proxy._statements[threading.get_ident()] = statement
+        return method
 
 
 class BlockingProxy:
@@ -260,6 +281,7 @@ class BlockingProxy:
         self._build = build
         self._targets: dict[_Session, Any] = {}
         self._scopes: list[_Scope] = []
+        self._statements: dict[int, _Statement] = {}  # about to call ``__enter__``, by thread
 
     def _target(self, session: _Session) -> Any:
         if session not in self._targets:
@@ -271,8 +293,10 @@ class BlockingProxy:
         if not needs_proxy(value.__class__):
             return value
 
-        def bound(_: _Session) -> Any:
-            session.guard.check()
+        def bound(current: _Session) -> Any:
+            if current is not session:
+                session.guard.check()
+                raise session.closed_error()
             return value
 
         if hasattr(value, "__anext__"):
@@ -292,53 +316,65 @@ class BlockingProxy:
         return self._wrap(session, found)
 
     def _call(self, name: str, /, *arguments: Any, **options: Any) -> Any:
-        def bind(session: _Session) -> Callable[[], Any]:
+        def bind(session: _Session, wait: BlockingWait | None = None) -> Callable[[], Any]:
             method = getattr(self._target(session), name)
-            caller = session.caller() if inspect.iscoroutinefunction(method) else None
 
             def convert(parameter: int | str, value: Any) -> Any:
                 if callable(value) and parameter in _async_callbacks(method.__func__):
-                    return self._to_async(session, caller, value)
+                    return self._to_async(session, wait, value)
                 return value._target(session) if isinstance(value, BlockingProxy) else value
 
             given = {key: convert(key, value) for key, value in options.items()}
             return partial(method, *starmap(convert, enumerate(arguments)), **given)
 
         session = self._connector.session()
-        function = bind(session)
-        if inspect.iscoroutinefunction(function):
-            return self._wrap(session, session.run(function))
-        return self._wrap(session, function(), lambda session: bind(session)())
+        if inspect.iscoroutinefunction(getattr(self._target(session), name)):
+            wait = BlockingWait(session)
+            return self._wrap(session, session.run(bind(session, wait), wait))
+        return self._wrap(session, bind(session)(), lambda session: bind(session)())
 
-    def _to_async(self, session: _Session, caller: _Caller | None, value: Callable[..., Any]) -> Any:
-        """Make a callback async. It runs in the waiting ``caller``; None: in a worker thread."""
+    def _to_async(self, session: _Session, wait: BlockingWait | None, value: Callable[..., Any]) -> Any:
+        """Make a callback async. It runs in the thread of ``wait``; None: in a worker thread."""
         if inspect.iscoroutinefunction(value):
             raise TypeError(f"the synchronous client needs a plain function, not `async def`: got {value!r}")
 
         async def function(*arguments: Any) -> Any:
             call = partial(value, *(self._wrap(session, argument) for argument in arguments))
-            if caller is None:
+            if wait is None:
                 return await trio.to_thread.run_sync(call, abandon_on_cancel=True)
-            return await caller.call_back(call)
+            return await session.call_back(wait, call)
 
         return function
 
     def __enter__(self) -> Any:
+        statement = self._statements.pop(threading.get_ident(), None)
         session = self._connector.session()
         target = self._build(session)
         if not hasattr(target, "__aenter__"):
             raise TypeError(f"{type(target).__name__} is not a context manager; use it without `with`")
         scope = _Scope(session, target)
-        self._scopes.append(scope)
-        if scope.value is target and isinstance(self, _BlockingIterator):
-            return self  # one proxy per iterator, because the proxy holds undelivered items
-        return self._wrap(session, scope.value)
+        if statement is not None:
+            statement.bind(scope)
+        try:
+            scope.enter(self._scopes)
+            if scope.value is target and isinstance(self, _BlockingIterator):
+                return self  # one proxy per iterator, because the proxy holds undelivered items
+            return self._wrap(session, scope.value)
+        except BaseException:
+            scope.release()
+            raise
 
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        scopes = self._scopes[:]
-        own = [one for one in scopes if not one.session.guard.forked and one.owner is one.session.caller()]
-        scope = (own or scopes)[-1]  # another thread may exit it, as with FastAPI's dependencies
-        self._scopes.remove(scope)
+    __exit__ = _Exit()
+
+    def _exit(
+        self, kind: object, error: BaseException | None, trace: object, statement: _Statement | None = None
+    ) -> None:
+        scope = None if statement is None else statement.scope
+        if scope is None:  # an explicit call, possibly from another thread
+            thread, scopes = threading.get_ident(), self._scopes[:]
+            self._statements.pop(thread, None)
+            own = [one for one in scopes if one.owner == thread and not one.session.guard.forked]
+            scope = (own or scopes)[-1]
         scope.leave(error)
 
     async def __aenter__(self) -> None:
@@ -353,8 +389,7 @@ class _BlockingIterator(BlockingProxy):
 
     def __init__(self, connector: Connector, build: Callable[[_Session], Any]) -> None:
         super().__init__(connector, build)
-        self._iterating = trio.Lock()
-        self._items: deque[Any] = deque()  # produced, but not yet returned
+        self._buffer = ItemBuffer()
 
     def __iter__(self) -> _BlockingIterator:
         return self
@@ -367,19 +402,21 @@ class _BlockingIterator(BlockingProxy):
         if timeout is not None and not timeout > 0:
             raise ValueError(f"timeout must be > 0 seconds or None, got {timeout}")
         session = self._connector.session()
-        produce = partial(self._produce, self._target(session), timeout or inf)
+        fill = partial(self._fill, session, self._target(session), timeout or inf)
         while True:
+            session.run(fill)
             try:
-                session.run(produce)
-            except StopAsyncIteration:
-                raise StopIteration from None
-            with suppress(IndexError):  # another thread took the item
-                return self._wrap(session, self._items.popleft())
+                # Python runs signal handlers after a call, but not after a step of ``for``. So no handler can
+                # raise between the removal of the item and its return.
+                for item, error in starmap(self._buffer.outcomes.popleft, [()]):
+                    if error is None:
+                        return item
+            except IndexError:  # another thread took the item
+                continue
+            assert error is not None
+            raise StopIteration if isinstance(error, StopAsyncIteration) else error
 
-    async def _produce(self, target: Any, timeout: float) -> None:
+    async def _fill(self, session: _Session, target: Any, timeout: float) -> None:
         with trio.move_on_after(timeout):
-            async with self._iterating:
-                if not self._items:
-                    self._items.append(await anext(target))
-                return
+            return await self._buffer.fill(target, partial(self._wrap, session))
         raise TimeoutError(f"no item arrived within {timeout} s")

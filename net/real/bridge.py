@@ -9,47 +9,20 @@ build objects or change state that no Trio task uses at that time.
 from __future__ import annotations
 
 import inspect
-import os
-from collections.abc import Awaitable, Callable
-from functools import cache
+from collections import deque
+from collections.abc import Callable
+from functools import cache, partial
 from typing import Any
 
 import trio
 
-from .trio_thread import TrioThread
+from .trio_thread import Operation, TrioThread
 
-__all__ = ["BodyFailed", "ClientClosed", "ForkGuard", "Operation", "needs_proxy"]
+__all__ = ["BodyFailed", "HeldScope", "ItemBuffer", "needs_proxy"]
 
 
 class BodyFailed(Exception):
     """Raised inside a Trio scope instead of the exception of its body, which is the ``__cause__``."""
-
-
-class ClientClosed(RuntimeError):
-    """The client was closed before an operation completed. A pending write may have been applied."""
-
-    def __init__(self) -> None:
-        super().__init__("the client is closed: use it inside its `with` or `async with` block")
-
-
-class ForkGuard:
-    """Detects use in a child process, which shares the parent's sockets and lacks its threads."""
-
-    def __init__(self) -> None:
-        self._pid = os.getpid()
-
-    @property
-    def forked(self) -> bool:
-        """Whether the current process differs from the one that created the guard."""
-        return os.getpid() != self._pid
-
-    def check(self) -> None:
-        """Raise ``RuntimeError`` in a child process."""
-        if self.forked:
-            raise RuntimeError(
-                f"this client, watch or scope belongs to process {self._pid} and cannot be used after"
-                " fork(): open a new one in the child process"
-            )
 
 
 @cache
@@ -60,50 +33,61 @@ def needs_proxy(kind: type) -> bool:
     return any(inspect.iscoroutinefunction(getattr(kind, name, None)) for name in dir(kind))
 
 
-class Operation:
-    """An async function that runs on Trio for another thread. Its outcome outlives an interrupted caller.
+class HeldScope(Operation):
+    """An operation that enters a scope, holds it while its body runs in the application, and exits it.
 
-    Args:
-        thread: Where it runs; it starts immediately.
-        function: Called without arguments.
-        on_done: Called on Trio when the outcome is known.
-
-    Raises:
-        ClientClosed: The thread is stopping. The function does not run.
+    Attributes:
+        value: The result of entering the scope.
+        entered: The scope was entered.
+        lost: The scope was cancelled after that. The operation then ends with the scope's error.
     """
 
-    def __init__(
-        self, thread: TrioThread, function: Callable[[], Awaitable[Any]], on_done: Callable[[], object]
-    ) -> None:
-        self._thread = thread
-        self._function = function
-        self._on_done = on_done
-        self._scope = trio.CancelScope()
-        self._value: Any = None
-        self._error: BaseException | None = None
-        self.done = False
-        #: The cancellation arrived in time: there is neither a value nor an error.
-        self.cancelled = False
-        if not thread.start_soon(self._run):
-            raise ClientClosed
+    def __init__(self, thread: TrioThread, target: Any) -> None:
+        super().__init__(thread, partial(self._hold, target))
+        self.value: Any = None
+        self.entered = self.lost = False
+        self._body_ended = trio.Event()
+        self._body_error: BaseException | None = None
 
-    async def _run(self) -> None:
-        try:
-            with self._scope:
-                await trio.lowlevel.checkpoint_if_cancelled()
-                self._value = await self._function()
-            self.cancelled = self._scope.cancelled_caught
-        except BaseException as error:  # also a cancellation or an interrupt of a callback
-            self._error = ClientClosed() if self._thread.stopping else error
-        self.done = True
-        self._on_done()
+    def is_decided(self) -> bool:
+        """Return whether the body can start, or the operation has ended."""
+        return (self.entered and not self.lost) or self.is_done()
 
-    def request_cancel(self) -> None:
-        """Cancel the function, without waiting for it to end."""
-        self._thread.on_trio(self._scope.cancel)
+    def request_exit(self, error: BaseException | None) -> None:
+        """Exit the scope after a body that raised ``error``, or None, without waiting for it."""
+        self._body_error = error
+        self.thread.on_trio(self._body_ended.set)
 
-    def result(self) -> Any:
-        """Return the value of the ended function, or raise its error."""
-        if self._error is not None:
-            raise self._error
-        return self._value
+    async def _hold(self, target: Any) -> None:
+        async with target as self.value:
+            self.entered = True
+            self.notify()
+            try:
+                await self._body_ended.wait()
+            except trio.Cancelled:
+                self.lost = True
+                self.notify()
+                raise
+            if self._body_error is not None:
+                raise BodyFailed from self._body_error
+
+
+class ItemBuffer:
+    """The outcome of an iterator's step, kept until a caller takes it, so that a cancellation loses none.
+
+    Attributes:
+        outcomes: At most one pair of an item and None, or of None and an error.
+    """
+
+    def __init__(self) -> None:
+        self.outcomes: deque[tuple[Any, Exception | None]] = deque()
+        self._filling = trio.Lock()
+
+    async def fill(self, iterator: Any, wrap: Callable[[Any], Any]) -> None:
+        """On Trio: advance the iterator unless an outcome is waiting. ``wrap`` converts the item."""
+        async with self._filling:
+            if not self.outcomes:
+                try:
+                    self.outcomes.append((wrap(await anext(iterator)), None))
+                except Exception as error:
+                    self.outcomes.append((None, error))

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from functools import cache
 
+from trio._core._thread_cache import THREAD_CACHE
+
 from ..work_budget import WorkBudget
 from ..world import World
 from .portable import after_fork
@@ -29,9 +31,14 @@ class _NullProbe:
     def point(self, name: str) -> None: ...
 
 
-@cache
 def client_world(name: str) -> World:
-    """Return the cached client world with the given name."""
+    """Return this process's client world with the given name."""
+    _forget_threads_of_parent()
+    return _world_of(name, os.getpid())  # a child process must not repeat its parent's random numbers
+
+
+@cache
+def _world_of(name: str, pid: int) -> World:
     return World(
         name=name,
         clock=RealClock(),
@@ -44,4 +51,15 @@ def client_world(name: str) -> World:
     )
 
 
-after_fork(client_world.cache_clear)  # a child process must not repeat its parent's random numbers
+_known_pids = {os.getpid()}  # processes in which Trio's cache of idle threads is valid
+after_fork(lambda: _known_pids.add(os.getpid()))  # Trio's own hook clears the cache
+
+
+def _forget_threads_of_parent() -> None:
+    """Clear Trio's idle threads after a ``fork()`` that skipped Python's hooks, as uWSGI's does by default.
+
+    Otherwise a name lookup would go to a thread that exists only in the parent.
+    """
+    if os.getpid() not in _known_pids:
+        THREAD_CACHE._idle_workers.clear()
+        _known_pids.add(os.getpid())

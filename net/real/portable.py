@@ -9,6 +9,7 @@ Every ``tercetctl`` call imports this module, so it must not import Trio or othe
 
 from __future__ import annotations
 
+import _thread
 import errno
 import os
 import socket
@@ -26,9 +27,10 @@ __all__ = [
     "after_fork", "allocate", "block_signals", "can_fork", "cpu_seconds", "has_record_lock",
     "kill_process_group", "limit_file_size", "lock_file", "memory_usage", "network_bytes", "new_epoll",
     "open_file", "open_files", "open_files_limit", "parent_death_prefix", "peak_memory_bytes", "private_file",
-    "process_holding", "raise_open_files_limit", "read_at", "read_hidden", "require_unix", "reuse_address",
-    "sockets_listening", "split_command", "sync_data", "sync_directory", "sync_file", "thread_cpu_seconds",
-    "unblock_signals", "unix_family", "use_utf8_output", "wait_for_input", "write_at",
+    "process_holding", "raise_open_files_limit", "read_at", "read_hidden", "require_native_threads",
+    "require_unix", "reuse_address", "sockets_listening", "split_command", "sync_data", "sync_directory",
+    "sync_file", "thread_cpu_seconds", "unblock_signals", "unix_family", "use_utf8_output", "wait_for_input",
+    "write_at",
 ]  # fmt: skip
 
 
@@ -285,7 +287,17 @@ def can_fork() -> bool:
     return sys.platform != "darwin" and hasattr(_os, "fork")
 
 
-def after_fork(callback: Callable[[], None]) -> None:
+def require_native_threads() -> None:
+    """Raise ``RuntimeError`` if gevent or eventlet has replaced the threads or selectors."""
+    origins = (getattr(one, "__module__", None) or "" for one in (_thread.start_new_thread, _select.select))
+    if any(origin.startswith(("gevent.", "eventlet.")) for origin in origins):  # debuggers also wrap them
+        raise RuntimeError(
+            "Tercet's client needs native threads and selectors, which gevent or eventlet has replaced: run"
+            " it in a process without monkey patching, for example with gunicorn's gthread workers"
+        )
+
+
+def after_fork(callback: Callable[[], object]) -> None:
     """Call ``callback`` in the child after every ``fork()``. Does nothing on a platform without it."""
     if hasattr(os, "register_at_fork"):
         os.register_at_fork(after_in_child=callback)

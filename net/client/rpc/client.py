@@ -126,8 +126,10 @@ class RpcClient(LeaseCalls):
         self._connecting = trio.Lock()
         self._nurseries: AbstractAsyncContextManager[trio.Nursery]
         self._nursery: trio.Nursery | None = None
+        self._loop: trio.lowlevel.TrioToken | None = None
 
     async def __aenter__(self) -> RpcClient:
+        self._loop = trio.lowlevel.current_trio_token()
         self._nurseries = trio.open_nursery()
         self._nursery = await self._nurseries.__aenter__()
         return self
@@ -140,6 +142,13 @@ class RpcClient(LeaseCalls):
         # Let the body's exception propagate unchanged, without an exception group.
         await self._nurseries.__aexit__(None, None, None)
         return False
+
+    def check_loop(self) -> None:
+        """Raise ``RuntimeError`` on another Trio loop than the client's, whose tasks could not wake it."""
+        if trio.lowlevel.in_trio_run() and self._loop not in (None, trio.lowlevel.current_trio_token()):
+            raise RuntimeError(
+                "this client belongs to another event loop: use `async with tercet.connect(...)` on this one"
+            )
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -444,6 +453,7 @@ class RpcClient(LeaseCalls):
 
     async def connection(self) -> GrpcChannel:
         """Return the current connection, or dial the endpoints round-robin until one accepts."""
+        self.check_loop()
         current = self._current
         if current is not None and current.usable:
             return current
