@@ -13,7 +13,10 @@ __all__ = ["Address", "read_url"]
 
 
 class Address(NamedTuple):
-    """A parsed URL: the ``path`` of a Unix socket, or ``host`` (without IPv6 brackets) and ``port``."""
+    """A parsed URL: the ``path`` of a Unix socket, or ``host`` and ``port``.
+
+    An IPv6 ``host`` has no brackets, and its zone is decoded: ``fe80::1%eth0``.
+    """
 
     secure: bool | None  # None if the URL has no scheme
     host: str
@@ -30,13 +33,19 @@ class Address(NamedTuple):
         """The HTTP authority (Host header)."""
         if self.path:
             return "localhost"
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        host = f"[{self.host.replace('%', '%25')}]" if ":" in self.host else self.host
+        return f"{host}:{self.port}"
+
+    @property
+    def server_name(self) -> str:
+        """The name that a TLS server's certificate must have. Certificates do not contain IPv6 zones."""
+        return self.host.partition("%")[0] or "localhost"
 
 
 def read_url(url: str) -> Address:
     """Parse a URL or a bare ``host:port``. Raises ``ValueError`` if it is neither.
 
-    User info, query and fragment are ignored.
+    User info, query and fragment are ignored. An IPv6 zone follows ``%25`` (RFC 6874) or a plain ``%``.
     """
     scheme, found, rest = url.partition("://")
     if not found:  # unix:/path, or a bare address
@@ -49,4 +58,4 @@ def read_url(url: str) -> Address:
     host, colon, port = authority.rstrip("/").rpartition(":")
     if isinstance(secure, str) or not colon or not port.isdigit() or "/" in host:
         raise ValueError(f"need http://host:port, got {url!r}")
-    return Address(secure, host.strip("[]"), int(port))
+    return Address(secure, host.strip("[]").replace("%25", "%", 1), int(port))

@@ -75,7 +75,7 @@ class Dialer:
             context = self._credentials.context()
         except TlsError as problem:
             raise ConnectionAbortedError(str(problem)) from None
-        name = settings.server_name or address.host or "localhost"
+        name = settings.server_name or address.server_name
         tls = TlsConnection(transport, context, server_name=name)
         await tls.handshake(self._check_name)
         return tls

@@ -41,7 +41,7 @@ def with_auto_certificates(world: World, config: MemberConfig) -> MemberConfig:
 
 
 def _hosts(urls: Sequence[str]) -> list[str]:
-    return [urlsplit(url).hostname or "" for url in urls]
+    return [(urlsplit(url).hostname or "").partition("%")[0] for url in urls]
 
 
 class Listeners:

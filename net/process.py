@@ -142,7 +142,7 @@ def _run(
         return 130
     except (OSError, TercetError, ValueError) as problem:
         world.probe.log("error", "member failed", error=describe(problem))
-        steps = recovery_steps(problem, world.disk, config, command, arguments)
+        steps = recovery_steps(problem, world.disk, config, command, arguments, environment)
         sys.stderr.write("\n".join(filter(None, (f"tercet: {describe(problem)}", steps))) + "\n")
         return 1
 

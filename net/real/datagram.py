@@ -17,7 +17,7 @@ RECEIVE_BATCH: Final = 32
 class RealDatagramSocket:
     """Binds ``address``; see ``net.world.DatagramSocket``. Raises ``OSError`` if that fails."""
 
-    def __init__(self, family: socket.AddressFamily, address: tuple[str, int]) -> None:
+    def __init__(self, family: socket.AddressFamily, address: tuple[Any, ...]) -> None:
         self._socket = socket.socket(family, socket.SOCK_DGRAM)
         self._received = 0
         host = f"[{address[0]}]" if family == socket.AF_INET6 else address[0]

@@ -16,7 +16,7 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 import trio
 
@@ -342,7 +342,7 @@ async def _connect_any(addresses: list[_Address], local_address: str) -> socket.
             sock.close()
 
 
-async def _connect(sock: socket.socket, address: tuple[str, int]) -> None:
+async def _connect(sock: socket.socket, address: tuple[Any, ...]) -> None:
     sock.setblocking(False)
     try:
         sock.connect(address)
@@ -355,7 +355,8 @@ async def _connect(sock: socket.socket, address: tuple[str, int]) -> None:
         raise OSError(code, f"connect to {_format_address(address)}: {os.strerror(code)}")
 
 
-_Address: TypeAlias = tuple[socket.AddressFamily, tuple[str, int]]
+#: A family and a socket address: the host and the port, and for IPv6 possibly the flow label and the zone.
+_Address: TypeAlias = tuple[socket.AddressFamily, tuple[Any, ...]]
 
 
 async def _resolve(host: str, port: int, *, listening: bool) -> list[_Address]:
@@ -371,7 +372,7 @@ async def _resolve(host: str, port: int, *, listening: bool) -> list[_Address]:
         rows = await trio.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except UnicodeError as problem:
         raise OSError(errno.EINVAL, f"not a host name: {host!r}") from problem
-    found = [(row[0], (str(row[4][0]), int(row[4][1]))) for row in rows]
+    found: list[_Address] = [(row[0], row[4]) for row in rows]
     return sorted(found, key=lambda pair: pair[0] != socket.AF_INET)
 
 

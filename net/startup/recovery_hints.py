@@ -10,7 +10,7 @@ from __future__ import annotations
 import errno
 import posixpath
 import shlex
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from tercet.core.backend_schema import load_members
@@ -18,6 +18,7 @@ from tercet.core.data_format import UnsupportedFormat
 from tercet.core.errors import Corruption
 from tercet.core.members import MemberView
 
+from ..cli.server.command_line import FlagError, settings_of
 from ..config import MemberConfig
 from ..storage.wal import StorageFailed
 from ..world import BackendView, Disk
@@ -52,6 +53,14 @@ class _State(NamedTuple):
     intact: bool  # every row passed its checksum
 
 
+class _Launch(NamedTuple):
+    """How the member was started."""
+
+    command: Command
+    arguments: Sequence[str]
+    environment: Mapping[str, str]
+
+
 def describe(problem: BaseException) -> str:
     """Return a readable description of an error, without a traceback."""
     if isinstance(problem, OSError) and problem.strerror:
@@ -65,59 +74,64 @@ def explain(problem: BaseException) -> str:
 
 
 def recovery_steps(
-    problem: BaseException, disk: Disk, config: MemberConfig, command: Command, arguments: Sequence[str]
-) -> str:
+    problem: BaseException, disk: Disk, config: MemberConfig, command: Command, arguments: Sequence[str],
+    environment: Mapping[str, str] | None = None,
+) -> str:  # fmt: skip
     """Return recovery steps for the error, or "" if there is nothing to add.
 
     Args:
         arguments: The member's command-line arguments.
+        environment: The variables that the member read its settings from. None: it read none.
     """
+    launch = _Launch(command, arguments, environment or {})
     if notes := getattr(problem, "__notes__", ()):  # the error carries its own advice
         return "\n".join(notes)
     if isinstance(problem, (OSError, StorageFailed)):
         return _DISK.get(problem.errno or 0, "").format(path=config.data_dir)
     if isinstance(problem, AlreadyStarted):
-        return _missing_data_steps(problem, disk, config, command, arguments)
+        return _missing_data_steps(problem, disk, config, launch)
     if not isinstance(problem, Corruption):
         return ""
     state = _inspect_backend(disk, posixpath.join(config.data_dir, "member", "backend"))
     members = state.members if state is not None else ()
     own = next((one for one in members if one.name == config.name), None)
-    others = [one for one in members if one is not own and not one.is_learner]
+    others = [one for one in members if one is not own]
     if not members and len(config.initial_cluster) > 1:
         return (
             "The other members have all the data. Remove this member and add it again (member remove, "
             f"member add), move {config.data_dir} aside, and start it with "
-            "--initial-cluster-state=existing."
+            "the initial-cluster that member add prints and with initial-cluster-state existing."
         )
-    start = command("tercet", *arguments)
-    if own is None or not others:
-        return _restore_steps(disk, config, state, command, start)
-    return _replacement_steps(disk, config, own, others, command, arguments)
+    if own is None or not _voters(others):
+        return _restore_steps(disk, config, state, command, command("tercet", *arguments))
+    return _replacement_steps(disk, config, own, others, launch)
 
 
-def _missing_data_steps(
-    problem: AlreadyStarted, disk: Disk, config: MemberConfig, command: Command, arguments: Sequence[str]
-) -> str:
+def _voters(members: Sequence[MemberView]) -> list[MemberView]:
+    return [one for one in members if not one.is_learner]
+
+
+def _missing_data_steps(problem: AlreadyStarted, disk: Disk, config: MemberConfig, launch: _Launch) -> str:
     """Return the steps for a member that has started before but whose data is missing."""
     [own] = [one for one in problem.members if one.id == problem.own_id]
-    others = [one for one in problem.members if one is not own and not one.is_learner]
+    others = [one for one in problem.members if one is not own]
     elsewhere = f"If the member's data is not in {config.data_dir}, point --data-dir to it."
-    if not others:
+    if not _voters(others):
         return elsewhere
-    return f"{elsewhere} If it is lost:\n{_replacement_steps(disk, config, own, others, command, arguments)}"
+    return f"{elsewhere} If it is lost:\n{_replacement_steps(disk, config, own, others, launch)}"
 
 
 def _replacement_steps(
-    disk: Disk, config: MemberConfig, own: MemberView, others: Sequence[MemberView], command: Command,
-    arguments: Sequence[str],
-) -> str:  # fmt: skip
+    disk: Disk, config: MemberConfig, own: MemberView, others: Sequence[MemberView], launch: _Launch
+) -> str:
     """Return the steps to replace this member with one that replicates from the others."""
-    no_quorum = len(others) < (len(others) + 1) // 2 + 1  # the others have no quorum
-    steps = _replace(disk, config, own, others, command, arguments, remove=not no_quorum)
+    voters = _voters(others)
+    no_quorum = len(voters) == 1 and not own.is_learner
+    # --force-new-cluster removes all other members, including learners.
+    steps = _replace(disk, config, own, voters if no_quorum else others, launch, remove=not no_quorum)
     if no_quorum:
         return (
-            f"{others[0].name} has all the data but no quorum. Start it once with --force-new-cluster, "
+            f"{voters[0].name} has all the data but no quorum. Start it once with --force-new-cluster, "
             f"then replace this member:\n{steps}"
         )
     return f"The other members have all the data. Replace this member:\n{steps}"
@@ -191,22 +205,70 @@ def _restore_steps(
 
 
 def _replace(
-    disk: Disk, config: MemberConfig, own: MemberView, others: Sequence[MemberView], command: Command,
-    arguments: Sequence[str], *, remove: bool,
+    disk: Disk, config: MemberConfig, own: MemberView, others: Sequence[MemberView], launch: _Launch, *,
+    remove: bool,
 ) -> str:  # fmt: skip
     """Return the commands that replace ``own`` with a new member."""
-    known = [url for other in others for url in other.client_urls[:1]]
+    known = [url for other in _voters(others) for url in other.client_urls[:1]]
     endpoints = ",".join(known) or "CLIENT-URLS-OF-THE-OTHERS"  # they were never published
-    ctl = ("tercetctl", "--endpoints", endpoints, "member")
-    cluster = ",".join(f"{one.name}={url}" for one in (*others, own) for url in one.peer_urls)
+    secure = any(url.startswith(("https:", "unixs:")) for url in known)
+    ctl = ("tercetctl", "--endpoints", endpoints, *(_tls_flags(config) if secure else ()), "member")
+    names = [one.name or f"{one.id:x}" for one in others]  # a member that has never started has no name
+    peers = zip((*names, config.name), (*others, own), strict=True)
+    start, notes = _rejoin(launch, ",".join(f"{name}={url}" for name, one in peers for url in one.peer_urls))
     member = posixpath.join(config.data_dir, "member")
+    role = ["--learner"] if own.is_learner else []
     steps = [
-        command(*ctl, "remove", f"{own.id:x}"),
-        command(*ctl, "add", config.name, f"--peer-urls={','.join(own.peer_urls)}"),
+        launch.command(*ctl, "remove", f"{own.id:x}"),
+        launch.command(*ctl, "add", config.name, f"--peer-urls={','.join(own.peer_urls)}", *role),
         *(_move_aside(disk, path) for path in (member, config.wal_dir) if path and disk.exists(path)),
-        command("tercet", *arguments, "--initial-cluster", cluster, "--initial-cluster-state", "existing"),
+        start,
     ]
-    return "  " + "\n  ".join(steps if remove else steps[1:])
+    notes.append("If authentication is enabled, add --user root to the tercetctl commands.")
+    return "\n".join([*(f"  {step}" for step in (steps if remove else steps[1:])), *notes])
+
+
+def _tls_flags(config: MemberConfig) -> list[str]:
+    """Return the flags with which ``tercetctl`` reaches members that are configured like this one."""
+    tls = config.client_tls
+    flags = ["--insecure-skip-tls-verify"] if tls.auto and not tls.trusted_ca_file else []
+    if tls.trusted_ca_file:
+        flags += ["--cacert", tls.trusted_ca_file]
+    if tls.wants_client_certificates:
+        flags += [
+            "--cert",
+            tls.client_cert_file or tls.cert_file,
+            "--key",
+            tls.client_key_file or tls.key_file,
+        ]
+    return flags
+
+
+def _rejoin(launch: _Launch, cluster: str) -> tuple[str, list[str]]:
+    """Return the command that starts the member in the existing ``cluster``, and notes about it.
+
+    The command has every setting as a flag, because appended flags would be ignored next to a configuration
+    file, and would conflict with a variable or with discovery.
+    """
+    try:
+        settings, path, variables = settings_of(launch.arguments, launch.environment)
+    except FlagError as problem:  # the file has changed since the start
+        return launch.command("tercet", *launch.arguments), [f"Correct the configuration first: {problem}"]
+    changes = {"initial-cluster": cluster, "initial-cluster-state": "existing"}
+    obsolete = [name for name in settings if name.startswith(("discovery", "force-new-cluster"))]
+    flags = [f"--{name}={text}" for name, text in (settings | changes).items() if name not in obsolete]
+    start = launch.command("tercet", *flags)
+    if variables:
+        start = f"env {' '.join(f'-u {name}' for name in variables)} {start}"
+    if not (path or variables):
+        return start, []
+    edits = [f"set {name} to {text}" for name, text in changes.items()] + [
+        f"remove {one}" for one in obsolete
+    ]
+    return start, [
+        f"If a service manager starts the member, edit {path or 'its ETCD_* variables'} instead of running "
+        f"the last command: {'; '.join(edits)}."
+    ]
 
 
 def _move(old: str, new: str) -> str:

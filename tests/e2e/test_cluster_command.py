@@ -7,6 +7,7 @@ import json
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 import urllib.error
@@ -168,6 +169,30 @@ def test_suggested_commands_restart_and_replace_a_member(tmp_path: Path, port: i
         )
         paused = run(replace.replace("replace", "pause"))
         assert "n2 is paused" in paused and "tolerates no more failures" in paused
+    finally:
+        assert launcher.stop() == 0
+
+
+def test_start_reports_a_member_that_fails_and_its_suggested_command_repairs_it(
+    tmp_path: Path, port: int
+) -> None:
+    launcher = Launcher(tmp_path, port)
+
+    def run(command: str) -> tuple[int, str]:
+        done = subprocess.run(command.split(), capture_output=True, text=True, timeout=TIMEOUT)
+        return done.returncode, done.stdout
+
+    try:
+        kill = wait_for_output(launcher, r"  (.* kill n3 .*)")
+        assert run(kill)[0] == 0
+        with socket.create_server(("127.0.0.1", port + 31)):  # its peer port
+            status, output = run(kill.replace(" kill ", " start "))
+            assert status == 1 and "n3 failed to start" in output and "address already in use" in output
+            replace = output.partition("replace it: ")[2]
+            status, output = run(replace)
+            assert status == 1 and "address already in use" in output
+        status, output = run(replace)
+        assert status == 0 and "n3 was replaced by a new member" in output
     finally:
         assert launcher.stop() == 0
 

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import base64
+import json
 import re
 import shlex
 import shutil
 import signal
+import ssl
 import subprocess
 import sys
 from pathlib import Path
 
-from .processes import CTL_TIMEOUT_ENV, TIMEOUT, Cluster, Member, environment, wait_until
+import pytest
+
+from ..net.tls.certificates import Authority
+from .processes import CTL_TIMEOUT_ENV, HOST, TIMEOUT, Cluster, Member, environment, free_ports, wait_until
 
 
 def flip(path: Path, text: bytes) -> None:
@@ -104,6 +109,47 @@ def test_member_with_lost_data_rejoins_with_the_suggested_commands(tmp_path: Pat
         message = failed_start(member)
         assert f"If the member's data is not in {member.data_dir}, point" in message
         run_suggested_commands(member, message)
+        cluster.wait_healthy()
+        assert get(member, "key") == b"value"
+
+
+@pytest.mark.parametrize("source", ["file", "variables"])
+def test_suggested_commands_work_with_mutual_tls_a_learner_and_settings_that_are_not_flags(
+    tmp_path: Path, source: str
+) -> None:
+    authority = Authority(tmp_path)
+    pair = authority.sign("member", hosts=[HOST])
+    context = ssl.create_default_context(cafile=authority.file)
+    context.load_cert_chain(pair.cert_file, pair.key_file)
+    flags = [
+        f"--cert-file={pair.cert_file}", f"--key-file={pair.key_file}", f"--trusted-ca-file={authority.file}",
+        "--strict-reconfig-check=false", "--grpc-keepalive-interval=1m30s",
+    ]  # fmt: skip
+    with Cluster(tmp_path / "data", 3, flags=flags, tls=context) as cluster:
+        member = cluster.members[2]
+        put(member, "key", "value")
+        learner = {"peerURLs": [f"http://{HOST}:{free_ports(1)[0]}"], "isLearner": True}
+        assert member.http("/v3/cluster/member/add", learner)
+        for one in cluster.members:
+            get(one, "key")  # it has applied the addition
+        member.stop(signal.SIGKILL)
+        shutil.rmtree(member.data_dir)
+        settings = dict(re.findall(r"--([\w-]+)[= ](\S+)", " ".join(member.arguments)))
+        if source == "file":
+            (tmp_path / "n3.yml").write_text(json.dumps(settings))
+            member.arguments = ["--config-file", str(tmp_path / "n3.yml")]
+        else:
+            variables = [f"ETCD_{name.upper().replace('-', '_')}={text}" for name, text in settings.items()]
+            member.program, member.arguments = ["env", *variables, *member.program], []
+        program, arguments, message = member.program, member.arguments, failed_start(member)
+        assert "instead of running the last command: set initial-cluster to n" in message
+        if source == "variables":  # the user's shell may have them, too
+            message = message.replace("  env -u", f"  {shlex.join(['env', *variables])} env -u")
+        run_suggested_commands(member, message)
+        cluster.wait_healthy()
+        assert member.stop() == 0
+        member.program, member.arguments = program, arguments
+        member.start()
         cluster.wait_healthy()
         assert get(member, "key") == b"value"
 

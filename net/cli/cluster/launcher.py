@@ -25,6 +25,7 @@ __all__ = ["Launcher", "LauncherError"]
 
 READY_SECONDS: Final = 20.0
 POLL_SECONDS: Final = 0.1
+LEADER_SECONDS: Final = 2.0  # for a restarted member to find the leader; there may be none
 LIST_SECONDS: Final = 5.0  # a live member may be slow; a dead one fails immediately
 #: A membership change requires 5 s of connectivity between members, and a new member has to catch up.
 CHANGE_SECONDS: Final = 60.0
@@ -211,16 +212,35 @@ class Launcher:
         if member.paused:
             member.signal(signal.SIGCONT)
         elif member.plan.has_data:
+            await self._require_free_port(member)
             member.start([*command_line(member.plan, self._urls()), *self._flags])
         else:
             raise LauncherError(self._missing_data_message(member))
-        while member.is_running():
-            # Not the status: a restarted member may hold that request until there is a quorum again.
-            if "error" in await request_json(member.plan.client_url, "/version", method="GET"):
-                await trio.sleep(POLL_SECONDS)
-                continue
-            await self._broadcast(f"{name} is running again. {await self._quorum_status()}", report)
-            return
+        await self._wait_started(member)
+        await self._broadcast(f"{name} is running again. {await self._quorum_status()}", report)
+
+    async def _require_free_port(self, member: MemberProcess) -> None:
+        """Fail if another server responds on the member's port: it would be mistaken for the member."""
+        if await _responds(member):
+            raise LauncherError(
+                f"{member.plan.name} cannot start: another process serves {member.plan.client_url}; stop it"
+            )
+
+    async def _wait_started(self, member: MemberProcess) -> None:
+        """Wait until a member serves requests. Raise ``LauncherError`` if it exits or takes too long."""
+        name = member.plan.name
+        in_time = await _poll_while_running(member, _responds, CHANGE_SECONDS)
+        # A member that was removed while it was down exits only when it contacts the others.
+        await _poll_while_running(member, _knows_leader, LEADER_SECONDS)
+        if member.status is not None:
+            replace = self._format_command(f"replace {name}")
+            raise LauncherError(
+                f"{name} failed to start. {describe_exit(name, member.status, member.exit_reason())}\n"
+                f"  Its log is {member.log_path}\n"
+                f"  If its data is damaged or it was removed, replace it: {replace}"
+            )
+        if not in_time:
+            raise LauncherError(f"{name} has not responded in {CHANGE_SECONDS:.0f} s; see {member.log_path}")
 
     async def _replace(self, member: MemberProcess, report: Report, user: str) -> None:
         """Remove a member and its data, add a learner in its place, and promote the learner."""
@@ -229,7 +249,10 @@ class Launcher:
         if listed is None:
             raise LauncherError("no member is responding; start one before replacing a member")
         change = partial(self._change, member, report, await self._login(user))
-        known = next((row for row in listed if row.get("name") == name), None)
+        # After a failed replacement, the learner has a peer URL but no name.
+        known = next(
+            (row for row in listed if row.get("name") == name or plan.peer_url in row["peerURLs"]), None
+        )
         if known is not None:
             await change("/v3/cluster/member/remove", {"ID": known["id"]})
         member.exit_reported = True
@@ -240,6 +263,7 @@ class Launcher:
         added = await change("/v3/cluster/member/add", wanted)
         rows = {row.get("name") or name: row["peerURLs"][0] for row in added["members"]}
         member.start([*command_line(plan, rows, "existing"), *self._flags])
+        await self._wait_started(member)
         report(f"{name} joined as learner {int(added['member']['ID']):x} and is catching up")
         await change("/v3/cluster/member/promote", {"ID": added["member"]["ID"]})
         message = f"{name} was replaced by a new member."
@@ -312,6 +336,27 @@ class Launcher:
                     f"membership change timed out after {CHANGE_SECONDS:.0f} s: {last_reason}"
                 )
             await trio.sleep(POLL_SECONDS)
+
+
+async def _poll_while_running(
+    member: MemberProcess, condition: Callable[[MemberProcess], Awaitable[bool]], seconds: float
+) -> bool:
+    """Wait until the condition holds or the member exits. Return False on timeout."""
+    with trio.move_on_after(seconds):
+        while True:
+            if not member.is_running() or await condition(member):
+                return True
+            await trio.sleep(POLL_SECONDS)
+    return False
+
+
+async def _knows_leader(member: MemberProcess) -> bool:
+    return bool((await _raft_status(member.plan.client_url)).get("lead", "0") != "0")
+
+
+async def _responds(member: MemberProcess) -> bool:
+    """Request the version, not the status: a restarted member may hold that until there is a quorum."""
+    return "error" not in await request_json(member.plan.client_url, "/version", method="GET")
 
 
 async def _raft_status(client_url: str) -> Json:

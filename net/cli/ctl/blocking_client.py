@@ -9,6 +9,7 @@ from __future__ import annotations
 import socket
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from types import TracebackType
 from typing import Any, TypeVar, cast
 
@@ -87,7 +88,7 @@ class BlockingClient:
         self._given = endpoints or settings.endpoints
         self._endpoints = dialable(self._given)
         self._next = 0
-        self._unreachable: dict[str, str] = {}  # last dial error by endpoint
+        self._unreachable: dict[str, str] = {}  # by endpoint, since the last successful dial
         self._connection: _Connection | None = None
         self._metadata: tuple[tuple[str, str], ...] = (("token", settings.token),) if settings.token else ()
 
@@ -151,7 +152,10 @@ class BlockingClient:
             return self._call_with_retries(attempts, deadline, response_deadline)
         except _DeadlineExceeded:
             self._disconnect()
-            raise attempts.last or Unreachable(self._why_unreachable()) from None
+            unreachable = Unreachable(self._why_unreachable())
+            if attempts.last is None:
+                raise unreachable from None
+            raise attempts.last from (unreachable if self._unreachable else None)
 
     def _call_with_retries(self, retry: RetryState, deadline: float, response_deadline: float) -> bytes:
         """Retry until there is a response or a non-retryable error."""
@@ -176,14 +180,15 @@ class BlockingClient:
         while self._connection is None or not self._connection.usable:
             url = self._endpoints[self._next % len(self._endpoints)]
             try:
-                self._connection = _Connection(
-                    _dial(self._settings, url, deadline), read_url(url).authority, self._settings
-                )
+                self._connection = _Connection.open(self._settings, url, deadline)
             except OSError as problem:
                 why = "invalid address" if url == NOWHERE else (problem.strerror or str(problem)).lower()
-                self._unreachable[self._given[self._next % len(self._given)]] = why
+                given = self._given[self._next % len(self._given)]
+                if time.monotonic() < deadline or given not in self._unreachable:  # else it was cut short
+                    self._unreachable[given] = why
                 self._next += 1
                 time.sleep(min(_remaining(deadline), RETRY_SECONDS))
+        self._unreachable.clear()
         return self._connection
 
     def _why_unreachable(self) -> str:
@@ -207,6 +212,36 @@ class _Connection:
         self._keepalive_timeout = max(settings.keepalive_timeout, SHORTEST_SECONDS)
         self._receive_limit = settings.receive_limit
         self.usable = True
+
+    @classmethod
+    def open(cls, settings: Settings, url: str, deadline: float) -> _Connection:
+        """Connect and wait for the server's SETTINGS frame. Raises ``OSError`` or ``_DeadlineExceeded``.
+
+        With TLS 1.3, a server rejects a client certificate only after the client's handshake has finished.
+        The wait makes that, or a wrong protocol, a dial error instead of a call with an unknown outcome.
+        """
+        connection = cls(_dial(settings, url, deadline), read_url(url).authority, settings)
+        try:
+            connection._wait_for_settings(min(deadline, time.monotonic() + _dial_timeout(settings)))
+        except OSError:
+            connection.close()
+            raise
+        return connection
+
+    def _wait_for_settings(self, deadline: float) -> None:
+        with suppress(OSError):  # a TLS alert with the reason may still be readable
+            self._connection.sendall(self._framing.take_output())
+        try:
+            while not self._framing.has_settings:
+                self._connection.settimeout(_remaining(deadline))
+                if not (data := self._connection.recv(RECEIVE_BYTES)):
+                    raise ConnectionError("connection closed by the server")
+                if any(kind == "goaway" for kind, _, _ in self._framing.receive(data)):
+                    raise ConnectionError("the server is going away")
+        except (TimeoutError, _DeadlineExceeded):
+            raise TimeoutError("no response") from None
+        except (OSError, FramingError) as problem:
+            raise ConnectionError(f"no HTTP/2 handshake: {problem}") from None
 
     def unary(
         self, path: str, message: bytes, metadata: tuple[tuple[str, str], ...], deadline: float
@@ -314,10 +349,14 @@ def _remaining(deadline: float) -> float:
     return left
 
 
+def _dial_timeout(settings: Settings) -> float:
+    return max(settings.dial_timeout, SHORTEST_SECONDS)
+
+
 def _dial(settings: Settings, url: str, deadline: float) -> socket.socket:
     """Connect, with a TLS handshake if required. Raises ``OSError`` on failure or timeout."""
     address = read_url(url)
-    timeout = min(max(settings.dial_timeout, SHORTEST_SECONDS), _remaining(deadline))
+    timeout = min(_dial_timeout(settings), _remaining(deadline))
     if address.path:
         connection = _connect_socket(portable.unix_family(), address.path, timeout)
     else:
@@ -364,7 +403,7 @@ def _wrap_tls(settings: Settings, connection: socket.socket, address: Address) -
 
     tls = settings.tls or ClientTls()
     try:
-        name = _host(tls.server_name or address.host or "localhost")
+        name = _host(tls.server_name or address.server_name)
         return tls_context(tls, ("h2",)).wrap_socket(connection, server_hostname=name)
     except TlsError as problem:
         connection.close()

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from tercet.core.errors import Rejected, TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.net.address import read_url
-from tercet.net.client.rpc.errors import RequestTimedOut, Unreachable
+from tercet.net.client.rpc.errors import ConnectionLost, RequestTimedOut, Unreachable
 from tercet.net.client.rpc.range_stream import RANGE_STREAM
 
 from .errors import BAD_CONNECTION, Failure
@@ -23,13 +23,15 @@ __all__ = [
     "NOWHERE",
     "READS",
     "TooLarge",
+    "cause_of",
     "check_size",
     "dialable",
     "error_text",
-    "log_unreachable",
+    "log_cause",
     "login_failed",
+    "report_error",
     "unary_call",
-    "why_unreachable",
+    "with_advice",
 ]
 
 DEADLINE: Final = "context deadline exceeded"
@@ -51,6 +53,19 @@ READS: Final = frozenset({
 ResponseT = TypeVar("ResponseT")
 #: Replaces an unparsable endpoint; connections to it are refused.
 NOWHERE: Final = "http://127.0.0.1:0"
+#: The next step after a dial error, by a part of its text. The first match applies.
+_ADVICE: Final = {
+    "certificate required": "the member requires a client certificate: pass --cert and --key",
+    "alert handshake failure": "the member may require a client certificate: pass --cert and --key",
+    "alert unknown ca": "the member does not trust the CA of the client certificate: pass another --cert",
+    "alert certificate expired": "the client certificate has expired: pass another --cert",
+    "alert bad certificate": "the member requires a client certificate that it trusts: check --cert",
+    "mismatch, certificate": "use an endpoint that the member's certificate names",
+    "certificate has expired": "renew the member's certificate, or correct this host's clock",
+    "certificate verify failed": "pass the CA of the member's certificate with --cacert",
+    "wrong version number": "the endpoint does not use TLS: use http://",
+    "no http/2 handshake": "check that this is a client port, and whether it needs https:// or --cert",
+}
 
 
 class TooLarge(Rejected):
@@ -104,19 +119,34 @@ def login_failed(error: TercetError) -> None:
         Failure: The command cannot continue.
     """
     if not isinstance(error, RpcError) or error.message != "etcdserver: authentication is not enabled":
-        raise Failure(BAD_CONNECTION, error_text(error)) from None
+        raise Failure(BAD_CONNECTION, report_error(error)) from None
     _warn(error_text(error))
 
 
-def log_unreachable(error: TercetError) -> None:
-    """Log why no endpoint was reachable, since etcdctl's own message only reports a deadline."""
-    if why := why_unreachable(error):
-        _warn(why)
+def report_error(error: TercetError) -> str:
+    """Log the cause of an error if etcdctl's message for it has none, and return that message."""
+    if cause := cause_of(error):
+        log_cause(cause)
+    return error_text(error)
 
 
-def why_unreachable(error: TercetError) -> str:
-    """Return the dial errors by endpoint, or "" if the error has another cause."""
-    return next((str(one) for one in (error, error.__cause__) if isinstance(one, Unreachable)), "")
+def cause_of(error: BaseException | None) -> str:
+    """Return the most specific reason for a timeout or a lost connection; "" for any other error."""
+    if isinstance(error, Unreachable):
+        return str(error)
+    if isinstance(error, RequestTimedOut | ConnectionLost):
+        return cause_of(error.__cause__) or str(error).replace(DEADLINE, "")
+    return ""
+
+
+def with_advice(cause: str) -> str:
+    """Return the text of a dial error, followed by the next step if one is known."""
+    return next((f"{cause}; {step}" for part, step in _ADVICE.items() if part in cause.lower()), cause)
+
+
+def log_cause(cause: str) -> None:
+    """Log why a request fails or has to wait."""
+    _warn(with_advice(cause))
 
 
 def _warn(text: str) -> None:

@@ -14,7 +14,7 @@ from tercet.net.real.client_world import client_world
 from tercet.net.real.world import RealNetwork
 from tercet.net.world import World
 
-from .calls import dialable, login_failed
+from .calls import dialable, log_cause, login_failed
 from .errors import ERROR, Failure
 from .settings import Settings
 
@@ -45,8 +45,10 @@ async def connect(settings: Settings, endpoints: Sequence[str] = ()) -> AsyncIte
             max(settings.dial_timeout, 1e-3),
             max(settings.keepalive_time, 1e-3),
             max(settings.keepalive_timeout, 1e-3),
+            wait_for_settings=True,
         ),
     )
+    client.on_unreachable = log_cause  # a watch or a lock waits for a connection indefinitely
     client.receive_limit = settings.receive_limit
     if settings.token:
         client.metadata = (("token", settings.token),)

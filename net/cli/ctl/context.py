@@ -179,18 +179,18 @@ class Context:
 
         from tercet.core.errors import TercetError
 
-        from .calls import error_text
+        from .calls import report_error
 
         try:
             return trio.run(function, *arguments)
         except TercetError as error:
-            raise Failure(ERROR, error_text(error)) from None
+            raise Failure(ERROR, report_error(error)) from None
         except BaseExceptionGroup as group:
             known, other = group.split((Failure, TercetError))
             if known is None or other is not None:
                 raise
             first = _first(known)
-            raise (first if isinstance(first, Failure) else Failure(ERROR, error_text(first))) from None
+            raise (first if isinstance(first, Failure) else Failure(ERROR, report_error(first))) from None
 
     def _read_environment(self) -> None:
         prefix, flags = self.program.prefix, self._variables()

@@ -73,9 +73,8 @@ def _run(context: Context) -> int:
         write_error(f"Error: {error}\n")
         return ERROR
     except TercetError as error:
-        from .calls import error_text, log_unreachable
+        from .calls import report_error
 
-        log_unreachable(error)
-        write_error(f"Error: {error_text(error)}\n")
+        write_error(f"Error: {report_error(error)}\n")
         return ERROR
     return 0

@@ -23,7 +23,7 @@ from tercet.net.server.console.fault_tolerance import fault_tolerance
 from tercet.net.tls.settings import ClientTls
 
 from .blocking_client import BlockingClient
-from .calls import error_text, why_unreachable
+from .calls import cause_of, error_text, with_advice
 from .settings import Settings
 
 __all__ = ["ClusterStatus", "StatusPoller", "render", "top"]
@@ -40,6 +40,7 @@ class ClusterStatus:
     states: dict[int, rpc.StatusResponse] = field(default_factory=dict)
     writes: float | None = None  # revisions per second since the last poll
     error_message: str = ""
+    errors: dict[int, str] = field(default_factory=dict)  # why a member did not respond
 
     @property
     def leader(self) -> int:
@@ -73,22 +74,26 @@ class StatusPoller:
                 response = client.call(path, rpc.MemberListRequest(), rpc.MemberListResponse)
             self._members = tuple(sorted(response.members, key=lambda one: (not one.name, one.name)))
         except TercetError as error:
-            error_message = why_unreachable(error) or error_text(error)
+            error_message = _describe(error)
         with ThreadPoolExecutor(max_workers=max(1, len(self._members))) as pool:
-            found = zip(self._members, pool.map(self._fetch_status, self._members), strict=True)
-            states = {member.ID: state for member, state in found if state is not None}
-        return ClusterStatus(self._members, states, self._rate(states), error_message if not states else "")
+            found = list(zip(self._members, pool.map(self._fetch_status, self._members), strict=True))
+        states = {member.ID: state for member, state in found if not isinstance(state, str)}
+        errors = {member.ID: state for member, state in found if isinstance(state, str)}
+        return ClusterStatus(
+            self._members, states, self._rate(states), "" if states else error_message, errors
+        )
 
-    def _fetch_status(self, member: rpc.Member) -> rpc.StatusResponse | None:
+    def _fetch_status(self, member: rpc.Member) -> rpc.StatusResponse | str:
+        """Return the member's status, or the reason why there is none."""
         if not member.clientURLs:
-            return None
+            return "it has not started yet"
         try:
             with BlockingClient(self._settings, tuple(member.clientURLs)) as client:
                 return client.call(
                     "/etcdserverpb.Maintenance/Status", rpc.StatusRequest(), rpc.StatusResponse
                 )
-        except TercetError:
-            return None
+        except TercetError as error:
+            return _describe(error)
 
     def _rate(self, states: dict[int, rpc.StatusResponse]) -> float | None:
         now = time.monotonic()
@@ -96,6 +101,10 @@ class StatusPoller:
         before, old = self._last
         self._last = now, revision
         return (revision - old) / (now - before) if old and revision >= old else None
+
+
+def _describe(error: TercetError) -> str:
+    return with_advice(cause_of(error)) or error_text(error)
 
 
 def render(status: ClusterStatus) -> Group:
@@ -112,7 +121,12 @@ def render(status: ClusterStatus) -> Group:
     newest = max((state.raftIndex for state in status.states.values()), default=0)
     for member in status.members:
         table.add_row(*_row(member, status.states.get(member.ID), leader, newest))
-    return Group(Text.assemble((sentence, f"bold {color}"), (writes, "dim")), Text(), table)
+    causes = (
+        Text(f"{one.name or format(one.ID, 'x')}: {status.errors[one.ID]}", "red")
+        for one in status.members
+        if one.ID in status.errors
+    )
+    return Group(Text.assemble((sentence, f"bold {color}"), (writes, "dim")), Text(), table, *causes)
 
 
 def _alarms(state: rpc.StatusResponse) -> list[tuple[int, str]]:

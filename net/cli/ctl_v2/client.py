@@ -226,8 +226,9 @@ class Client:
         raise http.client.HTTPException("client: too many redirects")
 
     def _connection(self, parts: SplitResult, seconds: float | None) -> http.client.HTTPConnection:
+        authority = parts.netloc.replace("%25", "%", 1)  # an IPv6 zone
         if parts.scheme == "http":
-            return http.client.HTTPConnection(parts.netloc, timeout=seconds)
+            return http.client.HTTPConnection(authority, timeout=seconds)
         if parts.scheme != "https":
             raise OSError(f'unsupported protocol scheme "{parts.scheme}"')
         from tercet.net.tls.settings import ClientTls
@@ -235,7 +236,7 @@ class Client:
         from ..ctl.tls import tls_context
 
         context = tls_context(self._tls or ClientTls())
-        return http.client.HTTPSConnection(parts.netloc, timeout=seconds, context=context)
+        return http.client.HTTPSConnection(authority, timeout=seconds, context=context)
 
 
 def reason(problem: Exception, endpoint: str) -> str:

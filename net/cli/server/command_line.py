@@ -15,11 +15,11 @@ from typing import Final
 from tercet.net.config import MemberConfig
 
 from ..goflags.parser import Dialect, FlagError, UndefinedFlag, Value, by_name, parse_flags
-from .flag_table import TABLE, Effect, suggestion
+from .flag_table import FLAGS, TABLE, Effect, suggestion
 from .flag_values import parser_flag, read_value
 from .resolve import resolve
 
-__all__ = ["FlagError", "Startup", "UsageError", "help_text", "parse", "usage_text"]
+__all__ = ["FlagError", "Startup", "UsageError", "help_text", "parse", "settings_of", "usage_text"]
 
 
 class UsageError(FlagError):
@@ -54,23 +54,55 @@ def parse(arguments: Sequence[str], environment: Mapping[str, str], default_host
     if given.get("version"):
         reported = str(given.get("reported-version", MemberConfig().reported_version))
         return Startup("version", MemberConfig(reported_version=reported))
-    path = str(given.get("config-file") or environment.get("ETCD_CONFIG_FILE", ""))
     warnings: list[str] = []
-    if path:
-        # Unlike the command line, a file may set listen-client-urls alone.
-        from .config_file import read_config_file  # most members never need the YAML parser
-
-        given = {"advertise-client-urls": (), **read_config_file(path, warnings)}
-        return _startup(given, warnings, default_host)
-    given.update(_read_environment(given, environment, warnings))
+    given, path = _merge(given, environment, warnings)
     startup = _startup(given, warnings, default_host)
     config = startup.config
-    if given.get("v2-deprecation") == "not-yet" and config.behavior.v2_deprecated and not config.enable_v2:
+    not_yet = not path and given.get("v2-deprecation") == "not-yet"
+    if not_yet and config.behavior.v2_deprecated and not config.enable_v2:
         raise FlagError(
             'invalid value "not-yet" for flag -v2-deprecation: invalid value "not-yet" since etcd 3.6;'
             " remove the flag, or add --enable-v2"
         )
     return startup
+
+
+def _merge(
+    flags: Mapping[str, Value], environment: Mapping[str, str], warnings: list[str]
+) -> tuple[dict[str, Value], str]:
+    """Return the settings that take effect, and the path of their configuration file or ""."""
+    path = str(flags.get("config-file") or environment.get("ETCD_CONFIG_FILE", ""))
+    if not path:
+        return {**flags, **_read_environment(flags, environment, warnings)}, ""
+    from .config_file import read_config_file  # most members never need the YAML parser
+
+    # Unlike the command line, a file may set listen-client-urls alone.
+    return {"advertise-client-urls": (), **read_config_file(path, warnings)}, path
+
+
+def settings_of(
+    arguments: Sequence[str], environment: Mapping[str, str]
+) -> tuple[dict[str, str], str, list[str]]:
+    """Return a member's settings from all sources, for a command line that starts it with other ones.
+
+    Returns:
+        The text of each flag by name, the path of the configuration file or "", and the names of the
+        variables that would override these flags or conflict with them.
+
+    Raises:
+        FlagError: The settings are invalid.
+    """
+    given, path = _merge(_read_arguments(arguments), environment, [])
+    variables = [name for name in map(_variable, FLAGS) if environment.get(name)]
+    return {name: _flag_text(value) for name, value in given.items()}, path, variables
+
+
+def _flag_text(value: Value) -> str:
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, float):
+        return f"{round(value * 1e9)}ns"
+    return ",".join(value) if isinstance(value, tuple) else str(value)
 
 
 def _startup(given: Mapping[str, Value], warnings: list[str], default_host: str) -> Startup:

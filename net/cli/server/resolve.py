@@ -397,7 +397,7 @@ def _local_address(peer_urls: tuple[str, ...], warnings: list[str]) -> str:
     """Return the first advertised IP address that is neither loopback nor a wildcard, or ""."""
     for host in filter(_is_address, (urlsplit(url).hostname or "" for url in peer_urls)):
         address = ipaddress.ip_address(host)
-        if not (address.is_loopback or address.is_unspecified):
+        if not (address.is_loopback or address.is_unspecified or "%" in host):  # a zone selects the link
             return str(address)
     warnings.append(
         "SetMemberLocalAddr has no effect: --initial-advertise-peer-urls has no routable IP address"

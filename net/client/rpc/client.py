@@ -119,6 +119,9 @@ class RpcClient(LeaseCalls):
         self.metadata: tuple[tuple[str, str], ...] = ()
         self.receive_limit: float = math.inf  # bytes per response message, on later connections
         self.commands = CommandSender(self)  # of user state machines
+        #: Called with the dial errors when every endpoint has failed, once per outage.
+        self.on_unreachable: Callable[[str], object] = lambda causes: None
+        self._outage_reported = False
         self._next = 0
         self._dial_errors: dict[str, OSError] = {}  # by URL, since the last successful dial
         self._range_streams = True  # False once a member reports that it lacks RangeStream
@@ -422,13 +425,16 @@ class RpcClient(LeaseCalls):
 
     def _unreachable(self) -> Unreachable:
         """Return the error for a timeout while connecting, with the cause for each endpoint."""
-        failed = self._dial_errors
-        urls = ", ".join(f"{url} ({failed[url]})" if url in failed else url for url in self.endpoints)
+        urls = self._describe_endpoints()
         error = Unreachable(
             f"timed out connecting to {urls}; check that the cluster is running and the settings match it"
         )
-        error.__cause__ = next(iter(failed.values()), None)
+        error.__cause__ = next(iter(self._dial_errors.values()), None)
         return error
+
+    def _describe_endpoints(self) -> str:
+        failed = self._dial_errors
+        return ", ".join(f"{url} ({failed[url]})" if url in failed else url for url in self.endpoints)
 
     async def _call_with_retries(self, retry: RetryState) -> bytes:
         """Retry until there is a response or a final error. The caller enforces the timeout."""
@@ -470,11 +476,15 @@ class RpcClient(LeaseCalls):
                 except OSError as error:
                     self._dial_errors[url] = error
                 if channel is None:
+                    if not self._outage_reported and self._dial_errors.keys() >= set(self.endpoints):
+                        self._outage_reported = True
+                        self.on_unreachable(f"cannot connect to {self._describe_endpoints()}")
                     await self.world.clock.sleep(RETRY_SECONDS)
                     continue
                 self._next -= 1
                 self._current = channel
                 self._dial_errors.clear()
+                self._outage_reported = False
             return self._current
 
     async def _dial(self, url: str, authority: str, lap: int) -> GrpcConnection:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -21,7 +22,13 @@ def command(program: str, *words: str) -> str:
     return " ".join((program, *words))
 
 
-def advice(directory: Path, problem: BaseException, *members: str, **config: str) -> str:
+def advice(
+    directory: Path,
+    problem: BaseException,
+    *members: str,
+    arguments: Sequence[str] = ("--name", "n1"),
+    **config: str,
+) -> str:
     """Return the recovery steps for n1, whose database lists ``members``."""
     disk = RealDisk()
     if members:
@@ -38,7 +45,7 @@ def advice(directory: Path, problem: BaseException, *members: str, **config: str
         ])  # fmt: skip
         backend.close()
     settings = MemberConfig(name="n1", data_dir=str(directory), **config)
-    return recovery_steps(problem, disk, settings, command, ["--name", "n1"])
+    return recovery_steps(problem, disk, settings, command, arguments)
 
 
 @pytest.mark.parametrize(("number", "output"), [
@@ -82,8 +89,14 @@ def test_two_member_cluster_needs_force_new_cluster_first(tmp_path: Path) -> Non
 def test_member_of_three_is_replaced(tmp_path: Path) -> None:
     found = advice(tmp_path, Corruption("damage"), "n1", "n2", "n3")
     assert "--endpoints http://n2:2379,http://n3:2379 member remove 0" in found
-    assert found.endswith("--initial-cluster-state existing")
+    assert "--initial-cluster-state=existing\n" in found
 
 
 def test_missing_database_suggests_snapshot_restore(tmp_path: Path) -> None:
     assert "tercetutl snapshot restore SNAPSHOT" in advice(tmp_path, Corruption("damage"))
+
+
+def test_rejoin_command_drops_discovery_which_conflicts_with_the_initial_cluster(tmp_path: Path) -> None:
+    found = advice(tmp_path, Corruption("damage"), "n1", "n2", "n3", arguments=["--discovery-srv=lab"])
+    (start,) = [line.split()[1:] for line in found.splitlines() if line.startswith("  tercet ")]
+    assert [flag.partition("=")[0] for flag in start] == ["--initial-cluster", "--initial-cluster-state"]

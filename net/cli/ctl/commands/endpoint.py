@@ -12,7 +12,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.cli.goflags.go_format import duration_text
 
 from ..blocking_client import BlockingClient
-from ..calls import error_text
+from ..calls import report_error
 from ..context import Context
 from ..errors import ERROR, Failure
 from ..output import write, write_error
@@ -44,7 +44,7 @@ def _endpoints(context: Context, settings: Settings) -> Sequence[str]:
         raise Failure(ERROR, failure.text) from None
     except TercetError as error:
         raise Failure(
-            ERROR, f"failed to fetch endpoints from etcd cluster member list: {error_text(error)}"
+            ERROR, f"failed to fetch endpoints from etcd cluster member list: {report_error(error)}"
         ) from None
     return [url for member in response.members for url in member.clientURLs]
 
@@ -84,7 +84,8 @@ def _read_error(client: BlockingClient) -> str:
     try:
         client.call("/etcdserverpb.KV/Range", rpc.RangeRequest(key=b"health"), rpc.RangeResponse)
     except TercetError as error:
-        return "" if error_text(error) == FORBIDDEN else error_text(error)
+        text = report_error(error)
+        return "" if text == FORBIDDEN else text
     return ""
 
 
@@ -128,7 +129,7 @@ def _each(
             with BlockingClient(settings, (endpoint,)) as client:
                 responses.append((endpoint, client.call(path, request, response)))
         except TercetError as error:
-            last = error_text(error)
+            last = report_error(error)
             write_error(f"Failed to get the {what} of endpoint {endpoint} ({last})\n")
     return responses, last
 
@@ -153,7 +154,7 @@ def _defrag(context: Context, settings: Settings) -> int:
                 path = "/etcdserverpb.Maintenance/Defragment"
                 client.call(path, rpc.DefragmentRequest(), rpc.DefragmentResponse)
             except TercetError as error:
-                problem = error_text(error)
+                problem = report_error(error)
         member = f"etcd member[{endpoint}]. took {duration_text(time.monotonic() - started)}"
         if problem:
             write_error(f"Failed to defragment {member}. ({problem})\n")

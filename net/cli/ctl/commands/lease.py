@@ -9,7 +9,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.cli.goflags.go_format import parse_int
 
 from ..blocking_client import call_once
-from ..calls import error_text
+from ..calls import report_error
 from ..context import Context
 from ..errors import BAD_ARGS, BAD_CONNECTION, ERROR, Failure
 from .kv import lease_id
@@ -28,7 +28,7 @@ def _call(context: Context, path: str, request: Any, response: type[Any], templa
     try:
         return call_once(settings, path, request, response)
     except TercetError as error:
-        raise Failure(ERROR, template.format(error_text(error))) from None
+        raise Failure(ERROR, template.format(report_error(error))) from None
 
 
 def _query(context: Context, path: str, request: Any, response: type[Any]) -> Any:
@@ -37,7 +37,7 @@ def _query(context: Context, path: str, request: Any, response: type[Any]) -> An
     try:
         return call_once(settings, path, request, response, long_running=True)
     except TercetError as error:
-        raise Failure(BAD_CONNECTION, error_text(error)) from None
+        raise Failure(BAD_CONNECTION, report_error(error)) from None
 
 
 def grant(context: Context) -> None:

@@ -13,7 +13,7 @@ from tercet.core.etcd.bbolt import DamagedDatabase
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.cli.goflags.go_format import size_text
 
-from ..calls import DEADLINE, error_text
+from ..calls import DEADLINE, report_error
 from ..context import Context
 from ..errors import ERROR, INTERRUPTED, Failure
 from ..output import log, write
@@ -64,7 +64,8 @@ async def _fetch(settings: Settings, path: str) -> str:
         log("info", "created temporary db file", path=file.part)
         started, size, version = time.monotonic(), 0, ""
         async with connect(settings) as client:
-            connection = await client.connection()
+            with client.opening("a snapshot"):
+                connection = await client.connection()
             call = connection.start(PATH, client.metadata)
             call.send(rpc.SnapshotRequest().SerializeToString(), end=True)
             log("info", "fetching snapshot", endpoint=settings.endpoints[0])
@@ -78,7 +79,7 @@ async def _fetch(settings: Settings, path: str) -> str:
         log("info", "saved", path=path)
         return version
     except TercetError as error:
-        raise Failure(ERROR, error_text(error)) from None
+        raise Failure(ERROR, report_error(error)) from None
     finally:
         file.close()
 

@@ -15,7 +15,7 @@ from tercet.net.cli.goflags.parser import FlagError, Parsed, by_name, parse_flag
 from tercet.net.client.rpc.client import RpcClient
 
 from ..argify import split_line
-from ..calls import error_text
+from ..calls import report_error
 from ..connect import connect
 from ..context import Context
 from ..errors import BAD_ARGS, ERROR, INTERRUPTED, INVALID_INPUT, Failure
@@ -69,7 +69,7 @@ async def _print_all(context: Context, watched: RawWatch, command: tuple[str, ..
         try:
             response = await watched.receive()
         except TercetError as error:
-            write_error(f"watch was canceled ({error_text(error)})\n")
+            write_error(f"watch was canceled ({report_error(error)})\n")
             return
         if response.canceled:
             write_error(f"watch was canceled ({_reason(response)})\n")

@@ -74,6 +74,16 @@ def accepting(then: Callable[[socket.socket], None]) -> Iterator[str]:
                 connection.close()
 
 
+def greet(connection: socket.socket) -> None:
+    """Send an empty SETTINGS frame, and then nothing."""
+    connection.sendall(bytes.fromhex("000000 04 00 00000000"))
+
+
+def greet_and_disconnect(connection: socket.socket) -> None:
+    greet(connection)
+    connection.shutdown(socket.SHUT_WR)
+
+
 def settings(*endpoints: str, seconds: float = 20.0, **more: Any) -> Settings:
     return Settings(endpoints, seconds, None, more.pop("login", None), **more)
 
@@ -124,9 +134,20 @@ def test_unreachable_endpoint_is_skipped() -> None:
 
 
 def test_read_is_retried_elsewhere_after_connection_loss() -> None:
-    with accepting(lambda connection: connection.close()) as broken, serving(echo_count) as endpoint:
+    with accepting(greet_and_disconnect) as broken, serving(echo_count) as endpoint:
         found = call_once(settings(broken, endpoint), RANGE, rpc.RangeRequest(), rpc.RangeResponse)
         assert found.count == 0
+
+
+def test_write_skips_endpoints_that_close_or_stay_silent_before_the_handshake() -> None:
+    with (
+        accepting(lambda connection: connection.close()) as broken,
+        accepting(lambda connection: None) as silent,
+        serving(echo_count) as endpoint,
+    ):
+        call_once(
+            settings(broken, silent, endpoint, dial_timeout=0.3), PUT, rpc.PutRequest(), rpc.PutResponse
+        )
 
 
 def test_write_is_not_retried_after_connection_loss() -> None:
@@ -137,7 +158,7 @@ def test_write_is_not_retried_after_connection_loss() -> None:
         return b""
 
     with (
-        accepting(lambda connection: connection.close()) as broken,
+        accepting(greet_and_disconnect) as broken,
         serving(count) as endpoint,
         pytest.raises(ConnectionLost),
     ):
@@ -151,7 +172,7 @@ def test_unresponsive_server_hits_command_timeout() -> None:
 
 
 def test_keepalive_detects_dead_server_before_command_timeout() -> None:
-    with accepting(lambda connection: None) as silent, pytest.raises(ConnectionLost, match="keepalive"):
+    with accepting(greet) as silent, pytest.raises(ConnectionLost, match="keepalive"):
         short = settings(silent, seconds=1000.0, keepalive_time=0.1, keepalive_timeout=0.1)
         call_once(short, PUT, rpc.PutRequest(), rpc.PutResponse)
 
@@ -179,7 +200,7 @@ def test_long_running_call_stops_dialing_after_dial_timeout() -> None:
 
 
 def test_long_running_call_fails_on_keepalive_timeout() -> None:
-    with accepting(lambda connection: None) as silent, pytest.raises(ConnectionLost, match="keepalive"):
+    with accepting(greet) as silent, pytest.raises(ConnectionLost, match="keepalive"):
         short = settings(silent, seconds=0.0, keepalive_time=0.1, keepalive_timeout=0.1)
         call_once(short, PUT, rpc.PutRequest(), rpc.PutResponse, long_running=True)
 
