@@ -23,8 +23,8 @@ BASIC_PACKAGES := etcd-server etcd-client curl iproute2
 BASIC_PROGRAMS := etcd etcdctl curl ip
 # What `make test-ecosystem` needs in addition.
 DEBIAN_PACKAGES := nghttp2-client chromium postgresql golang-go golang-etcd-server-dev prometheus \
-	bind9-dnsutils haproxy dnsperf
-PROGRAMS := h2load chromium node npm psql prometheus dig haproxy dnsperf
+	bind9-dnsutils haproxy dnsperf bind9 unbound dnsmasq-base
+PROGRAMS := h2load chromium node npm psql prometheus dig haproxy dnsperf named unbound dnsmasq
 # Debian installs HAProxy in a directory that is only on root's path.
 export PATH := $(PATH):/usr/sbin
 # etcd 3.4's v2 tests are built from Debian's sources with Debian's Go compiler.
@@ -49,7 +49,7 @@ help:
 	@echo "make unit           run tests only; select with PYTEST_ARGS='-k wal' or PYTEST_ARGS='-m sim'"
 	@echo "make docs           build the documentation site into build/site"
 	@echo "make client-matrix  run the client tests against Tercet and etcd 3.4, 3.5, 3.6 and 3.7"
-	@echo "make discovery-acceptance  test DNS with nginx and in a long outage; compare it with CoreDNS"
+	@echo "make discovery-acceptance  test DNS with nginx, in rolling restarts and in an outage; compare it with CoreDNS"
 	@echo "make bench          benchmark Tercet and etcd side by side"
 	@echo "make zoo            plant each known bug, then find, shrink and replay it"
 	@echo "make hypothesis-zoo plant consistency bugs, then let Hypothesis find and shrink them"

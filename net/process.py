@@ -37,7 +37,7 @@ from .proxies.v2.server import run_proxy, starts_as_proxy
 from .real.member_world import member_world
 from .real.portable import UnsupportedPlatform, lock_memory, raise_open_files_limit, unix_family
 from .real.stuck_calls import log_stuck_calls
-from .real.world import RealProbe
+from .real.world import RealProbe, default_host
 from .server.console.live_trace import Player
 from .startup.discovery import ClusterFull
 from .startup.recovery_hints import describe, recovery_steps
@@ -89,16 +89,6 @@ def run_command_line(
         sys.stdout.write(help_text() if startup.show == "help" else version)
         return 0
     return _run(startup, environment, arguments, player)
-
-
-def default_host() -> str:
-    """Return this host's address on its default route, or "" if there is none."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        try:
-            probe.connect(("192.0.2.1", 9))  # reserved for documentation; nothing is sent
-        except OSError:
-            return ""
-        return str(probe.getsockname()[0])
 
 
 def _run(

@@ -18,6 +18,7 @@ from ..real.world import RealClock
 from .client import Client
 from .connect import connect
 from .lease import Lease
+from .recipes.health import HealthCheck
 from .recipes.mutex import LockHandle
 from .recipes.queue import Job
 from .rpc.values import Compare, Member, Status
@@ -204,7 +205,7 @@ if TYPE_CHECKING:
             ttl: int = 5,
             weight: int = 1,
             tags: Sequence[str] = (),
-            check: str | Callable[[], object] | None = None,
+            check: str | HealthCheck | Callable[[], object] | None = None,
             interval: float = 1.0,
             check_timeout: float = 1.0,
             rise: int = 1,

@@ -57,7 +57,10 @@ class Catalog:
         if service not in self._services:
             return ()
         if service not in self._sorted:
-            by_address = {(one.ip, one.port): one for _, one in sorted(self._services[service].items())}
+            by_address = {
+                (one.ip or one.host.encode(), one.port): one
+                for _, one in sorted(self._services[service].items())
+            }
             self._sorted[service] = tuple(one for _, one in sorted(by_address.items()))
         return [one for one in self._sorted[service] if tag in one.tags] if tag else self._sorted[service]
 
@@ -151,6 +154,15 @@ class DataCenters:
             raise Unavailable(f"the registry of {found.name} was last read {found.age:.0f} s ago")
         return found
 
+    def has_tag_below(self, service: str, suffix: str, datacenter: str) -> bool:
+        """Return whether ``lookup`` can find a tag such as ``v1.2`` whose last labels are ``suffix``."""
+        catalogs = [self.catalog(datacenter), *(() if datacenter else self._candidates())]
+        tags = (tag for catalog in catalogs for one in catalog.instances(service) for tag in one.tags)
+        return any(tag.endswith(f".{suffix}") for tag in tags)
+
+    def _candidates(self) -> list[Catalog]:
+        return [catalog for catalog in self._failover if catalog.age <= self._max_stale]
+
     def lookup(self, service: str, tag: str, datacenter: str) -> Sequence[Instance]:
         """Return the instances in ``datacenter``, or if that is "", in the first data center that has any.
 
@@ -162,7 +174,7 @@ class DataCenters:
         found = self.catalog(datacenter).instances(service, tag)
         if found or datacenter:
             return found
-        candidates = [catalog for catalog in self._failover if catalog.age <= self._max_stale]
+        candidates = self._candidates()
         for catalog in candidates:
             if found := catalog.instances(service, tag):
                 return found

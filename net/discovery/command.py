@@ -9,7 +9,7 @@ import click
 import trio
 
 from ..client.connect import connect
-from ..real.world import real_world
+from ..real.world import default_host, real_world
 from ..startup.recovery_hints import explain
 from ..tasks import in_background
 from ..tls.settings import TlsError
@@ -23,19 +23,25 @@ __all__ = ["dns"]
 @click.command(context_settings={"show_default": True})
 @click.option(
     "--endpoints",
-    default="127.0.0.1:2379",
+    default=["127.0.0.1:2379"],
+    multiple=True,
     envvar="ETCDCTL_ENDPOINTS",
     show_envvar=True,
     help="Comma-separated members of the local cluster: Tercet or etcd.",
 )
 @click.option(
-    "--listen", default="127.0.0.1:8600", metavar="HOST:PORT", help="Address for DNS over UDP and TCP."
+    "--listen",
+    default=["127.0.0.1:8600"],
+    multiple=True,
+    metavar="HOST:PORT",
+    help="Address for DNS over UDP and TCP; may be repeated.",
 )
 @click.option(
     "--http-listen",
-    default="127.0.0.1:8601",
+    default=["127.0.0.1:8601"],
+    multiple=True,
     metavar="HOST:PORT",
-    help="Address for /sd/prometheus, /metrics and /health; empty: no HTTP.",
+    help="Address for /sd/prometheus, /metrics and /health; may be repeated. Empty: no HTTP.",
 )
 @click.option("--domain", default="tercet", help="Domain to serve; 'consul' keeps Consul's names.")
 @click.option("--prefix", default=PREFIX, help="Key prefix of the registry.")
@@ -75,7 +81,11 @@ __all__ = ["dns"]
 @click.option("--cert", default="", metavar="FILE", help="Client certificate for the members.")
 @click.option("--key", default="", metavar="FILE", help="Private key for --cert.")  # fmt: skip
 def dns(
-    endpoints: str, datacenter: str, other: tuple[str, ...], failover: tuple[str, ...], **given: Any
+    endpoints: tuple[str, ...],
+    datacenter: str,
+    other: tuple[str, ...],
+    failover: tuple[str, ...],
+    **given: Any,
 ) -> None:
     """Serve the service registry over DNS and Prometheus HTTP service discovery.
 
@@ -86,7 +96,9 @@ def dns(
 
     Responses come from memory, and continue while the cluster has no quorum.
     """
-    datacenters = {datacenter.lower(): endpoints}
+    datacenters = {datacenter.lower(): ",".join(_split(endpoints))}
+    given["listen"], given["http_listen"] = _split(given["listen"]) or ("",), _split(given["http_listen"])
+    given["default_host"] = default_host() or "127.0.0.1"
     for name, _, members in (text.partition("=") for text in other):
         if not members or name.lower() in datacenters:
             raise click.UsageError(f"--other needs NAME=ENDPOINTS with a name that is not yet used: {name!r}")
@@ -103,6 +115,11 @@ def dns(
         trio.run(_serve, world, config)
     except (OSError, TlsError, ValueError) as problem:
         raise click.ClickException(explain(problem)) from None
+
+
+def _split(values: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the items of a flag that may be both repeated and comma-separated."""
+    return tuple(filter(None, (item.strip() for value in values for item in value.split(","))))
 
 
 async def _serve(world: World, config: DnsConfig) -> None:

@@ -1,4 +1,4 @@
-"""The format of a service's registry entries: ``services/SERVICE/ADDRESS:PORT``.
+"""The format of a service's registry entries: ``services/SERVICE/HOST:PORT``.
 
 The value is empty, a weight, or a JSON object with the optional fields ``weight`` and ``tags``. Any client
 can write these keys, so ``parse_instance`` trusts nothing in them.
@@ -20,7 +20,11 @@ PREFIX: Final = "services/"
 VALUE_BYTES_MAX: Final = 4096
 #: One character less than a DNS label allows, for the underscore of an RFC 2782 name.
 _LABEL: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,61}")
-_ADDRESS: Final = re.compile(r"(?:([0-9.]+)|\[([0-9A-Fa-f.]*:[0-9A-Fa-f:.]+)\]):([0-9]{1,5})")
+_ADDRESS: Final = re.compile(
+    r"(?:([0-9.]+)|\[([0-9A-Fa-f.]*:[0-9A-Fa-f:.]+)\]|([\w.-]+)):([0-9]{1,5})", re.ASCII
+)
+#: The last label is not a number, which distinguishes a name from a mistyped IPv4 address.
+_HOST_NAME: Final = re.compile(r"(?=.{1,253}$)(?:\w[\w-]{0,62}\.)*(?![0-9]+$)\w[\w-]{0,62}")
 
 
 class Instance(NamedTuple):
@@ -28,10 +32,15 @@ class Instance(NamedTuple):
 
     service: str  # in lowercase
     address: str  # the canonical ``host:port``, with IPv6 in brackets
-    ip: bytes  # 4 or 16 bytes
+    ip: bytes  # 4 or 16 bytes; b"" if the instance has a host name
     port: int
     weight: int
     tags: tuple[str, ...]  # in lowercase
+
+    @property
+    def host(self) -> str:
+        """The host part of ``address``."""
+        return self.address.rpartition(":")[0]
 
 
 class _Metadata(msgspec.Struct):
@@ -54,16 +63,20 @@ def parse_instance(name: str, value: bytes = b"") -> Instance:
     service, _, address = name.partition("/")
     service = check_label("service", service)
     parts = _ADDRESS.fullmatch(address)
-    if parts is None or not 0 < int(parts[3]) < 65536:
+    host = (parts[3] or "").lower().removesuffix(".") if parts else ""
+    if parts is None or not 0 < int(parts[4]) < 65536 or (parts[3] and not _HOST_NAME.fullmatch(host)):
         raise ValueError(
-            f"need an IP address and a port, such as 10.0.0.1:8080 or [fd00::1]:8080, got {address[:80]!r}"
+            "need a host and a port, such as 10.0.0.1:8080, [fd00::1]:8080 or db.example.com:5432, got "
+            f"{address[:80]!r}"
         )
-    ip, port = ip_address(parts[1] or parts[2]), int(parts[3])
+    packed, port = b"", int(parts[4])
+    if not host:
+        ip = ip_address(parts[1] or parts[2])
+        host, packed = f"[{ip}]" if ip.version == 6 else str(ip), ip.packed
     metadata = _parse_value(value)
     check_weight(metadata.weight)
     tags = tuple(tag.lower() for tag in metadata.tags)
-    host = f"[{ip}]" if ip.version == 6 else ip
-    return Instance(service, f"{host}:{port}", ip.packed, port, metadata.weight, tags)
+    return Instance(service, f"{host}:{port}", packed, port, metadata.weight, tags)
 
 
 def _parse_value(value: bytes) -> _Metadata:

@@ -7,10 +7,11 @@ and never wait for a cluster.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
+from ipaddress import ip_address
 from typing import Any, Final
 
 import trio
@@ -30,6 +31,7 @@ __all__ = ["DnsConfig", "run_dns"]
 TCP_CONNECTIONS_MAX: Final = 1024
 #: The time for a TCP client to send its next query and to read the response.
 TCP_IDLE_SECONDS: Final = 30.0
+_WILDCARDS: Final = ("", "0.0.0.0", "::")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,8 +42,10 @@ class DnsConfig:
     datacenters: Mapping[str, str]
     failover: tuple[str, ...] = ()
     max_stale: float = 60.0  # seconds; see ``DataCenters``
-    listen: str = "127.0.0.1:8600"
-    http_listen: str = "127.0.0.1:8601"  # "": no HTTP
+    listen: tuple[str, ...] = ("127.0.0.1:8600",)
+    http_listen: tuple[str, ...] = ("127.0.0.1:8601",)  # (): no HTTP
+    #: The IP address that the NS record names instead of a wildcard in ``listen``.
+    default_host: str = "127.0.0.1"
     domain: str = "tercet"
     prefix: str = PREFIX
     ttl: int = 1
@@ -57,7 +61,7 @@ class DnsConfig:
         for name in self.failover:
             if name not in list(self.datacenters)[1:]:
                 raise ValueError(f"cannot fail over to {name!r}: define it with --other {name}=ENDPOINTS")
-        for address in (self.listen, self.http_listen or self.listen):
+        for address in (*self.listen, *self.http_listen):
             parts = re.fullmatch(r"[^/]*:([0-9]{1,5})", address)
             if parts is None or not 0 < int(parts[1]) < 65536:
                 raise ValueError(f"need HOST:PORT to listen on, with a port from 1 to 65535, got {address!r}")
@@ -74,30 +78,52 @@ async def run_dns(
     """
     catalogs = {name: Catalog(world, name, config.prefix) for name in config.datacenters}
     datacenters = DataCenters(catalogs, config.failover, config.max_stale)
-    zone = Zone(datacenters, config.domain, config.ttl, world.rng.stream("dns"))
+    addresses = _bind_addresses(config.listen)
+    name_server = await _own_addresses(world, [host or config.default_host for host, _ in addresses])
+    zone = Zone(datacenters, config.domain, config.ttl, world.rng.stream("dns"), name_server)
     budget = divide_descriptors(world.descriptors)
-    address = read_url(config.listen).bind_address
     with ExitStack() as sockets:
-        tcp = sockets.enter_context(closing(await world.net.listen(*address)))
-        udp = sockets.enter_context(closing(await world.net.listen_udp(*address)))
-        http = None
-        if config.http_listen:
-            http_address = read_url(config.http_listen).bind_address
-            http = sockets.enter_context(closing(await world.net.listen(*http_address)))
+        tcp = [sockets.enter_context(closing(await world.net.listen(*one))) for one in addresses]
+        udp = [sockets.enter_context(closing(await world.net.listen_udp(*one))) for one in addresses]
+        http_addresses = _bind_addresses(config.http_listen)
+        http = [sockets.enter_context(closing(await world.net.listen(*one))) for one in http_addresses]
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(_serve_udp, zone, udp)
             limiter = ConnectionLimiter(world, "DNS", min(budget.clients, TCP_CONNECTIONS_MAX))
-            nursery.start_soon(limiter.accept_loop, tcp, partial(_serve_tcp, world, zone))
-            if http is not None:
-                serve = only_http(world, make_router_handler(DiscoveryHandler(datacenters, zone)))
-                nursery.start_soon(ConnectionLimiter(world, "HTTP", budget.scrapers).accept_loop, http, serve)
+            for socket, listener in zip(udp, tcp, strict=True):
+                nursery.start_soon(_serve_udp, zone, socket)
+                nursery.start_soon(limiter.accept_loop, listener, partial(_serve_tcp, world, zone))
+            limiter = ConnectionLimiter(world, "HTTP", budget.scrapers)
+            serve = only_http(world, make_router_handler(DiscoveryHandler(datacenters, zone)))
+            for listener in http:
+                nursery.start_soon(limiter.accept_loop, listener, serve)
             for name, endpoints in config.datacenters.items():
                 client = partial(connect, endpoints, world=world, **config.credentials)
                 nursery.start_soon(catalogs[name].follow, client)
             world.probe.log(
-                "info", "serving DNS", address=udp.address, domain=config.domain, http=config.http_listen
+                "info",
+                "serving DNS",
+                address=",".join(config.listen),
+                domain=config.domain,
+                http=",".join(config.http_listen),
             )
             task_status.started()
+
+
+def _bind_addresses(texts: Sequence[str]) -> list[tuple[str, int]]:
+    """Return the distinct hosts and ports. Each wildcard becomes "", since it covers both IPv4 and IPv6."""
+    found = (read_url(text).bind_address for text in texts)
+    return list(dict.fromkeys(("" if host in _WILDCARDS else host, port) for host, port in found))
+
+
+async def _own_addresses(world: World, hosts: Sequence[str]) -> list[bytes]:
+    """Return the distinct packed addresses of the hosts; the loopback ones only if there are no others."""
+    found = []
+    for host in hosts:
+        try:
+            found.append(ip_address(host))
+        except ValueError:
+            found.append(ip_address((await world.net.lookup_host(host))[0]))
+    return list(dict.fromkeys(one.packed for one in [ip for ip in found if not ip.is_loopback] or found))
 
 
 async def _serve_udp(zone: Zone, socket: DatagramSocket) -> None:

@@ -8,7 +8,8 @@ Invariants, each of which a common client depends on:
 - A truncated response still has as many records as fit, each SRV record with its address. HAProxy never
   retries over TCP.
 - A name that exists never gets NXDOMAIN, whatever the type. nginx fails if AAAA does while A succeeds.
-- Every instance has its own SRV target. HAProxy merges instances that share one.
+- Neither does a name above it (RFC 8020). A resolver that minimizes its queries would stop there.
+- Every instance with an IP address has its own SRV target. HAProxy merges instances that share one.
 - SRV targets are not compressed, as RFC 2782 requires.
 """
 
@@ -55,6 +56,7 @@ _QUESTION_NAME: Final = (_POINTER | _HEADER.size).to_bytes(2)
 _QR, _AA, _TC, _RD = map(int, (dns.flags.QR, dns.flags.AA, dns.flags.TC, dns.flags.RD))
 _OPCODE: Final = 0x7800
 _ADDRESS_TYPES: Final = {4: RdataType.A, 16: RdataType.AAAA}  # by length
+_ALIAS_TYPES: Final = (RdataType.A, RdataType.AAAA, RdataType.CNAME, RdataType.ANY)
 _TARGET: Final = re.compile(r"(?:((?:[0-9]{1,3}-){3}[0-9]{1,3})|([0-9a-f]{32}))-[0-9]{1,5}")
 
 
@@ -107,13 +109,17 @@ def _record(owner: bytes, kind: int, ttl: int, data: bytes) -> bytes:
 def _encode_instance(instance: Instance, suffix: bytes, ttl: int) -> tuple[bytes, bytes, bytes]:
     """Return an instance's SRV record, the target that ends it, and its address record without the owner.
 
-    The target's first label is like ``10-0-0-1-8080``, or for IPv6, 32 hex digits and the port.
+    The target's first label is like ``10-0-0-1-8080``, or for IPv6, 32 hex digits and the port. A host name
+    is its own target, and has no address record (b"").
     """
     ip = instance.ip
-    label = b"%s-%d" % (b"%d-%d-%d-%d" % tuple(ip) if len(ip) == 4 else ip.hex().encode(), instance.port)
-    target = bytes([len(label)]) + label + suffix
+    if ip:
+        label = b"%s-%d" % (b"%d-%d-%d-%d" % tuple(ip) if len(ip) == 4 else ip.hex().encode(), instance.port)
+        target = bytes([len(label)]) + label + suffix
+        address = _record(b"", _ADDRESS_TYPES[len(ip)], ttl, ip)
+    else:
+        target, address = dns.name.from_text(instance.host).to_digestable(), b""
     data = _SRV.pack(1, instance.weight * WEIGHT_SCALE, instance.port) + target
-    address = _record(b"", _ADDRESS_TYPES[len(ip)], ttl, ip)
     return _record(_QUESTION_NAME, RdataType.SRV, ttl, data), target, address
 
 
@@ -134,13 +140,22 @@ class Zone:
     Args:
         domain: The zone's name, such as ``tercet``.
         ttl: The TTL of address and SRV records in seconds, >= 0.
-        rng: Shuffles the addresses, because most clients use only the first one.
+        rng: Shuffles the addresses, because most clients use only the first one, and selects the records
+            of a truncated response.
+        name_server: The packed IP addresses of this server, for the target of the NS record.
 
     Raises:
         ValueError: ``domain`` is not a DNS name, or is the root or too long.
     """
 
-    def __init__(self, datacenters: DataCenters, domain: str, ttl: int, rng: random.Random) -> None:
+    def __init__(
+        self,
+        datacenters: DataCenters,
+        domain: str,
+        ttl: int,
+        rng: random.Random,
+        name_server: Sequence[bytes],
+    ) -> None:
         try:
             origin = dns.name.from_text(domain)
             dns.name.from_text(f"{'f' * 32}-65535.addr", origin)  # the longest SRV target must fit
@@ -153,7 +168,11 @@ class Zone:
         self._rng = rng
         self._origin = _labels(origin)
         self._target_suffix = dns.name.from_text("addr", origin).to_digestable()
-        soa = SOA(RdataClass.IN, RdataType.SOA, origin, origin, 1, 3600, 600, 86400, NEGATIVE_TTL)  # type: ignore[no-untyped-call]
+        self._name_server = name_server
+        server, mailbox = dns.name.from_text("ns.addr", origin), dns.name.from_text("hostmaster", origin)
+        self._ns = _record(_QUESTION_NAME, RdataType.NS, ttl, server.to_digestable())
+        self._glue = [_record(server.to_digestable(), _ADDRESS_TYPES[len(ip)], ttl, ip) for ip in name_server]
+        soa = SOA(RdataClass.IN, RdataType.SOA, server, mailbox, 1, 3600, 600, 86400, NEGATIVE_TTL)  # type: ignore[no-untyped-call]
         self._soa = [_record(origin.to_digestable(), RdataType.SOA, NEGATIVE_TTL, soa.to_digestable())]
         #: The number of responses by response code.
         self.responses: Counter[Rcode] = Counter()
@@ -189,17 +208,23 @@ class Zone:
         if query.labels[-depth:] != self._origin:
             return Rcode.REFUSED, _Records()
         labels = list(query.labels[:-depth])
-        if not labels and query.kind == RdataType.SOA:
-            return Rcode.NOERROR, _fit(self._soa, room)
-        datacenter = labels.pop() if labels and labels[-1] in self._datacenters.catalogs else ""
+        if not labels:
+            return Rcode.NOERROR, self._apex(query.kind, room)
+        if len(labels) > 1 and labels[-1] == "dc" and labels[-2] in self._datacenters.catalogs:
+            labels.pop()
+        datacenter = labels.pop() if labels[-1] in self._datacenters.catalogs else ""
         match labels:
             case [] | ["service" | "addr"]:  # names exist below (RFC 8020)
                 return Rcode.NOERROR, _Records()
+            case ["dc"] if not datacenter:
+                return Rcode.NOERROR, _Records()
+            case ["ns", "addr"]:
+                return Rcode.NOERROR, self._addresses(self._name_server, query.kind, room)
             case [label, "addr"] if address := _target_address(label):
                 return Rcode.NOERROR, self._addresses([address], query.kind, room)
-            case [service, tag, "service"] if service[0] == tag[0] == "_":
-                service, tag = service[1:], "" if tag in ("_tcp", "_udp") else tag[1:]
-            case [tag, "service"] if tag[0] == "_":  # the parent of _SERVICE._TAG
+            case [service, tag, "service"] | [service, tag] if service[0] == tag[0] == "_":
+                service, tag = service[1:], "" if tag == "_tcp" else tag[1:]
+            case [tag, "service"] | [tag] if tag[0] == "_":  # the parent of _SERVICE._TAG
                 return Rcode.NOERROR, _Records()
             case [*tag_labels, service, "service"]:
                 tag = ".".join(tag_labels)
@@ -207,10 +232,26 @@ class Zone:
                 return Rcode.NXDOMAIN, _Records()
         instances = self._datacenters.lookup(service, tag, datacenter)
         if not instances:
-            return Rcode.NXDOMAIN, _Records()
+            is_parent = (
+                tag and labels[0][0] != "_" and self._datacenters.has_tag_below(service, tag, datacenter)
+            )
+            return Rcode.NOERROR if is_parent else Rcode.NXDOMAIN, _Records()
         if query.kind == RdataType.SRV:
             return Rcode.NOERROR, self._services(instances, _HEADER.size + len(query.question), room)
-        return Rcode.NOERROR, self._addresses(dict.fromkeys(one.ip for one in instances), query.kind, room)
+        addresses = dict.fromkeys(one.ip for one in instances if one.ip)
+        if not addresses and query.kind in _ALIAS_TYPES and labels[0][0] != "_":
+            # With TTL 0: while a resolver caches the alias, it also follows it for SRV queries.
+            target = _encode_instance(self._rng.choice(instances), self._target_suffix, self._ttl)[1]
+            return Rcode.NOERROR, _fit([_record(_QUESTION_NAME, RdataType.CNAME, 0, target)], room)
+        return Rcode.NOERROR, self._addresses(addresses, query.kind, room)
+
+    def _apex(self, kind: int, room: int) -> _Records:
+        """Return the SOA or the NS record, or both for ANY. The latter comes with the addresses that fit."""
+        answers = self._soa if kind in (RdataType.SOA, RdataType.ANY) else []
+        if kind not in (RdataType.NS, RdataType.ANY):
+            return _fit(answers, room)
+        found = _fit([*answers, self._ns], room)
+        return found._replace(additional=_fit(self._glue, room - sum(map(len, found.answers))).answers)
 
     def _addresses(self, addresses: Iterable[bytes], kind: int, room: int) -> _Records:
         """Return the A or AAAA records, or both for ANY, in random order."""
@@ -225,20 +266,32 @@ class Zone:
     def _services(self, instances: Sequence[Instance], offset: int, room: int) -> _Records:
         """Return the SRV records, which start at ``offset`` in the message, and their targets' addresses.
 
-        The order is stable, so a client that accepts truncated responses always sees the same subset.
+        A truncated response has a random subset, so that clients that accept one share the instances.
         """
+        records = self._encode_services(instances, offset, room)
+        if records.truncated:
+            count = min(len(instances), room // (_RECORD.size + _SRV.size))  # more than fit
+            records = self._encode_services(self._rng.sample(instances, count), offset, room)
+            return records._replace(truncated=True)
+        return records
+
+    def _encode_services(self, instances: Sequence[Instance], offset: int, room: int) -> _Records:
         answers: list[bytes] = []
         additional: list[bytes] = []
         for one in instances:
             answer, target, address = _encode_instance(one, self._target_suffix, self._ttl)
             offset += len(answer)
             target_at = offset - len(target)
-            address = ((_POINTER | target_at).to_bytes(2) if target_at <= _POINTER_MAX else target) + address
+            if address:
+                address = (
+                    (_POINTER | target_at).to_bytes(2) if target_at <= _POINTER_MAX else target
+                ) + address
             room -= len(answer) + len(address)
             if room < 0:
                 break
             answers.append(answer)
-            additional.append(address)
+            if address:
+                additional.append(address)
         return _Records(answers, (), additional, truncated=room < 0)
 
 

@@ -18,12 +18,16 @@ class RealDatagramSocket:
     """Binds ``address``; see ``net.world.DatagramSocket``. Raises ``OSError`` if that fails."""
 
     def __init__(self, family: socket.AddressFamily, address: tuple[Any, ...]) -> None:
-        self._socket = socket.socket(family, socket.SOCK_DGRAM)
+        # As with TCP, either wildcard address accepts both IPv4 and IPv6.
+        dual_stack = address[0] in ("0.0.0.0", "::") and socket.has_dualstack_ipv6()
+        self._socket = socket.socket(socket.AF_INET6 if dual_stack else family, socket.SOCK_DGRAM)
         self._received = 0
         host = f"[{address[0]}]" if family == socket.AF_INET6 else address[0]
         try:
             self._socket.setblocking(False)
-            self._socket.bind(address)
+            if dual_stack:
+                self._socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+            self._socket.bind(("::", address[1]) if dual_stack else address)
         except OSError as problem:
             self._socket.close()
             raise OSError(

@@ -5,16 +5,32 @@ from __future__ import annotations
 import subprocess
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
+from typing import Final
 
 import trio
 
-from .portable import kill_process_group, split_command
+from ..tasks import in_background
+from .portable import kill_process_group, signal_name, split_command
 
-__all__ = ["exec_check"]
+__all__ = ["exec_check", "may_be_check"]
+
+#: The wait for the end of the output after the exit. A daemon that the command started may keep it open.
+OUTPUT_SECONDS: Final = 0.1
+
+#: The process ID of each running check; 0 while it is being started.
+_running: Final[dict[object, int]] = {}
 
 
-def exec_check(command: str) -> Callable[[], Awaitable[None]]:
+def may_be_check(pid: int) -> bool:
+    """Return whether a child process may be a check. Reaping one would turn its exit status into 0."""
+    return not {0, pid}.isdisjoint(_running.values())
+
+
+def exec_check(command: str, on_output: Callable[[bytes], object]) -> Callable[[], Awaitable[None]]:
     """Return a check that runs ``command`` without a shell, and raises ``OSError`` unless its status is 0.
+
+    ``on_output`` receives its stdout and stderr. A cancellation kills its process group.
 
     Raises:
         ValueError: The command is empty or has an unclosed quote.
@@ -22,18 +38,46 @@ def exec_check(command: str) -> Callable[[], Awaitable[None]]:
     arguments = split_command(command)
     if not arguments:
         raise ValueError("an exec check needs a command, such as 'exec:pg_isready -q'")
+    return partial(_check, arguments, on_output)
 
-    async def check() -> None:
-        done = await trio.run_process(
-            arguments, check=False, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-            start_new_session=True, deliver_cancel=_kill,
+
+async def _check(arguments: str | list[str], on_output: Callable[[bytes], object]) -> None:
+    key = object()
+    _running[key] = 0
+    try:
+        process = await trio.lowlevel.open_process(
+            arguments, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+            start_new_session=True,
         )  # fmt: skip
-        if done.returncode:
-            raise OSError(f"exit status {done.returncode}")
+        _running[key] = process.pid
+        status = await _wait(process, on_output)
+    finally:
+        del _running[key]
+    if status:
+        raise OSError(f"exit status {status}" if status > 0 else f"killed by {signal_name(-status)}")
 
-    return check
 
+async def _wait(process: trio.Process, on_output: Callable[[bytes], object]) -> int:
+    stdout, ended = process.stdout, trio.Event()
+    assert stdout is not None
 
-async def _kill(process: trio.Process) -> None:
-    with suppress(OSError):  # it has just exited
-        kill_process_group(process.pid)
+    async def read() -> None:
+        async for data in stdout:
+            on_output(bytes(data))
+        ended.set()
+
+    try:
+        async with in_background(read):
+            status = await process.wait()
+            with trio.move_on_after(OUTPUT_SECONDS):
+                await ended.wait()
+        return status
+    finally:
+        with trio.CancelScope(shield=True):
+            if process.returncode is None:
+                with suppress(OSError):  # it has just exited
+                    kill_process_group(process.pid)
+            await stdout.aclose()
+        # A process in uninterruptible sleep, such as on a hung mount, must not stall the monitor.
+        with trio.CancelScope(shield=True, deadline=trio.current_time() + 1):
+            await process.wait()

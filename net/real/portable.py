@@ -24,13 +24,13 @@ from tercet.core.errors import TercetError
 
 __all__ = [
     "ACCEPT_AGAIN", "EPOLLIN", "HAS_EPOLL", "TCP_OPTIONS", "UnsupportedPlatform", "address_space_limit",
-    "after_fork", "allocate", "block_signals", "can_fork", "cpu_seconds", "has_record_lock",
-    "kill_process_group", "limit_file_size", "lock_file", "memory_usage", "network_bytes", "new_epoll",
-    "open_file", "open_files", "open_files_limit", "parent_death_prefix", "peak_memory_bytes", "private_file",
-    "process_holding", "raise_open_files_limit", "read_at", "read_hidden", "require_native_threads",
-    "require_unix", "reuse_address", "sockets_listening", "split_command", "sync_data", "sync_directory",
-    "sync_file", "thread_cpu_seconds", "unblock_signals", "unix_family", "use_utf8_output", "wait_for_input",
-    "write_at",
+    "adopt_orphans", "after_fork", "allocate", "block_signals", "can_fork", "cpu_seconds", "exited_child",
+    "has_record_lock", "kill_process_group", "limit_file_size", "lock_file", "memory_usage", "network_bytes",
+    "new_epoll", "open_file", "open_files", "open_files_limit", "parent_death_prefix", "peak_memory_bytes",
+    "private_file", "process_holding", "raise_open_files_limit", "read_at", "read_hidden",
+    "require_native_threads", "require_unix", "reuse_address", "signal_group", "signal_name", "signals_named",
+    "sockets_listening", "split_command", "supervised_options", "sync_data", "sync_directory", "sync_file",
+    "thread_cpu_seconds", "unblock_signals", "unix_family", "use_utf8_output", "wait_for_input", "write_at",
 ]  # fmt: skip
 
 
@@ -316,6 +316,71 @@ def kill_process_group(pid: int) -> None:
         _os.killpg(pid, _signal.SIGKILL)
     else:
         os.kill(pid, _signal.SIGTERM)
+
+
+def signal_group(group: int, number: int) -> bool:
+    """Signal a process group, and return whether it has a member. Signal 0 only tests that."""
+    if not hasattr(_os, "killpg"):
+        return False
+    try:
+        _os.killpg(group, number)
+    except OSError:
+        return False
+    return True
+
+
+def signals_named(*names: str) -> list[int]:
+    """Return the numbers of the signals that exist here, by names like ``HUP``. ``RT``: real-time ones."""
+    found = [int(getattr(_signal, f"SIG{name}")) for name in names if hasattr(_signal, f"SIG{name}")]
+    if "RT" in names and hasattr(_signal, "SIGRTMIN"):
+        found += range(_signal.SIGRTMIN, _signal.SIGRTMAX + 1)
+    return found
+
+
+def signal_name(number: int) -> str:
+    """Return a name such as ``SIGHUP``; most real-time signals have none, and get ``signal 40``."""
+    try:
+        return str(_signal.Signals(number).name)
+    except ValueError:
+        return f"signal {number}"
+
+
+def _prctl() -> Callable[[int, int], object]:
+    """Return Linux's prctl(2), or a function that does nothing."""
+    ctypes = _optional("ctypes") if sys.platform == "linux" else None
+    if ctypes is None:
+        return lambda option, value: None
+    call = ctypes.CDLL(None).prctl
+    return lambda option, value: call(option, ctypes.c_ulong(value))
+
+
+def adopt_orphans() -> None:
+    """On Linux, become the parent of orphaned descendants, as PID 1 is. The caller must reap them."""
+    _prctl()(36, 1)  # PR_SET_CHILD_SUBREAPER
+
+
+def exited_child() -> int:
+    """Return the ID of a child that has exited, without reaping it; 0 if there is none or this is unknown."""
+    if hasattr(_os, "waitid"):
+        with suppress(ChildProcessError):
+            found = _os.waitid(_os.P_ALL, 0, _os.WEXITED | _os.WNOHANG | _os.WNOWAIT)
+            return int(found.si_pid) if found else 0
+    return 0
+
+
+def supervised_options(death_signal: int, ignored: Iterable[int]) -> dict[str, Any]:
+    """Return the ``Popen`` options for a child in its own session that ignores the signals ``ignored``.
+
+    On Linux, the child gets ``death_signal`` if the calling thread dies.
+    """
+    prctl = _prctl()
+
+    def prepare() -> None:
+        prctl(1, death_signal)  # PR_SET_PDEATHSIG
+        for number in ignored:
+            _signal.signal(number, _signal.SIG_IGN)
+
+    return {"start_new_session": True, "preexec_fn": prepare} if _UNIX else {}
 
 
 def parent_death_prefix() -> tuple[str, ...]:

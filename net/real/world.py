@@ -46,6 +46,7 @@ __all__ = [
     "RealNetwork",
     "RealProbe",
     "RealRng",
+    "default_host",
     "lookup_services",
     "real_world",
 ]
@@ -384,6 +385,16 @@ def _format_address(address: object) -> str:
     if "." in host:
         host = host.removeprefix("::ffff:")  # an IPv4 client of a dual-stack listener
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def default_host() -> str:
+    """Return this host's address on its default route, or "" if there is none."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        try:
+            probe.connect(("192.0.2.1", 9))  # reserved for documentation; nothing is sent
+        except OSError:
+            return ""
+        return str(probe.getsockname()[0])
 
 
 class RealRng:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from ..client.rpc import open_client
+from ..client.rpc.connection import KeepaliveParams
 from ..config import MemberConfig, member_id
 from ..world import World
 from .discovery_base import DiscoveryBackend, DiscoveryState
@@ -43,7 +44,10 @@ async def join_discovery(world: World, config: MemberConfig) -> MemberConfig:
             world, config, V2Discovery(world, config.discovery, config.discovery_proxy)
         )
     login, tls = config.discovery_login, config.discovery_tls
-    async with open_client(world, config.discovery_endpoints, tls=tls, login=login) as client:
+    keepalive = KeepaliveParams(wait_for_settings=True)  # so that an error names a rejected certificate
+    async with open_client(
+        world, config.discovery_endpoints, tls=tls, login=login, keepalive=keepalive
+    ) as client:
         config = await _register_and_wait(
             world, config, V3Discovery(world, client, config.initial_cluster_token)
         )

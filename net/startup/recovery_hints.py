@@ -131,8 +131,8 @@ def _replacement_steps(
     steps = _replace(disk, config, own, voters if no_quorum else others, launch, remove=not no_quorum)
     if no_quorum:
         return (
-            f"{voters[0].name} has all the data but no quorum. Start it once with --force-new-cluster, "
-            f"then replace this member:\n{steps}"
+            f"{voters[0].name} has all the data but no quorum. Start it once with --force-new-cluster "
+            f"(force-new-cluster: true in a configuration file), then replace this member:\n{steps}"
         )
     return f"The other members have all the data. Replace this member:\n{steps}"
 

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from tercet.net.client.lease import Lease, LeaseLost
     from tercet.net.client.observe import Observer
     from tercet.net.client.recipes.election import Election, LeaderHandle
+    from tercet.net.client.recipes.health import HealthCheck
     from tercet.net.client.recipes.mutex import LockHandle, NotAcquired
     from tercet.net.client.recipes.queue import Job, Queue
     from tercet.net.client.recipes.registry import Registry
@@ -52,6 +53,7 @@ __all__ = [
     "Election",
     "Event",
     "EventsLost",
+    "HealthCheck",
     "History",
     "Job",
     "Key",
@@ -119,6 +121,7 @@ _EXPORTS = {
     "net.client.recipes.mutex": ("LockHandle", "NotAcquired"),
     "net.client.embedded": ("MemberStopped", "member"),
     "net.client.recipes.queue": ("Job", "Queue"),
+    "net.client.recipes.health": ("HealthCheck",),
     "net.client.recipes.registry": ("Registry",),
     "net.client.transaction": ("Transaction",),
     "net.client.values": ("Event", "KeyValue", "Listing"),

@@ -13,12 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from .discovery_programs import SERVICES, Programs, get, put_all, put_services
+from .discovery_programs import SERVICES, TOOLS, Programs, get, put_all, put_services, rolling_restart
 from .etcd_servers import cluster_of
 from .processes import HOST, Cluster, free_ports, wait_until
 
 pytestmark = pytest.mark.needs("dig", "haproxy", "dnsperf")
-TOOLS = Path(__file__).parents[2] / ".tools" / "discovery" / "bin"
 
 
 @pytest.fixture
@@ -29,26 +28,19 @@ def programs(tmp_path: Path) -> Iterator[Programs]:
 
 def start_nginx(programs: Programs, services: list[str]) -> int:
     """Start nginx and return its port. ``/NAME`` tries one instance, and ``/peers/NAME`` tries all."""
-    (port,), directory = free_ports(1), programs.directory
-    paths = (
-        f"{name}_temp_path {directory};" for name in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
-    )
+    (port,) = free_ports(1)
     upstreams = (
         f"upstream {name} {{ zone {name} 1m; server service.tercet service={name} resolve max_fails=0; }}"
         for name in services
     )
-    config = f"""
-        user root root; daemon off; master_process off; pid {directory}/nginx.pid; events {{}}
-        http {{
-          access_log off; resolver {HOST}:{programs.dns_port}; {" ".join((*paths, *upstreams))}
-          server {{
-            listen {HOST}:{port};
-            location ~ ^/peers/(.*) {{ proxy_pass http://$1/; error_page 502 = @peers; }}
-            location @peers {{ return 200 $upstream_addr; }}
-            location ~ ^/(.*) {{ proxy_pass http://$1/; proxy_next_upstream off; }}
-          }}
-        }}"""
-    programs.start(TOOLS / "nginx", "-c", programs.write("nginx.conf", config), "-e", directory / "nginx.log")
+    programs.start_nginx(f"""
+        resolver {HOST}:{programs.dns_port}; {" ".join(upstreams)}
+        server {{
+          listen {HOST}:{port};
+          location ~ ^/peers/(.*) {{ proxy_pass http://$1/; error_page 502 = @peers; }}
+          location @peers {{ return 200 $upstream_addr; }}
+          location ~ ^/(.*) {{ proxy_pass http://$1/; proxy_next_upstream off; }}
+        }}""")
     return port
 
 
@@ -85,6 +77,13 @@ def test_failing_instance_leaves_haproxy_within_five_seconds_and_returns(
         seconds = time.monotonic() - started
         print(f"\n{server}: the instance {'returned' if healthy else 'left'} after {seconds:.1f} s", end="")
         assert seconds < 5
+
+
+@pytest.mark.parametrize("proxy", ["haproxy", "nginx"])
+def test_no_request_fails_in_ten_rolling_restarts_of_three_backends(tmp_path: Path, proxy: str) -> None:
+    served = rolling_restart(tmp_path, proxy, restarts=30)
+    print(f"\n{proxy}: {served.total()} requests, of which {served['']} failed", end="")
+    assert served.keys() == {"0", "1", "2"}
 
 
 def test_no_request_fails_while_all_members_are_killed_for_a_minute(programs: Programs) -> None:

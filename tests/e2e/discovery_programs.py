@@ -5,12 +5,16 @@ from __future__ import annotations
 import base64
 import csv
 import json
+import re
 import ssl
 import subprocess
 import sys
 import threading
+import time
 import urllib.request
+from collections import Counter
 from collections.abc import Iterable, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -21,6 +25,9 @@ from ..net.tls.certificates import Pair
 from .processes import HOST, TIMEOUT, Cluster, environment, free_ports, wait_until
 
 TERCETCTL = str(Path(sys.executable).with_name("tercetctl"))
+ROOT = Path(__file__).parents[2]
+#: The programs that ``make discovery-acceptance`` installs.
+TOOLS = ROOT / ".tools" / "discovery" / "bin"
 #: The addresses of services of each size, and of one with three ports on one host.
 SERVICES = {f"s{size}": [f"127.0.1.{n + 1}:8000" for n in range(size)] for size in (1, 30, 250)}
 SERVICES["ports"] = [f"127.0.1.1:{port}" for port in (8000, 8001, 8002)]
@@ -39,6 +46,12 @@ def put_all(cluster: Cluster, entries: Mapping[str, str]) -> None:
     ]
     for start in range(0, len(puts), 100):
         assert cluster.members[0].http("/v3/kv/txn", {"success": puts[start : start + 100]})
+
+
+def documented(page: str, pattern: str) -> str:
+    """Return the first group of the only match of ``pattern`` in a page of the documentation."""
+    (found,) = re.findall(pattern, (ROOT / "docs" / page).read_text(), re.DOTALL)
+    return str(found)
 
 
 def put_services(cluster: Cluster) -> None:
@@ -155,6 +168,15 @@ class Programs(ExitStack):
             )
         self.start("haproxy", "-db", "-f", self.write("haproxy.cfg", config))
 
+    def start_nginx(self, http: str) -> None:
+        """Start nginx with these directives in its ``http`` block."""
+        directory, names = self.directory, ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+        paths = " ".join(f"{name}_temp_path {directory};" for name in names)
+        config = f"""
+            user root root; daemon off; master_process off; pid {directory}/nginx.pid; events {{}}
+            http {{ access_log off; {paths} {http} }}"""
+        self.start(TOOLS / "nginx", "-c", self.write("nginx.conf", config), "-e", directory / "nginx.log")
+
     def haproxy_servers(self, service: str) -> list[str]:
         """Return the sorted addresses of the servers that HAProxy uses for a service."""
         rows = csv.DictReader(get(self.haproxy_port, "/stats;csv").splitlines())
@@ -177,3 +199,58 @@ class Programs(ExitStack):
             "prometheus", f"--config.file={config}", f"--storage.tsdb.path={self.directory / 'tsdb'}",
             f"--web.listen-address={HOST}:{self.prometheus_port}",
         )  # fmt: skip
+
+
+def rolling_restart(directory: Path, proxy: str, restarts: int) -> Counter[str]:
+    """Restart three backends in turn, ``restarts`` times in total, at 40 requests per second.
+
+    The proxy (``haproxy`` or ``nginx``) and the backends are configured as in the tutorial. Return the number
+    of responses by backend number, and of failed requests under "".
+    """
+    with Cluster(directory) as cluster, Programs(directory) as programs, ThreadPoolExecutor(32) as pool:
+        programs.start_dns(cluster)
+        port, *ports = free_ports(4)
+        pattern = r"haproxy.cfg <<EOF\n(.*?)> EOF" if proxy == "haproxy" else r"```nginx\n(.*?)```"
+        config = re.sub(r"(?m)^> ", "", documented("discovery-tutorial.md", pattern))
+        config = config.replace(":8600", f":{programs.dns_port}").replace(":8080", f":{port}")
+        if proxy == "haproxy":
+            programs.start("haproxy", "-db", "-f", programs.write("haproxy.cfg", config))
+        else:
+            programs.start_nginx(config)
+
+        def start_backend(number: int) -> subprocess.Popen[bytes]:
+            root, address = directory / f"backend{number}", f"{HOST}:{ports[number]}"
+            root.mkdir(exist_ok=True)
+            (root / "index.html").write_text(str(number))
+            return programs.start(
+                TERCETCTL, "--endpoints", cluster.endpoints, "register", "web", address, f"--check=http://{address}/",
+                "--", sys.executable, "-m", "http.server", "-b", HOST, "-d", root, ports[number],
+            )  # fmt: skip
+
+        backends = [start_backend(number) for number in range(3)]
+        wait_until("the proxy uses all backends", lambda: {get(port) for _ in range(6)} == {"0", "1", "2"})
+        requests: list[Future[str]] = []
+        done = threading.Event()
+
+        def send_requests() -> None:
+            started = time.monotonic()
+            while not done.wait(started + len(requests) / 40 - time.monotonic()):
+                requests.append(pool.submit(get, port))
+
+        load = pool.submit(send_requests)
+        try:
+            for number in (count % 3 for count in range(restarts)):
+                backends[number].terminate()
+                assert backends[number].wait(TIMEOUT) == 143
+                backends[number], sent = start_backend(number), len(requests)
+                wait_until(
+                    f"the proxy uses backend {number} again",
+                    lambda n=number, first=sent: any(one.result() == str(n) for one in requests[first:]),
+                )
+        finally:
+            done.set()
+        load.result()
+        served = Counter(one.result() for one in requests)
+        for backend in backends:
+            backend.kill()  # skips the drain; its command gets SIGTERM
+        return served

@@ -169,6 +169,11 @@ def test_suggested_commands_restart_and_replace_a_member(tmp_path: Path, port: i
         )
         paused = run(replace.replace("replace", "pause"))
         assert "n2 is paused" in paused and "tolerates no more failures" in paused
+        assert "n2 is running again" in run(paused.partition("Resume it: ")[2])
+        second = subprocess.run(
+            replace.replace("replace n2", "").split(), capture_output=True, text=True, timeout=TIMEOUT
+        )
+        assert "All 3 members are up" in run(second.stderr.partition("Show its status: ")[2])
     finally:
         assert launcher.stop() == 0
 

@@ -148,7 +148,7 @@ def test_services_view_shows_shares_malformed_entries_and_live_changes(
 ) -> None:
     page.press("5")
     page.wait(f"{TEXT}.includes('2 instances')")
-    for shown in ("Weight 1, 10%", "Weight 9, 90%", "Skipped: the name is not an IP address", XSS_PAYLOAD):
+    for shown in ("Weight 1, 10%", "Weight 9, 90%", "Skipped: the name is not a host", XSS_PAYLOAD):
         assert shown in page.evaluate(TEXT)
     put(cluster.members[0], "services/db/10.0.0.2:5432", "blue")
     page.wait(f"{TEXT}.includes('Skipped: the value')")

@@ -142,8 +142,8 @@ def test_suggested_commands_work_with_mutual_tls_a_learner_and_settings_that_are
             variables = [f"ETCD_{name.upper().replace('-', '_')}={text}" for name, text in settings.items()]
             member.program, member.arguments = ["env", *variables, *member.program], []
         program, arguments, message = member.program, member.arguments, failed_start(member)
-        assert "instead of running the last command: set initial-cluster to n" in message
-        if source == "variables":  # the user's shell may have them, too
+        assert "instead of running the last command: set initial-cluster to " in message
+        if source == "variables":  # the user's shell may also have them
             message = message.replace("  env -u", f"  {shlex.join(['env', *variables])} env -u")
         run_suggested_commands(member, message)
         cluster.wait_healthy()

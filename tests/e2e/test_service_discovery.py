@@ -6,10 +6,7 @@
 from __future__ import annotations
 
 import json
-import os
-import signal
 import ssl
-import subprocess
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,9 +17,9 @@ from click.testing import CliRunner
 from tercet.net.discovery.command import dns
 
 from ..net.tls.certificates import Authority
-from .discovery_programs import SERVICES, TERCETCTL, Programs, get, put_all, put_services
+from .discovery_programs import SERVICES, Programs, get, put_all, put_services, rolling_restart
 from .etcd_servers import cluster_of
-from .processes import CTL_TIMEOUT_FLAGS, HOST, TIMEOUT, Cluster, environment, wait_until
+from .processes import HOST, Cluster, free_ports, wait_until
 
 pytestmark = pytest.mark.needs("dig", "haproxy", "prometheus")
 #: Flags of ``register`` with which a slow host causes no deregistration.
@@ -99,30 +96,17 @@ def test_prometheus_finds_every_instance(programs: Programs, east: Cluster) -> N
     assert (group["targets"], group["labels"]["__meta_tercet_tags"]) == (["[fd00::1]:5432"], ",a,b,")
 
 
-def register(cluster: Cluster, *arguments: str) -> subprocess.Popen[str]:
-    argv = [TERCETCTL, *CTL_TIMEOUT_FLAGS, "--endpoints", cluster.endpoints, "register", *arguments]
-    pipe = subprocess.PIPE
-    return subprocess.Popen(argv, stdout=pipe, stderr=pipe, text=True, env=environment())
+def test_rolling_restart_behind_the_haproxy_of_the_tutorial_fails_no_request(tmp_path: Path) -> None:
+    assert rolling_restart(tmp_path, "haproxy", restarts=1).keys() == {"0", "1", "2"}
 
 
-@pytest.mark.needs("etcdctl")
-def test_register_deregisters_when_its_command_exits_or_before_it_stops_the_command(west: Cluster) -> None:
-    count = f"etcdctl --endpoints {west.endpoints} get --prefix services/job/ -w fields | grep Count"
-    script = f"trap '{count}; exit' TERM; trap 'exit 7' USR1; echo $$; while :; do sleep 0.1; done"
-    for by_signal in (False, True):
-        with register(
-            west, "job", "10.0.0.1:80", "--check=exec:true", *ROBUST, "--", "sh", "-c", script
-        ) as job:
-            assert job.stdout is not None and job.stderr is not None
-            command_pid = int(job.stdout.readline())
-            assert job.stderr.readline() == "job 10.0.0.1:80: registered\n"
-            if by_signal:
-                job.send_signal(signal.SIGTERM)
-                assert (job.wait(TIMEOUT), job.stdout.read()) == (0, '"Count" : 0\n')
-            else:
-                os.kill(command_pid, signal.SIGUSR1)
-                assert (job.wait(TIMEOUT), job.stderr.read()) == (7, "Error: exit status 7\n")
-        assert west.etcdctl("get", "--prefix", "services/job/") == ""
+def test_dns_listens_on_every_given_address(west: Cluster, tmp_path: Path) -> None:
+    with Programs(tmp_path) as programs:
+        first, (second,) = programs.dns_port, free_ports(1)
+        programs.start_dns(west, f"--listen=0.0.0.0:{second}", f"--listen=[::]:{second}")
+        for programs.dns_port in (first, second):
+            for option in ("+notcp", "+tcp"):
+                assert programs.dig("s1.service.tercet", "+short", option) == "127.0.1.1\n"
 
 
 @pytest.mark.needs("etcdctl")
@@ -153,13 +137,6 @@ def test_https_check_and_dns_work_with_mutual_tls_and_a_read_only_user(
 
 
 def test_invalid_command_lines_name_the_problem(west: Cluster) -> None:
-    for arguments, message in (
-        (["web", "localhost:80"], "need an IP address and a port"),
-        (["web", "10.0.0.1:80", "--fall=3"], "--fall needs --check"),
-        (["web", "10.0.0.1:80", "--", "/nonexistent"], "/nonexistent: no such file"),
-    ):
-        with register(west, *arguments) as process:
-            assert message in process.communicate(timeout=TIMEOUT)[1] and process.returncode
     for arguments, message in (
         (["--other", "east"], "NAME=ENDPOINTS"),
         (["--failover", "east"], "define it with --other east="),

@@ -74,7 +74,7 @@ async def _serve_dns(
 
     endpoints = ",".join(member.plan.client_url for member in launcher.members.values())
     config = DnsConfig(
-        datacenters={"dc1": endpoints}, listen=f"{HOST}:{port}", http_listen=f"{HOST}:{port + 1}"
+        datacenters={"dc1": endpoints}, listen=(f"{HOST}:{port}",), http_listen=(f"{HOST}:{port + 1}",)
     )
     world = real_world("dns", write_log=open_outputs([str(data_dir / "dns.log")]))
     await run_dns(world, config, task_status=task_status)

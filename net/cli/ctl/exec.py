@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-import signal
 import subprocess
 from collections.abc import Mapping, Sequence
 from typing import Final
 
 import trio
 
+from tercet.net.real.portable import signal_name
+
 from ..goflags.go_format import quoted
 from .errors import ERROR, Failure
 
-__all__ = ["run_command"]
+__all__ = ["run_command", "start_error"]
 
 #: Go's names for the signals that terminate a process.
 _SIGNALS: Final = {
@@ -22,6 +23,13 @@ _SIGNALS: Final = {
 }  # fmt: skip
 
 
+def start_error(program: str, error: OSError) -> str:
+    """Describe why a program could not be started."""
+    if "/" not in program and isinstance(error, FileNotFoundError):
+        return f"exec: {quoted(program)}: executable file not found in $PATH"
+    return f"fork/exec {program}: {(error.strerror or '').lower()}"
+
+
 async def run_command(command: Sequence[str], environment: Mapping[str, str]) -> Failure | None:
     """Run a command with inherited stdout and stderr. Return its failure, or None on success."""
     try:
@@ -29,11 +37,9 @@ async def run_command(command: Sequence[str], environment: Mapping[str, str]) ->
             list(command), check=False, env=dict(environment), stdin=subprocess.DEVNULL
         )
     except OSError as error:
-        if "/" not in command[0] and isinstance(error, FileNotFoundError):
-            return Failure(ERROR, f"exec: {quoted(command[0])}: executable file not found in $PATH")
-        return Failure(ERROR, f"fork/exec {command[0]}: {(error.strerror or '').lower()}")
+        return Failure(ERROR, start_error(command[0], error))
     if done.returncode == 0:
         return None
     if done.returncode > 0:
         return Failure(done.returncode, f"exit status {done.returncode}")
-    return Failure(255, f"signal: {_SIGNALS.get(signal.Signals(-done.returncode).name, -done.returncode)}")
+    return Failure(255, f"signal: {_SIGNALS.get(signal_name(-done.returncode), -done.returncode)}")

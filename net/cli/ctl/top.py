@@ -153,7 +153,8 @@ def _row(
 
 
 @click.command("top")
-@click.option("--endpoints", default="127.0.0.1:2379", show_default=True, envvar="ETCDCTL_ENDPOINTS",
+@click.option("--endpoints", default=["127.0.0.1:2379"], multiple=True, show_default=True,
+              envvar="ETCDCTL_ENDPOINTS",
               help="Comma-separated endpoints; the other members are discovered.")  # fmt: skip
 @click.option("--cacert", default="", envvar="ETCDCTL_CACERT", help="CA file to verify the members.")
 @click.option("--cert", default="", envvar="ETCDCTL_CERT", help="Client certificate file.")
@@ -161,11 +162,12 @@ def _row(
 @click.option("--interval", default=1.0, show_default=True, type=click.FloatRange(0.2),
               help="Refresh interval in seconds.")  # fmt: skip
 @click.option("--once", is_flag=True, help="Print once; exit with status 1 if writes are unavailable.")
-def top(endpoints: str, cacert: str, cert: str, key: str, interval: float, once: bool) -> None:
+def top(endpoints: tuple[str, ...], cacert: str, cert: str, key: str, interval: float, once: bool) -> None:
     """Monitor the leader, replication lag and fault tolerance. Press Ctrl-C to exit."""
     tls = ClientTls(ca_file=cacert, cert_file=cert, key_file=key) if cacert or cert else None
     timeout = ONCE_TIMEOUT_SECONDS if once else TIMEOUT_SECONDS
-    poller, console = StatusPoller(Settings(tuple(endpoints.split(",")), timeout, tls, None)), Console()
+    urls = tuple(url for text in endpoints for url in text.split(",") if url) or ("",)
+    poller, console = StatusPoller(Settings(urls, timeout, tls, None)), Console()
     status = poller.poll()
     if once:
         console.print(render(status))

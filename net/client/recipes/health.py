@@ -6,28 +6,91 @@ connects to an address or runs a command that a client supplied.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+import base64
+import re
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import closing, suppress
+from dataclasses import KW_ONLY, dataclass, field
 from functools import partial
-from typing import TypeAlias
-from urllib.parse import urlsplit
+from typing import Final, TypeAlias
+from urllib.parse import SplitResult, quote, unquote, unquote_to_bytes, urljoin, urlsplit
 
-from tercet.net.address import Address
+import trio
+
+from tercet.core import __version__
+from tercet.core.rpc_errors import RpcError
+from tercet.net.address import read_url
 from tercet.net.dial import Dialer
 from tercet.net.http_client import HttpExchange
+from tercet.net.tasks import in_background
+from tercet.net.tls.context import ClientCredentials
+from tercet.net.tls.settings import ClientTls, TlsError
 from tercet.net.world import World
 
-__all__ = ["Check", "HealthMonitor"]
+from ..rpc.connection import GrpcConnection
+
+__all__ = ["Check", "HealthCheck", "HealthMonitor"]
+
+REDIRECTS_MAX: Final = 10
+#: The time for reading a response body. Closing without reading would reset the service's connection.
+BODY_SECONDS: Final = 0.25
+BODY_BYTES_MAX: Final = 1 << 20
+HEAD_BYTES_MAX: Final = 1 << 18
+#: A failure message has this many bytes from both the start and the end of the output.
+OUTPUT_BYTES: Final = 300
+_DEFAULT_PORTS: Final = {"http": 80, "https": 443}
+_USER_AGENT: Final = f"tercet-health-check/{__version__}"
+_HEADER_NAME: Final = re.compile(r"[-!#$%&'*+.^_`|~0-9A-Za-z]+")
 
 #: A check fails if it returns False or raises an exception.
 Check: TypeAlias = Callable[[], Awaitable[object]]
+
+
+@dataclass(frozen=True, slots=True)
+class HealthCheck:
+    """A health check with options, for ``Registry.register``, which validates it.
+
+    Example::
+
+        check = tercet.HealthCheck("https://127.0.0.1:8443/health", server_name="web.example.com")
+        async with db.registry("services/web").register("10.0.0.1:8443", check=check):
+            await trio.sleep(1)  # run the service here
+
+    Attributes:
+        target: ``http[s]://[USER:PASSWORD@]HOST[:PORT]/PATH`` must respond with a 2xx status, after at most
+            10 redirects. ``grpc[s]://HOST:PORT[/SERVICE]`` must report SERVING in gRPC's health checking
+            protocol. ``tcp://HOST:PORT`` must accept a connection. ``exec:COMMAND`` must exit with status 0.
+        headers: HTTP headers or gRPC metadata. ``Host`` selects a virtual host. A redirect to another host
+            gets none of them.
+        server_name: The name for SNI and for verifying the certificate. "": that of ``Host``, or else of
+            the URL.
+        skip_verify: Accept any certificate, which lets another server impersonate the service.
+        cacert: The path of the trusted CA certificates. "": the system's.
+        cert: The path of a client certificate. "": none.
+        key: The path of its private key.
+    """
+
+    target: str
+    _: KW_ONLY
+    headers: Mapping[str, str] = field(default_factory=dict, repr=False)
+    server_name: str = ""
+    skip_verify: bool = False
+    cacert: str = ""
+    cert: str = ""
+    key: str = ""
 
 
 class HealthMonitor:
     """Runs one check periodically. See ``Registry.register`` for the arguments and the ``ValueError``."""
 
     def __init__(
-        self, world: World, check: str | Check, interval: float, timeout: float, rise: int, fall: int
+        self,
+        world: World,
+        check: str | HealthCheck | Check,
+        interval: float,
+        timeout: float,
+        rise: int,
+        fall: int,
     ) -> None:
         if not (interval > 0 and timeout > 0):
             raise ValueError(
@@ -36,7 +99,10 @@ class HealthMonitor:
         if min(rise, fall) < 1:
             raise ValueError(f"rise and fall must be >= 1, got {rise} and {fall}")
         self._clock = world.clock
-        self._check = check if callable(check) else _parse_check(world, check)
+        self._output = bytearray()  # of the current check: a command's output or a response body
+        if isinstance(check, str):
+            check = HealthCheck(check)
+        self._check = check if callable(check) else _build_check(world, check, self._add_output)
         self._interval = interval
         self._timeout = timeout
         self._rise = rise
@@ -66,43 +132,178 @@ class HealthMonitor:
         await self._clock.sleep(max(0.0, self._due - self._clock.monotonic()))
         self._due = self._clock.monotonic() + self._interval
         self._problem = f"no result within {self._timeout:g} s"
+        self._output.clear()
         with self._clock.timeout(self._timeout):
             try:
                 self._problem = "the check returned False" if await self._check() is False else ""
             except Exception as error:
-                self._problem = getattr(error, "strerror", None) or str(error) or type(error).__name__
+                self._problem = _describe(error)
+        if self._problem and self._output.strip():
+            self._problem += f": {self._output.decode(errors='replace')}"
+        self._problem = " ".join("".join(one if one.isprintable() else " " for one in self._problem).split())
+
+    def _add_output(self, data: bytes) -> None:
+        self._output += data
+        if len(self._output) > 2 * OUTPUT_BYTES:
+            self._output[OUTPUT_BYTES:-OUTPUT_BYTES] = b" ... "
 
 
-def _parse_check(world: World, text: str) -> Check:
-    if text.startswith("exec:"):
+def _describe(error: Exception) -> str:
+    if isinstance(error, OSError) and error.strerror:
+        return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
+    return str(error).strip() or type(error).__name__
+
+
+def _build_check(world: World, check: HealthCheck, on_output: Callable[[bytes], None]) -> Check:
+    """Validate a check and return the function that runs it. Raises ``ValueError``."""
+    scheme = check.target.partition(":")[0].lower()
+    tls = ClientTls(check.cacert, check.cert, check.key, check.server_name, check.skip_verify)
+    if scheme in ("exec", "tcp") and check.headers:
+        raise ValueError("headers need an HTTP or gRPC check")
+    if scheme not in ("http", "https", "grpcs") and tls != ClientTls():  # http may redirect to https
+        raise ValueError("TLS options need an http://, https:// or grpcs:// check")
+    if scheme == "exec":
         from tercet.net.real.exec_check import exec_check
 
-        return exec_check(text.removeprefix("exec:"))
-    url = urlsplit(text)
-    port = url.port or {"http": 80, "https": 443}.get(url.scheme)
-    target = f"{url.path or '/'}?{url.query}".removesuffix("?")
-    valid = url.scheme in ("http", "https", "tcp") and text.isascii() and " " not in text and not url.username
-    if not (valid and url.hostname and port):
+        return exec_check(check.target.partition(":")[2], on_output)
+    url = urlsplit(check.target)
+    known = scheme in ("http", "https", "grpc", "grpcs", "tcp")
+    if not (known and url.hostname and _port(url) and url.netloc.isascii() and " " not in url.netloc):
         raise ValueError(
-            f"a check must be http[s]://HOST[:PORT]/PATH, tcp://HOST:PORT or exec:COMMAND, got {text!r}"
+            "a check must be http[s]://HOST[:PORT]/PATH, grpc[s]://HOST:PORT[/SERVICE], tcp://HOST:PORT or "
+            f"exec:COMMAND, got {check.target!r}"
         )
-    if url.scheme == "tcp":
-        return partial(_check_tcp, world, url.hostname, port)
-    origin = f"{url.scheme}://{Address(None, url.hostname, port).authority}"
-    return partial(_check_http, Dialer(world), origin, url.netloc, target)
+    if scheme == "tcp":
+        return partial(_check_tcp, world, _origin(url))
+    headers = _headers(check, url)
+    if "host" in headers and not tls.server_name:
+        tls = tls._replace(server_name=urlsplit(f"//{headers['host']}").hostname or "")
+    if check.cacert or check.cert or check.key:
+        try:
+            ClientCredentials(world, tls).context()
+        except (OSError, TlsError) as problem:
+            raise ValueError(f"invalid TLS files of the check: {_describe(problem)}") from None
+    if scheme in _DEFAULT_PORTS:
+        return _HttpCheck(world, url, headers, tls, on_output).run
+    return partial(_check_grpc, world, Dialer(world, tls, protocols=("h2",)), url, headers)
 
 
-async def _check_tcp(world: World, host: str, port: int) -> None:
-    (await world.net.connect(host, port)).close()
+def _headers(check: HealthCheck, url: SplitResult) -> dict[str, str]:
+    """Return the configured headers by lowercase name, with the URL's credentials. Raises ``ValueError``."""
+    headers = {}
+    if url.username is not None:
+        pair = unquote_to_bytes(f"{url.username}:{url.password or ''}")
+        headers["authorization"] = f"Basic {base64.b64encode(pair).decode()}"
+    for name, value in check.headers.items():
+        if not (_HEADER_NAME.fullmatch(name) and value.isascii() and value.isprintable()):
+            raise ValueError(
+                f"the header {name!r} needs a valid name and a value of printable ASCII characters"
+            )
+        headers[name.lower()] = value.strip()
+    return headers
 
 
-async def _check_http(dialer: Dialer, origin: str, host: str, target: str) -> None:
-    with closing(await dialer.dial(origin)) as connection:
-        exchange = HttpExchange(connection, "GET", target, [("Host", host), ("Connection", "close")])
-        await exchange.send()
-        await exchange.receive_head()
-        if not 200 <= exchange.status < 300:
+def _port(url: SplitResult) -> int | None:
+    return url.port or _DEFAULT_PORTS.get(url.scheme)
+
+
+def _origin(url: SplitResult) -> str:
+    """Return the URL to dial."""
+    host = f"[{url.hostname}]" if ":" in (url.hostname or "") else url.hostname
+    return f"{'https' if url.scheme in ('https', 'grpcs') else 'http'}://{host}:{_port(url)}"
+
+
+async def _check_tcp(world: World, origin: str) -> None:
+    address = read_url(origin)
+    (await world.net.connect(address.host, address.port)).close()
+
+
+async def _check_grpc(world: World, dialer: Dialer, url: SplitResult, headers: Mapping[str, str]) -> None:
+    from tercet.core.wire.proto.health_pb2 import HealthCheckRequest, HealthCheckResponse
+
+    request = HealthCheckRequest(service=unquote(url.path.removeprefix("/"))).SerializeToString()
+    metadata = tuple((name, value) for name, value in headers.items() if name != "host")
+    with closing(await dialer.dial(_origin(url))) as connection:
+        channel = GrpcConnection(world, connection, headers.get("host") or read_url(_origin(url)).authority)
+        async with in_background(channel.run):
+            await channel.wait_for_settings()
+            try:
+                response = await channel.unary("/grpc.health.v1.Health/Check", request, metadata)
+            except RpcError as error:
+                raise OSError(f"gRPC status {error.code.name} {error.message}") from None
+    status = HealthCheckResponse.FromString(response).status
+    if status != HealthCheckResponse.SERVING:
+        raise OSError(f"gRPC health status {HealthCheckResponse.ServingStatus.Name(status)}")
+
+
+class _HttpCheck:
+    """A GET request that follows redirects. Only the status decides, however long the body takes."""
+
+    def __init__(
+        self, world: World, url: SplitResult, headers: Mapping[str, str], tls: ClientTls,
+        on_output: Callable[[bytes], None],
+    ) -> None:  # fmt: skip
+        self._clock = world.clock
+        self._url = url
+        self._headers = headers
+        self._on_output = on_output
+        self._dialer = Dialer(world, tls)
+        self._foreign_dialer = Dialer(world, ClientTls(ca_file=tls.ca_file))
+        self._names = {
+            url.hostname,
+            tls.server_name.lower(),
+            urlsplit(f"//{headers.get('host', '')}").hostname,
+        }
+
+    async def run(self) -> None:
+        """Raise ``OSError`` unless the final status is 2xx."""
+        url = self._url
+        for _ in range(REDIRECTS_MAX + 1):
+            try:
+                location = await self._get(url)
+            except OSError as error:
+                if url is self._url:
+                    raise
+                raise OSError(f"redirected to {_origin(url)}{url.path[:100]}: {_describe(error)}") from None
+            if not location:
+                return
+            url = self._follow(url, location)
+        raise OSError(f"more than {REDIRECTS_MAX} redirects")
+
+    def _follow(self, url: SplitResult, location: str) -> SplitResult:
+        found = urlsplit(urljoin(url.geturl(), location))
+        if found.scheme not in _DEFAULT_PORTS or not found.hostname:
+            raise OSError(f"cannot follow the redirect to {location[:100]!r}")
+        if found.hostname == self._url.hostname or found.hostname not in self._names:
+            return found
+        # The service uses its public name, which would lead to a load balancer instead of this instance.
+        own = self._url
+        port = _port(own) if found.scheme == own.scheme and not found.port else _port(found)
+        return found._replace(netloc=read_url(_origin(own))._replace(port=port or 0).authority)
+
+    async def _get(self, url: SplitResult) -> str:
+        """Send one request. Return the location of a redirect, or "" after a 2xx status."""
+        own = url.hostname == self._url.hostname
+        headers = {"host": url.netloc.rpartition("@")[2], "user-agent": _USER_AGENT, "accept": "*/*"}
+        headers |= {"connection": "close", **(self._headers if own else {})}
+        target = quote(f"{url.path or '/'}?{url.query}".removesuffix("?"), safe="%/?:@!$&'()*+,;=[]")
+        fields = [(name.title(), value) for name, value in headers.items()]
+        with closing(await (self._dialer if own else self._foreign_dialer).dial(_origin(url))) as connection:
+            exchange = HttpExchange(connection, "GET", target, fields, head_bytes_max=HEAD_BYTES_MAX)
+            await exchange.send()
+            await exchange.receive_head()
+            location = exchange.headers.get(b"location", b"") if exchange.status // 100 == 3 else b""
+            is_page = b"html" in exchange.headers.get(b"content-type", b"")  # too noisy for a message
+            await self._read_body(exchange, keep=not (location or is_page))
+        if not location and exchange.status // 100 != 2:
             raise OSError(f"HTTP status {exchange.status}")
-        with suppress(OSError):  # only the status counts: many servers close TLS without close_notify
-            while await exchange.receive_chunk():  # closing earlier would reset the service's connection
-                pass
+        return location.decode(errors="replace")
+
+    async def _read_body(self, exchange: HttpExchange, *, keep: bool) -> None:
+        """Read the start of the body. The check's timeout no longer applies, and neither does an error."""
+        size = 0
+        with trio.CancelScope(shield=True), self._clock.timeout(BODY_SECONDS), suppress(OSError):
+            while size < BODY_BYTES_MAX and (chunk := await exchange.receive_chunk()):
+                size += len(chunk)
+                if keep:
+                    self._on_output(chunk)

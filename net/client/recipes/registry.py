@@ -15,14 +15,14 @@ from tercet.core.rpc_errors import LEASE_NOT_FOUND
 from tercet.net.tasks import in_background
 
 from ..encoding import Reader, encode, prefix_span, reader_of
-from ..lease import check_ttl, open_lease
+from ..lease import REVOKE_SECONDS, Lease, check_ttl, open_lease
 from ..observe import Observer, is_transient
 from ..rpc.client import RpcClient
 from ..rpc.values import Put
-from .health import HealthMonitor
+from .health import HealthCheck, HealthMonitor
 from .ownership import watch_while
 
-__all__ = ["Registry", "check_weight", "instance_value"]
+__all__ = ["Registration", "Registry", "check_weight", "instance_value"]
 
 #: The delay before a lost entry is written again.
 PAUSE_SECONDS: Final = 0.5
@@ -53,7 +53,7 @@ class Registry(Generic[AnyStr]):
         ttl: int = 5,
         weight: int = 1,
         tags: Sequence[str] = (),
-        check: str | Callable[[], Awaitable[object]] | None = None,
+        check: str | HealthCheck | Callable[[], Awaitable[object]] | None = None,
         interval: float = 1.0,
         check_timeout: float = 1.0,
         rise: int = 1,
@@ -68,7 +68,7 @@ class Registry(Generic[AnyStr]):
         If the entry is deleted, or its lease expires or is revoked, the entry is written again as soon as the
         cluster accepts it. Once it has been written, the body is never cancelled.
 
-        ``tercet dns`` serves the registries named ``services/NAME`` whose instances are named ``IP:PORT``.
+        ``tercet dns`` serves the registries named ``services/NAME`` whose instances are ``HOST:PORT``.
 
         Args:
             instance: The instance's name, such as ``10.0.0.1:8080``. A later instance with the same name
@@ -78,10 +78,9 @@ class Registry(Generic[AnyStr]):
             ttl: Seconds until the entry expires if this program dies.
             weight: The instance's share of the traffic relative to the others, 1 to 255.
             tags: Names by which clients can select the instance.
-            check: The health check, which runs in this program. ``http://`` and ``https://`` URLs must
-                respond with a 2xx status, ``tcp://HOST:PORT`` must accept a connection, and ``exec:COMMAND``
-                must exit with status 0. An async function must neither raise nor return False. None: the
-                instance is always healthy.
+            check: The health check, which runs in this program. A string is the ``target`` of a
+                ``HealthCheck``. An async function must neither raise nor return False. None: the instance is
+                always healthy.
             interval: Seconds between the starts of two checks, > 0.
             check_timeout: Seconds after which a check is cancelled and counts as failed, > 0.
             rise: The number of consecutive successes that register the instance, >= 1.
@@ -101,7 +100,7 @@ class Registry(Generic[AnyStr]):
         if check is not None:
             monitor = HealthMonitor(self._client.world, check, interval, check_timeout, rise, fall)
         key = self._prefix + encode(instance)
-        return _Registration(self._client, key, encode(metadata or value), ttl, monitor, report).hold()
+        return Registration(self._client, key, encode(metadata or value), ttl, monitor, report).hold()
 
     async def instances(self) -> dict[AnyStr, AnyStr]:
         """Return a dictionary that maps the name of each live instance to its value."""
@@ -119,7 +118,7 @@ class Registry(Generic[AnyStr]):
         return rows, found.header.revision
 
 
-class _Registration:
+class Registration:
     """Maintains one entry; see ``Registry.register``."""
 
     def __init__(
@@ -138,14 +137,37 @@ class _Registration:
         self._monitor = monitor
         self._report = report
         self._written = trio.Event()  # at least once
+        self._lease: Lease | None = None  # of the last write, which may have an unknown outcome
 
     @asynccontextmanager
     async def hold(self) -> AsyncIterator[None]:
+        """Maintain the entry during the body. At the exit, try once to remove it."""
         monitor = self._monitor
         async with in_background(partial(self._follow_health, monitor) if monitor else self._keep_registered):
             if monitor is None:
                 await self._written.wait()
             yield
+
+    async def wait_removed(self) -> bool:
+        """After ``hold``, wait until the lease is revoked or its TTL has passed, such as in a partition.
+
+        Return False if the entry has never existed.
+        """
+        if self._lease is None:
+            return False
+        clock = self._client.world.clock
+        with clock.timeout(self._lease.ttl) as expiry:
+            while True:
+                try:
+                    await self._client.lease_revoke(self._lease.id, timeout=REVOKE_SECONDS)
+                    break
+                except TercetError as error:
+                    if error == LEASE_NOT_FOUND:
+                        break
+                await clock.sleep(PAUSE_SECONDS)
+        if expiry.cancelled_caught:
+            self._report("the cluster has not confirmed the removal; the entry expires with its lease")
+        return True
 
     async def _follow_health(self, monitor: HealthMonitor) -> None:
         while True:
@@ -159,6 +181,7 @@ class _Registration:
         while True:
             try:
                 async with open_lease(client, self._ttl) as lease:
+                    self._lease = lease
                     done = await client.txn((), [Put(self._key, self._value, lease.id)], idempotent=True)
                     self._written.set()
                     failing = False

@@ -143,6 +143,7 @@ def _configure(given: dict[str, Any]) -> ProxyConfig:
             ping_after=max(given["dial_keepalive_time"], DEFAULT_KEEPALIVE.ping_after),  # gRPC's minimum too
             ping_timeout=max(given["dial_keepalive_timeout"], 0.0) or DEFAULT_KEEPALIVE.ping_timeout,
             while_idle=given["permit_without_stream"] and given["dial_keepalive_time"] > 0,
+            wait_for_settings=True,
         ),
         ordered_reads=given["experimental_serializable_ordering"],
         log_messages=given["experimental_enable_grpc_logging"],

@@ -80,6 +80,7 @@ async def run_proxy(
             open_client(world, config.endpoints, tls=config.tls, keepalive=config.keepalive) as client,
             trio.open_nursery() as nursery,
         ):
+            client.on_unreachable = lambda causes: world.probe.log("warn", causes)
             relay = Relay(
                 client,
                 namespace=Namespace(config.namespace) if config.namespace else None,

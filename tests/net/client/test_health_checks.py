@@ -105,7 +105,11 @@ def test_invalid_arguments_are_rejected_before_the_block() -> None:
     invalid: list[dict[str, Any]] = [
         {"weight": 0}, {"weight": 256}, {"tags": "blue"}, {"value": "x", "weight": 2}, {"ttl": 0},
         *({"check": text} for text in ("", "app:80", "tcp://app", "http://", "http://app:x/")),
-        {"check": "exec:"}, {"check": "exec:'"},
+        {"check": "exec:"}, {"check": "exec:'"}, {"check": "grpc://app"},
+        {"check": tercet.HealthCheck("tcp://app:80", headers={"a": "b"})},
+        {"check": tercet.HealthCheck("http://app", headers={"a": "b\r\nc: d"})},
+        {"check": tercet.HealthCheck("grpc://app:80", skip_verify=True)},
+        {"check": tercet.HealthCheck("https://app", cacert="missing")},
         *({"check": "tcp://app:80", name: 0} for name in ("interval", "check_timeout", "rise", "fall")),
     ]  # fmt: skip
 
@@ -118,14 +122,11 @@ def test_invalid_arguments_are_rejected_before_the_block() -> None:
     tercet.SimulatedWorld(1, members=1).run(test)
 
 
-async def test_exec_check_reports_the_status_and_a_timeout_kills_its_children(tmp_path: Path) -> None:
-    await exec_check("true")()
-    with pytest.raises(OSError, match="exit status 3"):
-        await exec_check("sh -c 'exit 3'")()
+async def test_exec_check_timeout_kills_its_children(tmp_path: Path) -> None:
     pipe = str(tmp_path / "pipe")
     await trio.run_process(["mkfifo", pipe])
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(exec_check(shlex.join(["sh", "-c", 'sleep 600 > "$0" & wait', pipe])))
+        nursery.start_soon(exec_check(shlex.join(["sh", "-c", 'sleep 600 > "$0" & wait', pipe]), print))
         reader = await trio.open_file(pipe)  # returns when the child has opened the other end
         nursery.cancel_scope.cancel()
     async with reader:

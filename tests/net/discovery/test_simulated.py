@@ -23,7 +23,9 @@ REQUEST = dns.message.make_query("web.service.tercet", "A", id=1).to_wire()
 async def serve_dns() -> None:
     host = CURRENT_WORLD.get()
     datacenters = {"dc1": host.environment["ETCDCTL_ENDPOINTS"]}
-    await server.run_dns(host, server.DnsConfig(datacenters=datacenters, listen=":8600", http_listen=":8601"))
+    await server.run_dns(
+        host, server.DnsConfig(datacenters=datacenters, listen=(":8600",), http_listen=(":8601",))
+    )
 
 
 async def register(ip: str, healthy: set[str], registered: set[str]) -> None:

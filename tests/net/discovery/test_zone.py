@@ -24,7 +24,9 @@ WEB = {
     "web/10.0.0.1:81": "9",
     "Web/10.0.0.2:80": '{"tags": ["Blue", "v1.2"], "unknown": 1}',
     "web/[fd00::1]:80": "",
-    "db/10.0.0.9:5432": "",
+    "db/10.0.0.9:5432": '{"tags": ["udp"]}',
+    "db/Db.Example.com.:5432": "",
+    "mail/mx.example.com:25": "",
 }
 
 
@@ -40,7 +42,9 @@ def catalog_of(name: str, entries: Mapping[str, str] | None, age: float = 0, log
 
 def zone_of(*catalogs: Catalog, domain: str = "tercet") -> Zone:
     by_name = {catalog.name: catalog for catalog in catalogs}
-    return Zone(DataCenters(by_name, list(by_name)[1:], 600), domain, 1, random.Random(1))
+    return Zone(
+        DataCenters(by_name, list(by_name)[1:], 600), domain, 1, random.Random(1), [bytes([10, 0, 0, 53])]
+    )
 
 
 def many(count: int) -> Zone:
@@ -73,7 +77,13 @@ def records_of(*arguments: Any, **options: Any) -> list[str]:
         ("blue.web.service", "A", ["10.0.0.2"]),
         ("v1.2.web.service", "A", ["10.0.0.2"]),
         ("_web._blue.service", "SRV", ["1 256 80 10-0-0-2-80.addr.tercet."]),
-        ("_db._tcp.service.dc1", "SRV", ["1 256 5432 10-0-0-9-5432.addr.tercet."]),
+        ("_web._blue", "SRV", ["1 256 80 10-0-0-2-80.addr.tercet."]),
+        ("_db._udp.service.dc1", "SRV", ["1 256 5432 10-0-0-9-5432.addr.tercet."]),
+        ("_db._tcp.dc1", "SRV", ["1 256 5432 10-0-0-9-5432.addr.tercet.", "1 256 5432 db.example.com."]),
+        ("db.service.dc1.dc", "A", ["10.0.0.9"]),
+        ("mail.service", "SRV", ["1 256 25 mx.example.com."]),
+        ("mail.service", "A", ["mx.example.com."]),
+        ("ns.addr", "A", ["10.0.0.53"]),
     ],
 )
 def test_consul_names_resolve(name: str, kind: str, expected: list[str]) -> None:
@@ -99,6 +109,13 @@ def test_each_srv_record_has_a_scaled_weight_and_its_own_resolvable_target() -> 
         ("service.tercet", "A", Rcode.NOERROR),
         ("_tcp.service.dc1.tercet", "A", Rcode.NOERROR),
         ("tercet", "A", Rcode.NOERROR),
+        ("dc1.tercet", "NS", Rcode.NOERROR),
+        ("dc.tercet", "A", Rcode.NOERROR),
+        ("_tcp.tercet", "A", Rcode.NOERROR),
+        ("2.web.service.tercet", "A", Rcode.NOERROR),
+        ("_mail._tcp.tercet", "A", Rcode.NOERROR),
+        ("3.web.service.tercet", "A", Rcode.NXDOMAIN),
+        ("_web._udp.service.tercet", "SRV", Rcode.NXDOMAIN),
         ("other.service.tercet", "A", Rcode.NXDOMAIN),
         ("green.web.service.tercet", "SRV", Rcode.NXDOMAIN),
         ("web.service.mars.tercet", "A", Rcode.NXDOMAIN),
@@ -156,6 +173,33 @@ def test_response_is_complete_or_truncated_and_full(count: int, payload: Any, ki
         assert [rrset.name for rrset in response.additional] == [one[0].target for one in response.answer]
 
 
+def test_truncated_responses_rotate_through_all_instances() -> None:
+    zone = many(30)
+    subsets = [frozenset(records_of("web.service.tercet", "SRV", zone)) for _ in range(40)]
+    assert len(set(subsets)) == 40 and len(frozenset().union(*subsets)) == 30
+
+
+def test_apex_names_its_server_with_an_address() -> None:
+    response = query("tercet", "NS")
+    assert [str(rrset) for rrset in (*response.answer, *response.additional)] == [
+        "tercet. 1 IN NS ns.addr.tercet.",
+        "ns.addr.tercet. 1 IN A 10.0.0.53",
+    ]
+
+
+def test_no_name_above_an_existing_one_gets_nxdomain() -> None:
+    zone = zone_of(
+        catalog_of("dc", {"web/10.1.0.1:80": ""}), catalog_of("east", {"web/a:80": '{"tags": ["a.b.c"]}'})
+    )
+    for name in (
+        "a.b.c.web.service", "a.b.c.web.service.east.dc", "_web._tcp.dc.dc", "_web._tcp.service.dc",
+        "10-1-0-1-80.addr.east", "ns.addr",
+    ):  # fmt: skip
+        labels = [*name.split("."), "tercet"]
+        for start in range(len(labels)):
+            assert query(".".join(labels[start:]), "A", zone).rcode() == Rcode.NOERROR, labels[start:]
+
+
 def test_addresses_are_shuffled_and_the_question_keeps_its_case() -> None:
     zone = many(5)
     responses = [query("WEB.service.Tercet", zone=zone) for _ in range(50)]
@@ -165,7 +209,9 @@ def test_addresses_are_shuffled_and_the_question_keeps_its_case() -> None:
 
 def test_domain_may_have_several_labels_but_not_none() -> None:
     zone = zone_of(catalog_of("dc1", WEB), domain="Lab.example.")
-    assert records_of("db.service.lab.example", "SRV", zone) == ["1 256 5432 10-0-0-9-5432.addr.lab.example."]
+    assert records_of("udp.db.service.lab.example", "SRV", zone) == [
+        "1 256 5432 10-0-0-9-5432.addr.lab.example."
+    ]
     for domain in (".", "a..b", ".".join(["x" * 60] * 4)):
         with pytest.raises(ValueError, match="invalid domain"):
             zone_of(catalog_of("dc1", WEB), domain=domain)
@@ -195,7 +241,17 @@ def test_registry_that_was_never_read_gives_servfail_instead_of_nxdomain() -> No
 
 
 def test_each_malformed_entry_is_skipped_with_one_warning() -> None:
-    names = ("web", "web/host:80", "web/10.0.0.1", "web/10.0.0.1:0", "web/10.0.0.256:80", "a.b/10.0.0.1:80")
+    names = (
+        "web",
+        "web/a..b:80",
+        "web/a.1:80",
+        f"web/{'a' * 64}:80",
+        f"web/{'a.' * 127}a:80",
+        "web/10.0.0.1",
+        "web/10.0.0.1:0",
+        "web/10.0.0.256:80",
+        "a.b/10.0.0.1:80",
+    )
     values = (
         "blue",
         "0",
@@ -212,5 +268,5 @@ def test_each_malformed_entry_is_skipped_with_one_warning() -> None:
     catalog = catalog_of("dc1", malformed | {"web/10.0.0.1:80": ""}, log=lines.append)
     assert [one.address for one in catalog.instances("web")] == ["10.0.0.1:80"]
     catalog.replace({name.encode(): b"still malformed" for name in malformed}, 0)
-    assert sorted(json.loads(line)["entry"] for line in lines) == sorted(malformed)
+    assert sorted(json.loads(line)["entry"] for line in lines) == sorted(name[:200] for name in malformed)
     assert catalog.services() == []

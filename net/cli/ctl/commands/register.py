@@ -2,83 +2,106 @@
 
 from __future__ import annotations
 
-import signal
-from collections.abc import Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import suppress
 
 import trio
 
-from tercet.net.client.recipes.registry import Registry, instance_value
+from tercet.net.client.recipes.health import HealthCheck, HealthMonitor
+from tercet.net.client.recipes.registry import Registration, instance_value
 from tercet.net.discovery.instance import parse_instance
+from tercet.net.real import portable
 
-from ..connect import connect
+from ..connect import connect, world
 from ..context import Context
 from ..errors import BAD_ARGS, Failure
-from ..exec import run_command
 from ..output import write_error
 from ..settings import Settings
+from ..supervisor import Supervisor
 
 __all__ = ["register"]
 
 
 def register(context: Context) -> None:
-    """Run ``register SERVICE IP:PORT [-- COMMAND ...]``."""
+    """Run ``register SERVICE HOST:PORT [-- COMMAND ...]``."""
     count = len(context.arguments) if context.dash < 0 else context.dash
-    context.require(count == 2, "register needs a service and its IP:PORT, and -- before an optional command")
-    for name in ("interval", "check-timeout", "rise", "fall"):
-        context.require(name not in context.given or bool(context.text("check")), f"--{name} needs --check")
+    context.require(
+        count == 2, "register needs a service and its HOST:PORT, and -- before an optional command"
+    )
+    checks = context.texts("check")
+    context.require(
+        len(checks) < 2, "--check may be given only once; combine several checks in an exec: script"
+    )
+    for name in sorted(context.given):
+        if name.startswith("check-") or name in ("interval", "rise", "fall"):
+            context.require(bool(checks), f"--{name} needs --check")
+        if name in ("grace-period", "stop-signal"):
+            context.require(len(context.arguments) > 2, f"--{name} needs a command after --")
+        if name in ("drain", "grace-period"):
+            context.require(context.seconds(name) >= 0, f"--{name} must not be negative")
+    context.require(context.number("ttl") > 0, "--ttl must be at least 1 second")
     context.run(_register, context, context.settings())
 
 
 async def _register(context: Context, settings: Settings) -> None:
     service, address, *command = context.arguments
-    async with connect(settings) as client:
-        try:
-            value = instance_value(context.number("weight"), context.texts("tag"))
-            instance = parse_instance(f"{service}/{address}", value.encode())
-            registration = Registry(client, context.text("prefix") + instance.service).register(
-                instance.address,
-                value,
-                ttl=context.number("ttl"),
-                check=context.text("check") or None,
-                interval=context.seconds("interval"),
-                check_timeout=context.seconds("check-timeout"),
-                rise=context.number("rise"),
-                fall=context.number("fall"),
-                report=lambda status: write_error(f"{service} {address}: {status}\n"),
-            )
-        except ValueError as problem:
-            raise Failure(BAD_ARGS, str(problem)) from None
-        await _supervise(registration, command, context.environment)
+
+    def report(status: str) -> None:
+        with suppress(OSError):  # a log reader that has exited must not stop the service
+            write_error(f"{service} {address}: {status}\n")
+
+    try:
+        value = instance_value(context.number("weight"), context.texts("tag")).encode()
+        instance = parse_instance(f"{service}/{address}", value)
+        monitor = _monitor(context)
+    except ValueError as problem:
+        raise Failure(BAD_ARGS, str(problem)) from None
+    key = f"{context.text('prefix')}{instance.service}/{instance.address}".encode()
+    drain = context.seconds("drain") if command or "drain" in context.given else 0.0
+    supervisor = Supervisor(command, _stop_signal(context), context.seconds("grace-period"), report)
+    async with supervisor.handle_signals():
+        with supervisor.starting:
+            async with connect(settings) as client:
+                registration = Registration(client, key, value, context.number("ttl"), monitor, report)
+                await trio.lowlevel.checkpoint_if_cancelled()  # a signal has arrived during the login
+                supervisor.start(context.environment)
+                try:
+                    with supervisor.serving:
+                        async with registration.hold():
+                            await trio.sleep_forever()
+                    with supervisor.draining:
+                        if drain and await registration.wait_removed():
+                            report(f"deregistered; draining for {drain:g} s")
+                            await trio.sleep(drain)
+                finally:
+                    await supervisor.stop()
+    if supervisor.status:
+        report(f"the command ended with exit status {supervisor.status}")
+        raise Failure(supervisor.status, "")
 
 
-async def _supervise(
-    registration: AbstractAsyncContextManager[None], command: Sequence[str], environment: Mapping[str, str]
-) -> None:
-    """Stay registered until a signal arrives or the command exits. Raises the command's ``Failure``.
+def _monitor(context: Context) -> HealthMonitor | None:
+    """Return the monitor for ``--check``, if that is given. Raises ``ValueError``."""
+    if not context.texts("check"):
+        return None
+    headers = [text.partition(":") for text in context.texts("check-header")]
+    if not all(colon for _, colon, _ in headers):
+        raise ValueError("--check-header needs 'NAME: VALUE'")
+    check = HealthCheck(
+        context.texts("check")[0],
+        headers={name: value.strip() for name, _, value in headers},
+        server_name=context.text("check-tls-server-name"),
+        skip_verify=context.flag("check-tls-skip-verify"),
+        cacert=context.text("check-cacert"),
+        cert=context.text("check-cert"),
+        key=context.text("check-key"),
+    )
+    times = context.seconds("interval"), context.seconds("check-timeout")
+    return HealthMonitor(world(), check, *times, context.number("rise"), context.number("fall"))
 
-    After a signal, the instance is deregistered before its command gets SIGTERM, and SIGKILL 5 s later.
-    """
-    failure: Failure | None = None
-    registered = trio.CancelScope()
 
-    async def stop_on_signal() -> None:
-        await anext(signals)
-        registered.cancel()
-
-    async def stop_on_exit() -> None:
-        nonlocal failure
-        failure = await run_command(command, environment)
-        registered.cancel()
-
-    with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(stop_on_signal)
-            if command:
-                nursery.start_soon(stop_on_exit)
-            with registered:
-                async with registration:
-                    await trio.sleep_forever()
-            nursery.cancel_scope.cancel()
-    if failure is not None:
-        raise failure
+def _stop_signal(context: Context) -> int:
+    name = context.text("stop-signal").upper().removeprefix("SIG")
+    names = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
+    found = portable.signals_named(name) if name in names else []
+    context.require(bool(found), f"--stop-signal must be one of {', '.join(names)}, got {name!r}")
+    return found[0]

@@ -4,25 +4,44 @@ from __future__ import annotations
 
 from typing import Final
 
-from tercet.net.cli.goflags.parser import Flag, text_flag
+from tercet.net.cli.goflags.parser import Flag, bool_flag, text_flag
 
 from .command import Command
 
 __all__ = ["REGISTER"]
 
+
+def _verbatim(name: str, text: str) -> Flag:
+    """Define a flag that collects each of its values without splitting it at commas."""
+    return Flag(name, "strings", (), text, parse=lambda value: (value,))
+
+
 REGISTER: Final = Command(
-    "register <service> <ip:port> [-- command ...]",
+    "register <service> <host:port> [-- command ...]",
     "Registers an instance of a service while it is healthy",
     "commands.register:register",
     long=(
         "Keeps an instance in the registry that 'tercet dns' serves, until interrupted or until the command\n"
         "exits. With --check, it is registered only while the check, which runs on this host, passes.\n\n"
+        "On SIGTERM or SIGINT, it deregisters, waits for --drain, and then stops the command. Other signals\n"
+        "are forwarded to the command, and the exit status is the command's.\n\n"
         "$ register web 10.0.0.1:8080 --check http://127.0.0.1:8080/health -- ./server\n"
         "$ register db 10.0.0.2:5432 --check 'exec:pg_isready -q' --tag primary"
     ),
     flags=(
-        text_flag("check", "health check: http[s]://HOST:PORT/PATH, tcp://HOST:PORT or exec:COMMAND"),
+        _verbatim("check", "health check: an http[s]://, grpc[s]:// or tcp:// URL, or exec:COMMAND"),
+        text_flag("check-cacert", "CA file for verifying the checked service, instead of the system's CAs"),
+        text_flag("check-cert", "client certificate file for the check"),
+        _verbatim("check-header", "'NAME: VALUE' to send with an HTTP or gRPC check; may be repeated"),
+        text_flag("check-key", "private key file for --check-cert"),
+        text_flag("check-tls-server-name", "name to verify in the service's certificate, and to send as SNI"),
+        bool_flag("check-tls-skip-verify", "do not verify the service's certificate; allows impersonation"),
         Flag("check-timeout", "duration", 1.0, "time after which a check counts as failed"),
+        Flag(
+            "drain", "duration", 5.0, "time for clients to notice the deregistration before the command stops"
+        ),
+        Flag("grace-period", "duration", 30.0, "time between the command's stop signal and SIGKILL"),
+        text_flag("stop-signal", "signal that stops the command gracefully", "TERM"),
         Flag("fall", "int", 2, "consecutive failed checks that deregister the instance"),
         Flag("interval", "duration", 1.0, "time between the starts of two checks"),
         text_flag("prefix", "key prefix of the registry", "services/"),
@@ -32,5 +51,6 @@ REGISTER: Final = Command(
         Flag("weight", "int", 1, "share of the traffic relative to other instances, 1 to 255"),
     ),
     hidden=True,  # the command list must match etcdctl's
+    holds_signals=True,
     is_ours=True,
 )

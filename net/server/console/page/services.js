@@ -1,12 +1,13 @@
-// The service registry that `tercet dns` serves: the keys services/SERVICE/IP:PORT, grouped by service.
+// The service registry that `tercet dns` serves: the keys services/SERVICE/HOST:PORT, grouped by service.
 // The rules for a valid entry are those of net/discovery/instance.py.
 
 const SERVICE_PREFIX = "services/", ENTRIES_SHOWN = 2000;
 const registry = { services: null, total: 0, text: "" };
 
 function isAddress(address) {
-  const [, v4, v6, port] = /^(?:([\d.]+)|(\[[\da-f:.]+\])):(\d{1,5})$/i.exec(address) || [];
+  const [, v4, v6, name, port] = /^(?:([\d.]+)|(\[[\da-f:.]+\])|([\w.-]+)):(\d{1,5})$/i.exec(address) || [];
   if (!(port > 0 && port < 65536)) return false;
+  if (name) return /^(?=.{1,253}$)(?:\w[\w-]{0,62}\.)*(?!\d+$)\w[\w-]{0,62}$/.test(name.replace(/\.$/, ""));
   try { return new URL(`http://${v4 || v6}`).hostname === v4 || Boolean(v6); } catch { return false; }
 }
 
@@ -23,7 +24,7 @@ function parseInstance(kv) {
   const [service, ...rest] = bytesOf(kv.key).slice(SERVICE_PREFIX.length).split("/"), address = rest.join("/");
   const entry = { service: service.toLowerCase(), address, leased: Boolean(Number(kv.lease)) };
   if (!/^[a-z\d][\w-]{0,61}$/i.test(service)) return { ...entry, problem: "the service name is not a DNS label" };
-  return { ...entry, ...(isAddress(address) ? parseMetadata(bytesOf(kv.value)) : { problem: "the name is not an IP address and a port" }) };
+  return { ...entry, ...(isAddress(address) ? parseMetadata(bytesOf(kv.value)) : { problem: "the name is not a host and a port" }) };
 }
 
 function instanceRow(one, totalWeight) {

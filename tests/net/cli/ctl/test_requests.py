@@ -155,9 +155,11 @@ def test_keep_alive_reports_expiry_when_no_server_responds(
     monkeypatch.setattr(lease_keep_alive, "FIRST_SECONDS", 0.0)
     quickly = ["--command-timeout=50ms", "--dial-timeout=50ms", "--endpoints=127.0.0.1:1"]
     assert run_program(ETCDCTL, ["lease", "keep-alive", "1f", *quickly], {}) == 0
-    assert capfd.readouterr() == ("lease 000000000000001f expired or revoked.\n", "")
+    output, log = capfd.readouterr()
+    assert output == "lease 000000000000001f expired or revoked.\n"
+    assert log.count("cannot connect to 127.0.0.1:1") == 1
     assert run_program(ETCDCTL, ["lease", "keep-alive", "1f", "-w", "json", *quickly], {}) == 0
-    assert capfd.readouterr() == ("", "")
+    assert capfd.readouterr().out == ""
 
 
 def test_snapshot_save_honors_explicit_command_timeout(
