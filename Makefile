@@ -13,8 +13,8 @@ unexport PYTHONDONTWRITEBYTECODE
 VENV ?= .venv
 BIN := $(VENV)/bin
 TOOLS := .tools
-# Number of parallel test processes. Three keep two cores busy, because many tests wait for servers.
-WORKERS ?= 3
+# Number of parallel test processes. Four keep two cores busy, because many tests wait for servers.
+WORKERS ?= 4
 # Seconds after which a test fails, including the setup of its fixtures.
 TEST_TIMEOUT ?= 600
 PYTEST_OPTIONS = -n $(WORKERS) --dist loadgroup --no-loadscope-reorder --timeout $(TEST_TIMEOUT)
@@ -85,6 +85,8 @@ bytecode: $(VENV)/.dev-installed
 
 seeds: $(VENV)/.dev-installed
 	$(BIN)/pytest -q -n $(WORKERS) -m scan --store-seeds $(PYTEST_ARGS)
+
+fast seeds: WORKERS = 2  # these tests do not wait
 
 fast: $(VENV)/.dev-installed
 	$(BIN)/ruff check .

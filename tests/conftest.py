@@ -12,6 +12,7 @@ continuous integration and use new random examples elsewhere.
 
 from __future__ import annotations
 
+import gc
 import os
 import shutil
 import signal
@@ -27,8 +28,12 @@ from .seeds import StoredSeeds
 #: The programs that `make test` installs.
 BASIC_PROGRAMS = {"etcd", "etcdctl", "curl", "ip"}
 
-#: These tests run documented commands verbatim on fixed ports, so they must not run concurrently.
-FIXED_PORT_TESTS = ("test_readme.py", "test_runbooks.py")
+#: Groups of files that must not run concurrently. The first run documented commands verbatim on fixed ports.
+#: The others start eight clusters at a time.
+SERIAL = {
+    "usual ports": ("tests/test_readme.py", "tests/test_runbooks.py"),
+    "recorders": ("tests/golden/",),
+}
 
 #: Marker -> description and the path prefixes of its tests. Tests with ``needs`` are also marked ``e2e``.
 MARKERS = {
@@ -121,8 +126,18 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
                 item.add_marker(name)
         if not BASIC_PROGRAMS.issuperset(_needed_programs(item)):
             item.add_marker("ecosystem")
-        group = "usual ports" if item.path.name in FIXED_PORT_TESTS else str(item.path)
+        group = next(
+            (name for name, files in SERIAL.items() if item.nodeid.startswith(files)), str(item.path)
+        )
         item.add_marker(pytest.mark.xdist_group(group))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _freeze_collected_tests() -> None:
+    """Keep the garbage collector from traversing all test modules and items again and again."""
+    if not gc.get_freeze_count():  # an embedded member unfreezes all objects when it stops
+        gc.collect()
+        gc.freeze()
 
 
 def _needed_programs(item: pytest.Item) -> list[str]:

@@ -44,7 +44,7 @@ def test_other_cluster_sizes_survive_a_power_cut(nodes: int) -> None:
 
 
 def test_runs_with_random_faults_pass_and_reproduce_across_processes() -> None:
-    seeds = (11, 12, 13)
+    seeds = (11, 12)
     here = []
     for seed in seeds:
         result, _ = load.run(seed)

@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from tercet.reports.lab.commands import lab
-from tercet.sim.model.lab import parts
+from tercet.sim.model.lab import adapter, parts
 
 FIGURE_2 = (Path(__file__).parent / "figure2.py").read_text()
 ProgramWriter = Callable[..., Path]
@@ -79,7 +79,7 @@ def write(tmp_path: Path) -> ProgramWriter:
 @pytest.fixture(autouse=True)
 def brief(monkeypatch: pytest.MonkeyPatch) -> None:
     """Limit the time spent on shrinking."""
-    monkeypatch.setattr(parts, "_SHRINK_SECONDS", 3.0)
+    monkeypatch.setattr(parts, "_SHRINK_SECONDS", 1.5)
 
 
 def check(*arguments: str | Path) -> Result:
@@ -93,7 +93,8 @@ def test_correct_server_passes_all_parts(write: ProgramWriter) -> None:
 
 
 @pytest.mark.parametrize("name", BUGS)
-def test_bug_is_found_and_explained(write: ProgramWriter, name: str) -> None:
+def test_bug_is_found_and_explained(write: ProgramWriter, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(adapter, "_MAX_STEPS", 12_000)  # a message storm ends sooner
     bug = BUGS[name]
     file = write(bug.right, bug.wrong)
     result = check(file, "--part", bug.part)

@@ -102,8 +102,12 @@ def test_run_without_actions_elects_and_commits() -> None:
 
 
 def test_random_schedules_cover_every_action_kind() -> None:
-    seen = {action.act for seed in range(120) for action in run_seed(seed).schedule.actions}
-    assert seen == set(ActionKind)
+    missing = set(ActionKind)
+    for seed in range(120):
+        missing -= {action.act for action in run_seed(seed).schedule.actions}
+        if not missing:
+            break
+    assert not missing
 
 
 def test_every_action_kind_has_a_description() -> None:
@@ -369,8 +373,8 @@ def test_acknowledging_overwritten_entries_before_fsync_is_detected() -> None:
 
 def test_parallel_search_reports_same_first_failure() -> None:
     with resolve_mutation("vote-ignores-last-term").apply():
-        alone = explore(first_seed=5, schedules=300).failure
-        found = explore_in_processes(2, first_seed=5, schedules=300).failure
+        alone = explore(first_seed=65, schedules=300).failure
+        found = explore_in_processes(2, first_seed=65, schedules=300).failure
     assert alone is not None and found is not None
     assert (found.seed, found.digest) == (alone.seed, alone.digest)
 
