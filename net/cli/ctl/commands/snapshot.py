@@ -64,8 +64,7 @@ async def _fetch(settings: Settings, path: str) -> str:
         log("info", "created temporary db file", path=file.part)
         started, size, version = time.monotonic(), 0, ""
         async with connect(settings) as client:
-            with client.opening("a snapshot"):
-                connection = await client.connection()
+            connection = await client.connection()
             call = connection.start(PATH, client.metadata)
             call.send(rpc.SnapshotRequest().SerializeToString(), end=True)
             log("info", "fetching snapshot", endpoint=settings.endpoints[0])
