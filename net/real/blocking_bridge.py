@@ -128,7 +128,7 @@ class _Session(TrioThread):
 
         def run() -> None:
             results.extend(map(outcome.capture, pending[:]))
-            if self.guard.forked and results:  # the function forked: only the parent continues the operation
+            if self.guard.forked and results:  # the function forked: the child may be raising SystemExit
                 results[0].unwrap()
             self.on_trio(ended.set)
 

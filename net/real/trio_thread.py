@@ -169,6 +169,8 @@ class TrioThread(Notifier):
         try:  # unlike ``Thread.start``, this is one step, which a signal handler cannot interrupt
             _thread.start_new_thread(self._launch, ())
         except RuntimeError as error:
+            if error.__traceback__ and error.__traceback__.tb_next:  # raised by a signal handler
+                raise
             raise _not_started(error) from error
 
     def check_started(self) -> None:
@@ -216,7 +218,7 @@ class TrioThread(Notifier):
 
     def on_trio(self, function: Callable[[], object]) -> None:
         """Schedule a function on the loop, unless it has ended. Safe in signal handlers and finalizers."""
-        if self.ended:
+        if self.ended or self.guard.forked:  # a child process may have reused the socket's descriptor
             return
         self._jobs.append(function)
         if (sockets := self._sockets) is not None:

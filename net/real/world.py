@@ -373,6 +373,8 @@ async def _resolve(host: str, port: int, *, listening: bool) -> list[_Address]:
         rows = await trio.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except UnicodeError as problem:
         raise OSError(errno.EINVAL, f"not a host name: {host!r}") from problem
+    except RuntimeError as problem:  # the process cannot start another thread
+        raise OSError(errno.EAGAIN, f"lookup {host}: {problem}") from problem
     found: list[_Address] = [(row[0], row[4]) for row in rows]
     return sorted(found, key=lambda pair: pair[0] != socket.AF_INET)
 

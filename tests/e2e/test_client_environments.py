@@ -106,6 +106,38 @@ def test_without_a_free_thread_calls_raise_and_later_succeed(cluster: Cluster) -
     assert last == "None" and ["could not start its background thread" in one for one in errors] == [True] * 2
 
 
+def test_without_a_thread_for_the_name_lookup_a_call_is_rejected(cluster: Cluster) -> None:
+    program = """
+        import threading
+        with tercet.connect_sync("localhost:1", timeout=0.3) as db:
+            threading.stack_size(1 << 60)
+            print(error_of(db.put, "a", ""))
+    """
+    [error] = run_program(cluster, program)
+    assert error.startswith("Unreachable") and "can't start new thread" in error
+
+
+def test_daemon_that_reuses_descriptors_gets_no_wakeup_of_its_parent(cluster: Cluster) -> None:
+    program = """
+        import socket
+        def rows():
+            with db.lock("daemon"):
+                yield
+        db = tercet.connect_sync(sys.argv[1], timeout=60)
+        next(suspended := rows())
+        if os.fork() == 0:
+            ours, theirs = socket.socketpair()
+            for descriptor in range(3, min(ours.fileno(), theirs.fileno())):
+                os.dup2(ours.fileno(), descriptor)
+            del suspended
+            ours.send(b"first")
+            print(theirs.recv(100), flush=True)
+            os._exit(0)
+        os.wait()
+    """
+    assert run_program(cluster, program) == ["b'first'"]
+
+
 @pytest.mark.parametrize("before", ["", "tercet.connect_sync"])
 def test_under_gevent_calls_raise_with_advice(cluster: Cluster, before: str) -> None:
     program = f"""
