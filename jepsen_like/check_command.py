@@ -18,7 +18,7 @@ from .checkers.dispatch import MODEL_NAMES, check_history, validate_operation
 from .checkers.verdict import EXIT_CODES, Limits, Status, Verdict, worst
 from .file_hints import file_hint
 from .history.edn import parse
-from .history.format import History, Scalar
+from .history.format import History, Operation, Scalar, Term
 from .history.readers import FORMATS, INCOMPLETE, detect, read_history, scalar
 from .history.robustness import is_report, read_report
 from .history.timeline import draw
@@ -29,8 +29,12 @@ __all__ = ["check"]
 _NOT_HISTORIES = (".html", ".md", ".png", ".svg")
 #: These mark a directory that a campaign wrote; its only history is ``history.cbor``.
 _CAMPAIGN_FILES = ("campaign.jsonl", "outcome.json")
-#: These mark the directory of one Jepsen or Maelstrom test; everything else in it derives from history.edn.
+#: These mark the directory of one Jepsen or Maelstrom test.
 _JEPSEN_FILES = ("results.edn", "test.jepsen", "test.fressian")
+#: The files of such a test that have its history, best first. An aborted test has only the last one.
+_JEPSEN_HISTORIES = ("history.edn", "history.txt", "jepsen.log")
+#: These mark the directory of a Maelstrom test, whose keys start empty.
+_MAELSTROM_FILES = ("node-logs", "net-journal")
 
 
 class Row(msgspec.Struct, frozen=True, kw_only=True):
@@ -109,7 +113,10 @@ def check(
                 row = Row(history=str(path), verdict=verdict, cpu_seconds=round(spent, 6))
                 click.echo(msgspec.json.encode(row).decode())
             else:
-                _print(path, verdict, spent)
+                _print(path, verdict, spent, core)
+    except BrokenPipeError:  # the reader has seen enough, as with `| head`
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # or the flush at exit fails too
+        found.append("unknown")
     except Exception:  # Python would exit with 1, which means "invalid"
         traceback.print_exc()
         found.append("unknown")
@@ -136,12 +143,9 @@ def _check_file(
         format_ = format_ or detect(data)
         history = read_history(data, format_, partial(validate_operation, model))
         verdict = _check(_starting_at(history, *initial) if initial else history, model, limits, core)
-        # Jepsen's formats do not record the initial value. Its tests use nil or 0.
         guessed = not initial and format_ in ("jepsen", "edn") and history.header.model == "cas-register"
-        if guessed and verdict.verdict == "invalid":
-            other = check_history(_starting_at(history, 0), model, limits, core=False)
-            if other.verdict != "invalid":
-                reason = f"invalid if registers start at nil, {other.verdict} if at 0: pass --initial"
+        if guessed and verdict.verdict == "invalid" and not _is_of_maelstrom(path):
+            if reason := _doubt(history, model, limits):
                 return Verdict(verdict="unknown", checker=verdict.checker, reason=reason, total=verdict.total)
         incomplete = [one.error for one in history.operations if one.error.startswith(INCOMPLETE)]
         if incomplete and verdict.verdict == "valid":
@@ -155,6 +159,42 @@ def _check_file(
     except Exception as error:
         traceback.print_exc()
         return Verdict(verdict="unknown", checker="checker", reason=f"the checker crashed: {error!r}")
+
+
+def _is_of_maelstrom(path: Path) -> bool:
+    return any((path.parent / name).is_dir() for name in _MAELSTROM_FILES)
+
+
+def _doubt(history: History, model: str | None, limits: Limits) -> str:
+    """Return why an invalid Jepsen history may be correct after all, or "".
+
+    Jepsen's formats record neither the model nor the initial value. Its register tests use nil or 0.
+    """
+    if model is None and (foreign := _foreign_read(history)) is not None:
+        return (
+            f"this does not look like a register: reads return values that were never written, such as "
+            f"{foreign.result!r:.100}; pass --model cas-register to check it as one"
+        )
+    if not any(one.result == 0 or one.f == "cas" for one in history.operations):
+        return ""  # nothing can have observed an initial 0
+    other = check_history(_starting_at(history, 0), model, limits, core=False).verdict
+    return "" if other == "invalid" else f"invalid if registers start at nil, {other} if at 0: pass --initial"
+
+
+def _foreign_read(history: History) -> Operation | None:
+    """Return a read that suggests that :read and :write mean something else, as in a bank or a graph test.
+
+    That is so if nothing is written, or if most reads return values that no operation wrote, and these are
+    collections or have several values. A faulty register returns stale values, or an occasional wrong one.
+    """
+    writes = [one for one in history.operations if one.f != "read"]
+    written = {one.value[1] if isinstance(one.value, tuple) else one.value for one in writes}
+    reads = [one for one in history.operations if one.f == "read" and one.result not in (None, 0)]
+    foreign = [one for one in reads if one.result not in written]
+    values = {one.result for one in foreign}
+    has_collection = any(isinstance(one, Term) and one.text.endswith(("]", "}")) for one in values)
+    is_usual = len(history) > 2 and 2 * len(foreign) > len(reads) and (has_collection or len(values) > 2)
+    return foreign[0] if foreign and (is_usual or not writes) else None
 
 
 def _check(history: History, model: str | None, limits: Limits, core: bool) -> Verdict:
@@ -199,8 +239,8 @@ def _walk(directory: Path, visited: set[Path]) -> Iterator[tuple[Path, str]]:
     if is_report(directory):
         yield directory, ""
         return
-    if "history.edn" in names and not names.isdisjoint(_JEPSEN_FILES):
-        paths = [directory / "history.edn"]
+    if not names.isdisjoint((*_JEPSEN_FILES, *_MAELSTROM_FILES)):
+        paths = [directory / name for name in _JEPSEN_HISTORIES if name in names][:1] or paths
     of_campaign = not names.isdisjoint(_CAMPAIGN_FILES)
     for path in paths:
         if os.path.isdir(path):
@@ -209,7 +249,7 @@ def _walk(directory: Path, visited: set[Path]) -> Iterator[tuple[Path, str]]:
             yield path, "" if os.path.isfile(path) else "not a readable regular file"
 
 
-def _print(path: Path, verdict: Verdict, spent: float) -> None:
+def _print(path: Path, verdict: Verdict, spent: float, core: bool) -> None:
     if verdict.checker == "reader":
         click.echo(f"{path}: {click.style('unknown', fg='yellow')}: {verdict.reason}")
         return
@@ -221,7 +261,7 @@ def _print(path: Path, verdict: Verdict, spent: float) -> None:
     )
     if verdict.reason:
         click.echo(f"  {verdict.reason}")
-    if verdict.core:
+    if verdict.core and core:
         click.echo(f"  smallest failing core, {len(verdict.core)} operations:")
         for line in draw(verdict.core):
             click.echo(f"    {line}")

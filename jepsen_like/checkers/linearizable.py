@@ -1,15 +1,21 @@
-"""Check a whole history for linearizability: partition it, search each partition, and explain a failure.
+"""Check a whole history for linearizability: partition it, decide each partition, and explain a failure.
 
-Partitions are independent and are searched separately. An invalid one is reduced to a minimal failing core.
-Every reduction only weakens the history, so an invalid core proves that the whole history is invalid. The
-reductions are: cut at the first return that cannot be linearized; drop reads; make a write indeterminate if
-its return is not needed; drop writes that no remaining operation can observe.
+Partitions are independent. ``zones`` decides most of them in polynomial time. The others are pruned and
+searched (``wgl``), in rounds with a growing number of steps, so that a hard partition cannot hide an invalid
+one.
+
+A failure that the search found is reduced to a minimal core. Every reduction only weakens the history, so an
+invalid core proves that the whole history is invalid. The reductions are: cut at the first return that cannot
+be linearized; drop reads; make a write indeterminate if its return is not needed; drop writes that no
+remaining operation can observe.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence
-from typing import TypeAlias
+from math import inf
+from typing import Final, TypeAlias
 
 import msgspec
 
@@ -17,12 +23,16 @@ from tercet.sim.ddmin import ddmin
 
 from ..history.format import Operation
 from .models import Model
+from .pruning import prune
 from .verdict import Budget, Limits, Verdict
-from .wgl import partitions, search
+from .wgl import Search, partitions, search
+from .zones import decide
 
 __all__ = ["check_linearizable", "shrink"]
 
 _Test: TypeAlias = Callable[[list[Operation]], bool]
+_FIRST_ROUND_STEPS: Final = 20_000  # for each partition
+_ROUND_FACTOR: Final = 4  # a search starts over in each round, so this wastes at most a third of the steps
 
 
 def check_linearizable(
@@ -32,8 +42,9 @@ def check_linearizable(
 
     Args:
         operations: The whole history, in any order.
-        limits: Shared by all partitions. Minimizing the core gets an additional 10% of the steps.
-        core: Whether to minimize the failing core of an invalid history.
+        limits: The steps and the time are shared by all partitions. Minimizing the core gets an additional
+            10% of the steps.
+        core: Whether to minimize the failing core of an invalid history, and to find its first violation.
 
     Raises:
         ValueError: The model does not support an operation.
@@ -42,48 +53,99 @@ def check_linearizable(
     everything = list(operations)
     for operation in everything:
         model.validate(operation)
-    budget = Budget(limits)
-    unknown: Verdict | None = None
+    budget, total = Budget(limits), len(everything)
+    undecided: dict[str, list[Operation]] = {}
     for key, part in sorted(partitions(everything).items()):
-        found = search(part, model, budget)
-        if found.verdict == "valid":
-            continue
-        checked = _returned_before(everything, found.frontier)
-        if found.verdict == "unknown":
-            unknown = unknown or Verdict(
-                verdict="unknown",
-                checker=model.name,
-                reason=found.reason,
-                key=key,
-                checked=checked,
-                total=len(everything),
-                steps=budget.steps,
-                states=budget.states,
-            )
-            break
+        decision = decide(part, model)
+        if decision.verdict == "invalid":
+            failing, valid_until = _first_contradiction(part, model) if core else (decision.core, None)
+            return _invalid(everything, model, failing, _last_return(failing), valid_until)
+        if decision.verdict == "unknown":
+            undecided[key] = part
+    key, found = _search_in_rounds(undecided, model, budget)
+    if found.verdict == "invalid":
         assert found.frontier is not None
-        failing: Sequence[Operation] = _cut(part, found.frontier, model)
-        if core:
-            failing = shrink(failing, model, limits)
-        return Verdict(
-            verdict="invalid",
-            checker=model.name,
-            property="linearizability",
-            reason=_reason(part, found.frontier, model, key),
-            key=key,
-            core=tuple(failing),
-            checked=checked,
-            total=len(everything),
-            steps=budget.steps,
-            states=budget.states,
+        cut = _cut(undecided[key], found.frontier, model)
+        culprit = next(one for one in reversed(cut) if one.returned == found.frontier)
+        verdict = _invalid(
+            everything, model, shrink(cut, model, limits) if core else cut, culprit, found.frontier
         )
-    return unknown or Verdict(
-        verdict="valid",
+    elif found.verdict == "unknown":
+        checked = _returned_before(everything, found.frontier)
+        verdict = Verdict(
+            verdict="unknown", checker=model.name, reason=found.reason, key=key, checked=checked, total=total
+        )
+    else:
+        verdict = Verdict(verdict="valid", checker=model.name, checked=total, total=total)
+    return msgspec.structs.replace(verdict, steps=budget.steps, states=budget.states)
+
+
+def _search_in_rounds(parts: dict[str, list[Operation]], model: Model, budget: Budget) -> tuple[str, Search]:
+    """Return the key and the result of an invalid partition, or else of an unknown one, if there is any."""
+    pending = {key: prune(part, model) for key, part in parts.items()}
+    result, share = ("", Search("valid")), _FIRST_ROUND_STEPS
+    while pending:
+        for key in list(pending):
+            budget.pause_at = budget.steps + share if len(pending) > 1 else inf
+            budget.states = 0  # the previous search has released its memory
+            found = search(*pending[key], budget)
+            if found.verdict == "invalid":
+                return key, found
+            if found.verdict == "valid":
+                del pending[key]
+                continue
+            budget.pause_at = inf
+            if budget.states > budget.limits.states:
+                result = key, found
+                del pending[key]
+            elif (limit := budget.exceeded()) is not None:
+                return key, msgspec.structs.replace(found, reason=limit)
+        share *= _ROUND_FACTOR
+    return result
+
+
+def _first_contradiction(part: list[Operation], model: Model) -> tuple[Sequence[Operation], int | None]:
+    """Return the core of the shortest prefix that ``decide`` rejects, and its end if shorter ones pass."""
+    returns = sorted({one.returned for one in part if one.returned is not None})
+    first = bisect_left(
+        returns, True, key=lambda time: decide(_cut(part, time, model), model).verdict == "invalid"
+    )
+    end = returns[first]
+    is_first = decide(_cut(part, end - 1, model), model).verdict == "valid"
+    # The cut has made the writes that were in flight indeterminate. Show them as they were recorded.
+    recorded = {(one.process, one.invoke, one.f, one.value): one for one in part if one.invoke <= end}
+    core = [
+        recorded[one.process, one.invoke, one.f, one.value] if one.returned is None else one
+        for one in decide(_cut(part, end, model), model).core
+    ]
+    return core, end if is_first else None
+
+
+def _last_return(core: Sequence[Operation]) -> Operation:
+    """Return the operation that completes the contradiction: the last read, or else the last to return."""
+    return max(core, key=lambda one: (one.returned is not None, one.f in ("read", "get"), one.returned or 0))
+
+
+def _invalid(
+    everything: list[Operation],
+    model: Model,
+    core: Sequence[Operation],
+    culprit: Operation,
+    valid_until: int | None,
+) -> Verdict:
+    output = f" -> {culprit.result!r}" if model.observes(culprit) else ""
+    argument = "" if culprit.value is None else f" {culprit.value!r}"
+    where = f" on key {culprit.key!r}" if culprit.key else ""
+    what = f"{culprit.f}{argument}{output}{where} of process {culprit.process}"
+    return Verdict(
+        verdict="invalid",
         checker=model.name,
-        checked=len(everything),
+        property="linearizability",
+        reason=f"cannot linearize the {what} that returned at {culprit.returned}",
+        key=culprit.key,
+        core=tuple(core),
+        checked=_returned_before(everything, valid_until),
         total=len(everything),
-        steps=budget.steps,
-        states=budget.states,
     )
 
 
@@ -93,22 +155,13 @@ def _returned_before(operations: Iterable[Operation], time: int | None) -> int:
     return sum(1 for o in operations if o.returned is not None and o.returned < time)
 
 
-def _reason(part: Sequence[Operation], frontier: int, model: Model, key: str) -> str:
-    last = next(o for o in part if o.returned == frontier)
-    output = f" -> {last.result!r}" if model.observes(last) else ""
-    argument = "" if last.value is None else f" {last.value!r}"
-    where = f" on key {key!r}" if key else ""
-    what = f"{last.f}{argument}{output}{where} of process {last.process}"
-    return f"cannot linearize the {what} that returned at {frontier}"
-
-
 def _cut(part: Sequence[Operation], frontier: int, model: Model) -> list[Operation]:
     """Return the history through the return at ``frontier``. Writes that return later become
     indeterminate.
     """
     cut: list[Operation] = []
     for operation in part:
-        if operation.invoke >= frontier:
+        if operation.invoke > frontier:
             continue
         if operation.returned is None or operation.returned > frontier:
             if not model.observes(operation):
@@ -131,7 +184,8 @@ def shrink(failing: Sequence[Operation], model: Model, limits: Limits | None = N
     budget = Budget(msgspec.structs.replace(limits, steps=max(limits.steps // 10, 1), seconds=limits.seconds))
 
     def still_invalid(candidate: list[Operation]) -> bool:
-        return budget.exceeded() is None and search(candidate, model, budget).verdict == "invalid"
+        budget.states = 0
+        return budget.exceeded() is None and search(*prune(candidate, model), budget).verdict == "invalid"
 
     current = _without(list(failing), model, still_invalid)
     while budget.exceeded() is None:

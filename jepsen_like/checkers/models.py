@@ -8,13 +8,28 @@ An indeterminate operation has no result to compare: ``step`` treats it as a wri
 from __future__ import annotations
 
 from collections.abc import Hashable
+from operator import attrgetter
 from typing import Final, Protocol, TypeAlias
 
 from ..history.format import Operation, Response, Result, Scalar, Term, Txn, Value
 
-__all__ = ["IMPOSSIBLE", "MODELS", "CasRegister", "Impossible", "KeyValue", "Model", "Register", "State"]
+__all__ = [
+    "IMPOSSIBLE",
+    "MODELS",
+    "CasRegister",
+    "Impossible",
+    "KeyValue",
+    "Model",
+    "Register",
+    "State",
+    "cas_pair",
+    "register_state",
+]
 
 State: TypeAlias = Hashable
+
+_ETCD_OPTIONS: Final = ("range_end", "serializable", "at", "prev_kv", "lease", "keep", "view")
+_etcd_options: Final = attrgetter(*_ETCD_OPTIONS)
 
 
 class Impossible:
@@ -56,9 +71,9 @@ def _require_plain(model: Model, operation: Operation) -> None:
     """Reject an operation that the model lacks, or that has etcd options which the model would ignore."""
     if operation.f not in model.operations:
         raise ValueError(f"the {model.name} model has no operation {operation.f!r}")
-    for option in ("range_end", "serializable", "at", "prev_kv", "lease", "keep", "view"):
-        if getattr(operation, option):
-            raise ValueError(f"the {model.name} model does not support {option}")
+    if any(_etcd_options(operation)):
+        option = next(name for name in _ETCD_OPTIONS if getattr(operation, name))
+        raise ValueError(f"the {model.name} model does not support {option}")
     if isinstance(operation.value, Txn) or isinstance(operation.result, Response):
         raise ValueError(f"the {model.name} model does not support etcd transactions and responses")
     if operation.f in ("read", "get"):
@@ -68,7 +83,7 @@ def _require_plain(model: Model, operation: Operation) -> None:
         raise ValueError(f"a {operation.f} with the outcome ok cannot have the result false")
 
 
-def _state(value: Value | Result) -> State:
+def register_state(value: Value | Result) -> State:
     """Return a register's value as a state. In Python ``True == 1``; in a history they differ."""
     return Term(str(value).lower()) if isinstance(value, bool) else value
 
@@ -90,8 +105,10 @@ class Register:
 
     def step(self, state: State, operation: Operation) -> State | Impossible:
         if operation.f == "write":
-            return _state(operation.value)
-        return state if operation.outcome == "info" or _state(operation.result) == state else IMPOSSIBLE
+            return register_state(operation.value)
+        return (
+            state if operation.outcome == "info" or register_state(operation.result) == state else IMPOSSIBLE
+        )
 
     def observes(self, operation: Operation) -> bool:
         return operation.f == "read"
@@ -100,7 +117,7 @@ class Register:
         return operation.f == "write" and not any(self._looks_for(other, operation.value) for other in others)
 
     def _looks_for(self, other: Operation, value: Value) -> bool:
-        return other.f == "read" and _state(other.result) == _state(value)
+        return other.f == "read" and register_state(other.result) == register_state(value)
 
 
 class CasRegister(Register):
@@ -112,14 +129,14 @@ class CasRegister(Register):
     def validate(self, operation: Operation) -> None:
         super().validate(operation)
         if operation.f == "cas":
-            _pair(operation)
+            cas_pair(operation)
             if not isinstance(operation.result, bool | None):
                 raise ValueError(f"the result of a cas is true or false, got {operation.result!r}")
 
     def step(self, state: State, operation: Operation) -> State | Impossible:
         if operation.f != "cas":
             return super().step(state, operation)
-        expected, new = _pair(operation)
+        expected, new = cas_pair(operation)
         if operation.outcome == "info":
             return new if state == expected else state
         if operation.result is False:
@@ -133,10 +150,11 @@ class CasRegister(Register):
         if other.f != "cas":
             return super()._looks_for(other, value)
         # A failed cas would observe the value that the dropped write overwrote.
-        return other.result is False or _pair(other)[0] == _state(value)
+        return other.result is False or cas_pair(other)[0] == register_state(value)
 
 
-def _pair(operation: Operation) -> tuple[Scalar, Scalar]:
+def cas_pair(operation: Operation) -> tuple[Scalar, Scalar]:
+    """Return the expected and the new value of a cas. Raise ``ValueError`` if it has no such pair."""
     value = operation.value
     if not isinstance(value, tuple) or len(value) != 2:
         raise ValueError(f"a cas needs the pair [expected, new], got {value!r}")
@@ -168,7 +186,10 @@ class KeyValue:
         return operation.f == "get"
 
     def unseen(self, operation: Operation, others: list[Operation]) -> bool:
-        return not any(other.f == "get" for other in others)
+        results = (str(other.result or "") for other in others if other.f == "get" and other.outcome == "ok")
+        if operation.f == "put":
+            return not any(result.startswith(str(operation.value)) for result in results)
+        return not any(str(operation.value) in result for result in results)
 
 
 _ALL: tuple[Model, ...] = (Register(), CasRegister(), KeyValue())

@@ -8,6 +8,7 @@ caller passes in the clock, so a checker without one is deterministic.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from math import inf
 from typing import Literal, TypeAlias
 
 import msgspec
@@ -37,12 +38,13 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
 class Budget:
     """Tracks the resources that one check has used."""
 
-    __slots__ = ("_clock", "_deadline", "limits", "states", "steps")
+    __slots__ = ("_clock", "_deadline", "limits", "pause_at", "states", "steps")
 
     def __init__(self, limits: Limits) -> None:
         self.limits = limits
         self.steps = 0
         self.states = 0
+        self.pause_at = inf  # the step at which a search must stop, so that another one gets its turn
         self._clock = limits.clock
         timed = limits.clock is not None and limits.seconds is not None
         self._deadline = limits.clock() + limits.seconds if timed else None  # type: ignore[misc, operator]
@@ -55,7 +57,7 @@ class Budget:
             return f"stopped at the limit of {self.limits.states} cached states"
         if self._deadline is not None and self._clock is not None and self._clock() >= self._deadline:
             return f"stopped at the limit of {self.limits.seconds} seconds"
-        return None
+        return "paused" if self.steps > self.pause_at else None
 
 
 class Verdict(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):

@@ -2,13 +2,15 @@
 
 The tokens come from the ``edn_format`` library. Its parser is not used: it reports no positions, fails on the
 record tags that Jepsen prints, keeps the last of two duplicate map keys, and returns Python values, for which
-``1 == 1.0 == True``.
+``1 == 1.0 == True``. Nearly every event is a flat map of simple values, which a regular expression reads
+several times faster.
 
 Source: github.com/edn-format/edn.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from functools import cache
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -28,6 +30,11 @@ _PREFIXES: Final = frozenset({"TAG", "MAP_NAMESPACE_TAG"})
 _PUNCTUATION: Final = frozenset({*_CLOSING, *_CLOSING.values(), *_PREFIXES, "DISCARD_TAG", "CARET"})
 _DELIMITERS: Final = frozenset(' \t\n,;"()[]{}')
 _DEPTH_MAX: Final = 100
+_KEYWORD: Final = r":[a-zA-Z][a-zA-Z0-9_-]*+\??+"
+_ATOM: Final = rf'(?:{_KEYWORD}|0|-?[1-9][0-9]{{0,30}}+|nil|"[^"\\\n]*+")'
+_VALUE: Final = rf"{_ATOM}|\[{_ATOM}(?: {_ATOM})*+\]"
+_ENTRY: Final = re.compile(rf"({_KEYWORD}) ({_VALUE})")
+_FLAT_MAP: Final = re.compile(rf"\{{(?:{_KEYWORD} (?:{_VALUE})(?:,? |(?=\}})))*+\}}")
 
 
 class Map(NamedTuple):
@@ -83,6 +90,13 @@ def _tokens(text: str, line: int) -> Iterator[_Token]:
         for token in lexer:
             line += text.count("\n", counted, token.lexpos)
             counted, following = token.lexpos, text[lexer.lexpos : lexer.lexpos + 1]
+            if token.type == "MAP_START" and (flat := _FLAT_MAP.match(text, counted)):
+                entries = _ENTRY.findall(flat[0])
+                fields = {key: _simple_value(value) for key, value in entries}
+                if len(fields) == len(entries):  # otherwise the general path reports the duplicate key
+                    lexer.lexpos = flat.end()
+                    yield _Token("FLAT_MAP", Map(fields, line), line)
+                    continue
             if token.type not in _PUNCTUATION and following and following not in _DELIMITERS:
                 raise ValueError  # the lexer would split "007" or "1x" into several values
             yield _Token(token.type, token.value, line)
@@ -90,6 +104,21 @@ def _tokens(text: str, line: int) -> Iterator[_Token]:
         line += text.count("\n", counted, lexer.lexpos)
         shown = text[text.rfind("\n", 0, lexer.lexpos) + 1 :].partition("\n")[0]
         raise ValueError(f"line {line}: invalid EDN in {shown[:200]!r}") from None
+
+
+def _simple_value(text: str) -> Form:
+    """Convert a match of ``_VALUE``."""
+    match text[0]:
+        case ":":
+            return Term(text)
+        case "n":
+            return None
+        case '"':
+            return text[1:-1]
+        case "[":
+            return list(map(_simple_value, re.findall(_ATOM, text)))
+        case _:
+            return int(text)
 
 
 def _forms(tokens: Iterator[_Token], opening: _Token | None, depth: int) -> list[Form]:
@@ -142,7 +171,7 @@ def _map(forms: list[Form], line: int) -> Map:
 
 def _atom(token: _Token) -> Form:
     value = token.value
-    if value is None or type(value) in (int, str):
+    if value is None or type(value) in (int, str, Map):
         form: Form = value
         return form
     if isinstance(value, bool):

@@ -10,6 +10,7 @@ Source: the docstrings of ``knossos.history``, ``jepsen.independent`` and ``jeps
 
 from __future__ import annotations
 
+import codecs
 import re
 from collections.abc import Iterator
 from typing import Final, NamedTuple
@@ -45,7 +46,9 @@ _LOG_REMAINS: Final = re.compile(
 _LOG_TEST_START: Final = re.compile(r"\bjepsen\.core\b.*(?:Running test|Relative time begins now)")
 _LOG_START: Final = re.compile(rb"\bjepsen\.[a-z]|^[ \t]*(?:\d+|:nemesis)\s+:[a-z]+\s+:", re.MULTILINE)
 _EDN_START: Final = re.compile(rb"(?:[\s,]|;[^\n]*\n)*+[\[(]?(?:[\s,]|;[^\n]*\n)*+(?:#[\w.]+\s*)?\{\s*:")
-_BOM: Final = b"\xef\xbb\xbf"
+#: When a client throws an exception, Jepsen logs this and a stack trace, but no completion.
+_LOG_CRASH: Final = re.compile(r"\bjepsen\.[a-z.]+\W+Process (\d+) crashed")
+_UNDECODABLE: Final = "\N{REPLACEMENT CHARACTER}"
 
 
 class _Event(NamedTuple):
@@ -63,7 +66,7 @@ def detect(data: bytes) -> str:
     """Return the format of a recording, one of ``FORMATS``; raise ``ValueError`` if it has none of them."""
     if is_sequence(data):
         return "cbor"
-    data = data.removeprefix(_BOM)
+    data = _without_bom(data)
     if not data.strip():
         raise ValueError("the file is empty")
     if _EDN_START.match(data):
@@ -90,10 +93,11 @@ def read_history(data: bytes, format: str | None = None, validate: Validator | N
         return decode(data, validate)
     if found == "tercet":
         return decode_lines(data, validate)
-    if found == "jepsen":
-        return _read_log(_text(data), validate)
-    if found == "edn":
-        return _history(list(_edn_events(_text(data))), validate)
+    if found in ("jepsen", "edn"):
+        text = _without_bom(data).decode(errors="replace").replace("\r\n", "\n")
+        if found == "jepsen":
+            return _read_log(text, validate)
+        return _history(_decodable(list(_edn_events(text)), text), validate)
     raise ValueError(f"unknown format {found!r}: need one of {', '.join(FORMATS)}")
 
 
@@ -102,32 +106,49 @@ def scalar(form: Form) -> Scalar:
     return Term(to_text(form)) if isinstance(form, list | Map) else form
 
 
-def _text(data: bytes) -> str:
-    try:
-        return data.removeprefix(_BOM).decode().replace("\r\n", "\n")
-    except UnicodeDecodeError as error:
-        line = error.object.count(b"\n", 0, error.start) + 1
-        raise ValueError(f"line {line}: invalid UTF-8") from None
+def _without_bom(data: bytes) -> bytes:
+    """Remove a byte order mark. Convert UTF-16, in which PowerShell redirects output, to UTF-8."""
+    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return data.decode("utf-16", errors="replace").encode()
+    return data.removeprefix(codecs.BOM_UTF8)
+
+
+def _decodable(events: list[_Event], text: str) -> list[_Event]:
+    """Return the events unless a key or value has lost characters. Messages may be in any encoding."""
+    for event in events if _UNDECODABLE in text else ():
+        if event.type in ("invoke", "ok") and _UNDECODABLE in to_text([event.key, event.value]):
+            raise ValueError(f"line {event.line}: invalid UTF-8")
+    return events
 
 
 def _read_log(text: str, validate: Validator | None) -> History:
     """Read a Jepsen log. Other log messages are skipped, unless one of them may have been an event."""
     events: list[_Event] = []
     skipped: list[int] = []
+    crashes: dict[int, int] = {}  # the line, by process
+    in_error = False  # the last column of history.txt may continue in this line
     values: dict[str, Form] = {}
-    lines, has_logger = text.split("\n"), re.search(r"\bjepsen\.[a-z]", text) is not None
+    lines, has_logger = text.split("\n"), _has_logger(text)
     for number, line in enumerate(lines, 1):
         found = _LOG_EVENT.fullmatch(line)
         if found is not None and bool(found[1]) == has_logger and not _hides_event(found):
             events += _log_event(number, found, values)
-        elif line.strip() and (not has_logger or _LOG_REMAINS.search(line)):
+            in_error = found[3] in (":fail", ":info")
+        elif line.strip() and (not (has_logger or in_error) or _LOG_REMAINS.search(line)):
             raise ValueError(f"line {number}: cannot read the operation in {line.strip()[:200]!r}")
         elif events and _LOG_TEST_START.search(line):
             raise ValueError(f"line {number}: a second test starts here; check each test's log separately")
         elif line.strip():
             skipped.append(number)
-    history = _history(events, validate)
-    for last in {event.process: event for event in events}.values():
+            if crash := _LOG_CRASH.search(line):
+                crashes[int(crash[1])] = number
+    last_events = {event.process: event for event in events}
+    for process, last in last_events.items():
+        if last.type == "invoke" and crashes.get(process, 0) > last.line:
+            last_events[process] = last._replace(line=crashes[process], type="info")
+    completions = [event for event in last_events.values() if event.line == crashes.get(event.process)]
+    history = _history(_decodable([*events, *completions], text), validate)
+    for last in last_events.values():
         if last.type == "invoke" and skipped and skipped[-1] > last.line:
             suspect = next(number for number in skipped if number > last.line)
             raise ValueError(
@@ -139,6 +160,12 @@ def _read_log(text: str, validate: Validator | None) -> History:
         if read.isdigit() and any(other != read for other in re.findall(rf"\b{read}\d*", " ".join(values))):
             raise ValueError(f"line {len(lines)}: no newline follows the value {read}; it may be truncated")
     return history
+
+
+def _has_logger(text: str) -> bool:
+    """Return whether events follow a logger's prefix. Errors in history.txt may name its classes too."""
+    starts_with_event = re.match(r"\s*(?:\d+|:nemesis)\s+:[a-z]+\s+:", text)
+    return not starts_with_event and re.search(r"\bjepsen\.[a-z]", text) is not None
 
 
 def _hides_event(found: re.Match[str]) -> bool:

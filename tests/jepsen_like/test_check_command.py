@@ -13,6 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tercet.jepsen_like import check_command
+from tercet.jepsen_like.history import edn
 from tercet.jepsen_like.history.format import encode
 from tercet.jepsen_like.history.synthetic import etcd_history
 
@@ -207,6 +208,68 @@ def test_log_messages_between_events_are_skipped(check: Check) -> None:
     noise = "WARN jepsen.core Process 4 crashed\n\tat a.b(c:1)\n {:type :ok, :f :read}\n"
     noise += "INFO jepsen.util Waiting\n"
     assert check(noise + noise.join(events) + noise)[0] == "invalid"
+
+
+@pytest.mark.parametrize("layout", ["console", "jepsen.log"])
+def test_crash_of_a_client_completes_its_operation_as_indeterminate(check: Check, layout: str) -> None:
+    crash = "WARN [jepsen worker 1] jepsen.generator.interpreter: Process {} crashed\n\tat a.b(c.java:1)\n"
+    before, after = written(["1 invoke write 2"], layout), written(done("read", 2), layout)
+    assert check(before + crash.format(1) + after) == ("valid", "")
+    assert check(before + crash.format(7) + after)[0] == "unknown"
+
+
+@pytest.mark.parametrize("encoding", ["gbk", "utf-16", "utf-8-sig"])
+def test_messages_may_be_in_any_encoding(check: Check, encoding: str) -> None:
+    log = written(STALE, "console") + "WARN jepsen.checker: \u9519\u8bef\n"
+    maps = written(STALE) + '{:process :nemesis :type :info :f :kill :value "\u9519\u8bef"}\n'
+    assert check(log.encode(encoding))[0] == check(maps.encode(encoding))[0] == "invalid"
+
+
+def test_error_in_history_txt_may_have_several_lines(check: Check) -> None:
+    error = "2\tindeterminate:\n\n{:key 1}\n\tat jepsen.demo.Client.invoke"
+    events = ["1 invoke write 2", f"1 info write {error}", *done("read", 2)]
+    assert check(written(events, "history.txt")) == ("valid", "")
+
+
+@pytest.mark.parametrize("events", [
+    done("read", "{0 60, 1 40}"),
+    [*done("write", 1), *done("write", 2), *done("read", "[1 2]")],
+    [*done("write", '"node"'), *done("read", 1), *done("read", 2), *done("read", 3)],
+])  # fmt: skip
+def test_reads_and_writes_of_another_model_are_unknown(check: Check, events: list[str]) -> None:
+    verdict, reason = check(written(events))
+    assert verdict == "unknown" and "does not look like a register" in reason
+    assert check(written(events), "--model", "cas-register")[0] == "invalid"
+
+
+def test_maelstrom_keys_start_empty_and_an_aborted_run_is_read_from_its_log(tmp_path: Path) -> None:
+    (tmp_path / "node-logs").mkdir()
+    (tmp_path / "test.jepsen").write_bytes(b"\0")
+    (tmp_path / "jepsen.log").write_text(written([*done("read", 0), *done("write", 3)], "jepsen.log"))
+    result = CliRunner().invoke(check_command.check, ["--no-core", str(tmp_path)])
+    assert (
+        result.exit_code == 1
+        and "unknown" not in result.output
+        and "core" not in result.output.replace(str(tmp_path), "")
+    )
+
+
+@settings(max_examples=200, deadline=None)
+@given(
+    st.lists(
+        st.sampled_from([*VALUES, ":b?", ":a/b", "-3", "007", "nilx", '"a :b 1"', "[1 nil]", "[]", ","]),
+        max_size=6,
+    )
+)
+def test_flat_edn_maps_are_read_like_other_maps(words: list[str]) -> None:
+    def parsed(text: str) -> str | None:
+        try:
+            return edn.to_text(edn.parse(text))
+        except ValueError:
+            return None
+
+    entries = " ".join(f":k{n % 4} {word}" for n, word in enumerate(words))
+    assert parsed(f"{{{entries}}}") == parsed(f"{{ {entries}}}")  # the space selects the general path
 
 
 def test_verdict_that_depends_on_the_initial_value_needs_the_option(check: Check) -> None:

@@ -53,7 +53,7 @@ def test_check_exits_with_the_worst_verdict() -> None:
 
 def test_check_draws_the_failing_core() -> None:
     result = CliRunner().invoke(check, [str(DIRECTORY / "kv/c01-bad.txt")])
-    assert "smallest failing core, 3 operations" in result.output
+    assert "smallest failing core, 2 operations" in result.output
     assert "append 7 'x 0 3 y'" in result.output
 
 

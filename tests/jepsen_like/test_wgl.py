@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from tercet.jepsen_like.checkers.linearizable import check_linearizable
 from tercet.jepsen_like.checkers.models import IMPOSSIBLE, MODELS, Model
-from tercet.jepsen_like.checkers.verdict import Limits
+from tercet.jepsen_like.checkers.verdict import Budget, Limits
 from tercet.jepsen_like.checkers.wgl import search
 from tercet.jepsen_like.history.format import Operation
 
@@ -144,14 +144,17 @@ def long_history(count: int, seed: int, *, lost: float = 0.0) -> list[Operation]
 
 
 def test_long_valid_history_needs_few_steps() -> None:
-    found = check_linearizable(long_history(5000, 1), MODELS["register"])
-    assert found.verdict == "valid"
-    assert found.steps < 500_000
+    assert search(long_history(5000, 1), MODELS["register"], Budget(Limits(steps=500_000))).verdict == "valid"
+
+
+def hard_history() -> list[Operation]:
+    """Return an invalid history that needs the search, because each value is written twice."""
+    writes = [Operation(n, "write", n, 1000 + n, "ok", value=n // 2) for n in range(40)]
+    return writes + [Operation(99, "read", 2000 + 2 * n, 2001 + 2 * n, "ok", result=n) for n in range(20)]
 
 
 def test_search_stops_at_the_step_limit() -> None:
-    operations = [Operation(n, "write", n, 1000 + n, "ok", value=n) for n in range(40)]
-    operations += [Operation(99, "read", 2000, 2001, "ok", result=-1)]
+    operations = hard_history()
     found = check_linearizable(operations, MODELS["register"], Limits(steps=10_000), core=False)
     assert found.verdict == "unknown"
     assert "10000 steps" in found.reason
@@ -159,8 +162,7 @@ def test_search_stops_at_the_step_limit() -> None:
 
 
 def test_search_stops_at_the_state_limit() -> None:
-    operations = [Operation(n, "write", n, 1000 + n, "ok", value=n) for n in range(40)]
-    operations += [Operation(99, "read", 2000, 2001, "ok", result=-1)]
+    operations = hard_history()
     found = check_linearizable(operations, MODELS["register"], Limits(states=2_000), core=False)
     assert found.verdict == "unknown"
     assert 2_000 < found.states < 3_000
@@ -169,8 +171,7 @@ def test_search_stops_at_the_state_limit() -> None:
 def test_search_stops_at_the_time_limit_of_the_given_clock() -> None:
     now = iter(range(1_000_000))
     limits = Limits(seconds=20, clock=lambda: float(next(now)))
-    operations = [Operation(n, "write", n, 1000 + n, "ok", value=n) for n in range(40)]
-    operations += [Operation(99, "read", 2000, 2001, "ok", result=-1)]
+    operations = hard_history()
     found = check_linearizable(operations, MODELS["register"], limits, core=False)
     assert found.verdict == "unknown"
     assert "20" in found.reason and "seconds" in found.reason
