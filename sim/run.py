@@ -13,15 +13,18 @@ import re
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
+from math import inf
 from typing import Any, Protocol
 
 import msgspec
 import trio
 
 from tercet.core.errors import TercetError
+from tercet.core.mvcc.record import Record
 from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.world import World
 
+from .checkers.change_log import ChangeLog
 from .checkers.convergence import ConvergenceChecker
 from .checkers.coverage_marks import Marks
 from .checkers.suite import Checkers
@@ -139,13 +142,14 @@ class Result(msgspec.Struct, kw_only=True):
     events: int
     faults_fired: dict[str, int]
     points: dict[str, int]  # hit counts of the coverage marks (see ``sim.checkers.coverage_marks``)
-    violations: list[Violation]
+    violations: list[Violation]  # earliest first
     began: int = 0  # when the clients and the faults started, in virtual ns
     schedule: Schedule
     intervals: list[FaultInterval]
     compactions: list[tuple[int, int]]  # requested by the operator: (virtual ns, revision)
     elections: list[int]  # times of leader elections, in virtual ns
     rounds: list[tuple[int, int]] | None = None  # ReadIndex: (requested, confirmed) in ns; None: not observed
+    changes: list[Record] = []  # of all keys, as the members applied them; empty if not observed
     logs: dict[str, list[LogLine]] = {}  # the most recent log lines of each member
 
 
@@ -189,8 +193,8 @@ def run_simulation(
     settings = {"bcrypt_cost": 4, **member_options(knobs), **(options or {})}
     machines = {**settings, **(upgrade or {})}.get("machines", ())
     checkers = Checkers(sim, lambda name: cluster.nodes.get(name), machines)
-    marks = Marks()
-    listeners = (*checkers.listeners, marks, *listeners)
+    marks, changes = Marks(), ChangeLog(lambda name: cluster.nodes.get(name))
+    listeners = (*checkers.listeners, marks, changes, *listeners)
     cluster = Cluster(sim, nodes, listeners=listeners, recorder=recording, options=settings, upgrade=upgrade)
     plan = generate_schedule(seed, cluster.names, seconds, kinds) if schedule is None else schedule
     run = _Run(sim, cluster, checkers, experiment, plan, seconds, clients)
@@ -205,7 +209,7 @@ def run_simulation(
         run.violations.append(Violation(Checker.ISOLATION, "no escape", str(error)))
     except (Livelock, SimulationStuck) as error:
         run.violations.append(Violation(Checker.LIVENESS, "progress", f"{type(error).__name__}: {error}"))
-    return run.result(seed, nodes, marks, time.process_time() - started)
+    return run.result(seed, nodes, marks, changes, time.process_time() - started)
 
 
 def _voters(cluster: Cluster) -> int:
@@ -253,7 +257,8 @@ class _Run:
         self._disks_done = 0.0
         self._logs_before_drill: dict[str, list[LogLine]] = {}
 
-    def result(self, seed: int, nodes: int, marks: Marks, cpu_seconds: float) -> Result:
+    def result(self, seed: int, nodes: int, marks: Marks, changes: ChangeLog, cpu_seconds: float) -> Result:
+        violations = map(self._with_names, (*self.checkers.violations(), *self.violations))
         return Result(
             seed=seed,
             nodes=nodes,
@@ -264,13 +269,14 @@ class _Run:
             events=self.sim.engine.events,
             faults_fired=dict(sorted(self.nemesis.fired.items())),
             points=dict(sorted({**marks.counts, **_points(self.sim)}.items())),
-            violations=[self._with_names(one) for one in (*self.checkers.violations(), *self.violations)],
+            violations=sorted(violations, key=lambda one: inf if one.seconds is None else one.seconds),
             began=self._began,
             schedule=self.plan,
             intervals=self.nemesis.intervals,
             compactions=self.operator.compactions,
             elections=self.cluster.election_times,
             rounds=self.checkers.rounds,
+            changes=changes.records(),
             logs=self._logs_before_drill or _logs(self.cluster),
         )
 
@@ -331,7 +337,6 @@ class _Run:
         deadline = self.sim.now + _BOOT_SECONDS
         while self.cluster.leader() is None:
             if self.sim.now > deadline or self.sim.failures:
-                self._check_failures()  # a crash is the more useful report
                 self._timed_out("first election", f"no leader within {_BOOT_SECONDS:g} s of starting")
                 return
             await self.sim.sleep(_POLL_SECONDS / 5)

@@ -18,7 +18,7 @@ def explain_verdict(verdict: str, violations: Sequence[Violation]) -> tuple[str,
     """Return a headline and a description of the guarantee that the first violation breaks."""
     if verdict == "valid":
         return "No anomalies found", "All responses, watches and members passed every check."
-    if verdict == "unknown":
+    if verdict == "unknown" or not violations:
         return "Inconclusive result", "A checker reached its limits, or had nothing to check."
     checker, name = violations[0].cause()
     checkers, own = _explanations()["checkers"], _explanations()["properties"].get(name, "")

@@ -22,6 +22,7 @@ from tercet.sim.faults.knobs import generate_knobs
 from tercet.sim.run import Result, run_simulation
 from tercet.sim.violation import Violation
 
+from ..checkers.applied_order import with_applied_changes
 from ..checkers.dispatch import check_history
 from ..checkers.inline import is_feature_operation
 from ..checkers.kubernetes import normalize_to_etcd
@@ -63,6 +64,7 @@ __all__ = [
 ]  # fmt: skip
 
 _CHECK_SECONDS = 30.0
+_UNGUIDED_STEPS = 3000  # of the search, before the members' changes guide it
 _CORRUPT_CHECK_SECONDS = 1.3  # several corruption checks per run, so that false alarms show
 _DRILL_FRACTION = 0.25  # fraction of runs that end with ``sim.faults.divergence.alarm_drill``
 #: The most that a leader change may extend a lease: the time since the last checkpoint (one interval, one
@@ -217,7 +219,7 @@ def check_run(plan: Plan, workload: Clients, result: Result) -> tuple[RunResult,
     if plan.ignore_progress:
         history = without_progress(history)
     started = time.process_time()
-    verdict = check_history(history, limits=Limits(seconds=_CHECK_SECONDS, clock=time.process_time))
+    history, verdict = _check_with_applied_changes(history, result)
     spent = time.process_time() - started
     if verdict.verdict == "valid" and not _main_workload_succeeded(history):
         reason = f"no operation of the workload {plan.main_workload or 'script'} succeeded"
@@ -318,6 +320,22 @@ def _fast_clocks(schedule: Schedule, *, wall_clock: bool) -> float:
 def _is_gentle(schedule: Schedule) -> bool:
     """Return whether leader changes leave no interval in which leases are not timed or checkpointed."""
     return all(has_trait(fault, Trait.GENTLE) for fault in schedule)
+
+
+def _check_with_applied_changes(history: History, result: Result) -> tuple[History, Verdict]:
+    """Check the history. If the search is hard, add the changes that the members applied, and return both."""
+    limits = Limits(seconds=_CHECK_SECONDS, clock=time.process_time)
+    if result.changes and history.header.model == "etcd":
+        verdict = check_history(history, limits=msgspec.structs.replace(limits, steps=_UNGUIDED_STEPS))
+        if verdict.verdict == "valid" or verdict.checker != "etcd":
+            return history, verdict
+        if verdict.verdict == "unknown":
+            guided = with_applied_changes(history, result.changes, round(result.virtual_seconds * 1e9) + 1)
+            verdict = check_history(guided, limits=limits)
+            # After a contradiction, the changes may be at fault, so the history is checked alone.
+            if verdict.verdict == "valid" or verdict.checker not in ("etcd", "watch"):
+                return guided, verdict
+    return history, check_history(history, limits=limits)
 
 
 def _main_workload_succeeded(history: History) -> bool:

@@ -116,6 +116,10 @@ class _Zone(NamedTuple):
     members: list[int]
 
 
+def _invoked_later(one: _Zone, other: _Zone) -> _Zone:
+    return other if other.last_invoke > one.last_invoke else one
+
+
 class _Clusters:
     """The clusters of one partition. Operations are identified by their positions."""
 
@@ -204,7 +208,7 @@ class _Clusters:
         """Look for two clusters each of which must precede the other."""
         zones.sort(key=lambda zone: zone.first_return)
         returns = [zone.first_return for zone in zones]
-        latest = list(accumulate(zones, lambda one, other: other if other[1] > one[1] else one))
+        latest = list(accumulate(zones, _invoked_later))
         for position, zone in enumerate(zones):
             before = min(position, bisect_left(returns, zone.last_invoke))
             if before and (other := latest[before - 1]).last_invoke > zone.first_return:
@@ -215,7 +219,8 @@ class _Clusters:
     def _overlaps(self, zone: _Zone, zones: list[_Zone]) -> Iterator[tuple[int, ...]]:
         """For each cluster that overlaps the zone, yield the operations that order the two both ways."""
         for other in zones:
-            if other is not zone and other.first_return < zone.last_invoke and zone[0] < other.last_invoke:
+            precedes, follows = other.first_return < zone.last_invoke, zone.first_return < other.last_invoke
+            if precedes and follows and other is not zone:
                 yield *self._precedence(zone, other), *self._precedence(other, zone)
 
     def _precedence(self, first: _Zone, second: _Zone) -> tuple[int, int]:

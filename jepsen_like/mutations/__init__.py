@@ -8,6 +8,7 @@ from . import (
     auto_compaction,
     clients,
     corruption_check,
+    drivers,
     lease_auth,
     locks,
     raft_logs,
@@ -29,7 +30,7 @@ MUTATIONS: dict[str, Mutation] = {
     mutation.name: mutation
     for module in (
         raft_votes, raft_logs, raft_members, raft_reads, raft_stability, storage, lease_auth, watches,
-        clients, tokens, auto_compaction, v2, corruption_check, locks, state_machines,
+        clients, tokens, auto_compaction, v2, corruption_check, locks, state_machines, drivers,
     )
     for mutation in module.MUTATIONS
 }  # fmt: skip

@@ -22,7 +22,7 @@ class MutationResult(msgspec.Struct, frozen=True, kw_only=True):
     worst_seconds: float  # CPU time of the slowest search
     starts: int = 1  # the number of independent searches
     exhaustive: str = ""  # moves and states of the exhaustive search, or why the bug has no scope for it
-    violation: str = ""  # the violated rule or the failed checker
+    violation: str = ""  # the violated rule, or the checker and the property
     reason: str = ""
     faults: int = 0  # the length of the schedule that found the bug
     shrunk_to: int = 0
@@ -42,7 +42,7 @@ def format_results(results: Sequence[MutationResult]) -> str:
     """Format at least one result as a table, followed by a summary line."""
     width = max(len(result.mutation) for result in results) + 2
     lines = [
-        f"{'bug':<{width}}{'origin':<28}{'seeds':>7}{'median s':>10}{'worst s':>9}  {'violation':<21}"
+        f"{'bug':<{width}}{'origin':<28}{'seeds':>7}{'median s':>10}{'worst s':>9}  {'violation':<42}"
         f"{'faults':>12}  {'replayed':<10}exhaustive: moves, states"
     ]
     for result in results:
@@ -52,7 +52,7 @@ def format_results(results: Sequence[MutationResult]) -> str:
             replayed = f"{result.replays}/{result.replays}" if result.confirmed else "NO"
         lines.append(
             f"{result.mutation:<{width}}{MUTATIONS[result.mutation].origin:<28}{result.seeds_tried:>7}"
-            f"{result.cpu_seconds:>10.2f}{result.worst_seconds:>9.2f}  {result.violation:<21}{shrunk:>12}  "
+            f"{result.cpu_seconds:>10.2f}{result.worst_seconds:>9.2f}  {result.violation:<42}{shrunk:>12}  "
             f"{replayed:<10}{result.exhaustive or '-'}"
         )
     lines.append(

@@ -19,7 +19,7 @@ from tercet.sim.engine.seeds import stream
 
 from ..campaign.plan import Plan, RunResult, run_plan
 from ..campaign.runner import run_campaign, shrink_run
-from ..campaign.scenarios import SCENARIOS, scenarios_named
+from ..campaign.scenarios import SCENARIOS, reach_failpoint, scenarios_named
 from .results import MutationResult
 
 __all__ = ["SEARCH_HINTS", "SearchHint", "search_simulator"]
@@ -38,6 +38,7 @@ class SearchHint(msgspec.Struct, frozen=True):
     seconds: float = 8.0
     clients: int = 0
     once: bool = False  # the scenario occurs once per run, because overlapping ones would cost the quorum
+    failpoint: str = ""  # instead of scenarios, a fault of this kind and the faults that lead to it
 
 
 #: The hint for each bug. A bug without an entry is searched with all scenarios; the rule checker
@@ -76,6 +77,12 @@ SEARCH_HINTS: Final[Mapping[str, SearchHint]] = MappingProxyType(
         "subscription-resumes-from-now": SearchHint("scenarios:rolling-crash", (3,), "exactly-once", 200),
         "v2-refresh-keeps-deadline": SearchHint("scenarios:leader-transfers", (3,), "v2", 60),
         "v2-events-not-persisted": SearchHint("scenarios:rolling-crash", (3,), "v2", 60),
+        "read-released-early": SearchHint("all", (3,), "concurrent-calls", 0, 3.0),
+        "snapshot-resumes-after-failed-write": SearchHint(
+            sizes=(3,), workload="register", seconds=4.0, failpoint="disk-errors:snapshot.receive.written"
+        ),
+        "failed-expiry-reported": SearchHint("all", (3,), "leases"),
+        "watch-before-compaction": SearchHint("all", (3,), "auto-compaction", seconds=3.0),
         "keys-only-lease": SearchHint("all", (3,), "lock"),
         "unreported-loss": SearchHint("all", (3,), "lock"),
         "unwatched-key": SearchHint("all", (3,), "lock"),
@@ -124,7 +131,7 @@ def search_simulator(
     again = [run_plan(shrunk.plan)[0] for _ in range(replays)]
     return msgspec.structs.replace(
         result,
-        violation=last.checker,
+        violation=": ".join(last.violations[0].cause()),
         reason=last.reason,
         faults=len(found.plan.schedule or ()),
         shrunk_to=len(shrunk.plan.schedule or ()),
@@ -138,7 +145,7 @@ def search_simulator(
 def _passes_without_mutation(plan: Plan) -> bool:
     """Return whether the plan passes without the mutation, which shows that the planted bug is the cause."""
     outcome, _ = run_plan(msgspec.structs.replace(plan, mutation="", until=None))
-    return outcome.verdict == "valid"
+    return not outcome.violations  # a shrunk plan may have left its main workload nothing to check
 
 
 def _plans(mutation: str, first_seed: int, seeds: int, seconds: float | None) -> Iterator[Plan]:
@@ -148,6 +155,11 @@ def _plans(mutation: str, first_seed: int, seeds: int, seconds: float | None) ->
         if hint.once:
             (name,) = scenarios_named(hint.scenarios)
             schedule = tuple(sorted(SCENARIOS[name](stream(seed, "scenarios"), member_names(nodes), 0)))
+        elif hint.failpoint:
+            names = member_names(nodes)
+            schedule = tuple(
+                sorted(reach_failpoint(stream(seed, "scenarios"), hint.failpoint, names, names[-1], 0))
+            )
         yield Plan(
             seed=seed,
             nodes=nodes,

@@ -126,7 +126,8 @@ def _supported_plan(plan: Plan) -> Plan:
     schedule = _generate_schedule(plan) if plan.schedule is None else plan.schedule
     workloads = plan.workloads or (_ALWAYS, _pick_feature(plan.seed, parse_program(plan.against)))
     if plan.schedule is None and plan.faults == "all":
-        schedule = faults_for(workloads, schedule, plan.seconds)
+        needed = faults_for(workloads, schedule, plan.seconds)
+        schedule = tuple(fault for fault in needed if fault.kind in SUPPORTED_FAULTS)
     return resolve_plan(
         msgspec.structs.replace(
             plan,

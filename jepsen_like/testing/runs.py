@@ -12,6 +12,7 @@ import msgspec
 from tercet.core.statemachine.declare import StateMachine
 from tercet.sim.testbed.world import SimulatedWorld, TimelineEvent
 
+from .hypothesis_calls import is_rejection, observe_calls
 from .plan import TestPlan
 
 __tracebackhide__ = True  # pytest shows only the test's frames
@@ -42,6 +43,9 @@ class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
     hosts: tuple[str, ...]  # the possible targets of faults
     timeline: list[TimelineEvent]
     coverage: frozenset[str] = frozenset()
+    notes: tuple[str, ...] = ()  # from ``hypothesis.note`` and ``data.draw``
+    is_rejected: bool = False  # ``hypothesis.assume`` discarded the run, which is not an error
+    has_drawn: bool = False  # the test drew data, so another run of the same plan would differ
 
 
 class NotAwaited(AssertionError):
@@ -79,7 +83,7 @@ def run_test(
         trace=trace,
     )
     error: BaseException | None = None
-    with warnings.catch_warnings(record=True) as caught:
+    with observe_calls() as calls, warnings.catch_warnings(record=True) as caught:
         warnings.filterwarnings("always", message=_NEVER_AWAITED, category=RuntimeWarning)
         try:
             world.run(test)
@@ -87,7 +91,8 @@ def run_test(
             raise
         except BaseException as raised:  # pytest.fail raises a BaseException
             error = raised
-    error = error or _find_unawaited(caught)
+    is_rejected = error is not None and is_rejection(error)
+    error = None if is_rejected else error or _find_unawaited(caught)
     return SimulationResult(
         plan=plan,
         error=error,
@@ -96,4 +101,7 @@ def run_test(
         hosts=(*world.members, *world.hosts),
         timeline=world.timeline,
         coverage=world.coverage,
+        notes=tuple(calls.notes),
+        is_rejected=is_rejected,
+        has_drawn=calls.has_drawn,
     )

@@ -9,8 +9,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from hypothesis import HealthCheck, Phase, Verbosity, given, settings
+from hypothesis import (
+    HealthCheck,
+    Phase,
+    Verbosity,
+    assume,
+    currently_in_test_context,
+    given,
+    reject,
+    settings,
+)
 from hypothesis import strategies as st
+from hypothesis.errors import Unsatisfiable
 from msgspec.structs import replace
 
 from tercet.sim.faults.catalog import generate_schedule
@@ -49,6 +59,7 @@ def search_with_hypothesis(
 
     def test(plan: TestPlan) -> None:
         result = run(plan)
+        assume(not result.is_rejected)
         target_coverage(result.coverage)
         if result.error is not None:
             failed[:] = [result]
@@ -111,7 +122,11 @@ def for_simulations(user_settings: settings) -> settings:
 def search_seeds(
     run: RunPlan, baseline: SimulationResult, kinds: tuple[str, ...], seeds: Iterable[int]
 ) -> SimulationResult | None:
-    """Run ``seeds`` until one fails, and return the shrunk failure, or None. Odd seeds use PCT."""
+    """Run ``seeds`` until one fails, and return the shrunk failure, or None. Odd seeds use PCT.
+
+    A failure that depends on drawn data is not shrunk here, because each run would draw other values.
+    """
+    is_rejected = baseline.is_rejected
     for seed in seeds:
         schedule = (
             generate_schedule(seed, baseline.hosts, _window(baseline), kinds)
@@ -120,7 +135,12 @@ def search_seeds(
         )
         result = run(TestPlan(seed, schedule, pct=seed % 2 == 1))
         if result.error is not None:
-            return _shrunk(run, result)
+            return result if result.has_drawn else _shrunk(run, result)
+        is_rejected = is_rejected and result.is_rejected
+    if is_rejected and currently_in_test_context():
+        reject()  # the example
+    if is_rejected:
+        raise Unsatisfiable("assume() discarded the test's run in every world")
     return None
 
 

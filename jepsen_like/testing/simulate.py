@@ -35,6 +35,7 @@ __tracebackhide__ = True  # pytest shows only the test's frames
 __all__ = ["Simulation", "register_with_hypothesis", "simulate"]
 
 _SEEDS_PER_EXAMPLE = range(2)
+_BASELINE_TRIES = 20
 _EXPECTED_ERRORS = (TercetError, trio.TooSlowError, trio.BrokenResourceError, trio.ClosedResourceError)
 _INTERNAL_MODULES = ("tercet.", "trio.", "outcome.", "contextlib")
 
@@ -55,7 +56,8 @@ def simulate(
     The test receives a ``SimulatedWorld`` in its parameter ``world``; its other parameters are ordinary
     fixtures. Hypothesis generates and shrinks the worlds, so its settings apply: put
     ``@settings(max_examples=1000)`` above this decorator. With ``@given(...)`` above it, the test also
-    receives generated data, and each example runs in a few worlds.
+    receives generated data, and each example runs in a few worlds. ``note``, ``target`` and ``assume`` work
+    in any task. ``assume`` discards one world, and ``data.draw`` draws separately in each.
 
     Example::
 
@@ -119,10 +121,12 @@ class Simulation:
         if found is None:
             return
         trace: list[bytes] = []
-        is_one_of_many = hypothesis.currently_in_test_context() and self.replay is None
+        is_one_of_many = hypothesis.currently_in_test_context() and (self.replay is None or found.has_drawn)
         shown = found if is_one_of_many else play(found.plan, trace=trace.append)
         error = shown.error or found.error
         assert error is not None
+        for note in shown.notes:
+            error.add_note(note)
         error.add_note(format_failure(shown, self._commands(shown.plan, trace), found))
         raise error.with_traceback(_trim_traceback(error))
 
@@ -139,6 +143,7 @@ class Simulation:
     def _find(
         self, play: Callable[[TestPlan], SimulationResult], settings: hypothesis.settings
     ) -> SimulationResult | None:
+        is_example = hypothesis.currently_in_test_context()
         if self.replay is not None:
             result = play(read_plan(self.replay))
             if result.error is not None:
@@ -146,9 +151,12 @@ class Simulation:
             _check_fault_targets(result)
             return None
         baseline = play(TestPlan())
+        # A discarded run may have stopped early, and would not show the test's duration.
+        while baseline.is_rejected and not is_example and baseline.plan.seed < _BASELINE_TRIES:
+            baseline = play(TestPlan(baseline.plan.seed + 1))
         if baseline.error is not None:
             return baseline
-        if self.seeds is not None or hypothesis.currently_in_test_context():
+        if self.seeds is not None or is_example:
             return search_seeds(
                 play, baseline, self.kinds, _SEEDS_PER_EXAMPLE if self.seeds is None else self.seeds
             )

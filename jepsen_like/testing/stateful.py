@@ -7,6 +7,7 @@ sequence of rules determines the run.
 
 from __future__ import annotations
 
+import inspect
 import sys
 import threading
 from collections.abc import Awaitable, Callable
@@ -31,6 +32,7 @@ from tercet.sim.testbed.world import SimulatedWorld
 from . import strategies
 from .failure_report import format_timeline
 from .history import History
+from .hypothesis_calls import context_for_thread
 from .scripted import target_coverage
 
 __tracebackhide__ = True  # pytest shows only the test's frames
@@ -50,12 +52,19 @@ _faults = st.runner().flatmap(
 )
 
 
+def _is_async_rule(method: object) -> bool:
+    """Return whether this is an async function that Hypothesis has marked as a rule or an invariant."""
+    is_marked = any(name.startswith("hypothesis_stateful") for name in getattr(method, "__dict__", ()))
+    return is_marked and callable(method) and inspect.iscoroutinefunction(inspect.unwrap(method))
+
+
 class ClusterMachine(RuleBasedStateMachine):
     """A stateful test of a simulated cluster. Subclass it to add rules and invariants.
 
     The built-in rules read and write the keys ``k/0`` and ``k/1``, inject faults and let time pass.
     ``teardown`` waits for the faults to end, reads the keys from every member, and checks the history for
-    linearizability. Your rules call ``run`` to execute async code in the simulation.
+    linearizability. Your rules call ``run`` to execute async code in the simulation. A rule that is itself
+    async raises ``TypeError``.
 
     Attributes:
         members: The number of members, 1 to 9. Set this and the next three in the subclass.
@@ -72,6 +81,11 @@ class ClusterMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
+        for name, _ in inspect.getmembers(type(self), _is_async_rule):
+            raise TypeError(
+                f"{name} is async, so Hypothesis would never run its body: make it a plain method that calls "
+                "self.run(async_function)"
+            )
         self.world = SimulatedWorld(self.seed, members=self.members, machines=self.machines, limit=86_400)
         self._history = History()
         self._values = count(1)
@@ -80,6 +94,7 @@ class ClusterMachine(RuleBasedStateMachine):
         self._responses: SimpleQueue[outcome.Outcome[Any]] = SimpleQueue()
         self._thread = threading.Thread(target=self._simulate, name="simulation", daemon=True)
         self._ended = False
+        self._example = context_for_thread()
         self._nursery: trio.Nursery
 
     def run(self, function: Callable[..., Awaitable[T]], *args: Any) -> T:
@@ -101,7 +116,8 @@ class ClusterMachine(RuleBasedStateMachine):
         return result
 
     def _simulate(self) -> None:
-        result = outcome.capture(self.world.run, self._serve)
+        with self._example():
+            result = outcome.capture(self.world.run, self._serve)
         self._ended = True
         self._responses.put(result)
 

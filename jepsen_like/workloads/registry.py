@@ -18,7 +18,7 @@ import trio
 from tercet.core.statemachine.definition import definition_of
 from tercet.core.suggest import unknown_name_message
 from tercet.sim.engine.seeds import stream
-from tercet.sim.faults.catalog import KINDS, Fault, Schedule
+from tercet.sim.faults.catalog import KINDS, LEADER, Fault, Schedule
 
 from ..history.format import Header, History
 from . import features as feature_modules
@@ -207,12 +207,14 @@ def is_limited(name: str) -> bool:
 def faults_for(names: Iterable[str], schedule: Schedule, seconds: float) -> Schedule:
     """Return the schedule with any missing faults that these workloads need."""
     last = round(seconds * 1000)
-    needed = {kind: amount for one in _built_in(names) for kind, amount in one.faults.items()}
+    workloads = list(_built_in(names))
+    needed = {kind: amount for one in workloads for kind, amount in one.faults.items()}
     more = (
         Fault(last // 20, kind, last - last // 20 if KINDS[kind].durations[1] else 0, (), needed[kind])
         for kind in needed.keys() - {fault.kind for fault in schedule}
     )
-    return tuple(sorted((*schedule, *more)))
+    bursts = (Fault(last // 2, kind, last // 4, (LEADER,)) for one in workloads for kind in one.bursts)
+    return tuple(sorted((*schedule, *more, *bursts)))
 
 
 def knobs_for(names: Iterable[str], knobs: Mapping[str, int], seed: int) -> dict[str, int]:

@@ -14,6 +14,7 @@ from ..faults.divergence import FalseAlarmChecker
 from ..violation import Checker, Violation
 from ..world.world import SimWorld
 from .determinism import CommittedLog, find_nondeterminism
+from .driver_rules import DriverChecker
 from .durability import DurabilityChecker
 from .liveness import LivenessChecker
 from .raft_probes import RuleChecker
@@ -45,6 +46,7 @@ class Checkers:
             FalseAlarmChecker(node),
             ServingChecker(node),
             RuleChecker(sim.seed),
+            DriverChecker(sim, node),
         )
         #: When each confirmed ReadIndex round was requested and confirmed, in virtual ns.
         self.rounds = self._safety.rounds

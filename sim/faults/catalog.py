@@ -49,6 +49,7 @@ LEADER = "leader"
 KINDS: Mapping[str, Kind] = MappingProxyType(REGISTERED)
 #: The kinds that accept a failpoint name as a suffix.
 AT_POINTS = tuple(name for name, kind in KINDS.items() if kind.at_points)
+_NOT_IN_ALL = Trait.DESTRUCTIVE | Trait.TESTBED | Trait.FOR_WORKLOADS
 _NAMED = 0.6  # probability that a generated fault of these kinds names a failpoint
 
 Schedule: TypeAlias = tuple[Fault, ...]
@@ -68,9 +69,7 @@ def parse_kinds(text: str) -> tuple[str, ...]:
     if text == "none":
         return ()
     if text == "all":
-        return tuple(
-            name for name, kind in KINDS.items() if not kind.traits & (Trait.DESTRUCTIVE | Trait.TESTBED)
-        )
+        return tuple(name for name, kind in KINDS.items() if not kind.traits & _NOT_IN_ALL)
     chosen: dict[str, None] = {}
     for part in (word.strip() for word in text.split(",")):
         found = [name for name, kind in KINDS.items() if part in (name, kind.family)]

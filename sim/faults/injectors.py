@@ -578,6 +578,12 @@ def _lying_disk(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -
     return context.overrides.put(disk, "lying", True, False)
 
 
+@fault_kind("overload", "full", "leader", Trait.FOR_WORKLOADS | Trait.ON_REQUEST)
+def _overload(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    """Make the leader reject its own proposals as too many, including the expiry of leases."""
+    return context.operate(Job(Operator.overload), fault, targets)
+
+
 # -- helpers ----------------------------------------------------------------------------------------
 
 

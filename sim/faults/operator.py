@@ -49,7 +49,7 @@ Heal: TypeAlias = Callable[[], None]
 
 
 class Job(NamedTuple):
-    """What the operator does for one fault. Only one job that reconfigures or corrupts runs at a time."""
+    """The operator's work for one fault. Only one job that reconfigures or corrupts runs at a time."""
 
     run: Callable[[Operator, RpcClient, _Task], Awaitable[None]]
     reconfigures: bool = False  # changes the membership
@@ -119,6 +119,18 @@ class Operator:
             await job.run(self, client, task)
 
     # -- jobs -------------------------------------------------------------------------------------
+
+    async def overload(self, client: RpcClient, task: _Task) -> None:
+        """Leave the target no room for proposals, until the fault ends or the member restarts."""
+        node = self._cluster.nodes.get(task.target)
+        if node is None or node.limits.waiting_bytes < 0:
+            return
+        usual, node.limits.waiting_bytes = node.limits.waiting_bytes, -1
+        try:
+            while not task.ending:
+                await client.world.clock.sleep(_COMPACTION_SECONDS)
+        finally:
+            node.limits.waiting_bytes = usual
 
     async def compact(self, client: RpcClient, task: _Task) -> None:
         """Compact repeatedly, retaining ``amount`` revisions. Every second compaction is physical."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Final
 from zlib import crc32
@@ -69,13 +70,14 @@ class SimBackend:
         self._disk = disk
         self._inode = inode
         self._state = inode.state  # the process's view: a commit is visible once it has returned
-        self._closed = False
+        self._closed = self._has_failed = False
 
     async def commit(self, changes: Iterable[Change]) -> None:
         if THREAD_DELAY_MS:
             await self._disk.wait_for_thread(self._process, THREAD_DELAY_MS * 1_000_000)
         state, growth, checksum = self._with_changes(changes)
-        await self._disk.commit(_Commit(self._disk, self._inode, self._process, state, growth, checksum))
+        with self._committing():
+            await self._disk.commit(_Commit(self._disk, self._inode, self._process, state, growth, checksum))
         self._process.check()
         self._state = self._inode.state
 
@@ -83,14 +85,26 @@ class SimBackend:
         self._process.blocking_disk_operation("commit_now")
         state, growth, checksum = self._with_changes(changes)
         disk = self._disk
-        disk.check_error()
-        disk.check_space(growth)
+        with self._committing():
+            disk.check_error()
+            disk.check_space(growth)
         if disk.host.is_due("sync"):
             disk.host.crash_at("sync")
             self._process.check()
         self._inode.settle(state, durable=False)
         self._state = state
         disk.block(partial(self._settle, state, checksum))
+
+    @contextmanager
+    def _committing(self) -> Iterator[None]:
+        """Note a commit that succeeds after one has failed, for ``sim.checkers.driver_rules``."""
+        has_failed = self._has_failed
+        try:
+            yield
+        except OSError:
+            self._has_failed = True
+            raise
+        self._disk.committed_after_error |= has_failed
 
     def _settle(self, state: State, checksum: int) -> None:
         self._inode.settle(state, durable=not self._disk.lying)

@@ -78,6 +78,7 @@ class SimDisk:
         self.torn = False  # the next power cut tears the last write
         self.directories: dict[str, None] = {"/": None}
         self.files: dict[str, Inode] = {}
+        self.committed_after_error = False  # an open backend took a commit after one had failed
         self.syncs = 0
         self.busy_until = 0  # when all started syncs complete, in virtual ns
         #: Called when the set of durable directory entries changes.

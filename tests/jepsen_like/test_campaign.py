@@ -1,6 +1,7 @@
 """Simulated cluster runs are valid and reproducible, and they detect planted bugs."""
 
 import json
+import random
 import re
 from pathlib import Path
 
@@ -20,7 +21,7 @@ from tercet.jepsen_like.checkers.linearizable import check_linearizable
 from tercet.jepsen_like.checkers.models import MODELS
 from tercet.jepsen_like.history.format import Response
 from tercet.jepsen_like.history.readers import read_history
-from tercet.jepsen_like.workloads.registry import parse_workloads, workload_names
+from tercet.jepsen_like.workloads.registry import draw_workloads, parse_workloads, workload_names
 from tercet.sim.faults.catalog import LEADER, Fault, Schedule, parse_kinds
 from tercet.strategies import fault_schedules
 
@@ -46,7 +47,7 @@ def test_every_workload_is_valid_without_faults(workload: str) -> None:
 
 
 @pytest.mark.parametrize(("text", "expected"), [
-    ("", ("watch", "members", "ttls")),
+    ("", ("watch", *draw_workloads(2, random.Random())[1:])),
     ("any", ("watch",)),
     ("txn", ("txn",)),
     ("lock", ("watch", "lock")),
@@ -131,7 +132,7 @@ def test_planted_bug_is_found_stored_shrunk_replayed_and_reported(tmp_path: Path
     for line in (
         "Watch guarantee violated",
         r"\* c\d: the watch delivers",
-        "VIOLATION: the watch of client c",
+        "VIOLATION: bookmarkable on c",
     ):
         assert re.search(line, shrunk.stdout), shrunk.stdout
     assert "after 0 runs: " in shrunk.stderr

@@ -48,7 +48,7 @@ def test_shrinking_removes_workloads_and_operations_and_stops_at_the_violation(s
     assert (plan.workloads, plan.schedule) == (("register", "lock"), ())
     assert all(one.f.startswith("lock.") for one in run.history.operations)
     assert run.outcome.virtual_seconds == pytest.approx(run.verdict.time / 1e9, abs=0.003)
-    assert run_plan(replace(plan, mutation=""))[0].verdict == "valid"
+    assert run_plan(replace(plan, mutation=""))[0].violations == []
 
 
 def test_text_names_the_property_and_both_holders(shrunk: Path) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Final
 
+from tercet.core.wire.proto import kv_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.jepsen_like.history.format import Comparison, Kv, Operation, Request, Response, Txn, View
 from tercet.net.client import rpc as net
@@ -146,7 +147,7 @@ def _text_of(value: bytes) -> str:
     return value.decode("utf-8", "backslashreplace")
 
 
-def kv_of(found: net.KeyValue[bytes]) -> Kv:
+def kv_of(found: net.KeyValue[bytes] | kv_pb2.KeyValue) -> Kv:
     """Convert a key to its history form."""
     return Kv(
         found.key.decode("utf-8", "backslashreplace"),

@@ -8,11 +8,15 @@ too early. At the end, the first revision must get compacted, whichever member i
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from tercet.core import rpc_errors
+from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError
+from tercet.net.client.rpc import Compacted, RpcClient
+from tercet.sim.faults.operator import LOGIN
 
 from ..workload import feature_workload
 from .base import Anomaly, FeatureClient
@@ -27,6 +31,7 @@ _NAMES: Final = "abcd"
 _TIMEOUT_SECONDS: Final = 3 * RETENTION_SECONDS + 1  # each period compacts what is one period old
 _MAX_TIMEOUT_SECONDS: Final = 25.0  # real clients are stopped soon after this
 _POLL_SECONDS: Final = 0.2
+_WATCH_SECONDS: Final = 1.0
 
 
 @feature_workload(
@@ -61,6 +66,7 @@ async def run_auto_compaction(feature: FeatureClient) -> None:
         if not feature.context.stop.is_set():
             await feature.clock.sleep(feature.rng.randrange(_PAUSE_MS) / 1000)
         await feature.rng.choice(steps)()
+    await iteration.watch_before_compaction()
     feature.deferred_check = iteration.finish
 
 
@@ -79,6 +85,7 @@ class _Iteration:
         await self.keys.verify_events()
         if self.feature.is_final:
             await self.wait_for_compaction()
+            await self.watch_before_compaction()
 
     async def put(self) -> None:
         """Change one key."""
@@ -110,6 +117,30 @@ class _Iteration:
         raise Anomaly(
             f"revision {self.keys.revisions[0]} was never compacted, even after all faults had healed"
         )
+
+    async def watch_before_compaction(self) -> None:
+        """Check on one member that a watch from the last compacted revision is canceled."""
+        await self.put()  # a watch that is not canceled delivers at least this
+        context = self.feature.context
+        with self.feature.clock.timeout(_WATCH_SECONDS), suppress(TercetError):
+            async with context.client(context.number, login=LOGIN) as client:
+                oldest = await self._compact_revision(client, 1)
+                if oldest > 1:
+                    self.feature.check(
+                        await self._compact_revision(client, oldest - 1) >= oldest,
+                        f"the compact revision is {oldest}, but a watch from {oldest - 1} was accepted",
+                        violates="compacted start",
+                    )
+
+    async def _compact_revision(self, client: RpcClient, start: int) -> int:
+        """Return the compact revision with which a watch from ``start`` is canceled, or 0 if it delivers."""
+        try:
+            async with client.watch(self.keys.prefix, range_end=self.keys.end, start_revision=start) as watch:
+                while not (await watch.receive()).events:
+                    pass
+        except Compacted as error:
+            return error.compact_revision
+        return 0
 
     async def _is_readable(self, revision: int) -> bool:
         """Verify a revision. Return False if it is compacted, which implies that all earlier ones are."""

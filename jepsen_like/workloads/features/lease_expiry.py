@@ -40,18 +40,33 @@ class _Lease(msgspec.Struct):
 async def run_lease_expiry(feature: FeatureClient) -> None:
     """Run one iteration."""
     name = feature.name()
-    await feature.concurrently(*(partial(_race_expiry, feature, name, number) for number in range(_LEASES)))
+    races = (partial(_race_expiry, feature, name, number) for number in range(_LEASES))
+    await feature.concurrently(*races, partial(_renew_late, feature, name))
+
+
+async def _grant(feature: FeatureClient, key: str) -> tuple[_Lease, int]:
+    """Grant a lease with one key. Also return its TTL."""
+    granted = await feature.expect_ok("grant", partial(feature.client.lease_grant, _TTL), value=_TTL)
+    lease = _Lease(granted.id, key.encode())
+    put = partial(feature.client.put, lease.key, b"", lease=lease.id)
+    await feature.expect_ok("put", put, key=key, value=lease.id)
+    return lease, granted.ttl
+
+
+async def _renew_late(feature: FeatureClient, name: str) -> None:
+    """Renew an overdue lease. The leader may have failed to expire it."""
+    lease, ttl = await _grant(feature, f"{name}/overdue")
+    await feature.clock.sleep(ttl + _APART_SECONDS)
+    await _renew(feature, lease)
+    await _verify(feature, lease)
 
 
 async def _race_expiry(feature: FeatureClient, name: str, number: int) -> None:
     """Grant one lease and race its expiry."""
     await feature.clock.sleep(number * _APART_SECONDS)
-    granted = await feature.expect_ok("grant", partial(feature.client.lease_grant, _TTL), value=_TTL)
-    lease = _Lease(granted.id, f"{name}/{number}".encode())
-    put = partial(feature.client.put, lease.key, b"", lease=lease.id)
-    await feature.expect_ok("put", put, key=lease.key.decode(), value=lease.id)
+    lease, ttl = await _grant(feature, f"{name}/{number}")
     await _renew(feature, lease)  # the leader may have seen the grant late; a renewal fixes the deadline
-    deadline = feature.now + granted.ttl
+    deadline = feature.now + ttl
     await feature.clock.sleep(max(0.0, deadline + feature.rng.uniform(*_AROUND_SECONDS) - feature.now))
     await _renew(feature, lease)
     await feature.clock.sleep(_SETTLED_SECONDS)
@@ -76,11 +91,12 @@ async def _renew(feature: FeatureClient, lease: _Lease) -> bool:
 
 async def _verify(feature: FeatureClient, lease: _Lease) -> None:
     """Check that a renewed lease has its key and that an expired lease stays expired."""
-    if lease.gone:
-        await _renew(feature, lease)
-        return
     found = await feature.expect_ok("get", partial(feature.client.get, lease.key), key=lease.key.decode())
-    if feature.now < lease.alive_until:
+    if lease.gone:
+        text = f"lease {lease.id} was reported as expired, but its key still exists"
+        feature.check(not found.count, text, violates="final expiry")
+        await _renew(feature, lease)
+    elif feature.now < lease.alive_until:
         feature.check_equal(f"the key count of renewed lease {lease.id}", found.count, 1)
 
 

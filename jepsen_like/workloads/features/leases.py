@@ -57,6 +57,7 @@ class _Lease(msgspec.Struct):
             "nor late."
         ),
     ),
+    bursts=("overload",),
     confirmed=("renew", "ttl", "list"),
 )
 async def run_leases(feature: FeatureClient) -> None:

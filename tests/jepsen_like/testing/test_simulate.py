@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 import trio
-from hypothesis import given, settings
+from hypothesis import assume, given, note, settings, target
 from hypothesis import strategies as st
+from hypothesis.errors import FailedHealthCheck, Unsatisfiable
 
 import tercet
 from tercet.jepsen_like.testing.plan import TestPlan, read_plan
@@ -212,4 +213,64 @@ def test_replay_rejects_a_fault_on_an_unknown_host() -> None:
         test()
     test.tercet_simulation.replay = "0,pause@1+1:web"  # type: ignore[attr-defined]
     with pytest.raises(ValueError, match="pause: unknown host 'web'; choices: c1"):
+        test()
+
+
+FEW = settings(max_examples=10, database=None, deadline=None, derandomize=True)
+
+
+def test_failure_after_a_draw_in_a_task_is_reported_once_with_its_draw() -> None:
+    @settings(FEW, max_examples=50)
+    @given(data=st.data())
+    @tercet.simulate(clients=2)
+    async def test(world: tercet.SimulatedWorld, data: st.DataObject) -> None:
+        async def work() -> None:
+            if data.draw(st.integers(0, 9)) >= 7:
+                raise ValueError("planted")
+
+        await world.clients[0].run(work)
+
+    with pytest.raises(ValueError, match="planted") as caught:
+        test()
+    assert [note.partition(": ")[2] for note in caught.value.__notes__ if note.startswith("Draw")] == ["7"]
+
+
+@pytest.mark.parametrize("seeds", [None, 8])
+def test_note_target_and_assume_work_without_given(seeds: int | None) -> None:
+    @FEW
+    @tercet.simulate(clients=1, seeds=seeds)
+    async def test(world: tercet.SimulatedWorld) -> None:
+        async def work() -> None:
+            target(number)
+            note(f"the number is {number}")
+            assume(number < 0.5)
+
+        number = world.random.random()
+        await world.run_clients(work)
+        assert number >= 0.5
+
+    with pytest.raises(AssertionError) as caught:
+        test()
+    assert re.fullmatch(r"the number is 0\.[0-4]\d*", caught.value.__notes__[-2])
+
+
+def test_target_may_be_called_in_each_world_of_an_example() -> None:
+    @FEW
+    @given(size=st.integers(0, 9))
+    @tercet.simulate(clients=1)
+    async def test(world: tercet.SimulatedWorld, size: int) -> None:
+        target(float(size))
+        assume(size != 3)
+
+    test()
+
+
+@pytest.mark.parametrize("seeds", [None, 2])
+def test_test_that_discards_every_world_does_not_pass(seeds: int | None) -> None:
+    @FEW
+    @tercet.simulate(clients=1, seeds=seeds)
+    async def test(world: tercet.SimulatedWorld) -> None:
+        assume(False)
+
+    with pytest.raises((Unsatisfiable, FailedHealthCheck)):
         test()

@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 import trio
-from hypothesis import Phase, find, given, settings
+from hypothesis import Phase, find, given, note, settings
+from hypothesis import strategies as st
 from hypothesis.database import InMemoryExampleDatabase
-from hypothesis.stateful import rule, run_state_machine_as_test
+from hypothesis.stateful import Bundle, initialize, rule, run_state_machine_as_test
 
 import tercet
 from tercet import strategies
@@ -119,7 +120,9 @@ class SingleMember(ClusterMachine):
 
 
 def test_stateful_test_finds_a_lost_write_and_leaves_no_thread() -> None:
-    quick = settings(database=None, derandomize=True, stateful_step_count=6, phases=[Phase.generate])
+    quick = settings(
+        max_examples=500, database=None, derandomize=True, stateful_step_count=6, phases=[Phase.generate]
+    )
     with MUTATIONS["log-dropped-on-restart"].apply(), pytest.raises(tercet.PropertyViolation) as caught:
         run_state_machine_as_test(SingleMember, settings=quick)  # type: ignore[no-untyped-call, unused-ignore]
     notes = "\n".join(caught.value.__notes__)
@@ -145,3 +148,30 @@ def test_stateful_test_raises_the_error_of_a_background_program() -> None:
         machine.start_program()
     with pytest.raises(RuntimeError, match="has ended"):
         machine.advance_time(10)
+
+
+def test_async_rule_is_rejected() -> None:
+    class Async(SingleMember):
+        keys: Bundle[None] = Bundle("keys")
+
+        @rule(target=keys)
+        async def create(self) -> None: ...
+
+    with pytest.raises(TypeError, match="create is async"):
+        Async()
+
+
+def test_hypothesis_functions_work_in_the_simulation_of_a_stateful_test() -> None:
+    async def fail(data: st.DataObject) -> None:
+        note("inside")
+        raise ValueError(data.draw(st.just("drawn")))
+
+    class Drawing(SingleMember):
+        @initialize(data=st.data())
+        def start(self, data: st.DataObject) -> None:
+            self.run(fail, data)
+
+    quick = settings(database=None, derandomize=True, phases=[Phase.generate])
+    with pytest.raises(ValueError, match="drawn") as caught:
+        run_state_machine_as_test(Drawing, settings=quick)  # type: ignore[no-untyped-call, unused-ignore]
+    assert "inside" in caught.value.__notes__

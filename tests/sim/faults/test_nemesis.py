@@ -216,7 +216,9 @@ def test_generator_covers_exactly_the_non_destructive_kinds() -> None:
     faults = [fault for seed in range(400) for fault in generate_schedule(seed, NODES, 15.0)]
     drawn = {fault.kind.partition(":")[0] for fault in faults}
     assert drawn == {
-        name for name, kind in KINDS.items() if not kind.traits & (Trait.DESTRUCTIVE | Trait.TESTBED)
+        name
+        for name, kind in KINDS.items()
+        if not kind.traits & (Trait.DESTRUCTIVE | Trait.TESTBED | Trait.FOR_WORKLOADS)
     }
 
 

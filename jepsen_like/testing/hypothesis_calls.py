@@ -1,0 +1,76 @@
+"""Make Hypothesis's ``note``, ``target``, ``assume`` and ``data.draw`` work in every run of a simulated test.
+
+Hypothesis expects one run for each example, inside a test that it controls. ``simulate`` runs an example in
+several worlds, and runs the baseline, given seeds and replays without Hypothesis. This module is the only one
+that uses Hypothesis's build context, which is internal.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+
+from hypothesis.control import BuildContext, _current_build_context, currently_in_test_context
+from hypothesis.errors import StopTest, UnsatisfiedAssumption
+from hypothesis.internal.conjecture.data import ConjectureData
+from hypothesis.reporting import current_reporter, with_reporter
+
+__all__ = ["Calls", "context_for_thread", "is_rejection", "observe_calls"]
+
+
+@dataclass
+class Calls:
+    """What one run did with Hypothesis. ``notes`` include draws. Only a final run keeps them."""
+
+    notes: list[str] = field(default_factory=list)
+    has_drawn: bool = False
+
+
+@contextmanager
+def observe_calls() -> Iterator[Calls]:
+    """Give one run its own notes and targets. The example gets its runs' highest score for each label."""
+    calls = Calls()
+    with ExitStack() as stack:
+        if not currently_in_test_context():
+            stack.enter_context(
+                BuildContext(ConjectureData.for_choices([]), is_final=True, wrapped_test=observe_calls)
+            )
+        context = _current_build_context.value
+        assert context is not None
+        if context.is_final:
+            stack.enter_context(with_reporter(lambda text: calls.notes.append(str(text))))
+        data, scores = context.data, context.data.target_observations
+        choices, earlier = len(data.choices), dict(scores)
+        scores.clear()
+        try:
+            yield calls
+        finally:
+            calls.has_drawn = len(data.choices) > choices
+            scores.update({label: max(score, scores.get(label, score)) for label, score in earlier.items()})
+
+
+def is_rejection(error: BaseException) -> bool:
+    """Return whether ``assume`` has discarded the run, in whichever task.
+
+    Raises:
+        StopTest: Hypothesis ended the example in a draw. It must receive this exception unwrapped.
+    """
+    if isinstance(error, StopTest):
+        raise error
+    if isinstance(error, BaseExceptionGroup):
+        rejections = list(map(is_rejection, error.exceptions))
+        return all(rejections)
+    return isinstance(error, UnsatisfiedAssumption)
+
+
+def context_for_thread() -> Callable[[], AbstractContextManager[None]]:
+    """Return a context manager factory that makes another thread part of this thread's example."""
+    return partial(_adopt, _current_build_context.value, current_reporter())
+
+
+@contextmanager
+def _adopt(context: BuildContext | None, reporter: Callable[[object], None]) -> Iterator[None]:
+    with _current_build_context.with_value(context), with_reporter(reporter):
+        yield

@@ -1,0 +1,41 @@
+"""Record every change of a key as the members apply it.
+
+The history checker may need this. After a long outage, dozens of indeterminate writes can take effect without
+any client seeing their order, which is too many to search.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from copy import copy
+
+from tercet.core.mvcc.record import Event, Record
+from tercet.core.raft.state import RaftState
+from tercet.net.node.node import Node
+
+__all__ = ["ChangeLog"]
+
+
+class ChangeLog:
+    """A ``cluster.StepListener``. ``node_of`` returns the node that started last on a host, or None."""
+
+    def __init__(self, node_of: Callable[[str], Node | None]) -> None:
+        self._node_of = node_of
+        self._subscribed: dict[str, Node] = {}
+        self._records: dict[tuple[int, int], Record] = {}  # by revision and position in it
+
+    def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
+        node = self._node_of(name)
+        if node is not self._subscribed.get(name) and node is not None:
+            self._subscribed[name] = node
+            node.subscribe(self._add)
+
+    def _add(self, events: Sequence[Event], revision: int) -> None:
+        for record in (event.record for event in events):
+            position = record.mod_revision, record.sub
+            if position not in self._records or self._records[position].data is None:
+                self._records[position] = copy(record)  # the store evicts values in place
+
+    def records(self) -> list[Record]:
+        """Return the changes in order, each as the first member applied it."""
+        return [self._records[position] for position in sorted(self._records)]

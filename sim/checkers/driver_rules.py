@@ -1,0 +1,151 @@
+"""Check the rules of docs/architecture.md for the code that drives the Raft core, at every step.
+
+Breaking one of them reaches a client only in a rare interleaving, but the rule itself applies all the time:
+
+- A read is released only by a round that began after it arrived, once that round's index is applied.
+- A read context is never reused.
+- The state machine applies only entries that the core has released, which are committed and durable, and
+  never goes back.
+- A proposal enters the log at most once, because the server does not deduplicate requests.
+- A failed write stops the member or, for a snapshot that is being received, discards it.
+- The role, term and leader that services see are those of the core.
+
+``durability`` checks the rules about fsync, ``serving`` the startup gate and ``restart`` the backend. The
+simulated world checks that one task steps the core, and that the event loop never waits for the disk.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+
+from tercet.core.raft.state import RaftState
+from tercet.core.raft.types import Effects, EntryKind, ReadIndex
+from tercet.core.rpc_errors import RpcError
+from tercet.net.node.interfaces import COMMAND_HEADER
+from tercet.net.node.node import Node
+from tercet.net.node.read_index import Done
+
+from ..violation import Checker, Violation
+from ..world.world import SimWorld
+
+__all__ = ["DriverChecker"]
+
+_CONFIRMED_MAX = 1024  # more rounds than a member confirms while one read waits
+
+
+class _Incarnation:
+    """The effects that one process has received from its core."""
+
+    def __init__(self, state: RaftState, earlier: Node | None) -> None:
+        self.state = state
+        self.earlier = earlier  # the node of the previous process on this host
+        self.node: Node | None = None  # known once the member has started
+        self.context = 0  # of the latest round that began
+        self.confirmed: deque[tuple[int, int]] = deque(maxlen=_CONFIRMED_MAX)  # (context, read index)
+        self.released = state.applied_index  # the last entry or snapshot that may be applied
+        self.applied = 0
+
+
+class DriverChecker:
+    """A ``cluster.StepListener``. ``violation`` is the first broken rule.
+
+    Args:
+        node_of: Returns the node that started last on a host, or None before the first start.
+    """
+
+    def __init__(self, sim: SimWorld, node_of: Callable[[str], Node | None]) -> None:
+        self.violation: Violation | None = None
+        self._sim, self._node_of = sim, node_of
+        self._members: dict[str, _Incarnation] = {}
+        self._indexes: dict[bytes, int] = {}  # of the committed proposals, by member ID and sequence number
+
+    def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
+        if event is None:
+            self._members[name] = _Incarnation(state, self._node_of(name))
+            return
+        member = self._members[name]
+        if member.node is not None:
+            self._check_node(name, member, member.node)
+        elif (node := self._node_of(name)) is not None and node is not member.earlier:
+            member.node = node
+            reads = node._reads
+            reads.enqueue = partial(self._enqueue, name, member, reads.enqueue)  # type: ignore[method-assign]
+        member.state = state
+        if self._sim.hosts[name].disk.committed_after_error:
+            self._report(
+                name, "stop after a failed write", "it committed to a backend that lacks a failed commit"
+            )
+        if type(event) is ReadIndex:
+            if event.context <= member.context:
+                self._report(name, "fresh read context", f"round {event.context} follows {member.context}")
+            member.context = event.context
+        assert isinstance(effects, Effects)
+        if effects.reads:
+            member.confirmed += ((read.context, read.read_index) for read in effects.reads)
+        if effects.install is not None:
+            member.released = effects.install.index
+        if effects.committed:
+            member.released = effects.committed[-1].index
+            self._check_proposals(name, effects)
+
+    def _check_node(self, name: str, member: _Incarnation, node: Node) -> None:
+        """Compare the node with the core's previous step, whose effects it has collected by now."""
+        applied, state = node.applied_index, member.state
+        if not member.applied <= applied <= member.released:
+            detail = (
+                f"it is at entry {applied} after {member.applied}; the core released up to {member.released}"
+            )
+            self._report(name, "apply released entries", detail)
+        member.applied = applied
+        seen, actual = (
+            (node.role, node.term, node.leader_id),
+            (state.role, state.current_term, state.leader_id),
+        )
+        if seen != actual:
+            self._report(
+                name, "published role", f"services see {seen}, but role, term and leader are {actual}"
+            )
+
+    def _check_proposals(self, name: str, effects: Effects) -> None:
+        for entry in effects.committed:
+            if entry.kind == EntryKind.NORMAL and len(entry.data) >= COMMAND_HEADER.size:
+                first = self._indexes.setdefault(entry.data[1 : COMMAND_HEADER.size], entry.index)
+                if first != entry.index:
+                    detail = f"entries {first} and {entry.index} have the same request ID"
+                    self._report(name, "propose at most once", detail)
+
+    def _enqueue(
+        self,
+        name: str,
+        member: _Incarnation,
+        enqueue: Callable[[Done, float], None],
+        done: Done,
+        deadline: float,
+    ) -> None:
+        """Stand in for ``ReadIndexQueue.enqueue``, and check the read when it is released."""
+        arrival = member.context
+
+        def released(error: RpcError | None) -> None:
+            if error is None:
+                self._check_read(name, member, arrival)
+            done(error)
+
+        enqueue(released, deadline)
+
+    def _check_read(self, name: str, member: _Incarnation, arrival: int) -> None:
+        assert member.node is not None
+        applied, lowest = member.node.machine.applied_index, None
+        for context, index in reversed(member.confirmed):
+            if context > arrival:
+                if index <= applied:
+                    return
+                lowest = index
+        if lowest is None:
+            self._report(name, "read after its round", "it released a read that no later round had confirmed")
+        else:
+            self._report(name, "read after apply", f"it released a read at entry {applied}, not {lowest}")
+
+    def _report(self, name: str, rule: str, detail: str) -> None:
+        self.violation = self.violation or Violation(Checker.DRIVER, rule, detail, name)

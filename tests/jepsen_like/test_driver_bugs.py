@@ -1,0 +1,40 @@
+"""Planted driver bugs are found under the right property, and applied changes guide the search."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from tercet.jepsen_like.campaign.plan import Plan, run_plan
+from tercet.jepsen_like.checkers.applied_order import with_applied_changes
+from tercet.jepsen_like.checkers.dispatch import check_history
+from tercet.jepsen_like.checkers.verdict import Limits
+from tercet.jepsen_like.mutations.simulator_search import _plans
+
+
+@pytest.mark.parametrize(("mutation", "first_seed", "cause"), [
+    ("read-released-early", 2, ("driver", "read after apply")),
+    ("snapshot-resumes-after-failed-write", 2, ("driver", "stop after a failed write")),
+    ("failed-expiry-reported", 4, ("leases", "final expiry")),
+    ("watch-before-compaction", 0, ("auto-compaction", "compacted start")),
+])  # fmt: skip
+def test_planted_driver_bug_is_found(mutation: str, first_seed: int, cause: tuple[str, str]) -> None:
+    outcomes = (run_plan(plan)[0] for plan in _plans(mutation, first_seed, 40, None))
+    assert next(one for one in outcomes if one.violations).violations[0].cause() == cause
+
+
+def test_applied_changes_decide_a_history_with_many_unobserved_writes() -> None:
+    plan = Plan(seed=1, seconds=0.3, clients=3, pause_ms=100, workloads=("mix",), schedule=())
+    _, record = run_plan(plan)
+    # As after an outage: the writes took effect, but no client saw their responses.
+    writes = [one for one in record.history.operations if one.f in ("txn", "delete", "put")]
+    last_read = max(
+        (one for one in record.history.operations if (one.f, one.outcome) == ("get", "ok")),
+        key=lambda one: one.invoke,
+    )
+    lost = (replace(one, returned=None, outcome="info", result=None) for one in writes)
+    history = replace(record.history, operations=(*lost, last_read), watches=())
+    limits = Limits(steps=1000)
+    assert check_history(history, limits=limits).verdict == "unknown"
+    guided = with_applied_changes(history, record.result.changes, 10**12)
+    assert check_history(guided, limits=limits).verdict == "valid"
