@@ -8,10 +8,18 @@ from typing import Any, Final
 
 import trio
 
+from . import portable
+
 __all__ = ["RealDatagramSocket"]
 
 #: Datagrams received per scheduler iteration.
 RECEIVE_BATCH: Final = 32
+
+
+class _Sender(tuple[Any, ...]):
+    """A socket address, with the control data that selects the source address of a reply."""
+
+    control: list[tuple[int, int, bytes]]
 
 
 class RealDatagramSocket:
@@ -19,7 +27,8 @@ class RealDatagramSocket:
 
     def __init__(self, family: socket.AddressFamily, address: tuple[Any, ...]) -> None:
         # As with TCP, either wildcard address accepts both IPv4 and IPv6.
-        dual_stack = address[0] in ("0.0.0.0", "::") and socket.has_dualstack_ipv6()
+        wildcard = address[0] in ("0.0.0.0", "::")
+        dual_stack = wildcard and socket.has_dualstack_ipv6()
         self._socket = socket.socket(socket.AF_INET6 if dual_stack else family, socket.SOCK_DGRAM)
         self._received = 0
         host = f"[{address[0]}]" if family == socket.AF_INET6 else address[0]
@@ -27,6 +36,8 @@ class RealDatagramSocket:
             self._socket.setblocking(False)
             if dual_stack:
                 self._socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+            # On a host with several addresses, a client drops a reply from one that it did not query.
+            self._tracking = wildcard and portable.track_destinations(self._socket)
             self._socket.bind(("::", address[1]) if dual_stack else address)
         except OSError as problem:
             self._socket.close()
@@ -41,14 +52,22 @@ class RealDatagramSocket:
             await trio.lowlevel.checkpoint()
         while self._socket.fileno() >= 0:
             try:
-                return self._socket.recvfrom(65535)
+                if not self._tracking:
+                    return self._socket.recvfrom(65535)
+                data, address, control = portable.receive_datagram(self._socket, 65535)
+                sender = _Sender(address)
+                sender.control = control
+                return data, sender
             except (BlockingIOError, ConnectionError):  # Windows reports here that an earlier send failed
                 await trio.lowlevel.wait_readable(self._socket)
         raise trio.ClosedResourceError("this socket was closed")
 
     def send(self, data: bytes, address: tuple[Any, ...]) -> None:
         with suppress(OSError):
-            self._socket.sendto(data, address)
+            if isinstance(address, _Sender):
+                self._socket.sendmsg([data], address.control, 0, address)
+            else:
+                self._socket.sendto(data, address)
 
     def close(self) -> None:
         if self._socket.fileno() >= 0:

@@ -27,10 +27,11 @@ __all__ = [
     "adopt_orphans", "after_fork", "allocate", "block_signals", "can_fork", "cpu_seconds", "exited_child",
     "has_record_lock", "kill_process_group", "limit_file_size", "lock_file", "memory_usage", "network_bytes",
     "new_epoll", "open_file", "open_files", "open_files_limit", "parent_death_prefix", "peak_memory_bytes",
-    "private_file", "process_holding", "raise_open_files_limit", "read_at", "read_hidden",
+    "private_file", "process_holding", "raise_open_files_limit", "read_at", "read_hidden", "receive_datagram",
     "require_native_threads", "require_unix", "reuse_address", "signal_group", "signal_name", "signals_named",
     "sockets_listening", "split_command", "supervised_options", "sync_data", "sync_directory", "sync_file",
-    "thread_cpu_seconds", "unblock_signals", "unix_family", "use_utf8_output", "wait_for_input", "write_at",
+    "thread_cpu_seconds", "track_destinations", "unblock_signals", "unix_family", "use_utf8_output",
+    "wait_for_input", "write_at",
 ]  # fmt: skip
 
 
@@ -218,6 +219,27 @@ def unix_family() -> int:
     if not hasattr(_socket, "AF_UNIX"):
         raise OSError(errno.EAFNOSUPPORT, "this system has no Unix sockets; use a TCP address")
     return int(_socket.AF_UNIX)
+
+
+def track_destinations(sock: socket.socket) -> bool:
+    """Prepare a UDP socket for ``receive_datagram``. Return False, and do nothing, except on Linux."""
+    if sys.platform != "linux":
+        return False
+    if sock.family == socket.AF_INET6:
+        sock.setsockopt(socket.IPPROTO_IPV6, _socket.IPV6_RECVPKTINFO, 1)
+    else:
+        sock.setsockopt(socket.IPPROTO_IP, 8, 1)  # IP_PKTINFO, which Python names only since 3.12
+    return True
+
+
+def receive_datagram(sock: Any, size: int) -> tuple[bytes, Any, list[tuple[int, int, bytes]]]:
+    """Return a datagram, its sender, and the control data that sends a reply from its destination address."""
+    data, control, _, sender = sock.recvmsg(size, 64)
+    any_interface = bytes(4)  # the reply may take another route
+    return data, sender, [
+        (level, kind, info[:16] + any_interface if level == socket.IPPROTO_IPV6 else any_interface + info[4:])
+        for level, kind, info in control
+    ]  # fmt: skip
 
 
 def reuse_address(sock: socket.socket, *, share_port: bool = False) -> None:
