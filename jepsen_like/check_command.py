@@ -21,7 +21,7 @@ from .history.edn import parse
 from .history.format import History, Operation, Scalar, Term
 from .history.readers import FORMATS, INCOMPLETE, detect, read_history, scalar
 from .history.robustness import is_report, read_report
-from .history.timeline import draw
+from .history.timeline import describe_batch, describe_watch, draw
 
 __all__ = ["check"]
 
@@ -260,8 +260,12 @@ def _print(path: Path, verdict: Verdict, spent: float, core: bool) -> None:
         f"{spent * 1000:.1f} ms)"
     )
     if verdict.reason:
-        click.echo(f"  {verdict.reason}")
+        click.echo(f"  {verdict.property}: {verdict.reason}" if verdict.property else f"  {verdict.reason}")
     if verdict.core and core:
         click.echo(f"  smallest failing core, {len(verdict.core)} operations:")
         for line in draw(verdict.core):
             click.echo(f"    {line}")
+    if verdict.watch is not None and core:
+        click.echo(f"  {describe_watch(verdict.watch)} delivered, among other responses:")
+        for batch in verdict.watch.batches:
+            click.echo(f"    {describe_batch(batch)}")

@@ -64,9 +64,9 @@ class Verdict(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """The result of one checker.
 
     ``core`` is the smallest invalid sub-history found (empty if valid). ``watch`` is the watch that violated
-    a guarantee. ``checked`` is the length of the longest prefix known to be valid, out of ``total``
-    operations. ``time`` is when the violation became visible; 0 means when the last operation of the core
-    ended.
+    a guarantee, with only the events that show it. ``checked`` is the length of the longest prefix known to
+    be valid, out of ``total`` operations. ``time`` is when the violation became visible; 0 means when the
+    last operation of the core ended.
     """
 
     verdict: Status

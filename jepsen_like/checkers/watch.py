@@ -18,9 +18,13 @@ Where indeterminate writes are indistinguishable, watch events decide the choice
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import groupby
 
 import msgspec
+
+from tercet.sim.ddmin import ddmin
 
 from ..history.format import History, Kv, Operation, Watch, WatchBatch, WatchEvent
 from .auto_compaction import compactions_of, highest_compacted
@@ -81,15 +85,24 @@ def check_watches(history: History, found: EtcdCheck) -> Verdict:
         violation = next(_violations(watch, expected, compactions, closed=history.header.closed), None)
         if violation is not None:
             guarantee, text, change = violation
-            core = (change.operation,) if change is not None and change.operation is not None else ()
+            time = _first_wrong_batch(watch, expected, compactions, closed=history.header.closed)
+            check = partial(_violations, log=expected, compactions=compactions, closed=history.header.closed)
+            evidence = _evidence(watch, violation, check, time)
+            shown = {event.kv.mod_revision for batch in evidence.batches for event in batch.events}
+            writes = {one.revision: one.operation for one in expected if one.revision in shown}
+            core = (
+                tuple(filter(None, writes.values()))
+                if change is None or not change.operation
+                else (change.operation,)
+            )
             return Verdict(
                 verdict="invalid",
                 checker="watch",
                 property=guarantee,
                 reason=f"the watch of process {watch.process} on {watch.key!r} is wrong: {text}",
                 core=core,
-                watch=watch,
-                time=_first_wrong_batch(watch, expected, compactions, closed=history.header.closed),
+                watch=evidence,
+                time=time,
                 total=len(history.watches),
                 checked=history.watches.index(watch),
             )
@@ -121,6 +134,28 @@ def _violations(
     yield from _bookmarks(watch)
     yield from _progress_regressions(watch)
     yield from _against_the_log(watch, log, compactions, closed=closed)
+
+
+def _evidence(
+    watch: Watch, violation: _Violation, check: Callable[[Watch], Iterator[_Violation]], time: int
+) -> Watch:
+    """Return the watch with only the events that show this violation, and the response at ``time``."""
+    items = [(batch, events) for batch in watch.batches for events in [(e,) for e in batch.events] or [()]]
+    first_wrong = [position for position, (batch, _) in enumerate(items) if batch.time == time][:1]
+
+    def with_only(positions: list[int]) -> Watch:
+        groups = groupby(
+            (items[position] for position in sorted({*positions, *first_wrong})), lambda item: item[0]
+        )
+        batches = (
+            msgspec.structs.replace(batch, events=tuple(event for _, events in group for event in events))
+            for batch, group in groups
+        )
+        return msgspec.structs.replace(watch, batches=tuple(batches))
+
+    return with_only(
+        ddmin(range(len(items)), lambda rest, _: rest if violation in check(with_only(rest)) else None)
+    )
 
 
 def _first_wrong_batch(

@@ -42,7 +42,7 @@ def verdict(tmp_path: Path) -> Callable[[Edit], tuple[str, str]]:
         (tmp_path / "report" / "traffic.json").write_text("{}")
         (line,) = CliRunner().invoke(check, ["--json", str(tmp_path)]).stdout.splitlines()
         found = json.loads(line)["verdict"]
-        return found["verdict"], found.get("reason", "")
+        return found["verdict"], f"{found.get('property')}: {found.get('reason')}"
 
     return run
 

@@ -234,7 +234,8 @@ def test_missed_event_is_blamed_on_the_watch_not_the_data() -> None:
     received = batches(WatchEvent("put", A3), WatchEvent("put", B4))
     history = History((*lost, put(50, B4)), (watch(*received, range_end="z", prev_kv=False),))
     found = check_history(history)
-    assert (found.checker, found.watch) == ("watch", history.watches[0])
+    assert found.checker == "watch" and found.watch is not None
+    assert found.watch.invoke == history.watches[0].invoke
     assert "'a' at revision 2 is missing" in found.reason
     whole = watch(*batches(WatchEvent("put", A2)), *received, range_end="z", prev_kv=False)
     assert check_history(msgspec.structs.replace(history, watches=(whole,))).verdict == "valid"
@@ -272,3 +273,19 @@ def test_fields_that_kubernetes_does_not_need_are_optional() -> None:
     assert check_history(normalize_to_etcd(history)).verdict == "valid"
     lost = History(OPERATIONS, (watch(*batches(events[0], *events[2:])),))
     assert "'a' at revision 3 is missing" in check_history(normalize_to_etcd(lost)).reason
+
+
+@pytest.mark.parametrize("name", ["reliable", "unique"])
+def test_counterexample_has_only_the_events_that_matter(name: str) -> None:
+    revisions = range(2, 1002)
+    puts = tuple(Operation(1, "put", 2 * r, 2 * r + 1, "ok", "a", str(r), Response(r)) for r in revisions)
+    delivered = (
+        [r for r in revisions if r != 500] if name == "reliable" else [*revisions[:600], *revisions[599:]]
+    )
+    received = (
+        WatchBatch(5000 + n, r, (WatchEvent("put", Kv("a", str(r), 2, r, r - 1)),))
+        for n, r in enumerate(delivered)
+    )
+    found = check_history(History(puts, (watch(*received, prev_kv=False),)))
+    assert found.property == name and found.watch is not None
+    assert len(found.watch.batches) == 2 and len(found.core) == 1
