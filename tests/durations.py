@@ -1,7 +1,7 @@
 """Recorded durations of test files, which start the longest files first.
 
-``durations.json`` has the seconds of each file that took at least one. The ecosystem tests of a file count
-separately, because they run separately. Outdated durations change only the order of the tests.
+``durations.json`` has the seconds of each file. The ecosystem tests of a file count separately, because
+they run separately. Outdated durations change only the order of the tests.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 
 FILE = Path(__file__).with_name("durations.json")
+#: The seconds assumed for a new file. If it is long and started last, it would run alone at the end.
+_UNKNOWN = 20
 
 
 def _key(nodeid: str, ecosystem: bool) -> str:
@@ -30,7 +32,8 @@ class Durations:
     @pytest.hookimpl(trylast=True)  # after pytest has ordered the tests of a file by their fixtures
     def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
         def seconds(item: pytest.Item) -> int:
-            return self._stored.get(_key(item.nodeid, bool(item.get_closest_marker("ecosystem"))), 0)
+            key = _key(item.nodeid, bool(item.get_closest_marker("ecosystem")))
+            return self._stored.get(key, _UNKNOWN)
 
         if hasattr(self._config, "workerinput"):
             items.sort(key=seconds, reverse=True)  # stable, so the order within a file remains
@@ -43,6 +46,6 @@ class Durations:
             durations = {
                 key: round(seconds)
                 for key, seconds in (self._stored | self._measured).items()
-                if seconds >= 1 and (self._config.rootpath / key.split()[0]).exists()
+                if (self._config.rootpath / key.split()[0]).exists()
             }
             self._file.write_text(json.dumps(durations, indent=0, sort_keys=True) + "\n")

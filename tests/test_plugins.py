@@ -44,7 +44,7 @@ def test_outdated_seed_falls_back_to_a_scan_and_is_replaced(tests: Path) -> None
 def test_longest_file_starts_first_and_removed_files_are_forgotten(tests: Path) -> None:
     for name in "ab":
         (tests / f"test_{name}.py").write_text("def test_it(): pass\n")
-    (tests / "durations.json").write_text('{"tests/test_b.py": 9, "tests/test_removed.py": 20}')
+    (tests / "durations.json").write_text('{"tests/test_b.py": 99, "tests/test_removed.py": 20}')
     output = run(tests, "-v", "-n1", "--dist=loadgroup", "--no-loadscope-reorder", "--store-durations")
     assert output.index("PASSED tests/test_b.py") < output.index("PASSED tests/test_a.py")
     assert "tests/test_removed.py" not in json.loads((tests / "durations.json").read_text())
