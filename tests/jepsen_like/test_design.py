@@ -50,7 +50,7 @@ def test_covering_runs_use_every_size_workload_fault_and_knob(first: int) -> Non
     assert {name for plan in plans for name in plan.knobs or ()} == set(KNOBS)
     kinds = set().union(*(kinds_of(plan) for plan in plans if plan.nodes >= 3))
     assert kinds >= {f"{kind}:{point}" for kind in AT_POINTS for point in FAILPOINTS}
-    assert {kind.partition(":")[0] for kind in kinds} == set(parse_kinds("all"))
+    assert {kind.partition(":")[0] for kind in kinds} == {*parse_kinds("all"), *WORKLOADS["leases"].bursts}
 
 
 @FIRST_SEEDS

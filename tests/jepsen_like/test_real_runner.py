@@ -35,6 +35,7 @@ from tercet.reports.run.report import write_report
 from tercet.sim.faults.catalog import LEADER, Fault, generate_fault
 from tercet.sim.faults.nemesis import Nemesis
 from tercet.sim.faults.operator import CONFIGURATIONS
+from tercet.sim.violation import Checker, Violation
 
 SCHEDULE = (
     Fault(600, "isolate-leader", 1500, (LEADER,)),  # first, while there is certainly a leader
@@ -280,10 +281,13 @@ def test_summary_is_printed_if_a_later_run_fails_to_start(
     assert "n1 does not serve" in shown.output
 
 
+DIVERGED = [Violation(Checker.DIVERGENCE, "convergence", "data differ")]
+
+
 def test_shrinking_continues_if_a_candidate_fails_to_start(tmp_path: Path) -> None:
     calm, record = run_plan(Plan(seed=1, nodes=1, seconds=0.2, workloads=("register",), schedule=()))
     plan = Plan(seed=1, schedule=SCHEDULE, against="etcd", workloads=("register",), clients=1)
-    failure = msgspec.structs.replace(calm, verdict="invalid", checker="divergence", plan=plan)
+    failure = msgspec.structs.replace(calm, verdict="invalid", violations=DIVERGED, plan=plan)
 
     def carry_out_if_large(candidate: Plan) -> RealRun:
         if len(candidate.schedule or ()) < 3:
@@ -302,7 +306,7 @@ def test_shrinking_continues_if_a_candidate_fails_to_start(tmp_path: Path) -> No
 def test_intermittent_failure_is_shrunk(tmp_path: Path) -> None:
     calm, record = run_plan(Plan(seed=1, nodes=1, seconds=0.2, workloads=("register",), schedule=()))
     plan = Plan(seed=1, schedule=SCHEDULE, against="etcd", workloads=("register",), clients=1)
-    failure = msgspec.structs.replace(calm, verdict="invalid", checker="divergence", plan=plan)
+    failure = msgspec.structs.replace(calm, verdict="invalid", violations=DIVERGED, plan=plan)
     runs = count()
 
     def carry_out_sometimes(candidate: Plan) -> RealRun:

@@ -122,7 +122,7 @@ def test_player_omits_replay_status_for_failed_run(run: Path) -> None:
 def test_report_renders_for_any_checker_without_trace(run: Path, checker: str) -> None:
     stored = load_run(run)
     outcome: RunResult = msgspec.structs.replace(
-        stored.outcome, checker=checker, reason="<b>7</b> is missing"
+        stored.outcome, checker=checker, violations=[Violation(checker, "a property", "<b>7</b> is missing")]
     )
     page = render_report(msgspec.structs.replace(stored, outcome=outcome, trace=b""), "run")
     assert "&lt;b&gt;7&lt;/b&gt; is missing." in page
