@@ -1,6 +1,7 @@
 """Active alarms and the commands that they reject.
 
 NOSPACE rejects commands that need space. Deletions and compactions still work, because they free space.
+For user state machines, the leader makes this decision, because only it knows what each command writes.
 CORRUPT rejects every command that changes keys, user state machines or the v2 store, and lease grants,
 revocations and expirations. Reads still work, as in etcd. So do commands for v3 users, members and alarms,
 because an administrator may have to log in and replace a member before disarming the alarm.
@@ -15,7 +16,6 @@ from typing import Final
 import msgspec
 
 from . import rpc_errors
-from .apply_version import STATE_HASH
 from .command import Command
 from .mvcc.record import Delta
 from .wire.proto import rpc_pb2 as rpc
@@ -25,10 +25,10 @@ __all__ = ["Alarm", "Alarms"]
 _KEY = Layout(">Qi")
 _REJECTED_WHEN_CORRUPT: Final = (
     Command.PUT, Command.DELETE_RANGE, Command.TXN, Command.COMPACTION, Command.LEASE_GRANT,
-    Command.LEASE_REVOKE, Command.LEASE_EXPIRE, Command.MACHINE_CALL, Command.MACHINE_TIMERS,
+    Command.LEASE_REVOKE, Command.LEASE_EXPIRE, Command.MACHINE_WRITES, Command.V2_WRITE,
+    Command.V2_EXPIRE,
 )  # fmt: skip
-_NEED_SPACE: Final = (Command.PUT, Command.LEASE_GRANT, Command.MACHINE_CALL, Command.MACHINE_TIMERS)
-_V2_COMMANDS: Final = (Command.V2_WRITE, Command.V2_EXPIRE)
+_NEED_SPACE: Final = (Command.PUT, Command.LEASE_GRANT)
 
 
 class Alarm(msgspec.Struct, frozen=True, array_like=True, order=True):
@@ -77,10 +77,9 @@ class Alarms:
         members = [rpc.AlarmMember(memberID=alarm.member, alarm=alarm.kind) for alarm in reported]  # type: ignore[arg-type]
         return rpc.AlarmResponse(alarms=members).SerializeToString(), ()
 
-    def check_command(self, kind: int, payload: bytes, apply_version: int) -> None:
+    def check_command(self, kind: int, payload: bytes) -> None:
         """Raise ``RpcError`` (CORRUPT or NO_SPACE) if an active alarm rejects the command."""
-        writes = kind in _REJECTED_WHEN_CORRUPT or (kind in _V2_COMMANDS and apply_version >= STATE_HASH)
-        if writes and any(alarm.kind == rpc.CORRUPT for alarm in self.raised):
+        if kind in _REJECTED_WHEN_CORRUPT and any(alarm.kind == rpc.CORRUPT for alarm in self.raised):
             raise rpc_errors.CORRUPT.with_traceback(None)
         if any(alarm.kind == rpc.NOSPACE for alarm in self.raised):
             needs_space = kind in _NEED_SPACE or (

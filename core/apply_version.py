@@ -2,7 +2,7 @@
 
 Members that apply one entry differently diverge without an error. Every change to the effect or the result of
 an entry therefore gets a new apply version, and a build keeps the behavior of each version that it supports.
-A cluster starts at version 1. Once every member supports a newer one, the leader
+A cluster starts at ``INITIAL``. Once every member supports a newer one, the leader
 (``net.background.apply_version``) appends an ``APPLY_VERSION`` entry, and all later entries are applied under
 that version. The version never decreases. It is independent of the etcd version in ``core.versions``.
 
@@ -23,26 +23,17 @@ from .mvcc.record import Delta
 from .rpc_errors import RpcRejected, Status, undecodable
 
 __all__ = [
-    "INITIAL", "INTRODUCED_IN", "MACHINE_SESSIONS", "STATE_HASH", "SUPPORTED", "ApplyVersion",
-    "check_supported", "describe", "encode_activation",
+    "INITIAL", "INTRODUCED_IN", "SUPPORTED", "ApplyVersion", "check_supported", "describe",
+    "encode_activation",
 ]  # fmt: skip
 
-#: The version of an empty log, and of data imported from etcd.
-INITIAL: Final = 1
-#: Adds ``CAPTURE_STATE``. The CORRUPT alarm also rejects writes and expirations of the v2 store.
-STATE_HASH: Final = 2
-#: User state machines get client sessions, the replicated time, timers, events and typed errors. Their dict
-#: fields are real dicts, and a value that does not round-trip fails its command.
-MACHINE_SESSIONS: Final = 3
+#: The version of an empty log, and of data imported from etcd. Only development builds had lower ones.
+INITIAL: Final = 3
 #: The versions that this build can apply. docs/operations.md lists what each one changed.
-SUPPORTED: Final = range(1, MACHINE_SESSIONS + 1)
-#: The version that introduced each command that version 1 lacks. Propose such a command only when
+SUPPORTED: Final = range(INITIAL, INITIAL + 1)
+#: The version that introduced each command that ``INITIAL`` lacks. Propose such a command only when
 #: ``ApplyVersion.allows`` it: an older member stops at a command that it does not know.
-INTRODUCED_IN: Final[dict[int, int]] = {
-    Command.CAPTURE_STATE: STATE_HASH,
-    Command.MACHINE_SESSION: MACHINE_SESSIONS,
-    Command.MACHINE_TIMERS: MACHINE_SESSIONS,
-}
+INTRODUCED_IN: Final[dict[int, int]] = {}
 
 _BUCKET: Final = "apply_version"
 _KEY: Final = b"active"
@@ -61,7 +52,7 @@ def encode_activation(version: int, supporters: tuple[int, ...]) -> bytes:
 
 
 def describe(versions: range) -> str:
-    """Format a range of versions for messages and logs: ``1`` or ``1-3``."""
+    """Format a range of versions for messages and logs: ``3`` or ``3-5``."""
     return str(versions[0]) if len(versions) == 1 else f"{versions[0]}-{versions[-1]}"
 
 

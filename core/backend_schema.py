@@ -8,11 +8,11 @@ configuration at that index, and the base of the matching log.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
 import msgspec
 
-from .data_format import DATA_FORMAT, UNVERSIONED, check_format
+from .data_format import DATA_FORMAT, check_format
 from .errors import Corruption
 from .machine import Machine
 from .members import Members
@@ -29,7 +29,6 @@ from .mvcc.chunks import (
 )
 from .mvcc.record import Record
 from .raft.types import SnapshotMeta
-from .statemachine.definition import Definition
 
 __all__ = [
     "META_BUCKET",
@@ -79,10 +78,10 @@ def decode_meta(row: bytes) -> Meta:
         Corruption: the row is malformed.
     """
     version, _, fields = row.partition(b"\n")
+    if not version.isdigit():
+        raise Corruption("the backend's meta row cannot be decoded: it has no format version")
+    check_format(version, "the backend")
     try:
-        if not version.isdigit():
-            msgspec.msgpack.decode(row, type=Meta)  # an unversioned row has only the fields
-        check_format(version if version.isdigit() else UNVERSIONED, "the backend")
         return msgspec.msgpack.decode(fields, type=Meta)
     except msgspec.MsgspecError as problem:
         raise Corruption(f"the backend's meta row cannot be decoded: {problem}") from problem
@@ -103,20 +102,17 @@ def load_members(rows: Rows) -> tuple[Meta | None, Members]:
     return meta, members
 
 
-def load_machine(rows: Rows, custom: Iterable[Definition] = ()) -> LoadedState:
+def load_machine(rows: Rows) -> LoadedState:
     """Build the state machine from its rows.
 
     Values stay on disk; the caller must connect ``store.resident`` to the backend.
-
-    Args:
-        custom: The definitions of user state machines.
 
     Raises:
         Corruption: A row is malformed.
         UnsupportedFormat: The backend has another format version.
         CannotApply: This build does not support the apply version of the rows.
     """
-    machine, chunks = Machine(custom), ChunkMap()
+    machine, chunks = Machine(), ChunkMap()
     row = rows.get(META_BUCKET, META_KEY)
     if row is None:
         return LoadedState(machine, chunks, None)

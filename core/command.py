@@ -40,13 +40,10 @@ class Command(IntEnum):
     MEMBER_ATTRIBUTES = 10
     LEASE_EXPIRE = 11
     DOWNGRADE = 12
-    MACHINE_CALL = 13  # 13 and 14: core.statemachine
-    MACHINES_OF_MEMBER = 14
+    MACHINE_WRITES = 15  # core.machine_rows
     CAPTURE_STATE = 17  # core.state_hash
     APPLY_VERSION = 18  # core.apply_version
     AS_USER = 19  # wraps another command; 20 to 36: core.auth.commands
-    MACHINE_SESSION = 40  # 40 and 41: core.statemachine
-    MACHINE_TIMERS = 41
     MEMBER_ADD = 45  # 45 to 54: core.members
     MEMBER_REMOVE = 46
     MEMBER_UPDATE = 47

@@ -13,32 +13,29 @@ from typing import Final
 
 from .errors import Rejected
 
-__all__ = ["DATA_FORMAT", "UNVERSIONED", "UnsupportedFormat", "check_format"]
+__all__ = ["DATA_FORMAT", "UnsupportedFormat", "check_format"]
 
-DATA_FORMAT: Final = 2
-#: The format of development builds that had no apply version. They disagree on what entries do, and their
-#: logs do not record which build wrote them, so such a log cannot be replayed safely.
-UNVERSIONED: Final = 1
+DATA_FORMAT: Final = 3
 
 
 class UnsupportedFormat(Rejected):
     """Stored data has a format version that this build cannot read. Nothing was modified."""
 
 
-def check_format(version: int | bytes, source: str) -> None:
+def check_format(version: int | bytes | None, source: str) -> None:
     """Raise ``UnsupportedFormat`` unless ``version`` is this build's.
 
     Args:
         version: a number, or its decimal digits as stored. Other bytes are an unknown version.
+            None: the data has no version.
         source: the file or directory that has this version, for the message.
     """
+    remedy = "use the build of Tercet that wrote it"
+    if version is None:
+        raise UnsupportedFormat(f"{source} has no format version: {remedy}")
     found = str(version) if isinstance(version, int) else version.strip()[:20].decode("ascii", "replace")
-    if found == str(DATA_FORMAT):
-        return
-    remedy = "use the build of Tercet that wrote it, or a newer one"
-    if found == str(UNVERSIONED):
-        remedy = "save a snapshot with the build that wrote it, and restore that snapshot with this build"
-    shown = found if found.isdigit() else repr(found)
-    raise UnsupportedFormat(
-        f"{source} has format version {shown}, but this build supports only {DATA_FORMAT}: {remedy}"
-    )
+    if found != str(DATA_FORMAT):
+        shown = found if found.isdigit() else repr(found)
+        raise UnsupportedFormat(
+            f"{source} has format version {shown}, but this build supports only {DATA_FORMAT}: {remedy}"
+        )

@@ -7,7 +7,7 @@ entry that this build does not understand raises ``CannotApply`` instead, becaus
 
 An expensive entry is applied incrementally (``begin``), so that a member that deletes a million keys does not
 miss heartbeats. Reads of keys continue between the steps and see none of its effects until the last step. Its
-backend rows are withheld until then, and queries of user state machines must wait (``is_mid_entry``).
+backend rows are withheld until then.
 """
 
 from __future__ import annotations
@@ -31,6 +31,8 @@ from .command import COUNTED_BY_V2, HEADER, ApplyResult, Command, Handled, encod
 from .errors import CannotApply, Corruption
 from .lease.commands import LeaseCommands
 from .lease.lessor import Lessor
+from .machine_rows import BUCKET as MACHINE_BUCKET
+from .machine_rows import MachineRows
 from .members import Members
 from .mvcc.counters import Counters
 from .mvcc.evaluate import evaluate_delete, evaluate_put, evaluate_txn
@@ -43,11 +45,8 @@ from .mvcc.validate import check_compaction
 from .raft.types import Entry, EntryKind, decode_conf_change
 from .rpc_errors import RpcError
 from .state_hash import Captures
-from .statemachine.definition import Definition
-from .statemachine.registry import Machines
 from .v2.store import V2Store
 from .versions import Versions
-from .wire.proto import machines_pb2 as machines
 from .wire.proto import rpc_pb2 as rpc
 
 __all__ = [
@@ -68,13 +67,9 @@ _AS_USER: Final = Command.AS_USER
 
 
 class Machine:
-    """One member's copy of the replicated state. Only ``apply`` and ``restore`` modify it.
+    """One member's copy of the replicated state. Only ``apply`` and ``restore`` modify it."""
 
-    Args:
-        custom: The definitions of the user state machines that this member can run.
-    """
-
-    def __init__(self, custom: Iterable[Definition] = ()) -> None:
+    def __init__(self) -> None:
         self.store = Store()
         self.lessor = Lessor()
         self.counters = Counters()  # local to this member, for metrics
@@ -95,17 +90,10 @@ class Machine:
         self.apply_version = ApplyVersion(self.members, self.change)
         self.auth = AuthStore(self.change)
         self.v2 = V2Store()
-        self.custom = Machines(
-            custom,
-            self.members,
-            self.change,
-            lambda: self.applied_index + self.is_mid_entry,
-            self.apply_version,
-        )
+        self.custom = MachineRows(self.change)  # of user state machines
         self.captures = Captures()
         self.applied_index = 0
         self.applied_term = 0
-        self.is_torn = False  # an entry was abandoned halfway (``CannotApply``): do not persist the state
         self.purging = False  # physical compaction is pending: see ``purge``
         self._handlers: dict[int, Callable[[bytes], Handled]] = {
             Command.PUT: self._put,
@@ -117,7 +105,7 @@ class Machine:
             **self.apply_version.handlers(),
             **self._leases.handlers(),
             **self.members.handlers(),
-            **self.custom.handlers(),
+            Command.MACHINE_WRITES: self._machine_writes,
             **AuthCommands(self.auth, lambda: self.applied_index).handlers(),
             Command.CAPTURE_STATE: partial(self.captures.handle, self),
             Command.V2_WRITE: self._v2_write,
@@ -152,11 +140,6 @@ class Machine:
     def downgrade(self) -> str:
         """The target version of the downgrade in progress; "" if there is none."""
         return self.versions.downgrade
-
-    @property
-    def is_mid_entry(self) -> bool:
-        """Whether the entry after ``applied_index`` is partly applied."""
-        return self._staged is not None
 
     # ---- reads
 
@@ -199,11 +182,6 @@ class Machine:
         assert not delta
         return revision, body
 
-    def query_custom(self, request: machines.CallRequest) -> bytes:
-        """Run a user state machine query, validated by ``Machines.version_for``. May raise ``RpcError``."""
-        assert not self.is_mid_entry
-        return self.custom.query(request)
-
     # ---- writes
 
     def apply(self, entry: Entry) -> ApplyResult:
@@ -219,8 +197,8 @@ class Machine:
 
         Raises:
             Corruption: The entry does not follow the last applied one, or is too short to be a command.
-            CannotApply: This build lacks the entry's command, the apply version that it activates, or the
-                user state machine that it calls. The entry is not applied.
+            CannotApply: This build lacks the entry's command, or the apply version that it activates. The
+                entry is not applied.
         """
         if entry.index != self.applied_index + 1:
             raise Corruption(f"entry {entry.index} cannot follow {self.applied_index}")
@@ -247,7 +225,6 @@ class Machine:
         except RpcError as rejected:
             error = rejected.with_traceback(None)
         except CannotApply:
-            self.is_torn = True
             self.applied_index, self.applied_term = entry.index - 1, before
             raise
         except DecodeError:
@@ -273,7 +250,7 @@ class Machine:
         if kind in INTRODUCED_IN and (rejection := self.apply_version.rejection(kind)):
             raise rejection
         if self._alarms.raised:
-            self._alarms.check_command(kind, payload, self.apply_version.active)
+            self._alarms.check_command(kind, payload)
         return handler(payload)
 
     def _in_steps(
@@ -290,9 +267,6 @@ class Machine:
             error = rejected.with_traceback(None)
         except DecodeError:
             error = rpc_errors.undecodable(f"command {entry.data[0]}")
-        except CannotApply:
-            self.is_torn = True
-            raise
         self.changes |= self._staged
         self._staged = None
         self.applied_index, self.applied_term = entry.index, entry.term
@@ -380,6 +354,9 @@ class Machine:
         self.purging = True
         return b"", ()
 
+    def _machine_writes(self, payload: bytes) -> Handled:
+        return self.custom.apply(payload, self.applied_term, self.auth.active_revision)
+
     def _v2_write(self, payload: bytes) -> tuple[bytes, Delta]:
         """Apply a v2 write. The waiting request reads its result from the store's newest event."""
         self.v2.write(payload)
@@ -427,13 +404,13 @@ class Machine:
             **self.members.loaders(),
             **self.auth.loaders(),
             **self.v2.loaders(),
-            **self.custom.loaders(),
+            MACHINE_BUCKET: self.custom.load,
         }
 
     def load_records(self, revision: int, compacted: int, records: Iterable[Record]) -> None:
         """Load the MVCC store and attach keys to their leases. Call this after all other rows are loaded."""
         self.store.load(revision, compacted, records)
-        self.custom.loaded()
+        self.custom.finish_loading()
         for record in self.store.leased():
             self.lessor.attach(record.lease, record.key)
         self.v2.finish_loading()

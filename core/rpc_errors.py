@@ -36,7 +36,6 @@ __all__ = [
     "LEASE_NOT_FOUND",
     "LEASE_PROVIDED",
     "LEASE_TTL_TOO_LARGE",
-    "MACHINE_CHANGED",
     "MEMBER_BAD_URLS",
     "MEMBER_EXISTS",
     "MEMBER_NOT_FOUND",
@@ -62,6 +61,7 @@ __all__ = [
     "ROLE_NOT_GRANTED",
     "ROOT_ROLE_MISSING",
     "ROOT_USER_MISSING",
+    "STALE_WRITES",
     "STOPPED",
     "TIMEOUT",
     "TIMEOUT_CONNECTION_LOST",
@@ -191,10 +191,8 @@ TIMEOUT_CONNECTION_LOST = RpcUnknown(
 TIMEOUT_WAIT_APPLIED = RpcRejected(
     Status.UNAVAILABLE, "etcdserver: request timed out, waiting for the applied index took too long"
 )
-#: The call targets a version of a user state machine that is not active. The member retries it.
-MACHINE_CHANGED = RpcRejected(
-    Status.FAILED_PRECONDITION, "tercet: another version of the state machine is active"
-)
+#: An entry of ``core.machine_rows`` had no effect. The member evaluates its calls again.
+STALE_WRITES = RpcRejected(Status.ABORTED, "tercet: the writes were computed from another state")
 # Users, roles and tokens.
 AUTH_FAILED = RpcRejected(
     Status.INVALID_ARGUMENT, "etcdserver: authentication failed, invalid user ID or password"

@@ -11,10 +11,10 @@ from .apply_version import INITIAL, ApplyVersion, check_supported
 from .auth.store import AuthStore, Row
 from .errors import Corruption
 from .lease.lessor import Lease, Lessor
+from .machine_rows import MachineRows
 from .members import Members, MemberView
 from .mvcc.record import Record
 from .mvcc.store import Store
-from .statemachine.registry import Machines
 from .v2.store import Dump, V2Store
 from .versions import Versions
 
@@ -34,7 +34,7 @@ class Serializable(Protocol):
     versions: Versions
     apply_version: ApplyVersion
     v2: V2Store
-    custom: Machines
+    custom: MachineRows
 
 
 class State(msgspec.Struct, array_like=True):
@@ -53,7 +53,7 @@ class State(msgspec.Struct, array_like=True):
     auth: list[Row]
     downgrade: str = ""
     v2: Dump = msgspec.field(default_factory=Dump)
-    custom: list[tuple[str, bytes, bytes]] = []
+    custom: list[tuple[bytes, bytes]] = []
     apply_version: int = INITIAL
 
 
@@ -119,7 +119,6 @@ def unpack_into(machine: Serializable, data: bytes) -> None:
     for bucket, key, value in state.auth:
         load_auth[bucket](key, value)
     machine.v2.restore(state.v2)
-    load_custom = machine.custom.loaders()
-    for bucket, key, value in state.custom:
-        load_custom[bucket](key, value)
-    machine.custom.loaded()
+    for key, value in state.custom:
+        machine.custom.load(key, value)
+    machine.custom.finish_loading()

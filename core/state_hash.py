@@ -13,9 +13,9 @@ loaded a snapshot.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from hashlib import blake2b
-from itertools import chain, islice
+from itertools import islice
 from typing import Any, Final, TypeAlias
 
 import msgspec
@@ -25,8 +25,6 @@ from .command import Handled
 from .mvcc.incremental import PAGE_BYTES, PAGE_KEYS, Steps, run_first_step
 from .mvcc.record import Delta
 from .serialize import Serializable
-from .statemachine.canonical import CanonicalForm
-from .statemachine.definition import Definition
 
 __all__ = ["CAPTURES_MAX", "Capture", "Captures", "ComponentHash", "hash_capture"]
 
@@ -36,8 +34,8 @@ CAPTURES_MAX: Final = 8
 _PAGES_PER_STEP: Final = 10
 
 _Page: TypeAlias = dict[Any, Any]
-#: Turns a row's key and value into the name of its component and the bytes to hash; None: skip the row.
-_Encoder: TypeAlias = Callable[[Any, Any], tuple[str, bytes] | None]
+#: Turns a row's key and value into the name of its component and the bytes to hash.
+_Encoder: TypeAlias = Callable[[Any, Any], tuple[str, bytes]]
 
 _pack: Final = msgspec.msgpack.Encoder().encode
 
@@ -46,7 +44,7 @@ class ComponentHash(msgspec.Struct, frozen=True, array_like=True):
     """The hash of one component. Two members' values are comparable only if their layouts are equal."""
 
     value: int  # unsigned, 64 bits
-    layout: str = ""  # describes what may differ between correct members, such as the type of a field
+    layout: str = ""  # describes what may differ between correct members
 
 
 class Capture(msgspec.Struct):
@@ -102,11 +100,9 @@ def hash_capture(capture: Capture) -> Steps[dict[str, ComponentHash]]:
     while capture.pages:
         encode, page = capture.pages.pop()
         for key, value in page.items():
-            encoded = encode(key, value)
-            if encoded is not None:
-                name, data = encoded
-                sums[name] += int.from_bytes(blake2b(data, digest_size=8).digest(), "big")
-                size += len(data)
+            name, data = encode(key, value)
+            sums[name] += int.from_bytes(blake2b(data, digest_size=8).digest(), "big")
+            size += len(data)
             rows += 1
             if rows >= PAGE_KEYS or size >= PAGE_BYTES:
                 rows = size = 0
@@ -134,18 +130,9 @@ def _sources(machine: Serializable) -> Iterator[_Source]:
     # Members that migrated from etcd data directories start their event histories at different indexes.
     first = v2.oldest_watchable_index
     yield _component("v2 events", enumerate(v2.events_from(first)), layout=f"from index {first}")
-    yield _component("state machine versions", custom.active_versions.items())
-    yield _component("state machine announcements", custom.announcements())
-    for name, definition in custom.definitions.items():
-        if name in custom.active_versions:
-            yield _state_machine(definition, custom.rows_of(name))
-    for name, rows, comparable in custom.support_rows() if custom.has_sessions else ():
-        yield _support(f"state machine {name}", rows, comparable)
-
-
-def _support(name: str, rows: Mapping[bytes, bytes], comparable: Callable[[bytes, bytes], Any]) -> _Source:
-    """Hash sessions, timers or events without their JSON, which can differ as in ``_state_machine``."""
-    return _Source({name: ""}, rows.items(), lambda key, data: (name, _pack((key, comparable(key, data)))))
+    yield _component("state machine groups", dict.fromkeys(custom.groups).items())
+    for name, rows in custom.groups.items():
+        yield _component(f"state machine {name}", rows.items())
 
 
 def _without_password(user: User) -> User:
@@ -163,22 +150,3 @@ def _component(
         return name, _pack((key, value if convert is None else convert(value)))
 
     return _Source({name: layout}, rows, encode)
-
-
-def _state_machine(definition: Definition, rows: Mapping[bytes, bytes]) -> _Source:
-    """Make each field a component, with the values that this member's code reads from the rows.
-
-    Correct members can hold different bytes. During a rolling deployment, one of them may already write a
-    dataclass with an additional attribute. Such a field is comparable again when the deployment is complete.
-    """
-    codecs = {**definition.tables, **{name: field.codec for name, field in definition.fields.items()}}
-    prefix = f"state machine {definition.name}."
-    fields = {name.encode(): (prefix + name, CanonicalForm(codec)) for name, codec in codecs.items()}
-    defaults = [(field.row, field.default) for field in definition.fields.values() if field.row not in rows]
-
-    def encode(row: bytes, data: bytes) -> tuple[str, bytes] | None:
-        field = fields.get(row.partition(b"\0")[0])
-        return None if field is None else (field[0], _pack((row, field[1].of(data))))
-
-    layouts = {name: form.layout for name, form in fields.values()}
-    return _Source(layouts, chain(defaults, rows.items()), encode)

@@ -12,9 +12,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from tercet.core.statemachine.definition import Definition
-
 from .compatibility import ETCD_VERSION, Behavior, behavior_of
+from .statemachine.definition import Definition
 from .telemetry.log_rotation import Rotation
 from .tls.settings import ClientTls, TlsSettings
 
@@ -151,6 +150,7 @@ class MemberConfig:
     log_format: str = "json"  # or console
     trace_file: str = ""  # "": no trace
     machines: tuple[Definition, ...] = ()  # user state machines
+    machine_call_timeout: float = 0.5  # seconds after which a call of one is interrupted; > 0
     wal_segment_bytes: int = 67_108_864  # capacity of one WAL file, >= 4096; small in simulations
     #: Maximum size of uncommitted proposals on the leader; further ones are rejected. 0: no limit.
     max_uncommitted_bytes: int = 134_217_728

@@ -28,7 +28,6 @@ from tercet.core.wire.peer import HelloReject
 from .background.apply_version import ApplyVersionMonitor
 from .background.compactor import Compactor
 from .background.corruption_check import CorruptionCheck
-from .background.state_machines import StateMachineDriver
 from .background.version_monitor import VersionMonitor
 from .config import MemberConfig
 from .dial import Dialer
@@ -51,7 +50,7 @@ from .startup.bootstrap import BootstrapResult, plan_start
 from .startup.discovery import join_discovery
 from .startup.discovery_srv import discover
 from .startup.migrate import adopt_etcd_directory
-from .startup.publish import log_soft_state, publish, publish_cluster_version, publish_machines
+from .startup.publish import log_soft_state, publish, publish_cluster_version
 from .startup.recovery import recover
 from .startup.restore import check_restored
 from .storage.committer import Committer
@@ -103,7 +102,7 @@ async def run_member(
             (``net.startup.bootstrap``).
         Corruption: The WAL is corrupt or the disk failed.
         UnsupportedFormat: The data directory has another format version; nothing was modified.
-        CannotApply: This member lacks the cluster's apply version, a command or a user's state machine.
+        CannotApply: This member lacks the cluster's apply version or a command.
         ValueError: The configuration is inconsistent.
     """
     try:
@@ -171,7 +170,6 @@ class _Member:
             config.corrupt_check_time if config.machines else config.corrupt_check_time or 0.0,
             config.compact_hash_check_time if config.compact_hash_check_enabled else 0.0,
         )
-        self._machines = StateMachineDriver(world, node) if config.machines else None
 
     def _build_peer_server(self, world: World, config: MemberConfig, node: Node, identity: Identity) -> None:
         node.snapshots = self._snapshots = SnapshotDriver(
@@ -334,9 +332,6 @@ class _Member:
                     nursery.start_soon(self._client_server.run)
                     nursery.start_soon(self._services.run)
                     nursery.start_soon(self._v2.run)
-                    nursery.start_soon(publish_machines, self._world, self._config, self.node)
-                    if self._machines is not None:
-                        nursery.start_soon(self._machines.run)
                     nursery.start_soon(self._versions.run)
                     nursery.start_soon(self._apply_version.run)
                     peers, evict = self._peer_server.serve, self._peer_server.drop_unadmitted

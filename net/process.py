@@ -15,7 +15,7 @@ import socket
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Final
 
@@ -36,7 +36,6 @@ from .member import RunningMember, run_member
 from .proxies.v2.server import run_proxy, starts_as_proxy
 from .real.member_world import member_world
 from .real.portable import UnsupportedPlatform, lock_memory, raise_open_files_limit, unix_family
-from .real.stuck_calls import log_stuck_calls
 from .real.world import RealProbe, default_host
 from .server.console.live_trace import Player
 from .startup.discovery import ClusterFull
@@ -126,8 +125,7 @@ def _run(
     for warning in startup.warnings:
         world.probe.log("warn", warning)
     try:
-        with log_stuck_calls(world.probe) if config.machines else nullcontext():
-            return trio.run(_serve, world, config, player, strict_exception_groups=True)
+        return trio.run(_serve, world, config, player, strict_exception_groups=True)
     except KeyboardInterrupt:
         return 130
     except (OSError, TercetError, ValueError) as problem:

@@ -9,8 +9,8 @@ and must not use ``trio.sleep``, ``trio.current_time``, ``time``, ``open`` or so
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
@@ -32,11 +32,16 @@ __all__ = [
     "DiskFile",
     "DiskLock",
     "InlineCompute",
+    "InlineUserCode",
+    "Interrupted",
     "Listener",
     "Network",
     "Probe",
     "ReceiveLoop",
     "Rng",
+    "UserCall",
+    "UserCode",
+    "UserJob",
     "World",
     "stall",
 ]
@@ -365,6 +370,55 @@ class InlineCompute:
         return function()
 
 
+class UserCall(Protocol):
+    """A call of user code. It changes nothing that the member uses, so it can be abandoned at any point."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def needs_trial(self) -> bool:
+        """Whether it may have blocked or stopped another member, and should first run where it cannot."""
+
+    def run(self) -> object:
+        """Run the call and return its outcome. Never raises."""
+
+
+@dataclass(frozen=True, slots=True)
+class Interrupted:
+    """The outcome of a call that has not returned. In a message, ``reason`` follows the name of the call."""
+
+    reason: str
+    stack: str = ""
+    has_run: bool = True
+
+
+#: Yields calls, and receives the outcome of each, or ``Interrupted``.
+UserJob: TypeAlias = Generator[UserCall, Any, None]
+
+
+class UserCode(Protocol):
+    """Runs the code of user state machines."""
+
+    async def run(self, job: UserJob, seconds: float, close: Callable[[], None]) -> None:
+        """Run a job to its end, and each of its calls for at most ``seconds``. This need not be a checkpoint.
+
+        The job may run in another thread while other tasks go on, so it must not touch their state. ``close``
+        may be called from any thread, and asks the job to end after its current call.
+        """
+
+
+class InlineUserCode:
+    """A ``UserCode`` that runs the calls in the caller's task, without a time limit."""
+
+    async def run(self, job: UserJob, seconds: float, close: Callable[[], None]) -> None:
+        """As in ``UserCode``."""
+        outcome = None
+        with suppress(StopIteration):
+            while True:
+                outcome = job.send(outcome).run()
+
+
 class Probe(Protocol):
     """The sink for a member's logs, metrics and traces. It never affects behavior."""
 
@@ -401,6 +455,7 @@ class World:
     probe: Probe
     environment: Mapping[str, str]
     compute: Compute = field(default_factory=InlineCompute)
+    user_code: UserCode = field(default_factory=InlineUserCode, kw_only=True)
     descriptors: int = 1 << 20  # open file limit
     budget: WorkBudget = field(kw_only=True)  # shared by the tasks that do expensive work
 

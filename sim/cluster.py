@@ -151,6 +151,11 @@ class Cluster:
             "initial_cluster": {other: (self.peer_url(other),) for other in self._initial_clusters[name]},
         }
 
+    def reconfigure(self, name: str, **fields: Any) -> None:
+        """Change ``MemberConfig`` fields of a member from its next start, also one after a fault."""
+        self.options_of[name] = {**self.options_of.get(name, {}), **fields}
+        self.sim.programs[name] = self._program(name)
+
     def start(self) -> None:
         """Start every member."""
         for name in self.names:

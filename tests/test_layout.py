@@ -33,7 +33,7 @@ NOT_DRIVERS = {
     "net/real/client_world.py",
     "net/real/bind_errors.py",
     "net/real/thread_pool.py",
-    "net/real/stuck_calls.py",
+    "net/real/user_code.py",
     "net/tls/authority.py",
     "net/tls/load_pem.py",
     "net/tls/commands.py",

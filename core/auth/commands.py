@@ -19,12 +19,10 @@ from ..lease.lessor import Lessor
 from ..mvcc.incremental import Steps
 from ..mvcc.record import Delta
 from ..rpc_errors import RpcError
-from ..statemachine.batch import calls_in
-from ..wire.proto import machines_pb2 as machines
 from ..wire.proto import rpc_pb2 as rpc
 from . import authorize
 from .store import AuthStore
-from .values import WRITE, Identity, Permission
+from .values import Identity, Permission
 
 __all__ = [
     "AS_USER",
@@ -65,7 +63,7 @@ AUTH_COMMANDS: Mapping[str, int] = {
 }
 
 _OPEN_TO_ALL = (AUTHENTICATE, USER_GET, ROLE_GET)  # open to all users, or checked separately
-_PUT, _DELETE_RANGE, _TXN, _LEASE_REVOKE, _MACHINE_CALL = 1, 2, 3, 6, 13
+_PUT, _DELETE_RANGE, _TXN, _LEASE_REVOKE = 1, 2, 3, 6
 _ENVELOPE = Layout(">BQH")  # command, auth revision, length of the user name
 _NAME_BYTES_MAX = 0xFFFF
 _AUTHENTICATE = Layout(">QB")  # auth revision, length of the token digest
@@ -133,10 +131,6 @@ def authorize_command(
 def _check_command(auth: AuthStore, identity: Identity, kind: int, payload: bytes) -> RpcError | None:
     if kind == _DELETE_RANGE:
         return authorize.check_delete(auth, identity, rpc.DeleteRangeRequest.FromString(payload))
-    if kind == _MACHINE_CALL:
-        calls = calls_in(machines.CallRequest.FromString(payload))
-        errors = (authorize.check_call(auth, identity, one.machine, one.method, WRITE) for one in calls)
-        return next(filter(None, errors), None)
     if not ENABLE <= kind <= ROLE_REVOKE:
         return None
     if kind == USER_GET:

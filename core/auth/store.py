@@ -72,6 +72,11 @@ class AuthStore:
 
     # ---- queries
 
+    @property
+    def active_revision(self) -> int:
+        """A value that changes whenever permissions may have changed; 0 while auth is disabled."""
+        return self.revision if self.enabled else 0
+
     def user(self, name: str) -> User:
         """Return the user, or raise USER_NOT_FOUND."""
         user = self.users.get(name)

@@ -14,9 +14,9 @@ import msgspec
 from ..auth.values import encode_role, encode_user
 from ..backend_schema import Meta
 from ..machine import Machine
+from ..machine_rows import BUCKET as MACHINE_BUCKET
 from ..mvcc.chunks import Rows, stored_records
 from ..mvcc.record import Record
-from ..statemachine.registry import saved_rows
 from ..v2.snapshot import saved_rows as saved_v2
 from .schema import EtcdState, StoredAuth, StoredLease, StoredMember, key_entry
 
@@ -49,7 +49,7 @@ def state_of(machine: Machine) -> EtcdState:
         ],
         removed=removed,
         auth=_auth_of(machine),
-        machines=saved_rows(machine.custom.scan),
+        machines=machine.custom.rows if machine.custom.groups else None,
         v2=saved_v2(machine.v2.scan),
     )
 
@@ -68,7 +68,7 @@ def _auth_of(machine: Machine) -> StoredAuth:
 def state_in(rows: Rows, meta: Meta) -> EtcdState:
     """Return the state in the rows of one commit, except for the keys."""
     machine = Machine()
-    copied = machine.custom.loaders() | machine.v2.loaders()  # these rows are copied unchanged
+    copied = {MACHINE_BUCKET, *machine.v2.loaders()}  # these rows are copied unchanged
     for bucket, load in machine.loaders().items():
         for key, value in rows.scan(bucket) if bucket not in copied else ():
             load(key, value)
@@ -76,7 +76,7 @@ def state_in(rows: Rows, meta: Meta) -> EtcdState:
         state_of(machine),
         applied_index=meta.index,
         compacted=meta.compacted,
-        machines=saved_rows(rows.scan),
+        machines=(lambda: rows.scan(MACHINE_BUCKET)) if any(rows.scan(MACHINE_BUCKET)) else None,
         v2=saved_v2(rows.scan),
     )
 

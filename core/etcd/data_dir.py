@@ -22,13 +22,11 @@ import google_crc32c
 import msgspec
 
 from ..members import MemberView
-from ..statemachine.registry import renumbered_rows
 from ..v2.store import V2Store
 from ..v2.tree import Tree, parent_of
 from ..wire.proto import stored_pb2 as stored
 from ..wire.varint import encode_varint
-from .bbolt.reader import Bucket
-from .schema import MACHINES, V2_STORE, Entries, StoredMember, encode_revision
+from .schema import V2_STORE, Entries, StoredMember, encode_revision
 from .snapshot import Import
 from .wal import records
 
@@ -73,8 +71,6 @@ def restored_buckets(
     if bump:
         skipped = meta[b"scheduledCompactRev"] = encode_revision(source.last_revision() + bump, 0)
         found[b"key"] = partial(_followed_by, found.get(b"key", tuple), (skipped + b"t", b""))
-    if MACHINES in old:
-        found[MACHINES] = partial(_renumbered, old[MACHINES])
     found[b"cluster"] = found[b"members_removed"] = tuple
     found[b"members"] = partial(sorted, [(b"%x" % member.id, _context(member)) for member in members])
     found[b"meta"] = partial(sorted, meta.items())
@@ -88,10 +84,6 @@ def _roles(members: Sequence[MemberView]) -> tuple[list[int], list[int]]:
 
 def _conf_state(members: Sequence[MemberView]) -> bytes:
     return _message(dict(enumerate(_roles(members), 1)))
-
-
-def _renumbered(bucket: Bucket) -> Iterator[tuple[bytes, bytes]]:
-    return renumbered_rows(bucket.items())
 
 
 def _followed_by(entries: Entries, entry: tuple[bytes, bytes]) -> Iterator[tuple[bytes, bytes]]:

@@ -13,6 +13,7 @@ from typing import TypeAlias
 from ..auth.store import AUTH, ROLES, USERS
 from ..backend_schema import META_BUCKET, META_KEY, Meta, encode_meta
 from ..machine import Command, Machine, encode_command
+from ..machine_rows import BUCKET as MACHINE_BUCKET
 from ..members import MemberCommand, MemberView, conf_change
 from ..mvcc.chunks import (
     DATA_BUCKET,
@@ -25,7 +26,6 @@ from ..mvcc.chunks import (
 )
 from ..mvcc.record import Record
 from ..raft.types import Entry, EntryKind, SnapshotMeta, encode_conf_change
-from ..statemachine.registry import restored_rows
 from ..v2.store import V2Store
 from ..wire.proto import internal_pb2 as internal
 from ..wire.proto import rpc_pb2 as rpc
@@ -74,7 +74,7 @@ class RestoreJob:
         for (bucket, key), value in self._machine.take_changes().items():
             if value is not None:  # a new backend has nothing to delete, and rejects the v2 root's empty key
                 yield bucket, key, value
-        yield from restored_rows(self._source.machines())
+        yield from ((MACHINE_BUCKET, key, value) for key, value in self._source.machines())
         for chunk in split_into_chunks(self._records()):
             key = chunk_key(position_of(chunk[0]))
             yield INDEX_BUCKET, key, encode_index(chunk)

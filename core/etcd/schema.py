@@ -14,7 +14,7 @@ key.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from struct import Struct as Layout
 from typing import TypeAlias
 
@@ -59,7 +59,7 @@ BUCKETS = (
 VERSIONS = b"tercet:"
 _VERSIONS = re.compile(rb"tercet:format=(\d{1,9})(?::apply=(\d{1,9})$)?")
 
-#: The rows of user state machines (``statemachine.registry.saved_rows``); omitted if empty.
+#: The rows of user state machines (``core.machine_rows``); omitted if empty.
 MACHINES = b"tercetMachines"
 
 #: The v2 store (``v2.snapshot``); omitted if empty. etcd's own snapshots never include it.
@@ -207,7 +207,7 @@ def _encode_lease(lease: StoredLease) -> tuple[bytes, bytes]:
     return _SIGNED.pack(lease.id), stored.SerializeToString()
 
 
-def read_versions(bucket_names: Iterable[bytes]) -> int:
+def read_versions(bucket_names: Collection[bytes]) -> int:
     """Check the file's format version and return its apply version; ``INITIAL`` for a file of etcd.
 
     Raises:
@@ -216,6 +216,8 @@ def read_versions(bucket_names: Iterable[bytes]) -> int:
     """
     name = next((name for name in bucket_names if name.startswith(VERSIONS)), None)
     if name is None:
+        if MACHINES in bucket_names:  # not a file of etcd, and the layout of these rows is unknown
+            check_format(None, "the snapshot")
         return INITIAL
     found = _VERSIONS.match(name)
     if found is not None:

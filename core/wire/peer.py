@@ -51,8 +51,8 @@ __all__ = [
 ]
 
 MAGIC: Final = b"TERCET\r\n"
-#: Members of different versions do not connect. Builds of version 1 have no apply version.
-FORMAT_VERSION: Final = 2
+#: Members of different versions do not connect.
+FORMAT_VERSION: Final = 3
 #: Maximum payload after the handshake: a 1 MiB append, the largest request (64 MiB), and headroom.
 FRAME_BYTES_MAX: Final = 72 << 20
 #: Maximum payload from a peer that has not identified itself yet.

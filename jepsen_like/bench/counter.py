@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from tercet.core.statemachine.declare import StateMachine, command, query
+from tercet.net.statemachine.base import StateMachine
+from tercet.net.statemachine.declare import command, query
 
 __all__ = ["Counter"]
 

@@ -78,6 +78,9 @@ properties:
   exactly-once:
     - Exactly-once execution violated
     - The client retries a state machine command within a session, so the cluster must apply it only once.
+  committed read:
+    - Dirty read
+    - A query may see only the writes of committed entries, never the pending writes of a leader.
   fresh read:
     - Stale read
     - Once one member has acknowledged a revision, a linearizable read on any member must return that revision or a later one.

@@ -124,12 +124,12 @@ def _reflection(target: FuzzTarget, rng: random.Random) -> Message:
 
 def _machine_call(target: FuzzTarget, rng: random.Random) -> machines_pb2.CallRequest:
     arguments = rng.choice(("", "[1]", '{"n": 1}', "["))
-    return machines_pb2.CallRequest(machine=target.user, method="add", arguments=arguments, version=1)
+    return machines_pb2.CallRequest(machine=target.user, method="add", arguments=arguments)
 
 
 def _machine_calls(target: FuzzTarget, rng: random.Random) -> machines_pb2.Calls:
     arguments = [_machine_call(target, rng).arguments for _ in range(rng.randrange(3))]
-    return machines_pb2.Calls(machine=target.user, method="add", arguments=arguments, version=1)
+    return machines_pb2.Calls(machine=target.user, method="add", arguments=arguments)
 
 
 def _leader(target: FuzzTarget) -> election_pb2.LeaderKey:
@@ -220,6 +220,7 @@ _MAKE: Final[Mapping[str, _Make]] = {
         machine=_machine_call(aim, rng).machine, after=rng.randrange(3), wait_ms=rng.randrange(2)
     ),
     "/tercetpb.Machines/List": lambda aim, rng: machines_pb2.ListMachinesRequest(),
+    "/tercetpb.Machines/ResetTime": lambda aim, rng: machines_pb2.ResetTimeRequest(),
     "/grpc.health.v1.Health/Check": lambda aim, rng: health_pb2.HealthCheckRequest(service=aim.user),
     "/grpc.health.v1.Health/List": lambda aim, rng: health_pb2.HealthListRequest(),
     "/grpc.health.v1.Health/Watch": lambda aim, rng: health_pb2.HealthCheckRequest(),

@@ -1,62 +1,66 @@
-"""Planted bugs in user state machines: nondeterministic commands, sessions, timers and subscriptions."""
+"""Planted bugs in user state machines: the replication of writes, sessions, timers and subscriptions."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from contextlib import AbstractContextManager
-from hashlib import blake2b
-from typing import Any, Final
+from collections.abc import Callable
+from functools import partial
+from typing import Any
 
-from msgspec.structs import replace
-
+from tercet.core.command import ApplyResult
 from tercet.core.errors import TercetError
-from tercet.core.rpc_errors import RpcRejected, Status
-from tercet.core.statemachine import sets
-from tercet.core.statemachine.declare import StateMachine
-from tercet.core.statemachine.definition import Function
-from tercet.core.statemachine.timers import Timer, Timers
+from tercet.core.machine_rows import MachineRows, Writes
 from tercet.net.client.rpc.commands import CommandSender
 from tercet.net.client.state_machines import Subscription
-from tercet.net.world import CURRENT_WORLD
+from tercet.net.node.node import Node
+from tercet.net.statemachine.errors import Failure
+from tercet.net.statemachine.layout import SESSIONS, Timer, TimerQueue
+from tercet.net.statemachine.leader import Leader
+from tercet.net.statemachine.queries import Queries
+from tercet.net.statemachine.requests import Calls
+from tercet.net.statemachine.sessions import Sessions
+from tercet.net.statemachine.transaction import Transaction
 
 from .mutation import Mutation, replaced
 
 __all__ = ["MUTATIONS"]
 
-_call = Function.call
-_in_order = sets._in_order
 _send = CommandSender._send
-_pop_due = Timers.pop_due
 _fetch = Subscription._fetch
-
-#: The period of the timer, and the virtual time that a call is taken to last.
-_TIMER_SECONDS: Final = 0.05
-_CALL_SECONDS: Final = 0.002
-#: A timer that is this late has usually waited for a new leader.
-_OVERDUE_SECONDS: Final = 0.3
+_effects = Transaction._effects
+_known = Sessions.known
+_propose = Node.propose_internal
+_evaluate = Queries._evaluate
 
 
-def _call_until_the_timer_fires(self: Function, machine: StateMachine, arguments: str, strict: bool) -> bytes:
-    world = CURRENT_WORLD.get(None)
-    is_command = not getattr(getattr(type(machine), self.function.__name__), "is_query", False)
-    if world is not None and is_command and world.clock.monotonic() % _TIMER_SECONDS < _CALL_SECONDS:
-        raise RpcRejected(Status.RESOURCE_EXHAUSTED, "the command has exceeded its budget")
-    return _call(self, machine, arguments, strict)
+def _follows_by_number(self: MachineRows, writes: Writes, term: int) -> bool:
+    return writes.previous[1] == self.last[1]
 
 
-def _apply_depends_on_clock() -> AbstractContextManager[None]:
-    return replaced(Function, "call", _call_until_the_timer_fires)
+def _ignore(_: object) -> None:
+    pass
 
 
-def _in_hash_order(elements: Iterable[Any]) -> list[Any]:
-    """Simulated members share one process, so the name of the host stands in for its hash seed."""
-    world = CURRENT_WORLD.get(None)
-    seed = "" if world is None else world.name
-    return sorted(_in_order(elements), key=lambda one: blake2b(f"{seed}{one!r}".encode()).digest())
+def _respond_when_proposed(self: Node, kind: int, payload: bytes, done: Callable[[Any], None]) -> None:
+    if isinstance(done, partial) and isinstance(getattr(done.func, "__self__", None), Leader):
+        done(ApplyResult(0, 0, self.machine.revision))
+        done = _ignore
+    _propose(self, kind, payload, done)
 
 
-def _set_order_per_member() -> AbstractContextManager[None]:
-    return replaced(sets, "_in_order", _in_hash_order)
+def _query_pending_rows(self: Queries, queries: Any, rows: Any, log: Any) -> Any:
+    evaluator = self._forward.__self__._leader._evaluator  # type: ignore[attr-defined]
+    return _evaluate(self, queries, rows if evaluator is None else evaluator._rows, log)
+
+
+def _known_if_applied(self: Sessions, name: str, calls: Calls) -> dict[int, bytes | Failure]:
+    known, session = _known(self, name, calls), self._user(name).sessions.get(calls.session)
+    applied = self._rows._applied.get(SESSIONS, {})
+    for position, sequence in enumerate(calls.sequences):
+        if session is not None and (key := session.row_of.get(sequence)) and key not in applied:
+            session.rows = [row for row in session.rows if row[1] != key]
+            session.row_of = {one: row for one, row in session.row_of.items() if row != key}
+            del known[position]
+    return known
 
 
 async def _send_without_session(
@@ -68,11 +72,18 @@ async def _send_without_session(
     )
 
 
-def _pop_and_keep_overdue(self: Timers, now: float) -> Timer | None:
-    timer = _pop_due(self, now)
-    if timer is not None and now - timer.due > _OVERDUE_SECONDS:
-        self.set(replace(timer, due=now))
-    return timer
+def _remove_from_index(self: TimerQueue, timer: Timer) -> int:
+    self.deadlines.drop(timer.name)
+    return 0
+
+
+def _keep_replaced_timers(self: Transaction) -> list[Any]:
+    rows = self.scope.rows
+    return [
+        one
+        for one in _effects(self)
+        if not (one[0].endswith("/timers") and one[2] and one[1] in rows[one[0]])
+    ]
 
 
 async def _fetch_from_now_after_reconnect(self: Subscription[Any]) -> None:
@@ -82,45 +93,72 @@ async def _fetch_from_now_after_reconnect(self: Subscription[Any]) -> None:
     await _fetch(self)
 
 
+def _mutation(name: str, origin: str, description: str, needs: str, *patch: Any) -> Mutation:
+    return Mutation(name, origin, description, needs, lambda: replaced(*patch), world="simulated")
+
+
 MUTATIONS = (
-    Mutation(
+    _mutation(
+        "writes-without-predecessor",
+        "CockroachDB's lease applied index",
+        "The writes of a state machine entry take effect whatever state they were computed from.",
+        "a leader that is deposed between evaluating a command and appending its entry",
+        MachineRows, "follows", lambda *_: True,
+    ),
+    _mutation(
+        "predecessor-without-term",
+        "ZooKeeper's zxid, which includes the epoch",
+        "A state machine entry names its predecessor by a number only, which two leaders can both use.",
+        "entries of a deposed leader that reach the log after entries of its successor",
+        MachineRows, "follows", _follows_by_number,
+    ),
+    _mutation(
+        "result-before-commit",
+        "Redis with asynchronous replication",
+        "The leader sends the result of a command as soon as it has proposed its writes.",
+        "a query or a leader change right after a command",
+        Node, "propose_internal", _respond_when_proposed,
+    ),
+    _mutation(
+        "query-sees-pending-writes",
+        "dirty reads in MongoDB 2.6 (Jepsen)",
+        "A query on the leader reads the writes of entries that are not committed yet.",
+        "a query on the leader while an entry is being replicated",
+        Queries, "_evaluate", _query_pending_rows,
+    ),
+    _mutation(
+        "pending-retry-evaluated-again",
+        "Ongaro's thesis, section 6.3",
+        "The leader recognizes a retry only if the entry of the first attempt is applied.",
+        "a retry that reaches the leader while the first attempt is being replicated",
+        Sessions, "known", _known_if_applied,
+    ),
+    _mutation(
         "retry-without-session",
         "Ongaro's thesis, section 6.3",
         "The client retries a state machine command without its session, so it is applied again.",
         "a command that is committed, but whose response is lost",
-        lambda: replaced(CommandSender, "_send", _send_without_session),
-        world="simulated",
+        CommandSender, "_send", _send_without_session,
     ),
-    Mutation(
+    _mutation(
         "overdue-timer-fires-twice",
         "schedulers that catch up after a failover",
-        "A timer that fires late stays set, and fires again.",
-        "a timer that becomes due while there is no leader",
-        lambda: replaced(Timers, "pop_due", _pop_and_keep_overdue),
-        world="simulated",
+        "A timer that has fired keeps its row, so the next leader fires it again.",
+        "a leader change after a timer has fired",
+        TimerQueue, "remove", _remove_from_index,
     ),
-    Mutation(
+    _mutation(
+        "replaced-timer-keeps-row",
+        "a blind round of planted bugs",
+        "Setting a timer again changes the leader's index, but not the row of the timer.",
+        "a timer that is replaced before it fires",
+        Transaction, "_effects", _keep_replaced_timers,
+    ),
+    _mutation(
         "subscription-resumes-from-now",
         "watch clients that reconnect without a position",
         "After a reconnect, a subscription continues with future events and skips those in between.",
         "a subscriber that loses its connection while events are emitted",
-        lambda: replaced(Subscription, "_fetch", _fetch_from_now_after_reconnect),
-        world="simulated",
+        Subscription, "_fetch", _fetch_from_now_after_reconnect,
     ),
-    Mutation(
-        "apply-depends-on-clock",
-        "Tercet's former line budget",
-        "A member rejects a state machine command if its own timer fires during the call.",
-        "state machine commands that members apply at different times",
-        _apply_depends_on_clock,
-        world="simulated",
-    ),
-    Mutation(
-        "set-order-per-member",
-        "Tercet's former set fields",
-        "A set field iterates and pops in an order that depends on the member's hash seed.",
-        "a command that pops from a set with several elements",
-        _set_order_per_member,
-        world="simulated",
-    ),
-)
+)  # fmt: skip

@@ -16,8 +16,9 @@ from typing import Any, ParamSpec, TypeVar
 import msgspec
 
 from tercet.core.errors import Rejected
-from tercet.core.statemachine.declare import Method, StateMachine
 from tercet.core.suggest import unknown_name_message
+from tercet.net.statemachine.base import StateMachine
+from tercet.net.statemachine.declare import Method
 from tercet.sim.testbed.client_calls import format_call, format_value
 from tercet.sim.world.host import CURRENT_PROCESS
 
@@ -32,6 +33,9 @@ __all__ = ["History", "PropertyViolation", "require_decided"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
+
+#: How often a call of a state machine is repeated to detect that its result is random.
+_REPEATS = 4
 
 
 class PropertyViolation(AssertionError):
@@ -132,7 +136,8 @@ class History:
 
         Raises:
             PropertyViolation: There is no such order. The message shows the calls that contradict each other.
-            ValueError: The history is empty, or the model lacks a recorded operation.
+            ValueError: The history is empty, the model lacks a recorded operation, or it cannot explain
+                the history and depends on the time or on randomness.
             RuntimeError: The search reached its limits without a verdict.
         """
         if not self._calls:
@@ -147,6 +152,11 @@ class History:
             raise ValueError(unknown_name_message("model", model, MODELS))
         verdict = check_linearizable(operations, checker)
         if verdict.verdict == "invalid":
+            if isinstance(checker, _ClassModel) and checker.limitation:
+                raise ValueError(
+                    f"the history cannot be checked against {checker.name}, because {checker.limitation}. "
+                    "Use a model that leaves this out, and record calls whose results do not depend on it"
+                )
             core = {operation.invoke for operation in verdict.core}
             lines = [
                 f"No order of these calls explains their results in the model {checker.name}.",
@@ -193,7 +203,9 @@ class _ClassModel:
     def __init__(self, factory: Callable[[], object]) -> None:
         self.name = getattr(factory, "__name__", repr(factory))
         self.error = ""  # the last exception that a method raised
+        self.limitation = ""  # why the model may be unable to explain a correct history
         self._initial = factory()
+        self._repeated: set[int] = set()  # calls that were run twice, to detect randomness
         self._calls: list[_Call] = []
         self._indexes: dict[_Hashed, int] = {}
 
@@ -215,7 +227,12 @@ class _ClassModel:
         assert isinstance(state, _Hashed) and isinstance(operation.value, int)
         call, instance = self._calls[operation.value], deepcopy(state.value)
         try:
-            result = getattr(instance, call.name)(*deepcopy(call.args), **deepcopy(call.kwargs))
+            result = self._run(instance, call)
+            if isinstance(instance, StateMachine) and operation.value not in self._repeated:
+                self._repeated.add(operation.value)
+                others = [deepcopy(state.value) for _ in range(_REPEATS)]
+                if any((self._run(one, call), vars(one)) != (result, vars(instance)) for one in others):
+                    self.limitation = f"{call.name} is not deterministic"
         except Exception as error:  # as in a cluster, a failed command changes nothing
             self.error = f"{error!r} in {call.name}"
             return state if operation.outcome == "info" else IMPOSSIBLE
@@ -224,6 +241,13 @@ class _ClassModel:
             if not isinstance(instance, StateMachine) or _as_json(result) != _as_json(call.result):
                 return IMPOSSIBLE
         return state if self.observes(operation) else _state_of(instance)
+
+    def _run(self, instance: object, call: _Call) -> object:
+        try:
+            return getattr(instance, call.name)(*deepcopy(call.args), **deepcopy(call.kwargs))
+        finally:
+            if isinstance(instance, StateMachine) and instance._standalone().uses_time:
+                self.limitation = "it uses the replicated time or timers, which a history does not record"
 
     def observes(self, operation: Operation) -> bool:
         method = getattr(type(self._initial), operation.f, None)
@@ -234,6 +258,10 @@ class _ClassModel:
 
 
 def _state_of(instance: object) -> _Hashed:
+    if isinstance(instance, StateMachine):
+        return _Hashed(
+            instance, (vars(instance), repr(vars(instance)), instance.last_event())
+        )  # repr: dict order
     has_equality = type(instance).__eq__ is not object.__eq__  # such as a dict, which has no attributes
     return _Hashed(instance, (instance if has_equality else None, instance.__getstate__()))
 

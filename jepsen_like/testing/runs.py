@@ -9,7 +9,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from tercet.core.statemachine.declare import StateMachine
+from tercet.net.statemachine.base import StateMachine
 from tercet.sim.testbed.world import SimulatedWorld, TimelineEvent
 
 from .hypothesis_calls import is_rejection, observe_calls

@@ -20,8 +20,8 @@ import trio
 from hypothesis import is_hypothesis_test
 
 from tercet.core.errors import TercetError
-from tercet.core.statemachine.declare import StateMachine
 from tercet.core.suggest import unknown_name_message
+from tercet.net.statemachine.base import StateMachine
 from tercet.sim.faults.catalog import LEADER
 
 from .failure_report import format_failure
@@ -77,8 +77,7 @@ def simulate(
         seeds: A number of seeds, or the seeds themselves, to run instead of searching with Hypothesis. With
             ``@given``, these run for each example, and the default is 2.
         limit: The time limit of one run in virtual seconds, > 0.
-        machines: The state machine classes that the members run. A state machine that depends on anything but
-            its arguments and fields fails the test.
+        machines: The state machine classes that the members run. ``world.deploy`` rolls out other ones.
 
     Returns:
         A decorator that turns the async test into a synchronous one.

@@ -23,8 +23,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule
 
 from tercet.core.errors import TercetError
-from tercet.core.statemachine.declare import StateMachine
 from tercet.net.client.connect import connect
+from tercet.net.statemachine.base import StateMachine
 from tercet.sim.cluster import Cluster, member_names
 from tercet.sim.faults.catalog import Fault
 from tercet.sim.testbed.world import SimulatedWorld

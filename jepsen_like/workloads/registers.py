@@ -9,8 +9,9 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from tercet.core.statemachine.declare import StateMachine, command, query
 from tercet.net.client.state_machines import call_machine
+from tercet.net.statemachine.base import StateMachine
+from tercet.net.statemachine.declare import command, query
 from tercet.sim.faults.operator import with_login
 
 from ..history.format import Operation

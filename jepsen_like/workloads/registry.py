@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from tercet.core.statemachine.definition import definition_of
 from tercet.core.suggest import unknown_name_message
+from tercet.net.statemachine.definition import definition_of
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import KINDS, LEADER, Fault, Schedule
 

@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from tercet.core.errors import TercetError
-from tercet.core.statemachine.definition import definition_of
 from tercet.net.client.client import Client
+from tercet.net.statemachine.definition import definition_of
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import Schedule
 

@@ -112,8 +112,7 @@ class Authenticator:
     @property
     def permissions_version(self) -> int:
         """A value that changes whenever permissions may have changed; 0 while auth is disabled."""
-        auth = self._member.machine.auth
-        return auth.revision if auth.enabled else 0
+        return self._member.machine.auth.active_revision
 
     async def run(self) -> None:
         """Remove expired tokens periodically until canceled."""

@@ -40,7 +40,8 @@ class ApplyVersionMonitor:
         self._world = world
         self._member = member
         supported = apply_version.SUPPORTED
-        self._announced = range(supported.start, min(supported.stop, limit + 1) if limit else supported.stop)
+        # A limit below the oldest supported version cannot be met: announce that version alone.
+        self._announced = supported[: max(1, limit + 1 - supported.start)] if limit else supported
         self._blockers: list[str] = []  # as last logged
         member.calls[_METHOD] = self._announce
 

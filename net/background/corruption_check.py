@@ -258,8 +258,6 @@ class CorruptionCheck:
     async def _compare_state(self) -> list[_Comparison]:
         """Capture the state on all members and return their hashes, grouped by component and layout."""
         member = self._member
-        if not member.machine.apply_version.allows(Command.CAPTURE_STATE):
-            return []  # a rolling upgrade is in progress, and some member cannot apply the entry
         outcome = await member.propose_and_wait(Command.CAPTURE_STATE, b"")
         index = int.from_bytes(b"".join((outcome.body, *outcome.parts)), "big")
         responses: list[tuple[int, _StateHashes]] = []

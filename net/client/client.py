@@ -30,7 +30,8 @@ from .values import KeyValue, Listing
 from .watch import WatchStream
 
 if TYPE_CHECKING:
-    from tercet.core.statemachine.declare import Method, StateMachine
+    from tercet.net.statemachine.base import StateMachine
+    from tercet.net.statemachine.declare import Method
 
     from ..real.asyncio_bridge import AsyncioScope
 

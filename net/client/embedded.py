@@ -9,7 +9,7 @@ from __future__ import annotations
 import gc
 import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any, cast
@@ -17,8 +17,8 @@ from typing import Any, cast
 import trio
 
 from tercet.core.errors import TercetError
-from tercet.core.statemachine.declare import StateMachine
-from tercet.core.statemachine.definition import Definition, definition_of
+from tercet.net.statemachine.base import StateMachine
+from tercet.net.statemachine.definition import Definition, definition_of
 
 from ..cli.server.command_line import parse
 from ..command_hints import command
@@ -27,7 +27,6 @@ from ..member import RunningMember, run_member
 from ..proxies.v2.server import starts_as_proxy
 from ..real.bridge import BodyFailed
 from ..real.member_world import member_world
-from ..real.stuck_calls import log_stuck_calls
 from ..startup.recovery_hints import describe, recovery_steps
 from ..startup.state_machine_loader import find_machines
 from ..tasks import in_background
@@ -68,9 +67,8 @@ def member(
 ) -> AbstractAsyncContextManager[Client]:
     """Run a cluster member inside this program during an ``async with`` block, on Trio or asyncio.
 
-    The body starts once the member has caught up with a leader. In a new cluster with ``machines``, it also
-    waits until all members have started. The wait has no timeout; use ``trio.fail_after`` or
-    ``asyncio.timeout`` to set one. The member stops when the body exits.
+    The body starts once the member has caught up with a leader. The wait has no timeout; use
+    ``trio.fail_after`` or ``asyncio.timeout`` to set one. The member stops when the body exits.
 
     The member serves peers and other clients on its ports as usual. On Trio it shares the program's event
     loop: blocking the loop for an election timeout makes the other members elect a new leader. On asyncio it
@@ -149,28 +147,22 @@ async def _run(
     ping_application: _Ping | None,
 ) -> AsyncIterator[Client]:
     """Run the member and its client on the current Trio loop."""
-    current_world = CURRENT_WORLD.get(None)
-    embedded = _open(flags, machines, current_world)
-    with (
-        log_stuck_calls(embedded.world.probe)
-        if embedded.config.machines and current_world is None
-        else nullcontext()
-    ):
-        async with in_background(embedded.run):
-            running = await embedded.wait_ready()
-            client = LocalClient(
-                embedded.world, running.methods, embedded.config.advertise_client_urls,
-                request_timeout=timeout, login=login,
-            )  # fmt: skip
-            client.ping_application = ping_application
-            async with Client(client) as db:
-                db._leadership = LeadershipSource(running.node)
-                try:
-                    yield db
-                except Exception as error:
-                    if running.node.is_stopping and _is_client_error(error):
-                        await trio.sleep_forever()  # the member's task is about to raise the real cause
-                    raise
+    embedded = _open(flags, machines, CURRENT_WORLD.get(None))
+    async with in_background(embedded.run):
+        running = await embedded.wait_ready()
+        client = LocalClient(
+            embedded.world, running.methods, embedded.config.advertise_client_urls,
+            request_timeout=timeout, login=login,
+        )  # fmt: skip
+        client.ping_application = ping_application
+        async with Client(client) as db:
+            db._leadership = LeadershipSource(running.node)
+            try:
+                yield db
+            except Exception as error:
+                if running.node.is_stopping and _is_client_error(error):
+                    await trio.sleep_forever()  # the member's task is about to raise the real cause
+                raise
 
 
 def _is_client_error(error: BaseException | None) -> bool:
@@ -230,8 +222,6 @@ class _EmbeddedMember:
         self._args = args
         self._running: RunningMember | None = None
         self._ready = trio.Event()
-        #: In a new cluster, state machines can be called only after all members have started.
-        self._waits_for_all = bool(config.machines) and not world.disk.exists(config.wal_directory)
 
     async def wait_ready(self) -> RunningMember:
         """Wait until the member is ready and has a state at least as new as before its restart."""
@@ -244,15 +234,7 @@ class _EmbeddedMember:
         """Implement ``trio.TaskStatus.started``."""
         assert value is not None
         self._running = value
-        value.node.on_members.append(self._check_ready)
-        self._check_ready()
-
-    def _check_ready(self) -> None:
-        assert self._running is not None
-        members = self._running.node.members()
-        all_started = bool(members) and all(one.client_urls for one in members)
-        if all_started or not self._waits_for_all:
-            self._ready.set()
+        self._ready.set()
 
     async def run(self) -> None:
         """Run the member until cancelled. Raise ``MemberStopped`` if it stops for any other reason."""

@@ -11,13 +11,13 @@ import trio
 
 from tercet.core.errors import Rejected, TercetError
 from tercet.core.rpc_errors import RpcRejected, Status
-from tercet.core.statemachine.arguments import encode_arguments, json_reader
-from tercet.core.statemachine.declare import Method, StateMachine
-from tercet.core.statemachine.errors import NOT_ANNOUNCED, error_of
 from tercet.core.wire.proto import machines_pb2 as rpc
+from tercet.net.statemachine.arguments import encode_arguments, json_reader
+from tercet.net.statemachine.base import StateMachine
+from tercet.net.statemachine.declare import Method
+from tercet.net.statemachine.errors import NOT_ANNOUNCED, error_of
 
 from .observe import is_transient
-from .rpc.batcher import CALL
 from .rpc.client import RpcClient
 from .rpc.errors import Unreachable, rpc_error
 from .rpc.retry import RETRY_SECONDS
@@ -34,7 +34,7 @@ async def call_machine(
 ) -> Any:
     """Call a method, given as an object or as ``machine.method``, and return its result.
 
-    Raises ``Unreachable``, which callers can retry, while a member of a new cluster has not started yet.
+    Raises ``Unreachable``, which callers can retry, while no majority has started with the class.
     """
     if not isinstance(method, Method) and not (isinstance(method, str) and "." in method):
         raise TypeError(f"expected a command or query such as Counter.add, or its name, got {method!r}")
@@ -44,7 +44,7 @@ async def call_machine(
             function = method.function
             arguments = encode_arguments(function, args, named)
             if method.is_query:
-                outcome = await _query(client, method, arguments)
+                outcome = await client.commands.query((method.machine, method.name), arguments)
             else:
                 outcome = await client.commands.call((method.machine, method.name), arguments)
             if isinstance(outcome, str):
@@ -64,14 +64,6 @@ async def call_machine(
             raise Unreachable(error.message) from error
         raise
     raise error_of(outcome, module) or rpc_error(outcome.code, outcome.message)
-
-
-async def _query(client: RpcClient, method: Method[..., Any], arguments: str) -> str | rpc.CallFailure:
-    request = rpc.CallRequest(
-        machine=method.machine, method=method.name, arguments=arguments, inline_failure=True
-    )
-    response = await client.call(CALL, request, rpc.CallResponse.FromString, idempotent=True)
-    return response.failure if response.HasField("failure") else response.result
 
 
 class EventsLost(Rejected):
@@ -105,7 +97,7 @@ class Subscription(Generic[E]):
     """An async iterator of ``(number, event)``: each event of a state machine once, in order.
 
     ``Client.subscribe`` returns one. It resumes by itself after a lost connection or a leader change, and
-    waits while the cluster is unreachable. To resume in another process, save the last number and pass it
+    waits while the cluster is unreachable. To resume in another process, save ``position`` and pass it
     as ``since``. Without ``since``, it starts when ``async with`` is entered, or else at the first iteration.
     It holds no resources, and a cancelled iteration loses nothing.
 
@@ -148,6 +140,14 @@ class Subscription(Generic[E]):
         self._decoders = {one.__name__: msgspec.json.Decoder(one) for one in types}
         self._after = since  # the number of the last event that was fetched
         self._fetched: deque[tuple[int, rpc.MachineEvent]] = deque()
+
+    @property
+    def position(self) -> int | None:
+        """The number up to which all events have been delivered or skipped; None before the start is fixed.
+
+        Unlike the last delivered number, it advances over the events of other classes.
+        """
+        return self._fetched[0][0] - 1 if self._fetched else self._after
 
     async def __aenter__(self) -> Self:
         """Fix the starting point. Raises ``TercetError`` if there is no response within the timeout."""

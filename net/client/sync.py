@@ -26,7 +26,8 @@ from .txn_builder import TxnOp, TxnResult
 from .values import Event, KeyValue, Listing
 
 if TYPE_CHECKING:
-    from tercet.core.statemachine.declare import Method, StateMachine
+    from tercet.net.statemachine.base import StateMachine
+    from tercet.net.statemachine.declare import Method
 
 __all__ = ["SyncClient", "SyncTransaction", "connect_sync"]
 
@@ -178,6 +179,8 @@ if TYPE_CHECKING:
         def __exit__(self, *_: object) -> None: ...
 
     class SyncSubscription(SyncIterator[tuple[int, Item]], Protocol[Item]):
+        @property
+        def position(self) -> int | None: ...
         def __enter__(self) -> Self: ...
         def __exit__(self, *_: object) -> None: ...
 

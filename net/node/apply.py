@@ -47,7 +47,6 @@ class Applier:
         observer: ApplyObserver | None = None,
     ) -> None:  # fmt: skip
         self.machine = machine
-        machine.custom.should_pause = budget.end_step
         self.applied_index = machine.applied_index
         self.waiters: dict[int, Waiter] = {}  # by sequence
         self.waiting_bytes = 0
@@ -89,7 +88,6 @@ class Applier:
         Proposals covered by the snapshot get no result: they time out with an unknown outcome.
         """
         self.machine = machine
-        machine.custom.should_pause = self._budget.end_step
         self.applied_index = machine.applied_index
         self._replayed = 0
 

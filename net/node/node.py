@@ -17,12 +17,11 @@ callbacks, which run in the node's task, because a task per request would cost m
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
-from msgspec.structs import replace
 
 from tercet.core import raft, rpc_errors
 from tercet.core.apply_version import INTRODUCED_IN
@@ -36,7 +35,6 @@ from tercet.core.raft.types import (
     HardState,
     Message,
     Persisted,
-    Propose,
     ProposeRequest,
     ReadIndex,
     ReadIndexRequest,
@@ -162,8 +160,6 @@ class Node:
         self.serves_clients = False
         #: Handlers for peer calls (``call_leader``), by method name.
         self.calls: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
-        #: Adds the leader's time to proposals just before it appends them. None: they stay unchanged.
-        self.stamp: Callable[[Sequence[bytes]], tuple[bytes, ...]] | None = None
         self._world = world
         self._state = state
         self._outbox = outbox
@@ -285,28 +281,6 @@ class Node:
         if self._waker.task is not None:
             self._waker.wake()
 
-    def extend(self, done: Done, payload: bytes) -> bool:
-        """Append to the newest proposal if it belongs to ``done`` and is unsent; return whether it did.
-
-        A proposal queued in an earlier tick is not extended, because its deadline is earlier. The combined
-        payload must be a valid request: protobuf parses concatenated messages as one merged message.
-        """
-        size = len(payload)
-        entries, applier = self._proposals.entries, self._applier
-        sequence = self._proposals.sequence_of(entries[-1]) if entries else 0
-        waiter = applier.waiters.get(sequence)
-        if waiter is None or waiter[0] != done or waiter[1] != self._default_deadline:
-            return False
-        if (
-            waiter[2] + size > self._proposal_limit
-            or applier.waiting_bytes + size > self.limits.waiting_bytes
-        ):
-            return False
-        entries[-1] += payload
-        applier.waiters[sequence] = (done, waiter[1], waiter[2] + size)
-        applier.waiting_bytes += size
-        return True
-
     def _rejection(self, size: int) -> RpcError:
         """Return the error with which to reject a proposal of ``size`` bytes."""
         if size > self.limits.max_request_bytes:
@@ -355,8 +329,17 @@ class Node:
         if self._waker.task is not None:
             self._waker.wake()
 
+    def propose_internal(self, kind: int, payload: bytes, done: Done) -> None:
+        """Like ``propose``, without the limits on client requests. Also allowed on a learner."""
+        if error := rpc_errors.STOPPED if self._stopped else self.machine.apply_version.rejection(kind):
+            done(error)
+            return
+        self._proposals.entries.append(self._register(kind, len(payload), done, None) + payload)
+        if self._waker.task is not None:
+            self._waker.wake()
+
     async def propose_and_wait(self, kind: int, payload: bytes) -> Any:
-        """Replicate an internal command and return its result. Also allowed on a learner.
+        """Replicate an internal command as in ``propose_internal``, and return its result.
 
         Raises:
             RpcError: The proposal failed as in ``propose``, or applying it produced an error.
@@ -368,13 +351,7 @@ class Node:
             box.append(outcome)
             finished.set()
 
-        if self._stopped:
-            raise rpc_errors.STOPPED.with_traceback(None)
-        if rejection := self.machine.apply_version.rejection(kind):
-            raise rejection
-        self._proposals.entries.append(self._register(kind, len(payload), done, None) + payload)
-        if self._waker.task is not None:
-            self._waker.wake()
+        self.propose_internal(kind, payload, done)
         await finished.wait()
         outcome = box[0]
         error = outcome if isinstance(outcome, RpcError) else outcome.error
@@ -611,11 +588,6 @@ class Node:
         )  # fmt: skip
 
     def _step(self, event: Event) -> None:
-        if self.stamp is not None and self._state.role == Role.LEADER:
-            if type(event) is Propose:
-                event = Propose(self.stamp(event.entries))
-            elif type(event) is Receive and type(event.message) is ProposeRequest:
-                event = Receive(replace(event.message, entries=self.stamp(event.message.entries)))
         transition = raft.step(self._state, event)
         self._state = transition.state
         effects = transition.effects

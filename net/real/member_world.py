@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 
 from prometheus_client import ProcessCollector
 
@@ -12,6 +13,7 @@ from ..telemetry.metrics import Metrics
 from ..telemetry.runtime_metrics import runtime_samples
 from ..world import World
 from . import portable
+from .user_code import ThreadedUserCode
 from .world import real_world
 
 __all__ = ["member_world"]
@@ -35,6 +37,8 @@ def member_world(config: MemberConfig, environment: Mapping[str, str] | None = N
         reuse_port=config.socket_reuse_port,
         local_address=config.local_address,
     )
+    if config.machines:
+        world = replace(world, user_code=ThreadedUserCode())
     metrics = getattr(world.probe, "metrics", None)
     if isinstance(metrics, Metrics):
         ProcessCollector(registry=metrics.registry)

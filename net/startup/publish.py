@@ -1,4 +1,4 @@
-"""Publish a member's name, client URLs and state machines, and the cluster version, through Raft.
+"""Publish a member's name and client URLs, and the cluster version, through Raft.
 
 Every proposal is retried until it succeeds, because proposals fail while there is no leader.
 """
@@ -7,23 +7,19 @@ from __future__ import annotations
 
 from typing import Final
 
-from tercet.core.apply_version import MACHINE_SESSIONS
 from tercet.core.machine import Command
 from tercet.core.raft.types import Role, SoftState
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import internal_pb2 as internal
-from tercet.core.wire.proto import machines_pb2 as machines
 
 from ..config import MemberConfig
 from ..node.node import Node
 from ..world import World
 
-__all__ = ["log_soft_state", "publish", "publish_cluster_version", "publish_machines"]
+__all__ = ["log_soft_state", "publish", "publish_cluster_version"]
 
 PUBLISH_RETRY_SECONDS: Final = 0.5
 VERSION_POLL_SECONDS: Final = 0.1
-#: How long a member waits for client sessions to become available before it announces its state machines.
-SESSIONS_WAIT_SECONDS: Final = 3.0
 
 
 async def publish(world: World, config: MemberConfig, node: Node) -> None:
@@ -44,34 +40,6 @@ async def publish(world: World, config: MemberConfig, node: Node) -> None:
         name=config.name,
         client_urls=list(config.advertise_client_urls),
     )
-
-
-async def publish_machines(world: World, config: MemberConfig, node: Node) -> None:
-    """Keep this member's published user state machines up to date. Return if it never had any.
-
-    The leader also proposes when a pending version becomes due, e.g. after the member that lacked it is
-    removed.
-
-    A new cluster starts at apply version 1. The first announcement waits for version 3, so that the first
-    command already has a session, the time, timers and events.
-    """
-    if config.machines and not 0 < config.max_apply_version < MACHINE_SESSIONS:
-        waited = 0.0
-        while not node.machine.custom.has_sessions and waited < SESSIONS_WAIT_SECONDS:
-            await world.clock.sleep(VERSION_POLL_SECONDS / 4)
-            waited += VERSION_POLL_SECONDS / 4 if node.leader_id else 0.0
-    while node.machine.custom.definitions or node.machine.custom.announced_by(node.member_id):
-        custom = node.machine.custom
-        having = custom.local_support()
-        if custom.announced_by(node.member_id) != having or (node.is_leader and custom.can_activate()):
-            message = machines.MachinesOfMember(member_id=node.member_id, versions=having)
-            payload = message.SerializeToString(deterministic=True)
-            try:
-                await node.propose_and_wait(Command.MACHINES_OF_MEMBER, payload)
-                world.probe.log("info", "published machines to cluster through raft", machines=list(having))
-            except RpcError as error:
-                world.probe.log("warn", "failed to publish machines", error=error.message)
-        await world.clock.sleep(PUBLISH_RETRY_SECONDS)
 
 
 async def publish_cluster_version(world: World, config: MemberConfig, node: Node) -> None:

@@ -28,6 +28,7 @@ from ..storage.data_format import mark_directory
 from ..storage.wal import Recovered, Storage
 from ..world import World
 from .bootstrap import BootstrapResult, save_token
+from .state_machine_loader import check_classes
 
 __all__ = ["RecoveredState", "is_obsolete", "match_log", "recover"]
 
@@ -50,7 +51,8 @@ async def recover(
     """Open the WAL and the backend in ``config.data_dir``. Cleanup is registered in ``resources``.
 
     Raises:
-        Rejected: The data directory is locked or belongs to another member.
+        Rejected: The data directory is locked or belongs to another member, or a class cannot read the
+            stored state of its state machine.
         Corruption: The WAL is corrupt or the disk failed.
     """
     member_id = start.identity.member_id
@@ -73,6 +75,7 @@ async def recover(
     log = msgspec.structs.replace(recovered, hard_state=hard_state, entries=entries)
     hard_state, entries, base_term = await match_log(storage, log, committer.meta)
     world.probe.point("start.matched")
+    check_classes(config.machines, committer.machine, entries)
     applied = committer.meta.configuration if committer.meta.index else None
     if config.force_new_cluster and not recovered.fresh:
         hard_state, added = force_new_cluster(member_id, hard_state, entries, applied, config.own_peer_urls)
@@ -128,7 +131,6 @@ def _committer_config(config: MemberConfig) -> CommitterConfig:
         value_cache_bytes=config.value_cache_bytes,
         purge_records=config.compaction_batch_limit,
         purge_seconds=config.compaction_sleep_interval,
-        machines=config.machines,
     )
 
 

@@ -4,15 +4,22 @@ from __future__ import annotations
 
 import posixpath
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from importlib import import_module
 from importlib.util import module_from_spec, spec_from_file_location
 from types import ModuleType
 
-from tercet.core.statemachine.declare import StateMachine
-from tercet.core.statemachine.definition import Definition, definition_of
+from tercet.core.command import HEADER, Command
+from tercet.core.errors import Rejected
+from tercet.core.machine import Machine
+from tercet.core.machine_rows import decode_writes
+from tercet.core.raft.types import Entry, EntryKind
+from tercet.net.statemachine.base import StateMachine
+from tercet.net.statemachine.definition import Definition, definition_of
+from tercet.net.statemachine.layout import SCHEMAS
+from tercet.net.statemachine.schema import stored_schemas
 
-__all__ = ["find_machines", "import_file"]
+__all__ = ["check_classes", "find_machines", "import_file"]
 
 
 def find_machines(specs: Iterable[str]) -> tuple[Definition, ...]:
@@ -24,13 +31,26 @@ def find_machines(specs: Iterable[str]) -> tuple[Definition, ...]:
             raise ValueError(f"--machine {spec}: expected FILE.py:CLASS or package.module:CLASS")
         try:
             definition = definition_of(_class_in(_module(source), name))
-        except Exception as problem:  # importing user code can raise anything
+        except (Exception, SystemExit) as problem:  # importing user code can raise anything
             text = str(problem) or type(problem).__name__
             raise ValueError(f"--machine {spec}: {text}") from problem
         if definition.name in found:
             raise ValueError(f"--machine {spec}: duplicate state machine name {definition.name}")
         found[definition.name] = definition
     return tuple(found.values())
+
+
+def check_classes(definitions: Sequence[Definition], machine: Machine, log: Iterable[Entry]) -> None:
+    """Raise ``Rejected`` if a class can neither read nor upgrade the stored state of its state machine."""
+    schemas = stored_schemas(machine.custom.groups)
+    for entry in log if definitions else ():  # after a crash, the last activation may be only in the log
+        is_writes = entry.kind != EntryKind.CONF_CHANGE and entry.data[:1] == bytes([Command.MACHINE_WRITES])
+        if is_writes and entry.index > machine.applied_index and SCHEMAS.encode() in entry.data:
+            writes = decode_writes(entry.data[HEADER.size :])
+            schemas |= stored_schemas({name: group.put for name, group in writes.groups.items()})
+    for one in definitions:
+        if one.name in schemas and (problem := one.problem_with(schemas[one.name])):
+            raise Rejected(problem)
 
 
 def _module(source: str) -> ModuleType:

@@ -41,7 +41,6 @@ from tercet.core.mvcc.value_cache import VALUE_CACHE_BYTES
 from tercet.core.raft import RaftState
 from tercet.core.raft.membership import meta_of
 from tercet.core.raft.types import Event, HardState, SnapshotMeta, SnapshotReady
-from tercet.core.statemachine.definition import Definition
 
 from ..node.wakeup import Waker
 from ..world import Backend, BackendView, Change, Clock, World, stall
@@ -81,7 +80,6 @@ class CommitterConfig(msgspec.Struct, frozen=True, kw_only=True):
     purge_records: int = 1_000  # dropped per compaction step
     purge_seconds: float = 0.01  # between steps
     value_cache_bytes: int = VALUE_CACHE_BYTES  # size of the in-memory value cache
-    machines: tuple[Definition, ...] = ()  # user state machines
 
 
 class Committer:
@@ -118,7 +116,7 @@ class Committer:
         self.backend: Backend = world.disk.open_backend(self._path)
         try:
             with gc_paused():
-                loaded = load_machine(self.backend, limits.machines)
+                loaded = load_machine(self.backend)
             self._adopt(loaded)
         except BaseException:
             self.backend.close()
@@ -259,7 +257,7 @@ class Committer:
         meta = msgspec.structs.replace(meta, base_index=meta.index, base_term=meta.term, installed=True)
         await received.commit([(META_BUCKET, META_KEY, encode_meta(meta))])
         with trio.CancelScope(shield=True), gc_paused():  # the thread is using the backend
-            loaded = await self._world.compute.run(partial(load_machine, received, self._limits.machines))
+            loaded = await self._world.compute.run(partial(load_machine, received))
         await stall(self._world, self._world.probe.point("committer.install.staged"))
         disk = self._world.disk
         async with self._busy:
@@ -287,7 +285,7 @@ class Committer:
 
     def _is_due(self, machine: Machine) -> bool:
         meta, store = self.meta, machine.store
-        return not machine.is_torn and (
+        return (
             machine.applied_index != meta.index
             or bool(store.dropped)
             or self._chunks.has_stale

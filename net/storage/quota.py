@@ -12,6 +12,7 @@ v2 client cannot stop the writes of v3 clients.
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 from typing import Final, Protocol
 
 from tercet.core import rpc_errors
@@ -74,16 +75,27 @@ class Quota:
         ):
             self._admitted_bytes += cost
             return False
+        self.raise_alarm(lambda: on_rejected(rpc_errors.NO_SPACE))
+        return True
+
+    def raise_alarm(self, then: Callable[[], None]) -> None:
+        """Raise this member's NOSPACE alarm unless it is active, and call ``then`` afterwards."""
+        member = self._member
         if Alarm(member.member_id, rpc.NOSPACE) in member.machine.alarms:
-            on_rejected(rpc_errors.NO_SPACE)
+            then()
         else:
             alarm = rpc.AlarmRequest(
                 action=rpc.AlarmRequest.ACTIVATE, memberID=member.member_id, alarm=rpc.NOSPACE
             )
-            member.propose(
-                Command.ALARM, alarm.SerializeToString(), lambda _: on_rejected(rpc_errors.NO_SPACE)
-            )
-        return True
+            member.propose(Command.ALARM, alarm.SerializeToString(), lambda _: then())
+
+    def room(self) -> float:
+        """Return the bytes that may still be admitted; infinity far below the limit. See also ``count``."""
+        return self.limit - self._member.database_size()[0] - self._admitted_bytes if self.near_limit else inf
+
+    def count(self, cost: int) -> None:
+        """Count bytes that the caller has admitted."""
+        self._admitted_bytes += cost
 
     def admit_v2(self, size: int) -> bool:
         """Return whether a v2 write of ``size`` bytes fits into the v2 API's share; if so, count it."""

@@ -194,6 +194,9 @@ DEFINITIONS: Mapping[str, Definition] = {
     "tercet_event_loop_lag_seconds": _histogram("Delay of the heartbeat timer, caused by a busy event loop."),
     "tercet_data_format_version": _gauge("The format version of the data directory."),
     "tercet_peer_messages_dropped_total": _counter("Messages dropped because the node was behind."),
+    "tercet_machine_calls_total": _counter("State machine calls that this member has run, by method."),
+    "tercet_machine_call_errors_total": _counter("State machine calls that were rejected, by method."),
+    "tercet_machine_call_seconds_total": _counter("Time spent in state machine calls, by method."),
     "process_start_time_seconds": _gauge("Process start time in Unix seconds."),
 }
 
@@ -203,7 +206,8 @@ _LABELED = (
     "etcd_server_learner_promote_failures", "etcd_server_healthcheck", "etcd_server_healthchecks_total",
     "etcd_debugging_store_reads_total", "etcd_debugging_store_writes_total", "etcd_server_feature_enabled",
     "etcd_server_apply_duration_seconds", "etcd_server_range_duration_seconds",
-    "etcd_server_request_duration_seconds",
+    "etcd_server_request_duration_seconds", "tercet_machine_calls_total", "tercet_machine_call_errors_total",
+    "tercet_machine_call_seconds_total",
 )  # fmt: skip
 
 #: Unlabeled metrics that are exported as zero before their first sample.

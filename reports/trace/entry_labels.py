@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from tercet.core.raft import ChangeKind, ConfChange, Entry, EntryKind, decode_conf_change
 
+if TYPE_CHECKING:
+    from tercet.core.machine_rows import Writes
+
 __all__ = ["change_label", "entry_label", "proposal_label", "short_name"]
 
 _COMMAND = struct.Struct(">BQQ")
-_ARGUMENT_CHARS = 40
 _CHANGES = {ChangeKind.ADD_VOTER: "+", ChangeKind.REMOVE: "-", ChangeKind.ADD_LEARNER: "~"}
 
 
@@ -60,20 +63,15 @@ def _command_label(kind: int, body: bytes) -> str:
     from tercet.core.auth.commands import unwrap
     from tercet.core.command import Command
     from tercet.core.errors import TercetError
-    from tercet.core.statemachine.batch import calls_in
-    from tercet.core.wire.proto import machines_pb2, rpc_pb2
+    from tercet.core.machine_rows import decode_writes
+    from tercet.core.wire.proto import rpc_pb2
 
     try:
         if kind == Command.AS_USER:
             _, kind, body = unwrap(body)
         command = Command(kind)
-        if command == Command.MACHINE_CALL:
-            calls = [
-                f"{group.machine}.{group.method}({_arguments(arguments)})"
-                for group in calls_in(machines_pb2.CallRequest.FromString(body))
-                for arguments in group.arguments
-            ]
-            return "".join(calls[:1]) + (f" and {len(calls) - 1} more" if len(calls) > 1 else "")
+        if command == Command.MACHINE_WRITES:
+            return _writes_label(decode_writes(body))
         if command == Command.PUT:
             put = rpc_pb2.PutRequest.FromString(body)
             return f"put {_short(put.key)}={_short(put.value)}"
@@ -90,9 +88,15 @@ def _command_label(kind: int, body: bytes) -> str:
     return labels.get(command, command.name.lower().replace("_", " "))
 
 
-def _arguments(json: str) -> str:
-    """Return the arguments of a state machine call without the brackets of their list."""
-    return _short(json.removeprefix("[").removesuffix("]").encode(), _ARGUMENT_CHARS)
+def _writes_label(writes: Writes) -> str:
+    """Return the fields of user state machines that an entry writes."""
+    fields: list[str] = []
+    for name, group in writes.groups.items():
+        if "." in name or "/" in name:
+            fields.append(name)
+        elif not name.startswith("*"):
+            fields += [f"{name}.{key.decode(errors='replace')}" for key in group.put]
+    return f"write {', '.join(fields)}" if fields else "state machine"
 
 
 def _short(data: bytes, max_chars: int = 12) -> str:

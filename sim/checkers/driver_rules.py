@@ -7,6 +7,8 @@ Breaking one of them reaches a client only in a rare interleaving, but the rule 
 - The state machine applies only entries that the core has released, which are committed and durable, and
   never goes back.
 - A proposal enters the log at most once, because the server does not deduplicate requests.
+- The writes of a state machine take effect only in the term in which they were computed, and only directly
+  after the writes from which they were computed.
 - A failed write stops the member or, for a snapshot that is being received, discards it.
 - The role, term and leader that services see are those of the core.
 
@@ -20,6 +22,8 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
+from tercet.core.command import Command
+from tercet.core.machine_rows import Position, decode_writes
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Effects, EntryKind, ReadIndex
 from tercet.core.rpc_errors import RpcError
@@ -46,6 +50,7 @@ class _Incarnation:
         self.confirmed: deque[tuple[int, int]] = deque(maxlen=_CONFIRMED_MAX)  # (context, read index)
         self.released = state.applied_index  # the last entry or snapshot that may be applied
         self.applied = 0
+        self.last_writes: Position | None = None  # the last state machine entry that has taken effect
 
 
 class DriverChecker:
@@ -60,6 +65,8 @@ class DriverChecker:
         self._sim, self._node_of = sim, node_of
         self._members: dict[str, _Incarnation] = {}
         self._indexes: dict[bytes, int] = {}  # of the committed proposals, by member ID and sequence number
+        #: The predecessor of each committed state machine entry, and the term in which it was appended.
+        self._writes: dict[Position, tuple[Position, int]] = {}
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
         if event is None:
@@ -99,6 +106,9 @@ class DriverChecker:
             )
             self._report(name, "apply released entries", detail)
         member.applied = applied
+        if node.machine.custom.last != member.last_writes:
+            self._check_writes(name, member.last_writes, node.machine.custom.last)
+            member.last_writes = node.machine.custom.last
         seen, actual = (
             (node.role, node.term, node.leader_id),
             (state.role, state.current_term, state.leader_id),
@@ -115,6 +125,19 @@ class DriverChecker:
                 if first != entry.index:
                     detail = f"entries {first} and {entry.index} have the same request ID"
                     self._report(name, "propose at most once", detail)
+                if entry.data[0] == Command.MACHINE_WRITES:
+                    writes = decode_writes(entry.data[COMMAND_HEADER.size :])
+                    self._writes[writes.position] = writes.previous, entry.term
+
+    def _check_writes(self, name: str, before: Position | None, last: Position) -> None:
+        """Follow the predecessors from the writes ``last`` back to those that the member had ``before``."""
+        while before is not None and last != before:
+            previous, term = self._writes.get(last, (last, -1))
+            if term != last[0]:
+                where = f"were appended in term {term}" if term >= 0 else f"do not follow {before}"
+                self._report(name, "writes follow their state", f"the writes {last} (term, number) {where}")
+                return
+            last = previous
 
     def _enqueue(
         self,

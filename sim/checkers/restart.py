@@ -37,12 +37,8 @@ _KINDS: Final = {0: "read", 1: "write"}
 
 def _dicts(machine: Machine) -> dict[str, str]:
     """Return the key order of each dict in user state machines, which the rows alone do not show."""
-    custom = machine.custom
-    return {
-        f"the key order of {name}.{table}": repr(list(custom._state(name).load(table)))
-        for name, definition in custom.definitions.items()
-        for table in definition.tables
-    }
+    groups = machine.custom.groups.items()
+    return {f"the key order of {name}": repr(list(rows)) for name, rows in groups if "." in name}
 
 
 class RestartChecker:
@@ -85,7 +81,7 @@ class RestartChecker:
             return
         self._due[name] = self._now() + INTERVAL_SECONDS
         try:
-            reloaded = load_machine(committer.backend, machine.custom.definitions.values()).machine
+            reloaded = load_machine(committer.backend).machine
             resident, own = reloaded.store.value_cache, machine.store.value_cache
             resident.fetch, resident.fetch_all = own.fetch, own.fetch_all
             machines = {name: machine, "its disk": reloaded}

@@ -51,7 +51,7 @@ def _rows(state: State) -> Iterator[tuple[str, str]]:
         yield f"lease {lease.id:x}", f"(TTL {lease.ttl} s, checkpoint {lease.remaining} s, keys {keys})"
     for record in sorted(state.records, key=lambda record: (record.mod_revision, record.sub)):
         yield f"key {_text(record.key)!r} at revision {record.mod_revision}", _record(record)
-    for bucket, key, value in (*state.auth, *state.custom):
+    for bucket, key, value in (*state.auth, *(("state machine", *row) for row in state.custom)):
         yield f"{bucket} row {_text(key)!r}", repr(value)
     yield from ((f"member {member.id:x}", repr(member)) for member in state.members)
     yield from ((f"v2 key {node.key!r}", repr(node)) for node in (*state.v2.nodes, *state.v2.secrets))

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from tercet.core.statemachine.definition import Definition
 from tercet.net.node.node import Node
 
 from ..cluster import StepListener
 from ..faults.divergence import FalseAlarmChecker
-from ..violation import Checker, Violation
+from ..violation import Violation
 from ..world.world import SimWorld
-from .determinism import CommittedLog, find_nondeterminism
 from .driver_rules import DriverChecker
 from .durability import DurabilityChecker
 from .liveness import LivenessChecker
@@ -31,12 +29,9 @@ class Checkers:
 
     Args:
         node: Returns a member's node by name, or None if it is down.
-        machines: The user state machines that the members run.
     """
 
-    def __init__(
-        self, sim: SimWorld, node: Callable[[str], Node | None], machines: Sequence[Definition]
-    ) -> None:
+    def __init__(self, sim: SimWorld, node: Callable[[str], Node | None]) -> None:
         self._safety = SafetyChecker(sim)
         self._checkers = (
             DurabilityChecker(sim),
@@ -51,13 +46,9 @@ class Checkers:
         #: When each confirmed ReadIndex round was requested and confirmed, in virtual ns.
         self.rounds = self._safety.rounds
         self._frozen = False
-        self._machines = machines
-        self._log = CommittedLog()
         self._sim = sim
         #: Must be called after every step.
         self.listeners: tuple[StepListener, ...] = (self._safety, *self._checkers, self._note_times)
-        if machines:
-            self.listeners += (self._log,)
 
     def _note_times(self, *_: object) -> None:
         for checker in self._checkers:
@@ -77,6 +68,4 @@ class Checkers:
     def violations(self) -> list[Violation]:
         """Return the first violation of each checker. Call this after the run."""
         found = [self._safety.finish(), *(one.violation for one in self._checkers if not self._frozen)]
-        if detail := find_nondeterminism(self._machines, self._log.entries()):
-            found.append(Violation(Checker.DIVERGENCE, "deterministic state machine", detail))
         return [one for one in found if one]

@@ -51,7 +51,7 @@ DIVERGENCES: Final[Mapping[str, Callable[[Machine], object]]] = MappingProxyType
     "v2 index": lambda machine: machine.v2.count(1),
     "v2 keys": lambda machine: machine.v2.tree.put(_NODE, 0),
     "v2 auth": lambda machine: machine.v2.secrets.put(_NODE, 0),
-    "state machine versions": lambda machine: machine.custom.active_versions.update({_NAME: 1}),
+    "state machine groups": lambda machine: machine.custom.groups.update({_NAME: {b"": b""}}),
 })  # fmt: skip
 
 

@@ -195,9 +195,11 @@ class Operator:
         """Perform a rolling restart with new flags and peer URLs, waiting for each member to serve."""
         flags = CONFIGURATIONS[(task.fault.amount - 1) % len(CONFIGURATIONS)]
         self._cluster.upgrading = True
+        for name in self._cluster.names:  # older classes may be unable to read what the upgraded ones write
+            self._cluster.reconfigure(name)
         for name in self._cluster.names:
             before = self._cluster.nodes.get(name)
-            self._cluster.options_of[name] = {**self._cluster.options_of.get(name, {}), **flags}
+            self._cluster.reconfigure(name, **flags)
             await self._move(client, name)
             self._sim.kill(name)
             if self._sim.host(name).in_service:

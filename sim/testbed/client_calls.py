@@ -17,8 +17,8 @@ from typing import Any, Final, TypeAlias
 
 import trio
 
-from tercet.core.statemachine.declare import Method
 from tercet.net.client.client import Client
+from tercet.net.statemachine.declare import Method
 
 from ..world.host import CURRENT_PROCESS, ProcessDied
 

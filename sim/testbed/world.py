@@ -15,13 +15,12 @@ from typing import Any, NamedTuple, TypeVar
 
 import trio
 
-from tercet.core.statemachine.declare import StateMachine
-from tercet.core.statemachine.definition import definition_of
 from tercet.core.suggest import unknown_name_message
 from tercet.net.exception_groups import only_leaf
+from tercet.net.statemachine.base import StateMachine
+from tercet.net.statemachine.definition import definition_of
 
 from ..checkers.coverage_marks import Marks
-from ..checkers.determinism import CommittedLog, find_nondeterminism
 from ..cluster import Cluster
 from ..engine.engine import seconds_to_ns
 from ..engine.escape_guard import NO_ASYNCIO, Escape
@@ -46,7 +45,7 @@ from contextlib import contextmanager
 from pathlib import PurePath
 from typing import Final
 
-__all__ = ["NotDeterministic", "SimTimeout", "SimulatedWorld", "TimelineEvent"]
+__all__ = ["SimTimeout", "SimulatedWorld", "TimelineEvent"]
 
 T = TypeVar("T")
 
@@ -57,10 +56,6 @@ _TEST = "test"
 
 class SimTimeout(AssertionError):
     """The test exceeded its virtual time limit."""
-
-
-class NotDeterministic(AssertionError):
-    """A user state machine depends on something other than its arguments and fields."""
 
 
 class TimelineEvent(NamedTuple):
@@ -112,7 +107,6 @@ class SimulatedWorld:
         self._sim.engine.describe = blocked_tasks
         self._recording = Recording(self._sim, trace) if trace and members else None
         self._machines = tuple(map(definition_of, machines))
-        self._log = CommittedLog()
         self._marks = Marks()
         self._cluster = self._make_cluster(members) if members else None
         names = () if self._cluster is None else self._cluster.names
@@ -134,8 +128,9 @@ class SimulatedWorld:
 
     def _make_cluster(self, members: int) -> Cluster:
         options = {"bcrypt_cost": 4, "machines": self._machines}
-        listeners = (self._marks, self._log) if self._machines else (self._marks,)
-        return Cluster(self._sim, members, listeners=listeners, recorder=self._recording, options=options)
+        return Cluster(
+            self._sim, members, listeners=(self._marks,), recorder=self._recording, options=options
+        )
 
     # -- hosts ------------------------------------------------------------------------------------
 
@@ -182,6 +177,32 @@ class SimulatedWorld:
     def note(self, text: str) -> None:
         """Add a line to the timeline, which is shown if the test fails."""
         self._log_event(CURRENT_PROCESS.get().host.name, text)
+
+    async def deploy(self, *machines: type[StateMachine]) -> None:
+        """Restart the members one at a time with these classes instead of the present ones.
+
+        Faults and programs go on meanwhile. Each member is killed, and the next one follows when it serves
+        clients again. A member that a fault restarts during the deployment gets the new classes too. If a
+        class cannot read the stored state, the member's error fails the test.
+        """
+        cluster = self._cluster
+        if cluster is None:
+            raise ValueError("there is no cluster to deploy to: create the world with members=3")
+        definitions = tuple(map(definition_of, machines))
+        for name in cluster.names:
+            cluster.reconfigure(name, machines=definitions)
+        for name in cluster.names:
+            self._log_event(
+                name, f"is restarted with {', '.join(one.__name__ for one in machines) or 'no class'}"
+            )
+            before = cluster.nodes.get(name)
+            if self._sim.running(name):  # otherwise it starts when its fault ends
+                self._sim.kill(name)
+                cluster.start_one(name)
+            while name in cluster.names and (
+                cluster.nodes.get(name) is before or not cluster.nodes[name].serves_clients
+            ):
+                await self._sim.sleep(_POLL_SECONDS)
 
     # -- faults -----------------------------------------------------------------------------------
 
@@ -248,27 +269,19 @@ class SimulatedWorld:
             SimTimeout, SimulationStuck, Livelock: The test did not finish.
             RunawayCall: A state machine call did not return.
             Escape: Code accessed the real system, or used asyncio.
-            NotDeterministic: A user state machine is nondeterministic.
             Exception: Raised by the test, a member, or a program that had no waiter.
         """
         try:
             with host_dates(), capture_logs(self._log_event), report_client_calls(self._on_call):
                 result: T = self._sim.run(self._main, test)
-        except Exception as error:  # not after ``RunawayCall``: the replay would not end either
+        except Exception as error:
             if self._recording is not None:
                 leaf = only_leaf(error)
                 self._recording.note("verdict", f"failed with {type(leaf).__name__}: {leaf}")
-            self._check_determinism()
             if (cause := _asyncio_error(error)) is not None:
                 raise Escape(NO_ASYNCIO).with_traceback(cause.__traceback__) from cause
             raise
-        self._check_determinism()
         return result
-
-    def _check_determinism(self) -> None:
-        nondeterminism = find_nondeterminism(self._machines, self._log.entries())
-        if nondeterminism:
-            raise NotDeterministic(nondeterminism)
 
     async def _main(self, test: Callable[[SimulatedWorld], Awaitable[T]]) -> T:
         self._sim.on_failure = lambda name, error: self._fail(name, error)

@@ -18,7 +18,6 @@ import trio
 from tercet.net.work_budget import WorkBudget
 from tercet.net.world import CURRENT_WORLD, World
 
-from ..checkers.runaway_calls import abort_runaway_calls
 from ..engine.engine import Engine
 from ..engine.escape_guard import StandIns
 from ..engine.seeds import SchedulerHook, stream
@@ -29,6 +28,7 @@ from .host import CURRENT_PROCESS, DISK_FAILURES, Host, Process
 from .network import NetworkPort, SimNetwork
 from .probe import SimProbe
 from .sockets import install_sockets
+from .user_code import SimUserCode, abort_runaway_calls
 
 __all__ = ["Program", "SimWorld"]
 
@@ -113,15 +113,16 @@ class SimWorld:
         process = Process(host, host.incarnations)
         step = self.step_recorder(host.name) if self.step_recorder is not None else None
         host.process = process
-        clock = SimClock(process, host.clock)
+        clock, rng = SimClock(process, host.clock), SimRng(process)
         self._worlds[host.name] = World(
             name=host.name,
             clock=clock,
             net=NetworkPort(process, self.network),
             disk=DiskPort(process, host.disk),
-            rng=SimRng(process),
+            rng=rng,
             probe=SimProbe(process, step),
             environment=self.environment,
+            user_code=SimUserCode(clock, rng.stream("user code")),
             budget=WorkBudget(clock.monotonic),
         )
         return process

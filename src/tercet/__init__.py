@@ -17,8 +17,6 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from tercet.core import __version__
     from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
-    from tercet.core.statemachine.declare import StateMachine, command, query
-    from tercet.core.statemachine.errors import StateMachineError
     from tercet.jepsen_like.testing.history import History, PropertyViolation
     from tercet.jepsen_like.testing.local_cluster import LocalCluster
     from tercet.jepsen_like.testing.simulate import simulate
@@ -42,6 +40,9 @@ if TYPE_CHECKING:
     from tercet.net.client.txn_builder import Key, Prefix, TxnResult
     from tercet.net.client.values import Event, KeyValue, Listing
     from tercet.net.client.watch import WatchStream
+    from tercet.net.statemachine.base import StateMachine
+    from tercet.net.statemachine.declare import command, query
+    from tercet.net.statemachine.errors import StateMachineError
     from tercet.sim.testbed.host import SimulatedHost
     from tercet.sim.testbed.world import SimulatedWorld
 
@@ -101,7 +102,8 @@ __all__ = [
 #: The module that defines each name. Each name is also imported above, for editors and type checkers.
 _EXPORTS = {
     "core": ("__version__",),
-    "core.statemachine.declare": ("StateMachine", "command", "query"),
+    "net.statemachine.base": ("StateMachine",),
+    "net.statemachine.declare": ("command", "query"),
     "core.errors": ("OutcomeUnknown", "Rejected", "TercetError"),
     "jepsen_like.testing.history": ("History", "PropertyViolation"),
     "jepsen_like.testing.local_cluster": ("LocalCluster",),
@@ -109,7 +111,7 @@ _EXPORTS = {
     "net.client.rpc.errors": ("ClusterRestored", "Compacted", "SessionExpired", "Unreachable"),
     "net.client.leadership": ("Leadership",),
     "net.client.state_machines": ("EventsLost", "Subscription"),
-    "core.statemachine.errors": ("StateMachineError",),
+    "net.statemachine.errors": ("StateMachineError",),
     "net.client.connect": ("connect",),
     "net.client.conflict": ("Conflict",),
     "net.client.client": ("Client",),

@@ -6,7 +6,6 @@ file do not affect the logs that are already recorded.
 
 from __future__ import annotations
 
-import json
 import random
 from base64 import b64encode
 from collections.abc import Iterator
@@ -15,22 +14,20 @@ from typing import Any
 import msgspec
 from google.protobuf.message import Message
 
-from tercet.core.apply_version import INTRODUCED_IN, MACHINE_SESSIONS, encode_activation
+from tercet.core.apply_version import INTRODUCED_IN, encode_activation
 from tercet.core.auth.commands import AUTH_COMMANDS, encode_authenticate, wrap
 from tercet.core.auth.values import Identity
-from tercet.core.errors import Rejected
 from tercet.core.machine import Command, Machine, encode_command
+from tercet.core.machine_rows import GroupWrites, Writes
 from tercet.core.members import MemberCommand, added_member, bootstrap_entries, conf_change
 from tercet.core.raft.types import Entry, EntryKind, encode_conf_change
-from tercet.core.statemachine.batch import BATCH
-from tercet.core.statemachine.declare import StateMachine, command
-from tercet.core.statemachine.definition import definition_of
 from tercet.core.v2.timestamps import SECOND
 from tercet.core.v2.values import Expiry, Write
 from tercet.core.wire.proto import auth_pb2 as auth
 from tercet.core.wire.proto import internal_pb2 as internal
-from tercet.core.wire.proto import machines_pb2 as machines
 from tercet.core.wire.proto import rpc_pb2 as rpc
+
+from .machine_writes import next_writes
 
 Request = tuple[int, Message | bytes]
 
@@ -39,75 +36,6 @@ NOW = 1_700_000_000 * SECOND
 KEYS = (b"a", b"b", b"c", b"d")
 MEMBERS = (1, 2, 3)
 CONF_CHANGES = (Command.MEMBER_ADD, Command.MEMBER_REMOVE, Command.MEMBER_PROMOTE)
-
-
-class Stock(StateMachine):
-    """The state machine that the recorded logs call. Do not change its fields or existing commands."""
-
-    total: int = 0
-    items: dict[str, int]
-
-    @command
-    def add(self, name: str, count: int) -> int:
-        """Change the count of an item; a negative result rejects the call and undoes the change."""
-        self.total += count
-        self.items[name] = self.items.get(name, 0) + count
-        if self.items[name] < 0:
-            raise Rejected(f"too few of {name}")
-        return self.total
-
-    @command
-    def drain(self) -> list[str]:
-        """Remove all items and return their names in iteration order."""
-        names = list(self.items)
-        self.items.clear()
-        return names
-
-
-class Pool(StateMachine):
-    """A state machine whose results depend on the order of a set. Do not change it either."""
-
-    free: set[str]
-
-    @command
-    def exchange(self, names: list[str]) -> list[str]:
-        """Add names and remove one; return it, followed by the others in iteration order."""
-        self.free.update(names)
-        return [self.free.pop(), *self.free]
-
-
-class Rang(msgspec.Struct):
-    """The event of ``Alarm``."""
-
-    name: str
-    time: float
-
-
-class Overslept(Rejected):
-    """The declared error of ``Alarm``."""
-
-
-class Alarm(StateMachine):
-    """A state machine that needs apply version 3. Do not change it either."""
-
-    notes: dict[str, Any]
-
-    @command
-    def wake(self, name: str, delay: float) -> str:
-        """Set a timer, and return the notes as JSON. A negative delay is rejected."""
-        if delay < 0:
-            raise Overslept(name)
-        self.notes[name] = (1, 2) if name == "tuple" else [1, 2]
-        self.set_timer(name, delay, self.ring, name)
-        return json.dumps(self.notes)
-
-    @command
-    def ring(self, name: str) -> None:
-        """Emit an event."""
-        self.emit(Rang(name, self.now()))
-
-
-MACHINES = (definition_of(Stock), definition_of(Pool), definition_of(Alarm))
 
 
 def entries(machine: Machine, version: int) -> Iterator[Entry]:
@@ -138,9 +66,8 @@ def _requests(machine: Machine, version: int) -> Iterator[Request]:
         yield Command.COMPACTION, rpc.CompactionRequest(revision=revision)
     old_read = rpc.RequestOp(request_range=rpc.RangeRequest(key=b"a", revision=2))
     yield Command.TXN, rpc.TxnRequest(success=[old_read])
-    yield from _state_machine()
-    if version >= MACHINE_SESSIONS:
-        yield from _sessions_and_timers(machine)
+    yield from _state_machine(machine)
+    yield Command.MACHINE_WRITES, b"\xff"
     yield Command.PUT, b"\xff"
     yield Command.V2_WRITE, b"\xff"
     yield from _one_of_each(machine, version)
@@ -241,49 +168,32 @@ def _expiry(machine: Machine, now: int) -> bytes:
     return msgspec.msgpack.encode(Expiry(now, (*sorted(machine.v2.tree.expirations.items()), ("/b", 1))))
 
 
-def _call(method: str, arguments: str = "", version: int = 1) -> Request:
-    request = machines.CallRequest(machine="stock", method=method, arguments=arguments, version=version)
-    return Command.MACHINE_CALL, request
+def _writes(machine: Machine, **groups: GroupWrites) -> Request:
+    return Command.MACHINE_WRITES, next_writes(machine, groups, TERM)
 
 
-def _state_machine() -> Iterator[Request]:
-    # Without code fingerprints, which depend on the version of Python.
-    having = dict.fromkeys(("stock", "stock.add", "stock.drain", "pool", "pool.exchange", BATCH), 1)
-    having |= dict.fromkeys(("alarm", "alarm.wake", "alarm.ring"), 1)
-    for member in MEMBERS:
-        yield _call("add", '["early",1]')
-        yield Command.MACHINES_OF_MEMBER, machines.MachinesOfMember(member_id=member, versions=having)
-    for arguments in ('["tea",2]', '{"name":"jam","count":1}', '["tea",-3]'):
-        yield _call("add", arguments)
-    yield _call("add", '["tea",1]', version=2)
-    calls = machines.Calls(machine="stock", method="add", version=1, arguments=['["b",1]', '["a",-1]'])
-    batch = machines.CallManyRequest(calls=[calls])
-    yield Command.MACHINE_CALL, machines.CallRequest(machine=BATCH, version=1, batch=batch)
-    yield _call("drain")
-    for arguments in ('[["m","z","a","k"]]', '[["b","y"]]'):
-        call = machines.CallRequest(machine="pool", method="exchange", arguments=arguments, version=1)
-        yield Command.MACHINE_CALL, call
-
-
-def _sessions_and_timers(machine: Machine) -> Iterator[Request]:
-    yield Command.MACHINE_SESSION, machines.MachineEntry(nonce=7, time_us=100 * 10**6)
-    (session,) = (int(key.partition(b"\0")[2], 16) for _, key, _ in machine.custom.rows() if b"*sess" in key)
-
-    def wake(sequence: int, arguments: str, time: int, first_pending: int = 1) -> Request:
-        return Command.MACHINE_CALL, machines.CallRequest(
-            machine="alarm", method="wake", arguments=arguments, version=1, time_us=time * 10**6,
-            session=machines.Session(id=session, sequences=[sequence], first_pending=first_pending),
-        )  # fmt: skip
-
-    yield from (wake(1, '["ann",5]', 101), wake(2, '["bob",1]', 99), wake(1, '["ann",5]', 102))
-    yield from (wake(3, '["cy",-1]', 102), wake(4, '["cy",9]', 102, 4), wake(1, '["ann",5]', 103))
-    yield (
-        Command.MACHINE_CALL,
-        machines.CallRequest(machine="alarm", method="wake", arguments='["tuple",1]', version=1),
+def _state_machine(machine: Machine) -> Iterator[Request]:
+    """Yield each kind of change to a group of rows, and writes that must have no effect."""
+    rows = {b"tea": b"1", b"jam": b"2", b"oil": b"3"}
+    yield _writes(
+        machine, stock=GroupWrites(put=rows), pool=GroupWrites(put=rows), gone=GroupWrites(put=rows)
     )
-    for time in (101, 107, 107):
-        yield Command.MACHINE_TIMERS, machines.MachineEntry(time_us=time * 10**6)
-    yield wake(5, '["late",1]', 1000)
+    yield _writes(machine, stock=GroupWrites(put={b"tea": b"4"}))  # keeps its position
+    yield _writes(machine, stock=GroupWrites(delete={b"jam": None}, put={b"jam": b"5"}))  # moves last
+    yield _writes(machine, stock=GroupWrites(delete={b"oil": None, b"missing": None}))
+    yield _writes(machine, pool=GroupWrites(clear=True, put={b"oil": b"6"}), gone=GroupWrites(clear=True))
+    yield _writes(machine, pool=GroupWrites(delete={b"oil": None}))  # removes the group
+    yield _writes(machine)
+    term, number = last = machine.custom.last
+    lost = {"stock": GroupWrites(put={b"lost": b"7"})}
+    for writes in (
+        Writes((term - 1, number + 1), last, 0, lost),  # appended in a later term
+        Writes((term, number + 2), (term, number + 1), 0, lost),  # after an entry that was lost
+        Writes((term, number + 1), (term - 1, number), 0, lost),  # after another leader's entry
+        Writes((term, number + 1), last, 1, lost),  # authorized with other permissions
+        Writes((term, number + 1), last, 0, {"*last": lost["stock"]}),  # a reserved name
+    ):
+        yield Command.MACHINE_WRITES, msgspec.msgpack.encode(writes)
 
 
 def _one_of_each(machine: Machine, version: int) -> Iterator[Request]:
@@ -301,7 +211,8 @@ def _one_of_each(machine: Machine, version: int) -> Iterator[Request]:
     yield Command.LEASE_EXPIRE, internal.LeaseExpire(ID=8, term=TERM)
     yield Command.V2_WRITE, msgspec.msgpack.encode(Write("PUT", "/brief", NOW, "v", ttl=1))
     yield Command.V2_EXPIRE, _expiry(machine, NOW + 2 * SECOND)
-    yield _call("add", '["tea",1]')
+    yield _writes(machine, stock=GroupWrites(put={b"tea": b"%d" % machine.applied_index}))
+    yield Command.CAPTURE_STATE, b""
     yield Command.ALARM, rpc.AlarmRequest(action=rpc.AlarmRequest.GET)
     yield AUTH_COMMANDS["UserList"], b""
     for kind, introduced in INTRODUCED_IN.items():  # a command that needs a payload gets its own line above
@@ -326,6 +237,10 @@ def _auth(machine: Machine, version: int) -> Iterator[Request]:
     for age in (0, 1):
         yield of["Authenticate"], encode_authenticate("ann", machine.auth.revision - age, b"digest")
     yield Command.PUT, rpc.PutRequest(key=b"a")
+    yield _writes(machine, stock=GroupWrites(put={b"jam": b"8"}))  # the leader proposes it without a user
+    last = machine.custom.last
+    for revision in (0, machine.auth.revision - 1):
+        yield Command.MACHINE_WRITES, msgspec.msgpack.encode(Writes((TERM, last[1] + 1), last, revision, {}))
     yield as_user("ann", Command.PUT, rpc.PutRequest(key=b"a"), age=1)
     for kind, request in _one_of_each(machine, version):
         yield as_user("ann", kind, request)

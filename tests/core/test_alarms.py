@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 from google.protobuf.message import Message
 
 from tercet.core import rpc_errors
 from tercet.core.auth.commands import AUTH_COMMANDS, encode_authenticate
 from tercet.core.machine import Alarm, ApplyResult, Command, Machine, encode_command
+from tercet.core.machine_rows import GroupWrites, Writes
 from tercet.core.members import MemberCommand
 from tercet.core.mvcc.incremental import finish
 from tercet.core.raft.types import Entry
+from tercet.core.v2.values import Expiry, Write
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
@@ -101,14 +104,26 @@ def test_corrupt_alarm_rejects_key_and_lease_changes(kind: int, request_: Messag
     assert apply(machine, kind, request_).error is None
 
 
+@pytest.mark.parametrize(("kind", "request_"), [
+    (Command.V2_WRITE, Write("PUT", "/k", 1)), (Command.V2_EXPIRE, Expiry(1, ())),
+    (Command.MACHINE_WRITES, Writes((1, 1), (0, 0), 0, {"stock": GroupWrites(put={b"total": b"1"})})),
+])  # fmt: skip
+def test_only_the_corrupt_alarm_rejects_v2_and_state_machine_writes(kind: Command, request_: object) -> None:
+    """Their quotas are checked before the log."""
+    data = encode_command(kind, 11, 22, msgspec.msgpack.encode(request_))
+    for raised, error in ((rpc.NOSPACE, None), (rpc.CORRUPT, rpc_errors.CORRUPT)):
+        machine = machine_with_alarm(1, raised)
+        assert machine.apply(Entry(1, machine.applied_index + 1, data)).error == error
+
+
 def test_every_command_is_classified_for_the_corrupt_alarm() -> None:
     """A new command that changes keys must be added to the commands that CORRUPT rejects."""
-    rejected = {Command.PUT, Command.LEASE_GRANT, Command.MACHINE_CALL, *(kind for kind, _ in NEEDS_NO_SPACE)}
-    rejected |= {Command.V2_WRITE, Command.V2_EXPIRE, Command.MACHINE_TIMERS}
+    rejected = {Command.PUT, Command.LEASE_GRANT, *(kind for kind, _ in NEEDS_NO_SPACE)}
+    rejected |= {Command.V2_WRITE, Command.V2_EXPIRE, Command.MACHINE_WRITES}
     versions = {Command.CLUSTER_VERSION, Command.DOWNGRADE}
     unrelated = {
-        Command.ALARM, Command.AS_USER, Command.LEASE_CHECKPOINT, Command.MACHINES_OF_MEMBER, *versions,
-        Command.CAPTURE_STATE, Command.APPLY_VERSION, Command.MACHINE_SESSION,
+        Command.ALARM, Command.AS_USER, Command.LEASE_CHECKPOINT, *versions,
+        Command.CAPTURE_STATE, Command.APPLY_VERSION,
     }  # fmt: skip
     assert {int(kind) for kind in Command} == {*map(int, rejected | unrelated), *map(int, MemberCommand)}
 

@@ -103,9 +103,9 @@ def test_known_commands_are_exactly_those_with_a_handler() -> None:
     assert set(Machine()._handlers) == KNOWN_COMMANDS
 
 
-def test_every_command_added_after_version_1_is_gated() -> None:
-    version_1 = {*range(1, 15), 18, *range(20, 37), *range(45, 49), 60, 61}
-    assert KNOWN_COMMANDS - version_1 == set(INTRODUCED_IN), (
+def test_every_command_added_after_the_initial_version_is_gated() -> None:
+    initial = {*range(1, 13), 15, 17, 18, *range(20, 37), *range(45, 49), 60, 61}
+    assert KNOWN_COMMANDS - initial == set(INTRODUCED_IN), (
         "a new command needs a new apply version: see 'Change what a log entry does' in CONTRIBUTING.md"
     )
     assert all(INITIAL < version < FUTURE for version in INTRODUCED_IN.values())

@@ -110,7 +110,7 @@ def test_one_forbidden_key_between_permitted_ones_denies_a_put_on_the_lease() ->
     machine.lessor.attach(LEASE, b"b")
     machine.lessor.attach(LEASE, b"c")
     result = finish(apply(machine, Command.PUT, rpc.PutRequest(key=b"a", lease=LEASE)))
-    assert result.error == rpc_errors.PERMISSION_DENIED and not machine.is_mid_entry
+    assert result.error == rpc_errors.PERMISSION_DENIED and machine._staged is None
 
 
 def test_large_revision_is_hashed_in_short_steps() -> None:

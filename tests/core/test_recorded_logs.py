@@ -23,7 +23,7 @@ from tercet.core.raft.types import Entry, EntryKind, decode_conf_change
 from tercet.core.rpc_errors import RpcError
 from tercet.core.v2.errors import V2Error
 
-from .recorded_workload import MACHINES, entries
+from .recorded_workload import entries
 
 DIRECTORY = Path(__file__).with_name("recorded_logs")
 NAMES = {one.value: one.name for one in Command} | {number: name for name, number in AUTH_COMMANDS.items()}
@@ -58,7 +58,7 @@ def state_of(machine: Machine) -> dict[str, Any]:
         "members": machine.members.dump(),
         "auth": machine.auth.rows(),
         "v2": [v2.nodes, v2.secrets],
-        "machines": machine.custom.rows(),
+        "machines": {name: list(rows.items()) for name, rows in sorted(machine.custom.groups.items())},
     }
     return dict(msgspec.json.decode(msgspec.json.encode(state)))
 
@@ -99,7 +99,7 @@ def step(machine: Machine, entry: Entry) -> bytes:
 
 
 def record(version: int) -> Iterator[bytes]:
-    machine = Machine(MACHINES)
+    machine = Machine()
     for entry in entries(machine, version):
         yield step(machine, entry)
     yield msgspec.json.encode(state_of(machine))
@@ -118,7 +118,7 @@ def recorded(request: pytest.FixtureRequest) -> tuple[int, list[bytes]]:
 
 def test_replay_gives_the_recorded_results_and_state(recorded: tuple[int, list[bytes]]) -> None:
     version, (*lines, final) = recorded
-    machine = Machine(MACHINES)
+    machine = Machine()
     for line in lines:
         expected = msgspec.json.decode(line, type=Step)
         found = msgspec.json.decode(step(machine, expected.entry), type=Step)

@@ -5,65 +5,24 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from dataclasses import dataclass
+from pathlib import Path
 
 import msgspec
 import pytest
 from google.protobuf.message import Message
 
-from tercet.core import rpc_errors
-from tercet.core.apply_version import STATE_HASH, SUPPORTED, encode_activation
 from tercet.core.auth.commands import AUTH_COMMANDS
 from tercet.core.machine import ApplyResult, Command, Machine, encode_command
+from tercet.core.machine_rows import GroupWrites
 from tercet.core.members import bootstrap_entries
 from tercet.core.mvcc.incremental import PAGE_BYTES, PAGE_KEYS, Steps, finish
 from tercet.core.raft.types import Entry
 from tercet.core.state_hash import CAPTURES_MAX, Capture, ComponentHash, hash_capture
-from tercet.core.statemachine.declare import StateMachine, command
-from tercet.core.statemachine.definition import definition_of
-from tercet.core.v2.values import Expiry, Node, Write
+from tercet.core.v2.values import Node, Write
 from tercet.core.wire.proto import internal_pb2 as internal
-from tercet.core.wire.proto import machines_pb2 as machines
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
-
-@dataclass
-class Item:
-    count: int
-
-
-@dataclass
-class LabeledItem:
-    count: int
-    label: str = ""
-    tags: frozenset[str] = frozenset("abcdef")
-
-
-class Stock(StateMachine):
-    total: int = 0
-    names: set[str]
-    items: dict[str, Item]
-
-    @command
-    def add(self, name: str, count: int) -> None:
-        self.total += count
-        self.names.add(name)
-        self.items[name] = Item(count)
-
-
-class NextStock(StateMachine, name="stock", version=2):
-    """Has another field, and writes items with another attribute."""
-
-    total: int = 0
-    names: set[str]
-    items: dict[str, LabeledItem]
-    closed: bool = False
-
-    @command
-    def add(self, name: str, count: int) -> None:
-        self.total += count
-        self.names.add(name)
-        self.items[name] = LabeledItem(count)
+from .machine_writes import next_writes
 
 
 def entry(machine: Machine, kind: int, request: Message | msgspec.Struct | bytes = b"") -> Entry:
@@ -78,20 +37,18 @@ def apply(machine: Machine, kind: int, request: Message | msgspec.Struct | bytes
 
 
 def add(machine: Machine, name: str, count: int) -> None:
-    call = machines.CallRequest(machine="stock", method="add", version=1, arguments=f'["{name}", {count}]')
-    apply(machine, Command.MACHINE_CALL, call)
+    groups = {"stock": {b"last": b"%d" % count}, "stock.items": {name.encode(): b"%d" % count}}
+    writes = next_writes(machine, {group: GroupWrites(put=rows) for group, rows in groups.items()})
+    apply(machine, Command.MACHINE_WRITES, writes)
 
 
-def populated(code: type[StateMachine] = Stock) -> Machine:
-    """Return a machine that has rows in every bucket. Version 1 of ``Stock`` is in force."""
-    machine = Machine([definition_of(code)])
+def populated() -> Machine:
+    """Return a machine that has rows in every bucket."""
+    machine = Machine()
     for one in bootstrap_entries([(1, "a", ("http://a",)), (2, "b", ("http://b",))]):
         machine.apply(one)
     apply(machine, Command.MEMBER_REMOVE, rpc.MemberRemoveRequest(ID=2))
-    apply(machine, Command.APPLY_VERSION, encode_activation(SUPPORTED[-1], (1,)))
     apply(machine, Command.CLUSTER_VERSION, internal.ClusterVersion(version="3.4.0"))
-    having = Machine([definition_of(Stock)]).custom.local_support()
-    apply(machine, Command.MACHINES_OF_MEMBER, machines.MachinesOfMember(member_id=1, versions=having))
     for number, name in enumerate(("pear", "apple", "quince", "fig"), 1):  # not sorted, unlike rows on disk
         add(machine, name, number)
         apply(machine, Command.LEASE_GRANT, rpc.LeaseGrantRequest(ID=9 - number, TTL=60))
@@ -123,9 +80,9 @@ def mismatches(one: Machine, other: Machine) -> list[str]:
     return sorted(name for name in common if ours[name].value != theirs[name].value)
 
 
-def restarted(machine: Machine, code: type[StateMachine] = Stock, without: str = "") -> Machine:
+def restarted(machine: Machine, without: str = "") -> Machine:
     """Load the rows that ``machine`` writes to its backend, except those of the bucket ``without``."""
-    loaded = Machine([definition_of(code)])
+    loaded = Machine()
     rows = sorted(machine.take_changes().items())
     for bucket, load in loaded.loaders().items():
         for (found, key), value in rows:
@@ -135,15 +92,21 @@ def restarted(machine: Machine, code: type[StateMachine] = Stock, without: str =
     return loaded
 
 
-@pytest.mark.parametrize("bucket", Machine().loaders())
+@pytest.mark.parametrize("bucket", sorted(Machine().loaders().keys() - {"apply_version"}))
 def test_losing_any_bucket_of_the_backend_changes_the_hash(bucket: str) -> None:
     """If this fails for a new bucket, add it to ``state_hash._sources`` and to ``populated``."""
     assert mismatches(populated(), restarted(populated(), without=bucket))
 
 
+def test_the_apply_version_changes_the_hash() -> None:
+    other = populated()
+    other.apply_version.active += 1
+    assert mismatches(populated(), other) == ["apply version"]
+
+
 def test_every_attribute_of_the_machine_is_hashed_or_declared_local() -> None:
     """Add new replicated state to ``state_hash._sources``. List it here only if members may differ in it."""
-    local = {"is_torn", "counters", "changes", "captures", "purging", "_handlers", "_leases", "_staged"}
+    local = {"counters", "changes", "captures", "purging", "_handlers", "_leases", "_staged"}
     position = {"applied_index", "applied_term"}  # members are compared at the same entry
     read: set[str] = set()
 
@@ -165,16 +128,20 @@ def test_a_restarted_member_has_the_hash_of_one_that_applied_the_log() -> None:
 def test_the_hash_does_not_depend_on_the_python_hash_seed() -> None:
     seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"
     done = subprocess.run(
-        [sys.executable, __file__], env=os.environ | {"PYTHONHASHSEED": seed}, capture_output=True, check=True
+        [sys.executable, "-m", "tests.core.test_state_hash"],
+        cwd=Path(__file__).parents[2],
+        env=os.environ | {"PYTHONHASHSEED": seed},
+        capture_output=True,
+        check=True,
     )
-    assert msgspec.json.decode(done.stdout, type=dict[str, ComponentHash]) == hashes(populated(NextStock))
+    assert msgspec.json.decode(done.stdout, type=dict[str, ComponentHash]) == hashes(populated())
 
 
-def test_a_mismatch_names_the_field_of_the_state_machine() -> None:
+def test_a_mismatch_names_the_groups_of_the_state_machine() -> None:
     one, other = populated(), populated()
     add(one, "fig", 1)
     add(other, "fig", 2)
-    assert mismatches(one, other) == ["state machine stock.items", "state machine stock.total"]
+    assert mismatches(one, other) == ["state machine stock", "state machine stock.items"]
 
 
 def test_values_that_are_swapped_between_keys_change_the_hash() -> None:
@@ -182,15 +149,14 @@ def test_values_that_are_swapped_between_keys_change_the_hash() -> None:
     for machine, counts in ((one, (1, 2)), (other, (2, 1))):
         add(machine, "fig", counts[0])
         add(machine, "pear", counts[1])
+        add(machine, "apple", 0)
     assert mismatches(one, other) == ["state machine stock.items"]
 
 
-def test_a_rolling_deployment_that_extends_a_dataclass_causes_no_mismatch() -> None:
-    old, new = populated(), populated(NextStock)
-    assert old.custom.rows() != new.custom.rows()
-    assert mismatches(old, new) == []
-    assert hashes(old)["state machine stock.total"] == hashes(new)["state machine stock.total"]
-    assert hashes(restarted(old, NextStock)) == hashes(new)
+def test_a_group_that_only_one_member_has_is_a_mismatch() -> None:
+    other = populated()
+    del other.custom.groups["stock.items"]
+    assert mismatches(populated(), other) == ["state machine groups"]
 
 
 def test_v2_histories_that_begin_at_different_indexes_are_not_compared() -> None:
@@ -230,16 +196,6 @@ def test_captures_that_are_never_requested_are_bounded() -> None:
     assert machine.applied_index in machine.captures.pending
 
 
-@pytest.mark.parametrize("version", [STATE_HASH - 1, STATE_HASH])
-def test_the_corrupt_alarm_rejects_v2_changes_from_its_apply_version_on(version: int) -> None:
-    machine = Machine()
-    apply(machine, Command.APPLY_VERSION, encode_activation(version, ()))
-    apply(machine, Command.ALARM, rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, alarm=rpc.CORRUPT))
-    for kind, request in ((Command.V2_WRITE, Write("PUT", "/k", 1)), (Command.V2_EXPIRE, Expiry(1, ()))):
-        error = machine.apply(entry(machine, kind, request)).error
-        assert error == (rpc_errors.CORRUPT if version == STATE_HASH else None)
-
-
 def count_steps(steps: Steps[object]) -> int:
     return sum(1 for _ in steps)
 
@@ -257,4 +213,4 @@ def test_a_large_state_is_captured_and_hashed_in_steps(rows: int, size: int, cap
 
 
 if __name__ == "__main__":
-    print(msgspec.json.encode(hashes(populated(NextStock))).decode())
+    print(msgspec.json.encode(hashes(populated())).decode())

@@ -1,28 +1,43 @@
-"""A nondeterministic state machine on three real members: the alarm and the documented recovery."""
+"""Three real members whose state diverges: the alarm and the documented recovery."""
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 from .processes import Cluster, Member, wait_until
 from .test_state_machines import ctl
 
-#: The purity lint does not follow calls into other modules.
 SOURCE = """
 import tercet
-from helper import draw
 
 class Raffle(tercet.StateMachine):
     winner: int = 0
 
     @tercet.command
     def play(self) -> int:
-        self.winner = draw()
+        self.winner = 4
         return self.winner
 
     @tercet.query
     def result(self) -> int:
         return self.winner
+"""
+#: A build with a bug: each member stores its process ID as the winner.
+FAULTY_BUILD = """
+import os
+import msgspec
+from tercet.__main__ import main
+from tercet.core import machine_rows
+
+def decode_writes(payload, decode=machine_rows.decode_writes):
+    writes = decode(payload)
+    if "raffle" in writes.groups and writes.groups["raffle"].put.get(b"winner") == msgspec.msgpack.encode(4):
+        writes.groups["raffle"].put[b"winner"] = msgspec.msgpack.encode(os.getpid())
+    return writes
+
+machine_rows.decode_writes = decode_writes
+main()
 """
 
 
@@ -30,22 +45,26 @@ def call(member: Member, request: dict[str, str]) -> object:
     return wait_until("a call succeeds", lambda: member.http("/v3/machine/call", request))["result"]
 
 
-def test_a_nondeterministic_command_raises_the_alarm_and_a_restore_recovers(tmp_path: Path) -> None:
+def test_diverged_state_machine_raises_the_alarm_and_a_restore_recovers(tmp_path: Path) -> None:
     (tmp_path / "raffle.py").write_text(SOURCE)
-    (tmp_path / "helper.py").write_text("from os import getpid as pid\ndef draw():\n    return pid()\n")
     flags = ("--machine", f"{tmp_path}/raffle.py:Raffle", "--corrupt-check-time", "200ms")
     play = {"machine": "raffle", "method": "play"}
     snapshot = str(tmp_path / "snapshot")
-    with Cluster(tmp_path / "diverged", 3, flags=flags) as cluster:
+    query = {"machine": "raffle", "method": "result"}
+    cluster = Cluster(tmp_path / "diverged", 3, flags=flags)
+    for member in cluster.members:
+        member.program = [sys.executable, "-P", "-c", FAULTY_BUILD]
+    with cluster:
         first = cluster.members[0]
-        winner = call(first, play)
+        assert call(first, play) == "4"
+        winner = call(first, query)
+        assert winner != "4"
         alarms = wait_until("an alarm", lambda: (first.http("/v3/maintenance/alarm", {}) or {}).get("alarms"))
         assert alarms == [{"alarm": "CORRUPT"}]  # of member 0: no two members agree
-        assert "state machine raffle.winner" in "".join(member.log for member in cluster.members)
+        assert "state machine raffle" in "".join(member.log for member in cluster.members)
         assert "corrupt cluster" in ctl(first, "call", "raffle.play")
         assert "Snapshot saved" in ctl(first, "snapshot", "save", snapshot)
 
-    (tmp_path / "helper.py").write_text("def draw():\n    return 4\n")
     restored = Cluster(tmp_path / "restored", 3, flags=flags)
     for member in restored.members:
         given = dict(zip(member.arguments[::2], member.arguments[1::2], strict=True))
@@ -54,7 +73,6 @@ def test_a_nondeterministic_command_raises_the_alarm_and_a_restore_recovers(tmp_
         member.start()
     try:
         first, last = restored.members[0], restored.members[-1]
-        query = {"machine": "raffle", "method": "result"}
         assert call(last, query) == winner
         assert "alarm:CORRUPT" in ctl(first, "alarm", "disarm")
         assert call(first, play) == "4"

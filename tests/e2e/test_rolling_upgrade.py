@@ -1,17 +1,12 @@
-"""A rolling upgrade of three members from a pinned earlier commit to this checkout, under load.
-
-The test uses the earlier build only through its command line and its network protocols.
-"""
+"""A rolling upgrade of three members from this checkout to a future build (``next_build``), under load."""
 
 from __future__ import annotations
 
 import json
-import shutil
-import subprocess
 import sys
 import threading
 import urllib.request
-from base64 import b64encode
+from base64 import b64decode, b64encode
 from collections.abc import Iterator
 from contextlib import contextmanager
 from http.client import HTTPException
@@ -19,36 +14,16 @@ from itertools import count, cycle
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from tercet.core.apply_version import SUPPORTED, describe
 
-from ..conftest import missing_program
+from . import next_build
 from .processes import TIMEOUT, Cluster, Member, wait_until
 
-#: A commit of the main branch, and the newest apply version that it supports. See CONTRIBUTING.md.
-PINNED_COMMIT = "66bcff5b05cb84b6173367d526d0dc637095c49c"
-PINNED_VERSION = 2
-OLD_RANGE = describe(range(1, PINNED_VERSION + 1))
-
-ROOT = Path(__file__).resolve().parents[2]
-NEW_BUILD = [sys.executable, "-m", "tercet"]
-#: The corruption check runs throughout, so a member that proposed a command too early would stop the others.
+OLD_VERSION, OLD_RANGE = SUPPORTED[-1], describe(SUPPORTED)
+OLD_BUILD = [sys.executable, "-m", "tercet"]
+NEW_BUILD = [sys.executable, "-P", next_build.__file__]
+#: The corruption check runs throughout, so members that apply an entry differently raise an alarm.
 FLAGS = ("--enable-v2", "--bcrypt-cost", "4", "--corrupt-check-time", "500ms")
-
-
-@pytest.fixture
-def old_build(tmp_path: Path) -> list[str]:
-    """The command that runs the pinned commit."""
-    if shutil.which("git") is None or not (ROOT / ".git").exists():
-        missing_program("this test needs git and a git checkout")
-    archive = subprocess.run(["git", "-C", ROOT, "archive", PINNED_COMMIT], capture_output=True)
-    if archive.returncode:
-        missing_program(f"this test needs commit {PINNED_COMMIT}: run git fetch --unshallow")
-    tree = tmp_path / "pinned"
-    tree.mkdir()
-    subprocess.run(["tar", "-x", "-C", tree], input=archive.stdout, check=True)
-    return ["env", f"PYTHONPATH={tree / 'src'}", *NEW_BUILD]
 
 
 def request(member: Member, path: str, body: bytes | None = None, method: str = "", token: str = "") -> str:
@@ -115,6 +90,7 @@ class Workload:
         v3(member, "kv/txn", token, compare=[absent], success=[{"request_put": {"key": key, "value": key}}])
         v3(member, "lease/grant", token, ID=number, TTL=3600)
         v3(member, "kv/put", token, key=leased, lease=number)
+        v3(member, "kv/put", token, key=encoded(f"put{number}"), value=encoded("v"))
         if number % 2:
             v3(member, "lease/revoke", token, ID=number)
         node = json.loads(request(member, f"/v2/keys/key{number}", b"value=a", "PUT"))["node"]
@@ -134,13 +110,11 @@ def state(member: Member) -> dict[str, Any]:
     }
 
 
-def test_rolling_upgrade_keeps_members_equal_and_activates_the_version_last(
-    tmp_path: Path, old_build: list[str]
-) -> None:
+def test_rolling_upgrade_keeps_members_equal_and_activates_the_version_last(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 3, flags=FLAGS)
     first, second, last = members = cluster.members
     for member in members:
-        member.program = old_build
+        member.program = OLD_BUILD
     workload = Workload(members)
 
     def restart(member: Member, build: list[str]) -> None:
@@ -156,7 +130,7 @@ def test_rolling_upgrade_keeps_members_equal_and_activates_the_version_last(
     def new_leader_waits_for_last() -> bool:
         """Only a new build polls for the new version, so move leadership away from the old one."""
         if cluster.leader() is last:
-            restart(last, old_build)
+            restart(last, OLD_BUILD)
         return f"{last_id:x}: {OLD_RANGE}" in first.log + second.log
 
     with cluster:
@@ -168,19 +142,23 @@ def test_rolling_upgrade_keeps_members_equal_and_activates_the_version_last(
         with workload.running():
             workload.wait_for_all_members()
             # The last member is upgraded and rolled back first, which is allowed before the activation.
-            steps = ((last, NEW_BUILD), (last, old_build), (first, NEW_BUILD), (second, NEW_BUILD))
+            steps = ((last, NEW_BUILD), (last, OLD_BUILD), (first, NEW_BUILD), (second, NEW_BUILD))
             for member, build in steps:
                 restart(member, build)
-                assert versions() == {PINNED_VERSION}
+                assert versions() == {OLD_VERSION}
             wait_until("the leader waits for the old member", new_leader_waits_for_last)
-            assert versions() == {PINNED_VERSION}
+            assert versions() == {OLD_VERSION}
+            before = len(workload.rounds)
             restart(last, NEW_BUILD)
-            wait_until("the new version is active", lambda: versions() == {SUPPORTED[-1]})
+            wait_until("the new version is active", lambda: versions() == {next_build.VERSION})
             workload.wait_for_all_members()
 
         found = [state(member) for member in members]
         assert found[0] == found[1] == found[2]
-        keys = {one["key"] for one in found[0]["keys"]["kvs"]}
+        keys = {one["key"]: one.get("value", "") for one in found[0]["keys"]["kvs"]}
+        values = [b64decode(keys[encoded(f"put{number}")]) for number, _ in workload.rounds]
+        assert set(values[:before]) == {b"v"} and set(values[-3:]) == {b"v" + next_build.SUFFIX}
+        assert values == sorted(values), "the effect of a Put changes once"
         v2 = {node["key"]: node["value"] for node in found[0]["v2"]}
         for number, _ in workload.rounds:
             assert encoded(f"key{number}") in keys and v2[f"/key{number}"] == "b"
@@ -189,7 +167,7 @@ def test_rolling_upgrade_keeps_members_equal_and_activates_the_version_last(
         assert v3(first, "maintenance/alarm", log_in(first), action="GET") == {}
 
         assert last.stop() == 0
-        last.program = old_build
+        last.program = OLD_BUILD
         last.start()
         assert last.process is not None and last.process.wait(TIMEOUT) == 1
-        assert f"requires apply version {SUPPORTED[-1]}, but this build supports {OLD_RANGE}" in last.log
+        assert f"requires apply version {next_build.VERSION}, but this build supports {OLD_RANGE}" in last.log

@@ -3,33 +3,32 @@
 from __future__ import annotations
 
 import signal
+import sys
 from pathlib import Path
 
 from .processes import Cluster, wait_until
 
 STALL_MESSAGE = "the event loop has stalled for 3 s"
-ENDLESS = """
-import tercet
+#: A build with a bug: applying a Put never ends.
+ENDLESS_PUT = """
+from tercet.__main__ import main
+from tercet.core.machine import Machine
 
-class Endless(tercet.StateMachine):
-    @tercet.query
-    def ready(self) -> bool:
-        return True
+def put(machine, payload):
+    while True:
+        pass
 
-    @tercet.query
-    def loop(self) -> None:
-        while True:
-            pass
+Machine._put = put
+main()
 """
 
 
 def test_stalled_member_logs_the_stall_and_exits_on_a_second_signal(tmp_path: Path) -> None:
-    (tmp_path / "endless.py").write_text(ENDLESS)
-    with Cluster(tmp_path, flags=("--machine", f"{tmp_path / 'endless.py'}:Endless")) as cluster:
-        member = cluster.members[0]
-        path, machine = "/v3/machine/call", {"machine": "endless"}
-        wait_until("the state machine is active", lambda: member.http(path, machine | {"method": "ready"}))
-        assert member.http(path, machine | {"method": "loop"}, timeout=1) is None
+    cluster = Cluster(tmp_path)
+    member = cluster.members[0]
+    member.program = [sys.executable, "-P", "-c", ENDLESS_PUT]
+    with cluster:
+        assert member.http("/v3/kv/put", {"key": "aw=="}, timeout=1) is None
         wait_until("the stall is logged", lambda: STALL_MESSAGE in member.log)
 
         def exits_on_signal() -> bool:

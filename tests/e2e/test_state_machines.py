@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import json
 import re
 import signal
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 import tercet
 from tercet.jepsen_like.workloads.features.exactly_once import Change, Meter, Undone
 
-from .processes import CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster, Member, environment, wait_until
+from .processes import CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster, Member, environment
 
 GUIDE = Path(__file__).parents[2] / "docs" / "state-machines.md"
 
@@ -70,69 +68,59 @@ def test_synchronous_client_gets_results_typed_errors_and_events_across_a_crash(
     ):
         with pytest.raises(Undone):
             db.call(Meter.add, 1, 1, 0.0, True)
-        assert db.call(Meter.add, 1, 2, 0.5, False) == 1
+        assert db.call(Meter.add, 1, 2, 0.5, False)[0] == 1
         cluster.members[0].stop(signal.SIGKILL)
         cluster.members[0].start()
         found = [changes.next(TIMEOUT) for _ in range(2)]
         assert [(number, change.kind) for number, change in found] == [(1, "added"), (2, "fired")]
-        assert db.call(Meter.read, 1) == (1, 2)
+        assert db.call(Meter.read, 1) == (1, 2) and changes.position == 2
 
 
-def test_nondeterministic_class_is_rejected_before_startup(tmp_path: Path) -> None:
-    (tmp_path / "clock.py").write_text(
-        "import time, tercet\nclass Clock(tercet.StateMachine):\n"
-        "    @tercet.command\n    def now(self) -> float:\n        return time.time()\n"
-    )
-    command = [sys.executable, "-m", "tercet", "--data-dir", str(tmp_path / "d"), "--machine"]
-    done = subprocess.run(
-        [*command, f"{tmp_path}/clock.py:Clock"], capture_output=True, text=True, timeout=TIMEOUT,
-        env=environment(),
-    )  # fmt: skip
-    assert done.returncode == 1
-    assert (
-        "Clock.now uses time.time (clock.py, line 5): the result would differ between members" in done.stderr
-    )
-    assert not (tmp_path / "d").exists()
-
-
-_COLLATZ = """import tercet
-class Collatz(tercet.StateMachine, version={version}):
+_HOSTILE = """import os, signal, time, tercet
+class Hostile(tercet.StateMachine):
     total: int = 0
 
     @tercet.command
-    def add(self, n: int) -> int:
-        {check}
-        while n != 1:
-            n = 3 * n + 1 if n % 2 else n // 2
-            self.total += 1
+    def add(self, how: str = "") -> int:
+        self.total += 1
+        while how == "loop":
+            pass
+        if how == "sleep":
+            time.sleep(600)
+        if how == "stall":  # stands for a C function that holds the GIL
+            os.kill(os.getpid(), signal.SIGSTOP)
         return self.total
 """
 
 
-def test_a_runaway_command_is_logged_and_corrected_code_recovers_the_cluster(tmp_path: Path) -> None:
-    file = tmp_path / "collatz.py"
-    file.write_text(_COLLATZ.format(version=1, check=""))
+def test_calls_that_loop_block_or_stall_cost_the_cluster_at_most_one_member(tmp_path: Path) -> None:
+    (tmp_path / "hostile.py").write_text(_HOSTILE)
+    with (
+        Cluster(tmp_path / "data", 3, flags=("--machine", f"{tmp_path}/hostile.py:Hostile")) as cluster,
+        tercet.connect_sync(cluster.endpoints, timeout=20) as db,
+    ):
+        for how in ("loop", "sleep"):
+            with pytest.raises(tercet.StateMachineError, match=r"hostile.add was interrupted after 0.5 s"):
+                db.call("hostile.add", how)
+        assert any('hostile.py\\", line' in member.log for member in cluster.members)
+        assert db.call("hostile.add") == 1
+        try:
+            with pytest.raises(tercet.StateMachineError, match="did not return in a trial run"):
+                db.call("hostile.add", "stall")
+            assert db.call("hostile.add") == 2
+        finally:
+            for member in cluster.members:
+                assert member.process is not None
+                member.process.kill()
 
-    def add(member: Member, n: int, timeout: float = 30.0) -> Any:
-        request = {"machine": "collatz", "method": "add", "arguments": f"[{n}]"}
-        return member.http("/v3/machine/call", request, timeout)
 
-    def reports(member: Member) -> list[dict[str, Any]]:
-        return [json.loads(line) for line in member.log.splitlines() if "command has not returned" in line]
-
-    with Cluster(tmp_path / "data", 3, flags=("--machine", f"{file}:Collatz")) as cluster:
-        leader = cluster.leader()
-        assert add(leader, 6)["result"] == "8"
-        assert add(leader, 0, timeout=1.0) is None
-        report = wait_until("the leader logs the command", lambda: reports(leader))[0]
-        assert (report["machine"], report["method"]) == ("collatz", "add")
-        assert report["log_index"] > 3 and "collatz.py" in report["stack"]
-
-        for member in cluster.members:
-            member.stop(signal.SIGKILL)
-        file.write_text(_COLLATZ.format(version=2, check="if n < 1: raise tercet.Rejected('need n >= 1')"))
-        for member in cluster.members:
-            member.start()
-        cluster.wait_healthy()
-        assert [add(member, 2)["result"] for member in cluster.members] == ["9", "10", "11"]
-        assert all(int(one.status()["raftAppliedIndex"]) > report["log_index"] for one in cluster.members)
+def test_class_that_cannot_read_the_state_is_rejected_at_startup(tmp_path: Path, machine: str) -> None:
+    with Cluster(tmp_path / "data", flags=("--machine", machine)) as cluster:
+        (member,) = cluster.members
+        assert ctl(member, "call", "counter.add", "ann") == "1\n"
+        member.stop(signal.SIGKILL)
+        source = tmp_path / "counter.py"
+        source.write_text(source.read_text().replace("dict[str, int]", "dict[str, bytes]"))
+        member.start()
+        assert member.process is not None and member.process.wait(TIMEOUT) == 1
+        assert "counter: the field votes.value is stored as int, but the class declares bytes" in member.log

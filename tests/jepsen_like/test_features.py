@@ -18,9 +18,6 @@ from tercet.core.members import Members
 from tercet.core.mvcc import compare, watch_index
 from tercet.core.mvcc.incremental import Steps
 from tercet.core.mvcc.store import Store
-from tercet.core.statemachine.registry import Machines
-from tercet.core.statemachine.state import State
-from tercet.core.statemachine.table import Table
 from tercet.core.v2 import auth, tree
 from tercet.core.v2.store import V2Store
 from tercet.core.v2.values import Expiry
@@ -32,6 +29,7 @@ from tercet.jepsen_like.mutations.locks import keys_only_without_lease
 from tercet.jepsen_like.workloads.features import leases
 from tercet.jepsen_like.workloads.features.auth.revoke import error_of
 from tercet.jepsen_like.workloads.features.base import Indeterminate
+from tercet.jepsen_like.workloads.features.state_machine_upgrade import TallyNext
 from tercet.jepsen_like.workloads.features.v2 import keys as features_tree
 from tercet.jepsen_like.workloads.features.v2 import ttl
 from tercet.jepsen_like.workloads.registry import faults_for, workload_names
@@ -48,6 +46,8 @@ from tercet.net.node.read_index import Done, ReadIndexQueue
 from tercet.net.server.services.concurrency import LockQueue, Waiter
 from tercet.net.server.services.lease import LeaseService
 from tercet.net.server.startup_gate import StartupGate
+from tercet.net.statemachine import transaction
+from tercet.net.statemachine.table import Table
 from tercet.sim.faults.catalog import Fault
 
 from ..seeds import Scan
@@ -117,20 +117,12 @@ class _Unclearable(dict[object, object]):
         pass
 
 
-def _keep_what_is_prepared(patch: pytest.MonkeyPatch) -> None:
-    """Keep prepared calls of the previous version across an upgrade."""
-    begin = Machines.__init__
-
-    def patched_init(machines: Machines, *arguments: Any) -> None:
-        begin(machines, *arguments)
-        machines._ready = _Unclearable()  # type: ignore[assignment]
-
-    patch.setattr(Machines, "__init__", patched_init)
-
-
-def _keep_effects(state: State, discard: Callable[[State], None] = State.discard_changes) -> None:
-    state.effects.commit()
-    discard(state)
+def _keep_effects(call: Any, run: Callable[[Any], Any] = transaction.Transaction.run) -> Any:
+    """Commit the timers and events of a call that has failed."""
+    outcome = run(call)
+    for write in call._effects() if outcome.failure else ():
+        call.scope.rows.write(*write)
+    return outcome
 
 
 #: Longer runs for workloads that need contention or must wait for authentication.
@@ -148,7 +140,7 @@ BUGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "concurrent-calls": _sort_renewals,
     "client-api": lambda patch: patch.setattr(Key, "missing", Key.exists),
     "machines": lambda patch: patch.setattr(Table, "__reversed__", Table.__iter__),
-    "exactly-once": lambda patch: patch.setattr(State, "discard_changes", _keep_effects),
+    "exactly-once": lambda patch: patch.setattr(transaction.Transaction, "run", _keep_effects),
     "members": lambda patch: patch.setattr(Members, "_check_urls_unused", lambda *_, **__: None),
     "monotonic-reads": lambda patch: patch.setattr(StartupGate, "_has_caught_up", lambda _: True),
     "auto-compaction": lambda patch: patch.setattr(Compactor, "_compact", do_nothing),
@@ -161,7 +153,7 @@ BUGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "signed-tokens": lambda patch: patch.setattr(watch, "_RENEWALS_MAX", 0),
     "tokens": lambda patch: patch.setattr(RpcClient, "lacks_token", lambda *_: False),
     "ttls": lambda patch: patch.setattr(V2Expiry, "_on_events", lambda *_: None),
-    "upgrades": _keep_what_is_prepared,
+    "upgrades": lambda patch: patch.setattr(TallyNext, "upgrade", lambda *_: None),
     "watchers": lambda patch: patch.setattr(watch_index.WatchIndex, "remove", _drop_all),
 }
 
@@ -183,19 +175,29 @@ def test_feature_workload_finds_its_planted_bug(
     assert outcome.violations[0].detail.startswith(anomaly), "the anomaly must come first"
 
 
-@pytest.mark.parametrize("mutation", ["apply-depends-on-clock", "set-order-per-member"])
-def test_machines_workload_finds_member_dependent_results(mutation: str) -> None:
-    plan = Plan(seed=3, seconds=2.0, clients=1, schedule=(), workloads=("machines",), mutation=mutation)
-    outcome, _ = run_plan(plan)
-    assert (outcome.verdict, outcome.checker) == ("invalid", "machines"), outcome.reason
+@pytest.mark.parametrize("mutation", ["writes-without-predecessor", "predecessor-without-term"])
+def test_driver_checker_finds_writes_of_a_deposed_leader(mutation: str, scan: Scan) -> None:
+    plans = (
+        Plan(
+            seed=seed, nodes=3, seconds=4.0, clients=2, faults="move-leader", pause_ms=500,
+            workloads=("register", "exactly-once"), mutation=mutation,
+        )
+        for seed in scan(range(1, 40))
+    )  # fmt: skip
+    outcome = next(outcome for outcome, _ in map(run_plan, plans) if outcome.verdict != "valid")
+    assert outcome.violations[0].cause() == ("driver", "writes follow their state"), outcome.reason
 
 
 @pytest.mark.parametrize(
     ("mutation", "anomaly"),
     [
-        ("retry-without-session", "the counter is"),
-        ("overdue-timer-fires-twice", "fired after it had fired"),
+        ("retry-without-session", "exactly-once"),
+        ("overdue-timer-fires-twice", "after it had fired"),
         ("subscription-resumes-from-now", "event"),
+        ("replaced-timer-keeps-row", "timer"),
+        ("result-before-commit", "fresh read"),
+        ("query-sees-pending-writes", "a query saw event"),
+        ("pending-retry-evaluated-again", "exactly-once"),
     ],
 )
 def test_exactly_once_workload_finds_a_bug_in_each_mechanism(mutation: str, anomaly: str, scan: Scan) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any
 
 import pytest
@@ -24,7 +23,6 @@ from tercet.core.raft.types import (
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.node.apply import Done
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 
@@ -74,38 +72,16 @@ def test_error_stops_node_even_if_callback_proposed_again() -> None:
     assert group.value.subgroup(Corruption) is not None
 
 
-def test_newest_proposal_can_be_extended_until_it_is_sent() -> None:
-    async def test(bench: Bench) -> None:
-        def extend(done: Done, request: rpc.PutRequest) -> bool:
-            return bench.node.extend(done, request.SerializeToString())
+def test_internal_proposal_is_not_limited_like_a_client_request() -> None:
+    """An entry of a state machine holds the writes of many calls."""
 
-        outcomes: dict[str, Any] = {}
-        first, second = partial(outcomes.__setitem__, "first"), partial(outcomes.__setitem__, "second")
-        assert not extend(first, rpc.PutRequest(value=b"nothing was proposed"))
-        bench.node.propose(Command.PUT, put(b"a"), first)
-        assert extend(first, rpc.PutRequest(value=b"longer"))
-        assert not extend(first, rpc.PutRequest(value=bytes(1000)))
-        bench.node.propose(Command.PUT, put(b"b"), second)
-        assert not extend(first, rpc.PutRequest(value=b"another one is newer"))
+    async def test(bench: Bench) -> None:
+        outcomes: list[Any] = []
+        bench.node.propose_internal(Command.PUT, put(b"a", bytes(1000)), outcomes.append)
         await bench.settle()
-        assert not extend(second, rpc.PutRequest(value=b"it has left"))
-        assert [outcomes[name].revision for name in ("first", "second")] == [2, 3]
-        _, body = bench.node.machine.range(rpc.RangeRequest(key=b"a", range_end=b"c"))
-        assert [one.value for one in rpc.RangeResponse.FromString(body).kvs] == [b"longer", b"v"]
-        assert bench.node._applier.waiting_bytes == 0
+        assert [one.revision for one in outcomes] == [2] and bench.node._applier.waiting_bytes == 0
 
     on_bench(test)
-
-
-def test_extend_rejects_a_proposal_queued_in_an_earlier_tick() -> None:
-    async def test(bench: Bench) -> None:
-        bench.put(b"a")  # there is no leader, so it waits
-        first = bench.node._applier.waiters[bench.node._sequence][0]
-        assert bench.node.extend(first, put(b"b"))
-        await bench.world.clock.sleep(TIMEOUT / 2)
-        assert not bench.node.extend(first, put(b"c"))
-
-    on_bench(test, members=3)
 
 
 def test_oversized_request_is_rejected_immediately() -> None:

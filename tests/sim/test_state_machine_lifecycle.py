@@ -7,9 +7,8 @@ from typing import Any
 import pytest
 
 import tercet
-from tercet.core.errors import CannotApply
-from tercet.core.statemachine.definition import definition_of
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.statemachine.definition import definition_of
 from tercet.sim.checkers.convergence import ConvergenceChecker
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.operator import call_unary
@@ -56,7 +55,7 @@ def start(cluster: Cluster, name: str, *machines: type[tercet.StateMachine]) -> 
 async def converge(sim: SimWorld, cluster: Cluster) -> None:
     """Wait until all members have converged, in memory and on disk."""
     checker = ConvergenceChecker(cluster)
-    while checker.problem():
+    while checker.violation():
         await sim.sleep(0.1)
 
 
@@ -70,19 +69,23 @@ def test_rolling_upgrade_then_new_member_joins_from_snapshot() -> None:
         async with tercet.connect(*cluster.endpoints) as db:
             for number in range(1, 31):
                 assert await db.call(Till.sell, f"tea {number % 3}", 1) == number
-            for name in cluster.names:
+            first, second, third = cluster.names
+            sim.kill(first)
+            start(cluster, first, TillInCents)
+            await sim.sleep(3)
+            assert await db.call("till.sell", "tea 0", 1) == 31, "the upgrade must wait for a majority"
+            for name, total in ((second, 3101), (third, 3102)):
                 sim.kill(name)
-                with pytest.raises(tercet.Rejected, match=r"'best'|n\d does not have it"):
-                    await db.call(TillInCents.best)
                 start(cluster, name, TillInCents)
-                assert await db.call("till.sell", "tea 0", 1) < 40, "the upgrade must wait for all members"
+                await sim.sleep(4)
+                assert await db.call("till.sell", "tea 0", 1) == total, "the upgrade must run once"
             assert await db.call(TillInCents.best) == "tea 0"
-            assert await db.call("till.sell", "tea 1", 50) == 3350
+            assert await db.call("till.sell", "tea 1", 50) == 3152
             request = rpc.MemberAddRequest(peerURLs=["http://n4:2380"])
             await call_unary(db._client, "Cluster/MemberAdd", request)
             cluster.options_of["n4"] = {"machines": (definition_of(TillInCents),)}
             cluster.join("n4", cluster.names)
-            assert await db.call("till.sell", "tea 1", 50) == 3400
+            assert await db.call("till.sell", "tea 1", 50) == 3202
             await converge(sim, cluster)
 
     sim.run(main)
@@ -92,18 +95,17 @@ def test_rolling_upgrade_then_new_member_joins_from_snapshot() -> None:
 
 
 @pytest.mark.parametrize("method", [TillInCents.best, TillInCents.sell])
-def test_first_call_is_retryable_while_a_member_has_not_started(method: Any) -> None:
+def test_first_call_is_retryable_until_a_majority_has_the_class(method: Any) -> None:
     sim = SimWorld(9)
     cluster = Cluster(sim, 3, options={"machines": (definition_of(TillInCents),)})
 
     async def main() -> None:
+        cluster.options_of["n2"] = {"machines": ()}
         cluster.start()
         sim.kill("n3")
         sim.adopt("app")
         async with tercet.connect(*cluster.endpoints, timeout=30) as db:
-            with pytest.raises(
-                tercet.Unreachable, match=r"waiting for .*n3\. Check that every member is running"
-            ):
+            with pytest.raises(tercet.Unreachable, match="until a majority of the voters has announced it"):
                 await db.call(method, *(() if method.is_query else ("tea", 1)))
             cluster.start_one("n3")
             await db.call(TillInCents.sell, "tea", 1)
@@ -112,33 +114,31 @@ def test_first_call_is_retryable_while_a_member_has_not_started(method: Any) -> 
     assert sim.failures == []
 
 
-def test_member_without_state_machine_stops_at_next_call() -> None:
+def test_member_without_the_class_follows_and_forwards_calls() -> None:
     sim = SimWorld(8)
-    cluster = Cluster(sim, 3, options={"machines": (definition_of(Till),)})
+    cluster = Cluster(sim, 3, options={"machines": (definition_of(TillInCents),)})
 
     async def main() -> None:
         cluster.start()
         sim.adopt("app")
-        async with tercet.connect(*cluster.endpoints) as db:
-            await db.call(Till.sell, "tea", 1)
+        async with tercet.connect(cluster.client_url("n3")) as db:
+            await db.call(TillInCents.sell, "tea", 1)
             sim.kill("n3")
-            await db.call(Till.sell, "tea", 1)
             start(cluster, "n3")
-            while not sim.failures:
-                await sim.sleep(0.1)
-            assert await db.call(Till.sell, "tea", 1) == 3, "the other members must continue"
+            await sim.sleep(4)
+            assert await db.call(TillInCents.sell, "jam", 2) == 3
+            assert await db.call(TillInCents.best) == "jam"
+            await converge(sim, cluster)
 
     sim.run(main)
-    ((_, name, error),) = sim.failures
-    assert name == "n3" and isinstance(error, CannotApply)
-    assert "this member does not have it: start it with --machine FILE.py:CLASS" in str(error)
+    assert sim.failures == []
 
 
-def test_member_stops_if_code_changed_without_version_bump() -> None:
+def test_changed_command_needs_no_new_version() -> None:
     class Dearer(Till, name="till"):
         @tercet.command
         def sell(self, what: str, price: int) -> int:
-            return super().sell(what, price + 1)
+            return super().sell(what, price + 10)
 
     sim = SimWorld(9)
     cluster = Cluster(sim, 3, options={"machines": (definition_of(Till),)})
@@ -147,16 +147,15 @@ def test_member_stops_if_code_changed_without_version_bump() -> None:
         cluster.start()
         sim.adopt("app")
         async with tercet.connect(*cluster.endpoints) as db:
-            await db.call(Till.sell, "tea", 1)
-            sim.kill("n3")
-            start(cluster, "n3", Dearer)
-            while not sim.failures:
-                await sim.sleep(0.1)
-            assert await db.call(Till.sell, "tea", 1) == 2, "the other members must continue"
-            start(cluster, "n3", Till)
-            await converge(sim, cluster)
+            total = await db.call(Till.sell, "tea", 1)
+            for name in cluster.names:
+                sim.kill(name)
+                start(cluster, name, Dearer)
+                await sim.sleep(4)
+                before, total = total, await db.call(Till.sell, "tea", 1)
+                assert total - before in (1, 11), "a restart must not evaluate the earlier calls again"
+                await converge(sim, cluster)
+            assert total - before == 11
 
     sim.run(main)
-    ((_, name, error),) = sim.failures
-    assert name == "n3" and isinstance(error, CannotApply)
-    assert "Dearer.sell has changed and Dearer is still version 1" in str(error)
+    assert sim.failures == []

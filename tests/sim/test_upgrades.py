@@ -1,8 +1,8 @@
 """Simulated clusters whose members support different apply versions.
 
 All members share one process. The tests therefore add a version to this build, and model an older member with
-``max_apply_version`` or by removing that version again. tests/e2e/test_rolling_upgrade.py runs a real older
-build.
+``max_apply_version`` or by removing that version again. tests/e2e/test_rolling_upgrade.py runs two builds in
+separate processes.
 """
 
 from __future__ import annotations
@@ -87,11 +87,11 @@ def test_version_rises_only_after_the_last_member_and_the_learner(monkeypatch: p
             upgrade.restart(name)
             assert await upgrade.settled_versions() == {OLD}
         waiting = upgrade.logged("waiting for members to support the next apply version")
-        blocker = f"{learner:x}: {apply_version.describe(range(1, NEW))}"
+        blocker = f"{learner:x}: {apply_version.describe(range(apply_version.INITIAL, NEW))}"
         assert [blocker] in [one["members"] for one in waiting]
         upgrade.restart("n4")
         assert await upgrade.settled_versions() == {NEW}
-        assert ConvergenceChecker(upgrade.cluster).problem() == ""
+        assert ConvergenceChecker(upgrade.cluster).violation() is None
 
     upgrade.run(body)
     assert upgrade.sim.failures == []
@@ -110,6 +110,18 @@ def test_stopped_member_blocks_the_activation_and_can_be_rolled_back(monkeypatch
         assert await upgrade.settled_versions() == {OLD}
         upgrade.restart("n1", OLD)
         assert await upgrade.settled_versions() == {OLD}
+
+    upgrade.run(body)
+    assert upgrade.sim.failures == []
+
+
+def test_limit_below_the_oldest_supported_version_blocks_the_activation(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    upgrade = Upgrade(monkeypatch, max_apply_version=apply_version.INITIAL - 1)
+
+    async def body(client: RpcClient) -> None:
+        await client.put(b"key", b"value")
 
     upgrade.run(body)
     assert upgrade.sim.failures == []
@@ -167,7 +179,7 @@ def test_older_build_that_joins_stops_at_the_log_entry_or_the_snapshot(
         upgrade.use_build(NEW)
         upgrade.restart("n4")
         assert await upgrade.settled_versions() == {NEW}
-        assert ConvergenceChecker(upgrade.cluster).problem() == ""
+        assert ConvergenceChecker(upgrade.cluster).violation() is None
 
     upgrade.run(body)
     assert f"the cluster's {source} requires apply version {NEW}" in upgrade.stop_reason("n4")

@@ -25,55 +25,51 @@ _sym_db = _symbol_database.Default()
 from tercet.core.wire.proto import rpc_pb2 as tercet_dot_core_dot_wire_dot_proto_dot_rpc__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n%tercet/core/wire/proto/machines.proto\x12\x08tercetpb\x1a tercet/core/wire/proto/rpc.proto\"\xed\x01\n\x0b\x43\x61llRequest\x12\x0f\n\x07machine\x18\x01 \x01(\t\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x11\n\targuments\x18\x03 \x01(\t\x12\x14\n\x0cserializable\x18\x04 \x01(\x08\x12\"\n\x07session\x18\x05 \x01(\x0b\x32\x11.tercetpb.Session\x12\x16\n\x0einline_failure\x18\x06 \x01(\x08\x12\x0f\n\x07time_us\x18\x0c \x01(\x04\x12(\n\x05\x62\x61tch\x18\r \x01(\x0b\x32\x19.tercetpb.CallManyRequest\x12\x0c\n\x04runs\x18\x0e \x01(\x0c\x12\x0f\n\x07version\x18\x0f \x01(\r\"?\n\x07Session\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x11\n\tsequences\x18\x02 \x03(\x04\x12\x15\n\rfirst_pending\x18\x03 \x01(\x04\"t\n\x0c\x43\x61llResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x0e\n\x06result\x18\x02 \x01(\t\x12&\n\x07\x66\x61ilure\x18\x03 \x01(\x0b\x32\x15.tercetpb.CallFailure\"7\n\x0f\x43\x61llManyRequest\x12\x1e\n\x05\x63\x61lls\x18\x02 \x03(\x0b\x32\x0f.tercetpb.CallsJ\x04\x08\x01\x10\x02\"p\n\x05\x43\x61lls\x12\x0f\n\x07machine\x18\x01 \x01(\t\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x11\n\targuments\x18\x03 \x03(\t\x12\"\n\x07session\x18\x05 \x01(\x0b\x32\x11.tercetpb.Session\x12\x0f\n\x07version\x18\x0f \x01(\r\"m\n\x10\x43\x61llManyResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12%\n\x06groups\x18\x03 \x03(\x0b\x32\x15.tercetpb.CallResultsJ\x04\x08\x02\x10\x03\"G\n\x0b\x43\x61llResults\x12\x0f\n\x07results\x18\x01 \x03(\t\x12\'\n\x08\x66\x61ilures\x18\x02 \x03(\x0b\x32\x15.tercetpb.CallFailure\"\xcd\x01\n\x0b\x43\x61llFailure\x12\x10\n\x08position\x18\x01 \x01(\r\x12\x0c\n\x04\x63ode\x18\x02 \x01(\r\x12\x0f\n\x07message\x18\x03 \x01(\t\x12*\n\x05\x63\x61use\x18\x04 \x01(\x0e\x32\x1b.tercetpb.CallFailure.Cause\x12\x11\n\texception\x18\x05 \x01(\t\"N\n\x05\x43\x61use\x12\x0c\n\x08REJECTED\x10\x00\x12\x0e\n\nUNEXPECTED\x10\x01\x12\x13\n\x0fSESSION_EXPIRED\x10\x02\x12\x12\n\x0eRESULT_DROPPED\x10\x03\"O\n\x13OpenSessionResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\n\n\x02id\x18\x02 \x01(\x04\"S\n\rEventsRequest\x12\x0f\n\x07machine\x18\x01 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x02 \x01(\x04\x12\x11\n\tonly_last\x18\x03 \x01(\x08\x12\x0f\n\x07wait_ms\x18\x04 \x01(\r\"\x83\x01\n\x0e\x45ventsResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\r\n\x05\x66irst\x18\x02 \x01(\x04\x12\x0c\n\x04last\x18\x03 \x01(\x04\x12&\n\x06\x65vents\x18\x04 \x03(\x0b\x32\x16.tercetpb.MachineEvent\"*\n\x0cMachineEvent\x12\x0c\n\x04type\x18\x01 \x01(\t\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\t\"\x15\n\x13ListMachinesRequest\"m\n\x14ListMachinesResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\'\n\x08machines\x18\x02 \x03(\x0b\x32\x15.tercetpb.MachineInfo\"\xaa\x01\n\x0bMachineInfo\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\r\x12\x16\n\x0e\x61\x63tive_version\x18\x03 \x01(\r\x12\x17\n\x0fmissing_members\x18\x04 \x03(\x04\x12\x13\n\x0b\x64\x65scription\x18\x05 \x01(\t\x12%\n\x07methods\x18\x06 \x03(\x0b\x32\x14.tercetpb.MethodInfo\x12\x0f\n\x07problem\x18\x07 \x01(\t\"Q\n\nMethodInfo\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\tsignature\x18\x02 \x01(\t\x12\r\n\x05query\x18\x03 \x01(\x08\x12\x13\n\x0b\x64\x65scription\x18\x04 \x01(\t\"\xa3\x01\n\x10MachinesOfMember\x12\x11\n\tmember_id\x18\x01 \x01(\x04\x12:\n\x08versions\x18\x02 \x03(\x0b\x32(.tercetpb.MachinesOfMember.VersionsEntry\x12\x0f\n\x07time_us\x18\x0c \x01(\x04\x1a/\n\rVersionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\".\n\x0cMachineEntry\x12\r\n\x05nonce\x18\x01 \x01(\x04\x12\x0f\n\x07time_us\x18\x0c \x01(\x04\x32\xd7\x02\n\x08Machines\x12\x37\n\x04\x43\x61ll\x12\x15.tercetpb.CallRequest\x1a\x16.tercetpb.CallResponse\"\x00\x12\x43\n\x08\x43\x61llMany\x12\x19.tercetpb.CallManyRequest\x1a\x1a.tercetpb.CallManyResponse\"\x00\x12G\n\x04List\x12\x1d.tercetpb.ListMachinesRequest\x1a\x1e.tercetpb.ListMachinesResponse\"\x00\x12\x45\n\x0bOpenSession\x12\x15.tercetpb.CallRequest\x1a\x1d.tercetpb.OpenSessionResponse\"\x00\x12=\n\x06\x45vents\x12\x17.tercetpb.EventsRequest\x1a\x18.tercetpb.EventsResponse\"\x00\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n%tercet/core/wire/proto/machines.proto\x12\x08tercetpb\x1a tercet/core/wire/proto/rpc.proto\"\xa5\x01\n\x0b\x43\x61llRequest\x12\x0f\n\x07machine\x18\x01 \x01(\t\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x11\n\targuments\x18\x03 \x01(\t\x12\x14\n\x0cserializable\x18\x04 \x01(\x08\x12\"\n\x07session\x18\x05 \x01(\x0b\x32\x11.tercetpb.Session\x12\x16\n\x0einline_failure\x18\x06 \x01(\x08\x12\x10\n\x08is_retry\x18\x07 \x01(\x08\"?\n\x07Session\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x11\n\tsequences\x18\x02 \x03(\x04\x12\x15\n\rfirst_pending\x18\x03 \x01(\x04\"t\n\x0c\x43\x61llResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x0e\n\x06result\x18\x02 \x01(\t\x12&\n\x07\x66\x61ilure\x18\x03 \x01(\x0b\x32\x15.tercetpb.CallFailure\"1\n\x0f\x43\x61llManyRequest\x12\x1e\n\x05\x63\x61lls\x18\x02 \x03(\x0b\x32\x0f.tercetpb.Calls\"_\n\x05\x43\x61lls\x12\x0f\n\x07machine\x18\x01 \x01(\t\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x11\n\targuments\x18\x03 \x03(\t\x12\"\n\x07session\x18\x05 \x01(\x0b\x32\x11.tercetpb.Session\"g\n\x10\x43\x61llManyResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12%\n\x06groups\x18\x03 \x03(\x0b\x32\x15.tercetpb.CallResults\"G\n\x0b\x43\x61llResults\x12\x0f\n\x07results\x18\x01 \x03(\t\x12\'\n\x08\x66\x61ilures\x18\x02 \x03(\x0b\x32\x15.tercetpb.CallFailure\"\xcd\x01\n\x0b\x43\x61llFailure\x12\x10\n\x08position\x18\x01 \x01(\r\x12\x0c\n\x04\x63ode\x18\x02 \x01(\r\x12\x0f\n\x07message\x18\x03 \x01(\t\x12*\n\x05\x63\x61use\x18\x04 \x01(\x0e\x32\x1b.tercetpb.CallFailure.Cause\x12\x11\n\texception\x18\x05 \x01(\t\"N\n\x05\x43\x61use\x12\x0c\n\x08REJECTED\x10\x00\x12\x0e\n\nUNEXPECTED\x10\x01\x12\x13\n\x0fSESSION_EXPIRED\x10\x02\x12\x12\n\x0eRESULT_DROPPED\x10\x03\"O\n\x13OpenSessionResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\n\n\x02id\x18\x02 \x01(\x04\"S\n\rEventsRequest\x12\x0f\n\x07machine\x18\x01 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x02 \x01(\x04\x12\x11\n\tonly_last\x18\x03 \x01(\x08\x12\x0f\n\x07wait_ms\x18\x04 \x01(\r\"\x83\x01\n\x0e\x45ventsResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\r\n\x05\x66irst\x18\x02 \x01(\x04\x12\x0c\n\x04last\x18\x03 \x01(\x04\x12&\n\x06\x65vents\x18\x04 \x03(\x0b\x32\x16.tercetpb.MachineEvent\"*\n\x0cMachineEvent\x12\x0c\n\x04type\x18\x01 \x01(\t\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\t\"\x15\n\x13ListMachinesRequest\"m\n\x14ListMachinesResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\'\n\x08machines\x18\x02 \x03(\x0b\x32\x15.tercetpb.MachineInfo\"\xa4\x01\n\x0bMachineInfo\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\r\x12\x16\n\x0e\x61\x63tive_version\x18\x03 \x01(\r\x12\x11\n\tis_active\x18\x04 \x01(\x08\x12\x13\n\x0b\x64\x65scription\x18\x05 \x01(\t\x12%\n\x07methods\x18\x06 \x03(\x0b\x32\x14.tercetpb.MethodInfo\x12\x0f\n\x07problem\x18\x07 \x01(\t\"Q\n\nMethodInfo\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\tsignature\x18\x02 \x01(\t\x12\r\n\x05query\x18\x03 \x01(\x08\x12\x13\n\x0b\x64\x65scription\x18\x04 \x01(\t\"\x12\n\x10ResetTimeRequest\"A\n\x11ResetTimeResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader2\x9f\x03\n\x08Machines\x12\x37\n\x04\x43\x61ll\x12\x15.tercetpb.CallRequest\x1a\x16.tercetpb.CallResponse\"\x00\x12\x43\n\x08\x43\x61llMany\x12\x19.tercetpb.CallManyRequest\x1a\x1a.tercetpb.CallManyResponse\"\x00\x12G\n\x04List\x12\x1d.tercetpb.ListMachinesRequest\x1a\x1e.tercetpb.ListMachinesResponse\"\x00\x12\x45\n\x0bOpenSession\x12\x15.tercetpb.CallRequest\x1a\x1d.tercetpb.OpenSessionResponse\"\x00\x12=\n\x06\x45vents\x12\x17.tercetpb.EventsRequest\x1a\x18.tercetpb.EventsResponse\"\x00\x12\x46\n\tResetTime\x12\x1a.tercetpb.ResetTimeRequest\x1a\x1b.tercetpb.ResetTimeResponse\"\x00\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tercet.core.wire.proto.machines_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_MACHINESOFMEMBER_VERSIONSENTRY']._loaded_options = None
-  _globals['_MACHINESOFMEMBER_VERSIONSENTRY']._serialized_options = b'8\001'
   _globals['_CALLREQUEST']._serialized_start=86
-  _globals['_CALLREQUEST']._serialized_end=323
-  _globals['_SESSION']._serialized_start=325
-  _globals['_SESSION']._serialized_end=388
-  _globals['_CALLRESPONSE']._serialized_start=390
-  _globals['_CALLRESPONSE']._serialized_end=506
-  _globals['_CALLMANYREQUEST']._serialized_start=508
-  _globals['_CALLMANYREQUEST']._serialized_end=563
-  _globals['_CALLS']._serialized_start=565
-  _globals['_CALLS']._serialized_end=677
-  _globals['_CALLMANYRESPONSE']._serialized_start=679
-  _globals['_CALLMANYRESPONSE']._serialized_end=788
-  _globals['_CALLRESULTS']._serialized_start=790
-  _globals['_CALLRESULTS']._serialized_end=861
-  _globals['_CALLFAILURE']._serialized_start=864
-  _globals['_CALLFAILURE']._serialized_end=1069
-  _globals['_CALLFAILURE_CAUSE']._serialized_start=991
-  _globals['_CALLFAILURE_CAUSE']._serialized_end=1069
-  _globals['_OPENSESSIONRESPONSE']._serialized_start=1071
-  _globals['_OPENSESSIONRESPONSE']._serialized_end=1150
-  _globals['_EVENTSREQUEST']._serialized_start=1152
-  _globals['_EVENTSREQUEST']._serialized_end=1235
-  _globals['_EVENTSRESPONSE']._serialized_start=1238
-  _globals['_EVENTSRESPONSE']._serialized_end=1369
-  _globals['_MACHINEEVENT']._serialized_start=1371
-  _globals['_MACHINEEVENT']._serialized_end=1413
-  _globals['_LISTMACHINESREQUEST']._serialized_start=1415
-  _globals['_LISTMACHINESREQUEST']._serialized_end=1436
-  _globals['_LISTMACHINESRESPONSE']._serialized_start=1438
-  _globals['_LISTMACHINESRESPONSE']._serialized_end=1547
-  _globals['_MACHINEINFO']._serialized_start=1550
-  _globals['_MACHINEINFO']._serialized_end=1720
-  _globals['_METHODINFO']._serialized_start=1722
-  _globals['_METHODINFO']._serialized_end=1803
-  _globals['_MACHINESOFMEMBER']._serialized_start=1806
-  _globals['_MACHINESOFMEMBER']._serialized_end=1969
-  _globals['_MACHINESOFMEMBER_VERSIONSENTRY']._serialized_start=1922
-  _globals['_MACHINESOFMEMBER_VERSIONSENTRY']._serialized_end=1969
-  _globals['_MACHINEENTRY']._serialized_start=1971
-  _globals['_MACHINEENTRY']._serialized_end=2017
-  _globals['_MACHINES']._serialized_start=2020
-  _globals['_MACHINES']._serialized_end=2363
+  _globals['_CALLREQUEST']._serialized_end=251
+  _globals['_SESSION']._serialized_start=253
+  _globals['_SESSION']._serialized_end=316
+  _globals['_CALLRESPONSE']._serialized_start=318
+  _globals['_CALLRESPONSE']._serialized_end=434
+  _globals['_CALLMANYREQUEST']._serialized_start=436
+  _globals['_CALLMANYREQUEST']._serialized_end=485
+  _globals['_CALLS']._serialized_start=487
+  _globals['_CALLS']._serialized_end=582
+  _globals['_CALLMANYRESPONSE']._serialized_start=584
+  _globals['_CALLMANYRESPONSE']._serialized_end=687
+  _globals['_CALLRESULTS']._serialized_start=689
+  _globals['_CALLRESULTS']._serialized_end=760
+  _globals['_CALLFAILURE']._serialized_start=763
+  _globals['_CALLFAILURE']._serialized_end=968
+  _globals['_CALLFAILURE_CAUSE']._serialized_start=890
+  _globals['_CALLFAILURE_CAUSE']._serialized_end=968
+  _globals['_OPENSESSIONRESPONSE']._serialized_start=970
+  _globals['_OPENSESSIONRESPONSE']._serialized_end=1049
+  _globals['_EVENTSREQUEST']._serialized_start=1051
+  _globals['_EVENTSREQUEST']._serialized_end=1134
+  _globals['_EVENTSRESPONSE']._serialized_start=1137
+  _globals['_EVENTSRESPONSE']._serialized_end=1268
+  _globals['_MACHINEEVENT']._serialized_start=1270
+  _globals['_MACHINEEVENT']._serialized_end=1312
+  _globals['_LISTMACHINESREQUEST']._serialized_start=1314
+  _globals['_LISTMACHINESREQUEST']._serialized_end=1335
+  _globals['_LISTMACHINESRESPONSE']._serialized_start=1337
+  _globals['_LISTMACHINESRESPONSE']._serialized_end=1446
+  _globals['_MACHINEINFO']._serialized_start=1449
+  _globals['_MACHINEINFO']._serialized_end=1613
+  _globals['_METHODINFO']._serialized_start=1615
+  _globals['_METHODINFO']._serialized_end=1696
+  _globals['_RESETTIMEREQUEST']._serialized_start=1698
+  _globals['_RESETTIMEREQUEST']._serialized_end=1716
+  _globals['_RESETTIMERESPONSE']._serialized_start=1718
+  _globals['_RESETTIMERESPONSE']._serialized_end=1783
+  _globals['_MACHINES']._serialized_start=1786
+  _globals['_MACHINES']._serialized_end=2201
 # @@protoc_insertion_point(module_scope)

@@ -30,10 +30,7 @@ class CallRequest(_message.Message):
     SERIALIZABLE_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
     INLINE_FAILURE_FIELD_NUMBER: _builtins.int
-    TIME_US_FIELD_NUMBER: _builtins.int
-    BATCH_FIELD_NUMBER: _builtins.int
-    RUNS_FIELD_NUMBER: _builtins.int
-    VERSION_FIELD_NUMBER: _builtins.int
+    IS_RETRY_FIELD_NUMBER: _builtins.int
     machine: _builtins.str
     """e.g. "counter" """
     method: _builtins.str
@@ -44,19 +41,11 @@ class CallRequest(_message.Message):
     """For queries: read the member's own state, which may be stale."""
     inline_failure: _builtins.bool
     """Report a failure of the method in CallResponse.failure, with details, instead of as a gRPC status."""
-    time_us: _builtins.int
-    """Only in the log: see MachineEntry."""
-    runs: _builtins.bytes
-    """The same in older logs."""
-    version: _builtins.int
-    """Only in the log: the version of the state machine that was active."""
+    is_retry: _builtins.bool
+    """An earlier attempt got no response. The member first checks that the call does not block or stop it."""
     @_builtins.property
     def session(self) -> Global___Session:
         """For commands: apply the call at most once."""
-
-    @_builtins.property
-    def batch(self) -> Global___CallManyRequest:
-        """Only in the log: a batch of commands (core/statemachine/batch.py)."""
 
     def __init__(
         self,
@@ -67,14 +56,11 @@ class CallRequest(_message.Message):
         serializable: _builtins.bool = ...,
         session: Global___Session | None = ...,
         inline_failure: _builtins.bool = ...,
-        time_us: _builtins.int = ...,
-        batch: Global___CallManyRequest | None = ...,
-        runs: _builtins.bytes = ...,
-        version: _builtins.int = ...,
+        is_retry: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "session", b"session"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "batch", b"batch", "inline_failure", b"inline_failure", "machine", b"machine", "method", b"method", "runs", b"runs", "serializable", b"serializable", "session", b"session", "time_us", b"time_us", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "inline_failure", b"inline_failure", "is_retry", b"is_retry", "machine", b"machine", "method", b"method", "serializable", b"serializable", "session", b"session"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -172,11 +158,8 @@ class Calls(_message.Message):
     METHOD_FIELD_NUMBER: _builtins.int
     ARGUMENTS_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
-    VERSION_FIELD_NUMBER: _builtins.int
     machine: _builtins.str
     method: _builtins.str
-    version: _builtins.int
-    """Only in the log, as in a CallRequest."""
     @_builtins.property
     def arguments(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """of each call, as in a CallRequest"""
@@ -190,11 +173,10 @@ class Calls(_message.Message):
         method: _builtins.str = ...,
         arguments: _abc.Iterable[_builtins.str] | None = ...,
         session: Global___Session | None = ...,
-        version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "machine", b"machine", "method", b"method", "session", b"session", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "machine", b"machine", "method", b"method", "session", b"session"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -267,7 +249,7 @@ class CallFailure(_message.Message):
         REJECTED: CallFailure._Cause.ValueType  # 0
         """the call is invalid, or the method raised tercet.Rejected"""
         UNEXPECTED: CallFailure._Cause.ValueType  # 1
-        """the method raised another exception"""
+        """the method raised another exception, or was interrupted"""
         SESSION_EXPIRED: CallFailure._Cause.ValueType  # 2
         """the cluster no longer knows whether an earlier attempt was applied"""
         RESULT_DROPPED: CallFailure._Cause.ValueType  # 3
@@ -277,7 +259,7 @@ class CallFailure(_message.Message):
     REJECTED: CallFailure.Cause.ValueType  # 0
     """the call is invalid, or the method raised tercet.Rejected"""
     UNEXPECTED: CallFailure.Cause.ValueType  # 1
-    """the method raised another exception"""
+    """the method raised another exception, or was interrupted"""
     SESSION_EXPIRED: CallFailure.Cause.ValueType  # 2
     """the cluster no longer knows whether an earlier attempt was applied"""
     RESULT_DROPPED: CallFailure.Cause.ValueType  # 3
@@ -472,22 +454,20 @@ class MachineInfo(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     ACTIVE_VERSION_FIELD_NUMBER: _builtins.int
-    MISSING_MEMBERS_FIELD_NUMBER: _builtins.int
+    IS_ACTIVE_FIELD_NUMBER: _builtins.int
     DESCRIPTION_FIELD_NUMBER: _builtins.int
     METHODS_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     version: _builtins.int
-    """of the responding member's code"""
+    """of the responding member's class; 0: it has none"""
     active_version: _builtins.int
-    """the active version; 0: some member lacks the state machine"""
+    """0: a majority of the voters has not had the class yet"""
+    is_active: _builtins.bool
+    """whether that class has the active version and its fields"""
     description: _builtins.str
     problem: _builtins.str
-    """why a new version could not be activated; "": none"""
-    @_builtins.property
-    def missing_members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """members that have not announced this version"""
-
+    """why that class cannot be activated; "": none"""
     @_builtins.property
     def methods(self) -> _containers.RepeatedCompositeFieldContainer[Global___MethodInfo]: ...
     def __init__(
@@ -496,14 +476,14 @@ class MachineInfo(_message.Message):
         name: _builtins.str = ...,
         version: _builtins.int = ...,
         active_version: _builtins.int = ...,
-        missing_members: _abc.Iterable[_builtins.int] | None = ...,
+        is_active: _builtins.bool = ...,
         description: _builtins.str = ...,
         methods: _abc.Iterable[Global___MethodInfo] | None = ...,
         problem: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["active_version", b"active_version", "description", b"description", "methods", b"methods", "missing_members", b"missing_members", "name", b"name", "problem", b"problem", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["active_version", b"active_version", "description", b"description", "is_active", b"is_active", "methods", b"methods", "name", b"name", "problem", b"problem", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -539,76 +519,36 @@ class MethodInfo(_message.Message):
 Global___MethodInfo: _TypeAlias = MethodInfo  # noqa: Y015
 
 @_typing.final
-class MachinesOfMember(_message.Message):
-    """Only in the log: a member announces its state machines."""
-
+class ResetTimeRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    @_typing.final
-    class VersionsEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.str
-        value: _builtins.int
-        def __init__(
-            self,
-            *,
-            key: _builtins.str = ...,
-            value: _builtins.int = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-    MEMBER_ID_FIELD_NUMBER: _builtins.int
-    VERSIONS_FIELD_NUMBER: _builtins.int
-    TIME_US_FIELD_NUMBER: _builtins.int
-    member_id: _builtins.int
-    time_us: _builtins.int
-    """see MachineEntry"""
-    @_builtins.property
-    def versions(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]: ...
     def __init__(
         self,
-        *,
-        member_id: _builtins.int = ...,
-        versions: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
-        time_us: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["member_id", b"member_id", "time_us", b"time_us", "versions", b"versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___MachinesOfMember: _TypeAlias = MachinesOfMember  # noqa: Y015
+Global___ResetTimeRequest: _TypeAlias = ResetTimeRequest  # noqa: Y015
 
 @_typing.final
-class MachineEntry(_message.Message):
-    """Only in the log: opens a session, or fires the timers that are due."""
-
+class ResetTimeResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    NONCE_FIELD_NUMBER: _builtins.int
-    TIME_US_FIELD_NUMBER: _builtins.int
-    nonce: _builtins.int
-    """makes the ID of a new session unpredictable"""
-    time_us: _builtins.int
-    """Unix time in microseconds. The leader appends this field to the entry (core/statemachine/clock.py)."""
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _rpc_pb2.ResponseHeader: ...
     def __init__(
         self,
         *,
-        nonce: _builtins.int = ...,
-        time_us: _builtins.int = ...,
+        header: _rpc_pb2.ResponseHeader | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["nonce", b"nonce", "time_us", b"time_us"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___MachineEntry: _TypeAlias = MachineEntry  # noqa: Y015
+Global___ResetTimeResponse: _TypeAlias = ResetTimeResponse  # noqa: Y015

@@ -1,26 +1,34 @@
 """Check client sessions, timers and events with a counter that is not idempotent.
 
-Each call adds 1, sets a timer and emits an event. The client retries by itself, and an unknown outcome does
-not end the check: the model lasts for the whole run. One subscription delivers all events, which must show:
+Each call adds 1, draws a random ticket, sets a timer and emits an event. The client retries by itself, some
+calls are sent twice at once, and an unknown outcome does not end the check: the model lasts for the whole
+run. One subscription delivers all events, which must show:
 
 - The counter equals the successful calls, plus at most those whose outcome stayed unknown.
 - No call is applied twice, a rejected call is not applied, and a retry returns the original result.
-- A timer fires once unless it was cancelled: never early, and in the order of due times.
+- A query sees every acknowledged call, and only calls whose events exist.
+- A timer fires once unless it was cancelled or replaced: never early, and in the order of due times.
 - Events arrive without a gap or a duplicate, and the replicated time never decreases.
 """
 
 from __future__ import annotations
 
+import json
+import random
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from tercet.core.errors import OutcomeUnknown, Rejected
-from tercet.core.statemachine.declare import StateMachine, command, query
-from tercet.core.statemachine.definition import definition_of
-from tercet.net.client.state_machines import Subscription, call_machine
+from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
+from tercet.core.wire.proto import machines_pb2 as rpc
+from tercet.net.client.rpc.batcher import CALL
+from tercet.net.client.rpc.commands import OPEN_SESSION
+from tercet.net.client.state_machines import EVENTS, Subscription, call_machine
+from tercet.net.statemachine.base import StateMachine
+from tercet.net.statemachine.declare import command, query
+from tercet.net.statemachine.definition import definition_of
 
 from ..workload import feature_workload
 from .base import FeatureClient, Indeterminate
@@ -31,12 +39,13 @@ _CALLERS: Final = (1, 5)
 _CALLS: Final = 4  # per caller and iteration
 _PAUSE_MS: Final = 150
 _DELAYS: Final = (0.0, 0.01, 0.1, 0.5)
+_TICKETS: Final = 8  # in the pool
 _WAIT_SECONDS: Final = 3.0  # for events, and in the final iteration for timers
 
 
 @dataclass
 class Change:
-    """An event of ``Meter``: a call was ``added``, or its timer has ``fired`` or was ``cancelled``."""
+    """An event of ``Meter``: a call was ``added``, or its timer was ``moved``, ``fired`` or ``cancelled``."""
 
     kind: str
     client: int
@@ -44,6 +53,7 @@ class Change:
     time: float
     due: float = 0.0
     count: int = 0
+    ticket: int = 0
 
 
 class Undone(Rejected):
@@ -54,21 +64,30 @@ class Meter(StateMachine):
     """A counter for each client."""
 
     counts: dict[int, int]
+    tickets: set[int]
 
     @command
-    def add(self, client: int, token: int, delay: float, undo: bool) -> int:
-        """Increment the counter, set a timer, and return the count."""
+    def add(self, client: int, token: int, delay: float, undo: bool) -> tuple[int, int]:
+        """Increment the counter and set a timer. Return the count and a ticket, which is random."""
         count = self.counts[client] = self.counts.get(client, 0) + 1
-        self.set_timer(f"{client}/{token}", delay, self.fire, client, token)
-        self.emit(Change("added", client, token, self.now(), self.now() + delay, count))
+        self.tickets |= {random.getrandbits(32) for _ in range(_TICKETS - len(self.tickets))}
+        ticket = self.tickets.pop()
+        self.set_timer(f"{client}/{token}", delay, self.fire, client, token, self.now() + delay)
+        self.emit(Change("added", client, token, self.now(), self.now() + delay, count, ticket))
         if undo:
             raise Undone(token)
-        return count
+        return count, ticket
 
     @command
-    def fire(self, client: int, token: int) -> None:
+    def move(self, client: int, token: int, delay: float) -> None:
+        """Set the timer of a call again, which replaces it if it has not fired."""
+        self.set_timer(f"{client}/{token}", delay, self.fire, client, token, self.now() + delay)
+        self.emit(Change("moved", client, token, self.now(), self.now() + delay))
+
+    @command
+    def fire(self, client: int, token: int, due: float) -> None:
         """Report a timer."""
-        self.emit(Change("fired", client, token, self.now()))
+        self.emit(Change("fired", client, token, self.now(), due))
 
     @command
     def cancel(self, client: int, token: int) -> None:
@@ -112,10 +131,10 @@ class _Model:
         self.feature, self.rng = feature, feature.rng
         self.client = feature.context.number * 2 + (feature.kind == "machines")  # both workloads may run
         self.tokens = 0
-        self.results: dict[int, int] = {}  # of the successful calls, by token
+        self.results: dict[int, tuple[int, int]] = {}  # of the successful calls, by token
         self.unknown: set[int] = set()
         self.calls: dict[int, int] = {}  # the invocation times, by token
-        self.added: dict[int, int] = {}  # the count in each call's event, by token
+        self.added: dict[int, tuple[int, int]] = {}  # the count and ticket in each call's event, by token
         self.timers: dict[tuple[int, int], float] = {}  # the due times of the timers that are set
         self.number, self.time = 0, 0.0  # of the last event
         self.events = Subscription(feature.client, Meter, [Change], 0)
@@ -129,17 +148,43 @@ class _Model:
             with suppress(Indeterminate):
                 await self.feature.request("meter.add", partial(self._add, *arguments), value=token)
                 self.calls[token] = self.feature.last_call
-                if self.rng.random() < 0.2:
-                    await self.feature.request("cancel", self._cancel(token), value=token)
+                match self.rng.randrange(6):
+                    case 0:
+                        await self.feature.request("cancel", self._cancel(token), value=token)
+                    case 1:
+                        moved = self.client, token, self.rng.choice(_DELAYS)
+                        move = partial(call_machine, self.feature.client, Meter.move, moved, {})
+                        await self.feature.request("move", move, value=token)
+                    case 2 | 3:
+                        await self._read()
             await self.feature.clock.sleep(self.rng.randrange(_PAUSE_MS) / 1000)
+
+    async def _read(self) -> tuple[int, int]:
+        """Return the counter and the number of the last event, while other calls may be in flight."""
+        feature, least = self.feature, max((count for count, _ in self.results.values()), default=0)
+        read = partial(call_machine, feature.client, Meter.read, (self.client,), {})
+        count, last = await feature.expect_ok("read", read)
+        feature.check(
+            count >= least, f"a query read {count} after a call had returned {least}", violates="fresh read"
+        )
+        request = rpc.EventsRequest(machine="meter", only_last=True)
+        events = await feature.expect_ok(
+            "events", partial(feature.client.call, EVENTS, request, rpc.EventsResponse.FromString)
+        )
+        text = f"a query saw event {last}, but afterwards the last one was {events.last}"
+        feature.check(events.last >= last, text, violates="committed read")
+        return count, last
 
     def _cancel(self, token: int) -> Callable[[], Awaitable[None]]:
         return partial(call_machine, self.feature.client, Meter.cancel, (self.client, token), {})
 
-    async def _add(self, client: int, token: int, delay: float, undo: bool) -> int | Undone:
+    async def _add(self, client: int, token: int, delay: float, undo: bool) -> tuple[int, int] | Undone:
         arguments = client, token, delay, undo
         try:
-            self.results[token] = await call_machine(self.feature.client, Meter.add, arguments, {})
+            if not undo and self.rng.random() < 0.15:
+                self.results[token] = await self._add_twice(token, json.dumps(arguments))
+            else:
+                self.results[token] = await call_machine(self.feature.client, Meter.add, arguments, {})
         except Undone as undone:
             self.feature.check_equal(f"the error of call {token}", undone.args, (token,))
             return undone
@@ -148,16 +193,36 @@ class _Model:
             raise
         return self.results[token]
 
+    async def _add_twice(self, token: int, arguments: str) -> tuple[int, int]:
+        """Send a call and its retry at the same time, as a client with a very short timeout would."""
+        client, request = (
+            self.feature.client,
+            rpc.CallRequest(machine="meter", method="add", arguments=arguments),
+        )
+        opened = await client.call(OPEN_SESSION, request, rpc.OpenSessionResponse.FromString, idempotent=True)
+        request.session.MergeFrom(rpc.Session(id=opened.id, sequences=[1], first_pending=1))
+        results: list[tuple[int, int]] = []
+
+        async def send() -> None:
+            with suppress(TercetError):
+                results.append(
+                    tuple(json.loads((await client.call(CALL, request, rpc.CallResponse.FromString)).result))
+                )
+
+        await self.feature.concurrently(send, send)
+        if not results:
+            raise OutcomeUnknown(f"both attempts of call {token} have failed")
+        return results[-1]
+
     async def verify(self) -> None:
         """Compare the counter, the results and the events. No call is in flight."""
         check = self.feature.check
-        read = partial(call_machine, self.feature.client, Meter.read, (self.client,), {})
-        count, last = await self.feature.expect_ok("read", read)
+        count, last = await self._read()
         least, most = len(self.results), len(self.results) + len(self.unknown)
         calls = f"{least} calls that succeeded and {len(self.unknown)} with an unknown outcome"
-        check(least <= count <= most, f"exactly-once violated: the counter is {count} after {calls}")
+        check(least <= count <= most, f"the counter is {count} after {calls}", violates="exactly-once")
         if self.rng.random() < 0.3:  # resume as a restarted program would
-            self.events = Subscription(self.feature.client, Meter, [Change], self.number)
+            self.events = Subscription(self.feature.client, Meter, [Change], self.events.position)
         while self.number < last:
             await self._receive()
         check(self.number > last or count == len(self.added), f"{count} calls have {len(self.added)} events")
@@ -182,18 +247,19 @@ class _Model:
 
     def _check(self, change: Change) -> None:
         check, timer, token = self.feature.check, (change.client, change.token), change.token
-        if change.kind == "added":
+        if change.kind in ("added", "moved"):
             self.timers[timer] = change.due
-            if change.client == self.client:
-                counts = f"the counter became {self.added.get(token)} and {change.count}"
-                twice = f"exactly-once violated: call {token} was applied twice, and {counts}"
-                check(token not in self.added, twice, self.calls.get(token, 0))
+            if change.kind == "added" and change.client == self.client:
+                counts = f"it returned {self.added.get(token)} and {change.count, change.ticket}"
+                twice = f"call {token} was applied twice: {counts}"
+                check(token not in self.added, twice, self.calls.get(token, 0), violates="exactly-once")
                 check(token in self.results or token in self.unknown, f"rejected call {token} was applied")
-                self.added[token] = change.count
+                self.added[token] = change.count, change.ticket
             return
         check(timer in self.timers, f"timer {timer} {change.kind} after it had fired or was cancelled")
         due = self.timers.pop(timer)
         if change.kind == "fired":
+            check(change.due == due, f"timer {timer} fired as it was set for {change.due}, not for {due}")
             check(change.time >= due, f"timer {timer} fired at {change.time}, before {due}")
             skipped = [other for other, earlier in self.timers.items() if earlier < due]
             check(not skipped, f"timers {skipped} were due before {timer}, but have not fired")

@@ -8,7 +8,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from tercet.core.errors import Rejected
-from tercet.core.statemachine.declare import StateMachine, command, query
+from tercet.net.statemachine.base import StateMachine
+from tercet.net.statemachine.declare import command, query
 
 __all__ = ["Account", "Ledger", "LedgerState"]
 
@@ -58,7 +59,7 @@ class Ledger(StateMachine):
         self.accounts.clear()
         self.debts = {}
         self.iteration, self.total, self.latest = iteration, 0, None
-        self.marks.clear()  # stays a sorted set in the workload's own instance, too
+        self.marks.clear()
         self.log = []
         return known
 
@@ -126,10 +127,12 @@ class Ledger(StateMachine):
 
     @command
     def rotate(self, iteration: int, numbers: list[int]) -> list[int]:
-        """Mark the numbers and pop one mark; return that mark, followed by the others in iteration order."""
+        """Mark the numbers and remove the lowest mark; return that mark, followed by the others."""
         self._serve(iteration)
         self.marks.update(numbers)
-        return [self.marks.pop(), *self.marks]
+        marks = sorted(self.marks)
+        self.marks.remove(marks[0])
+        return marks
 
     @query
     def balance(self, name: str) -> int | None:

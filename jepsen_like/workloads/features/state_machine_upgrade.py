@@ -1,7 +1,7 @@
 """Upgrade a user state machine under load. The new version must take effect atomically on all members.
 
 Members restart one by one with the next version of the class (``Workload.upgrade``). The old method
-applies until the last member is upgraded, and only the new one applies afterward. No response may mix the
+runs until a majority is upgraded, and only the new one runs afterward. No response may mix the
 counts of the two versions. Calls run continuously through every member, so some are in flight when the
 version changes.
 """
@@ -14,9 +14,10 @@ from typing import Final
 import msgspec
 
 from tercet.core.rpc_errors import RpcError
-from tercet.core.statemachine.declare import StateMachine, command, query
-from tercet.core.statemachine.definition import definition_of
 from tercet.net.client.state_machines import call_machine
+from tercet.net.statemachine.base import StateMachine
+from tercet.net.statemachine.declare import command, query
+from tercet.net.statemachine.definition import definition_of
 
 from ..workload import feature_workload
 from .base import FeatureClient, Indeterminate
@@ -60,11 +61,6 @@ class TallyNext(StateMachine, name="tally", version=2):
         """Increment the new count and return its negative."""
         self.new += 1
         return -self.new
-
-    @add.before(2)
-    def _add(self) -> int:
-        self.old += 1
-        return self.old
 
     @query
     def counted(self) -> list[int]:
@@ -113,7 +109,7 @@ async def _add(feature: FeatureClient, known: _Known) -> None:
     result = await feature.request("add", partial(call_machine, feature.client, Tally.add, (), {}))
     if isinstance(result, RpcError):
         feature.check(not feature.is_final, f"a call was rejected: {result}")
-        raise Indeterminate(str(result))  # some member has not announced its version yet
+        raise Indeterminate(str(result))  # no leader has the active version yet
     later = result < lowest or (not lowest and result > highest)
     feature.check(later, f"a call returned {result} after {highest} and {lowest} had been returned")
     known.highest, known.lowest = max(known.highest, result), min(known.lowest, result)

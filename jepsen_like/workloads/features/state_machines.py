@@ -9,9 +9,9 @@ from typing import Any, Final
 
 from tercet.core.errors import Rejected
 from tercet.core.rpc_errors import RpcError
-from tercet.core.statemachine.declare import Method
-from tercet.core.statemachine.definition import definition_of
 from tercet.net.client.state_machines import call_machine
+from tercet.net.statemachine.declare import Method
+from tercet.net.statemachine.definition import definition_of
 
 from ..workload import feature_workload
 from .base import FeatureClient
@@ -90,7 +90,7 @@ class _Comparison:
         if method is Ledger.begin and not isinstance(found, RpcError):
             found = 0  # the real result depends on earlier iterations
         before = deepcopy(self.reference)
-        try:
+        try:  # on plain dicts, because a call of the bound method would use the code under test
             expected = method.function(self.reference, *arguments)
         except (Rejected, KeyError) as error:
             self.reference = before

@@ -436,6 +436,14 @@ _OTHER = (
     ),
     Flag("enable-ui", _B, "false", "Tercet", _USED, "Serve the web console at /ui on the client port."),
     Flag("machine", _L, "", "Tercet", _USED, "Load a user state machine, FILE.py:CLASS; may be repeated."),
+    Flag(
+        "machine-call-timeout",
+        _D,
+        "500ms",
+        "Tercet",
+        _USED,
+        "Interrupt and reject a longer state machine call.",
+    ),
     Flag("trace", _T, "", "Tercet", _USED, "Record every step of the Raft core in this file."),
     Flag("reported-version", _T, ETCD_VERSION, "Tercet", _USED, "etcd version to report and to behave as."),
     Flag(

@@ -45,7 +45,7 @@ _TIMES: Final = frozenset(
 _DEFAULT_IF_EMPTY: Final = frozenset({
     "auth-token-ttl", "auto-compaction-mode", "auto-compaction-retention", "compaction-batch-limit",
     "compaction-sleep-interval", "downgrade-check-time", "log-format", "log-level", "log-outputs",
-    "self-signed-cert-validity", "snapshot-catchup-entries", "snapshot-count",
+    "machine-call-timeout", "self-signed-cert-validity", "snapshot-catchup-entries", "snapshot-count",
     "warning-unary-request-duration", "watch-progress-notify-interval",
 })  # fmt: skip
 _LISTEN: Final = ("listen-peer-urls", "listen-client-urls", "listen-metrics-urls", "listen-client-http-urls")

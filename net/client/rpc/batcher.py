@@ -38,17 +38,14 @@ CALL_MANY: Final = "/tercetpb.Machines/CallMany"
 #: Limits of a batch: calls, and bytes of arguments plus expected results. A larger call is not batched.
 CALLS_MAX: Final = 256
 BYTES_MAX: Final = 64 << 10
-#: The initial estimate of a result's size. Every member builds all results of a batch in memory at once.
+#: The initial estimate of a result's size. The leader builds all results of a batch in memory at once.
 RESULT_BYTES: Final = 4 << 10
 #: The maximum time that a batch waits for the previous request.
 WAIT_SECONDS: Final = 0.005
-#: How long batching stays disabled after a member reports that it does not support ``CallMany``.
-DISABLED_SECONDS: Final = 5.0
 
 #: Status codes that a single call in a batch may have caused.
 _PER_CALL_CODES: Final = (
     Code.INVALID_ARGUMENT, Code.NOT_FOUND, Code.PERMISSION_DENIED, Code.FAILED_PRECONDITION,
-    Code.UNIMPLEMENTED,
 )  # fmt: skip
 
 Metadata = tuple[tuple[str, str], ...]
@@ -213,7 +210,6 @@ class CallBatcher:
         self._pending: _Batch | None = None
         self._last: _Batch | None = None  # the most recently sent batch
         self._result_bytes = RESULT_BYTES  # per call, in the last successful response
-        self._disabled_until = 0.0
 
     async def call(
         self, command: tuple[str, str], arguments: str, metadata: Metadata, timeout: float,
@@ -237,9 +233,7 @@ class CallBatcher:
         Raises:
             RpcError, ConnectionLost, NotProcessed, RequestTimedOut: As for an individual call.
         """
-        if len(arguments) > BYTES_MAX or (
-            self._disabled_until and self._clock.monotonic() < self._disabled_until
-        ):
+        if len(arguments) > BYTES_MAX:
             return None
         if self._pending is not None and self._pending.number != number:
             self._send(self._pending)
@@ -280,8 +274,6 @@ class CallBatcher:
             raise type(error)(*error.args)  # each caller gets its own exception object
         if batch.slots == 1 or error.code not in _PER_CALL_CODES:
             raise rpc_error(error.code, error.message)
-        if error.code == Code.UNIMPLEMENTED:
-            self._disabled_until = self._clock.monotonic() + DISABLED_SECONDS
 
     async def _wait_for_others(self) -> None:
         """Wait for the previous request, so that concurrent calls can join the batch."""

@@ -1,4 +1,4 @@
-"""Exactly-once commands: the client's side of a session (``core.statemachine.sessions``).
+"""Exactly-once commands: the client's side of a session (``net.statemachine.sessions``).
 
 The first command opens a session. Each command then carries a sequence number, so it can be retried on any
 member after an unknown outcome: the cluster applies it once and returns the original result. The first
@@ -7,7 +7,8 @@ attempt is batched with concurrent commands and costs no additional round trip.
 Once an attempt has had an unknown outcome, only the command's own outcome is definite. Any other error, such
 as a missing leader, reveals nothing about that attempt and is never reported as ``Rejected``.
 
-A cluster below apply version 3 has no sessions. Its commands are sent without one and are never retried.
+A call that gets no response may have blocked or stopped its member. Calls of that method are then marked as
+retries, which a member first runs where they can do no harm (``net.real.user_code``).
 """
 
 from __future__ import annotations
@@ -18,8 +19,7 @@ from typing import Any, Final, Protocol, TypeVar
 import trio
 
 from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
-from tercet.core.rpc_errors import RpcError
-from tercet.core.rpc_errors import Status as Code
+from tercet.core.rpc_errors import LEADER_CHANGED, RpcError
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.world import World
 
@@ -34,8 +34,6 @@ OPEN_SESSION: Final = "/tercetpb.Machines/OpenSession"
 #: The share of the timeout after which an attempt without a response is repeated on the next member. A
 #: proposal that was forwarded to a failed leader gets no response.
 ATTEMPT_SHARE: Final = 0.4
-#: How long commands go without a session after the cluster has reported that it has none.
-UNSUPPORTED_SECONDS: Final = 5.0
 
 
 Response = TypeVar("Response")
@@ -67,7 +65,40 @@ class CommandSender:
         self._client = client
         self._session = ClientSession()
         self._opening = trio.Lock()
-        self._unsupported_until = -float("inf")
+        self._suspects: set[tuple[str, str]] = set()  # methods whose last call got no response
+
+    async def query(self, method: tuple[str, str], arguments: str) -> str | rpc.CallFailure:
+        """Call a query, and return its result as JSON or its failure. It is retried within the timeout."""
+        client = self._client
+        deadline = client.world.clock.monotonic() + client.request_timeout
+        try:
+            return await self._attempt(method, arguments)
+        except TercetError as error:
+            left = deadline - client.world.clock.monotonic()
+            if left <= 0 or not (isinstance(error, OutcomeUnknown) or error == LEADER_CHANGED):
+                raise
+        return await self._attempt(method, arguments, timeout=left, idempotent=True)
+
+    async def _attempt(
+        self, method: tuple[str, str], arguments: str, number: int = 0, sequence: int = 0,
+        timeout: float | None = None, idempotent: bool = False,
+    ) -> str | rpc.CallFailure:  # fmt: skip
+        """Send one call, in the session ``number`` unless that is 0."""
+        request = rpc.CallRequest(
+            machine=method[0], method=method[1], arguments=arguments, inline_failure=True,
+            is_retry=idempotent or method in self._suspects,
+        )  # fmt: skip
+        self._session.identify(request.session, number, [sequence])
+        try:
+            response = await self._client.call(
+                CALL, request, rpc.CallResponse.FromString, timeout, idempotent=idempotent
+            )
+        except OutcomeUnknown:
+            self._suspects.add(method)
+            raise
+        if response.failure.cause != rpc.CallFailure.UNEXPECTED:
+            self._suspects.discard(method)
+        return response.failure if response.HasField("failure") else response.result
 
     async def call(
         self, command: tuple[str, str], arguments: str, *, batch: bool = True
@@ -77,7 +108,7 @@ class CommandSender:
         Args:
             command: The names of the state machine and the method.
             arguments: The JSON arguments, as in a ``CallRequest``.
-            batch: False if the method may be a query, which cannot be batched.
+            batch: False if the method may be a query, which needs no log entry on its own.
 
         Raises:
             Rejected: The command was not applied.
@@ -96,7 +127,7 @@ class CommandSender:
                 outcome: str | rpc.CallFailure | None = None
                 unknown_outcome: TercetError | None = None
                 connection = client.current_connection
-                if batch and self.batches and connection is not None:
+                if batch and self.batches and connection is not None and command not in self._suspects:
                     timeout = left * (ATTEMPT_SHARE if number else 1)
                     had_token = bool(client.metadata)
                     try:
@@ -145,17 +176,17 @@ class CommandSender:
             unknown_outcome: The error of an earlier attempt that may have applied. The latest is returned.
         """
         clock = self._client.world.clock
-        request = rpc.CallRequest(
-            machine=command[0], method=command[1], arguments=arguments, inline_failure=True
-        )
         share = ATTEMPT_SHARE if number and unknown_outcome is None else 1.0
         while True:
             left = deadline - clock.monotonic()
             if unknown_outcome is not None and left <= 0:
                 raise unknown_outcome
-            self._session.identify(request.session, number, [sequence])
+            if unknown_outcome is not None:
+                self._suspects.add(command)
             try:
-                response = await self._client.call(CALL, request, rpc.CallResponse.FromString, left * share)
+                return await self._attempt(
+                    command, arguments, number, sequence, left * share
+                ), unknown_outcome
             except OutcomeUnknown as error:
                 if not number:
                     raise
@@ -165,21 +196,17 @@ class CommandSender:
                     share < 1 and isinstance(error, Unreachable | NotProcessed)
                 ):
                     raise
-            else:
-                return response.failure if response.HasField("failure") else response.result, unknown_outcome
             share = 1.0
             await clock.sleep(min(RETRY_SECONDS, max(0.0, deadline - clock.monotonic())))
 
     async def _open(self, command: tuple[str, str], deadline: float) -> None:
-        """Open a session, unless the cluster has none. Raises only ``Rejected``: no command was sent yet."""
+        """Open a session, unless the method is a query. Raises only ``Rejected``: no command was sent yet."""
         clock = self._client.world.clock
-        if clock.monotonic() < self._unsupported_until:
-            return
         request = rpc.CallRequest(machine=command[0], method=command[1])
         read = rpc.OpenSessionResponse.FromString
         async with self._opening:
             for share in (ATTEMPT_SHARE * 1.25, 1.0):  # longer than a member waits for announcements
-                if self._session.id or clock.monotonic() < self._unsupported_until:
+                if self._session.id:
                     return
                 timeout = max(0.0, deadline - clock.monotonic()) * share
                 try:
@@ -187,10 +214,6 @@ class CommandSender:
                 except (OutcomeUnknown, Unreachable, NotProcessed) as error:
                     if share == 1:
                         raise Unreachable(f"{'.'.join(command)} was not sent: {error}") from error
-                except RpcError as error:
-                    if error.code != Code.UNIMPLEMENTED:
-                        raise
-                    self._unsupported_until = clock.monotonic() + UNSUPPORTED_SECONDS
                 else:
                     self._session.id = response.id
                     return

@@ -98,6 +98,7 @@ ROUTES: Final[Mapping[str, str]] = {
     "/machine/events": "/tercetpb.Machines/Events",
     "/machine/session": "/tercetpb.Machines/OpenSession",
     "/machine/list": "/tercetpb.Machines/List",
+    "/machine/reset-time": "/tercetpb.Machines/ResetTime",
 }
 
 

@@ -69,10 +69,10 @@ class Services:
         self._progress_interval = config.watch_progress_notify_interval
         self._key_waiters = KeyWaiters(node)
         self._health = HealthService()
-        self._machines = MachineService(
-            world, node, responses, self._authenticator, self.quota, self.read_scheduler
+        self._machines = MachineService(world, node, config, responses, self._authenticator, self.quota)
+        self._machine_events = MachineEventService(
+            world.clock, node, responses, self._authenticator, [one.name for one in config.machines]
         )
-        self._machine_events = MachineEventService(world.clock, node, responses, self._authenticator)
 
         data_unary, data_stream = self._data_handlers(node, world, config)
         admin_unary, admin_stream = self._admin_handlers(node, world, config)

@@ -7,6 +7,7 @@ that has lost its quorum fails the request instead of reporting that nothing has
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from functools import partial
 from typing import Final
 
@@ -15,10 +16,11 @@ import trio
 from tercet.core.auth.authorize import check_call
 from tercet.core.auth.store import AuthStore
 from tercet.core.auth.values import READ, Identity
-from tercet.core.rpc_errors import TOO_MANY_REQUESTS, RpcError
+from tercet.core.rpc_errors import TOO_MANY_REQUESTS, RpcError, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.auth.authenticator import Authenticator
 from tercet.net.node.node import Node
+from tercet.net.statemachine.layout import EVENTS, SCHEMAS, EventLog
 from tercet.net.world import Clock
 
 from ..call import UnaryCall, UnaryHandler
@@ -37,9 +39,17 @@ _Poll = tuple[UnaryCall, rpc.EventsRequest, float]
 
 
 class MachineEventService:
-    """``tercetpb.Machines/Events`` of one member."""
+    """``tercetpb.Machines/Events`` of one member. ``classes`` names the state machines that it has."""
 
-    def __init__(self, clock: Clock, node: Node, responses: ResponseWriter, auth: Authenticator) -> None:
+    def __init__(
+        self,
+        clock: Clock,
+        node: Node,
+        responses: ResponseWriter,
+        auth: Authenticator,
+        classes: Collection[str],
+    ) -> None:
+        self._classes = classes
         self._clock = clock
         self._node = node
         self._responses = responses
@@ -56,7 +66,6 @@ class MachineEventService:
     def events(self, call: UnaryCall) -> None:
         """Respond with the next events, when there are any or when the wait ends."""
         request = rpc.EventsRequest.FromString(call.message)
-        self._node.machine.custom.events_of(request.machine)  # raises for an unknown name
         if not self._responses.reject_without_leader(call):
             self._node.read_index(partial(self._on_current, call, request), call.deadline)
 
@@ -84,7 +93,10 @@ class MachineEventService:
         return ready
 
     def _has_events(self, machine: str, after: int) -> bool:
-        return self._node.machine.custom.events_of(machine).last != after
+        return self._log(machine).last != after
+
+    def _log(self, machine: str) -> EventLog:
+        return EventLog(self._node.machine.custom.groups.get(machine + EVENTS, {}))
 
     def _on_applied(self) -> None:
         if self._waiting and any(self._has_events(*cursor) for cursor in self._waiting):
@@ -104,7 +116,16 @@ class MachineEventService:
 
     def _reply_or_wait(self, call: UnaryCall, request: rpc.EventsRequest) -> None:
         cursor = request.machine, request.after
-        if request.only_last or not request.wait_ms or self._has_events(*cursor):
+        known = {
+            *self._classes,
+            *(name.decode() for name in self._node.machine.custom.groups.get(SCHEMAS, ())),
+        }
+        if request.machine not in known:
+            names = ", ".join(sorted(known)) or "none"
+            call.fail(
+                Status.NOT_FOUND, f"unknown state machine {request.machine[:100]!r}; available: {names}"
+            )
+        elif request.only_last or not request.wait_ms or self._has_events(*cursor):
             self._reply(call, request)
         elif len(self._waiting.get(cursor, ())) >= WAITING_MAX:
             call.fail(TOO_MANY_REQUESTS.code, TOO_MANY_REQUESTS.message)
@@ -116,7 +137,7 @@ class MachineEventService:
 
     def _reply(self, call: UnaryCall, request: rpc.EventsRequest) -> None:
         machine = self._node.machine
-        log = machine.custom.events_of(request.machine)
+        log = self._log(request.machine)
         response = rpc.EventsResponse(first=log.first, last=log.last)
         for event in () if request.only_last else log.after(request.after):
             response.events.add(type=event.type, data=event.data)

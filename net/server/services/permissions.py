@@ -24,7 +24,7 @@ __all__ = ["protect_streams", "protect_unary"]
 _ADMINS: Final = frozenset({
     "/etcdserverpb.Cluster/MemberAdd", "/etcdserverpb.Cluster/MemberRemove",
     "/etcdserverpb.Cluster/MemberUpdate", "/etcdserverpb.Cluster/MemberPromote", "/etcdserverpb.KV/Compact",
-    "/etcdserverpb.Maintenance/Downgrade",
+    "/etcdserverpb.Maintenance/Downgrade", "/tercetpb.Machines/ResetTime",
 })  # fmt: skip
 #: For administrators too. etcd 3.4 rejects others with the untranslated errors of its auth package.
 _MAINTENANCE: Final = frozenset({
@@ -35,7 +35,7 @@ _MAINTENANCE: Final = frozenset({
 _USERS: Final = frozenset({
     "/etcdserverpb.Lease/LeaseGrant", "/etcdserverpb.Lease/LeaseLeases",
     "/etcdserverpb.Lease/LeaseTimeToLive",
-    # Calls are validated before their permission is checked, and the errors name machines and methods.
+    # The permission for the method is checked where the call runs.
     "/tercetpb.Machines/Call", "/tercetpb.Machines/CallMany", "/tercetpb.Machines/List",
     "/tercetpb.Machines/OpenSession", "/tercetpb.Machines/Events",
 })  # fmt: skip

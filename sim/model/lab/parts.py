@@ -14,7 +14,8 @@ from contextlib import contextmanager
 
 import msgspec
 
-from ...checkers.runaway_calls import raise_in_thread
+from tercet.net.real.user_code import raise_in_thread
+
 from ..random.choices import Choices, FixedChoices, RandomChoices
 from ..random.liveness import check_election, check_progress
 from ..random.schedule import ActionKind, Schedule, Settings

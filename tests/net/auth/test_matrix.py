@@ -103,7 +103,9 @@ _REQUESTS: dict[str, list[Message]] = {
 }  # fmt: skip
 
 #: Need a login; tested with a state machine in tests/net/client/test_state_machines.py.
-_MACHINES = {f"tercetpb.Machines/{name}" for name in ("Call", "CallMany", "List", "OpenSession", "Events")}
+_MACHINES = {
+    f"tercetpb.Machines/{name}" for name in ("Call", "CallMany", "List", "OpenSession", "Events", "ResetTime")
+}
 #: Open to anonymous callers: they reveal no key, value, user or role.
 _OPEN = {"etcdserverpb.Auth/AuthStatus", "etcdserverpb.Auth/Authenticate"}
 #: Open to any authenticated user, regardless of roles.

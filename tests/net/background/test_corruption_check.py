@@ -32,9 +32,9 @@ class Member:
     def put(self, value: bytes) -> None:
         self.apply(Command.PUT, rpc.PutRequest(key=b"k", value=value).SerializeToString())
 
-    def apply(self, kind: Command, payload: bytes) -> None:
+    def apply(self, kind: Command, payload: bytes) -> object:
         data = encode_command(kind, 1, 1, payload)
-        self.machine.apply(Entry(1, self.machine.applied_index + 1, data))
+        return self.machine.apply(Entry(1, self.machine.applied_index + 1, data))
 
     def connected_since(self, member_id: int) -> float | None:
         return 0.0 if member_id in self._all else None
@@ -45,8 +45,11 @@ class Member:
         return await self._all[member_id].calls[method](payload)
 
     async def propose_and_wait(self, kind: int, payload: bytes) -> object:
-        self.apply(Command(kind), payload)
-        return None
+        if kind == Command.CAPTURE_STATE:
+            for other in self._all.values():
+                if other is not self:
+                    other.apply(Command(kind), payload)
+        return self.apply(Command(kind), payload)
 
     async def wait_read_index(self) -> None: ...
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from itertools import count, islice
 from typing import Any
 
@@ -10,11 +9,10 @@ import pytest
 import trio
 
 import tercet
-from tercet.core.statemachine.batch import BATCH
-from tercet.core.statemachine.definition import definition_of
-from tercet.core.statemachine.registry import Machines
-from tercet.core.wire.proto import auth_pb2, machines_pb2
+from tercet.core.wire.proto import auth_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.leader import Leader
 from tercet.sim.faults.operator import call_unary
 
 from .world import ClusterEnv, with_cluster
@@ -79,23 +77,21 @@ def test_concurrent_calls_share_entries_and_keep_their_own_results() -> None:
     with_cluster(test, options=OPTIONS)
 
 
-def test_requests_of_several_clients_share_entries_and_keep_their_results(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    done: Counter[str] = Counter()
+@pytest.fixture
+def requests(monkeypatch: pytest.MonkeyPatch) -> list[object]:
+    """The requests that reach a leader."""
+    requests: list[object] = []
+    submit = Leader.submit
 
-    def count_calls(name: str) -> None:
-        method = getattr(Machines, name)
+    def record(leader: Leader, request: Any, *rest: Any) -> None:
+        requests.append(request)
+        submit(leader, request, *rest)
 
-        def counted(self: Machines, request: Any) -> Any:
-            done[name] += 1
-            return method(self, request)
+    monkeypatch.setattr(Leader, "submit", record)
+    return requests
 
-        monkeypatch.setattr(Machines, name, counted)
 
-    count_calls("batch_request")  # once per request
-    count_calls("_call_batch")  # once per log entry
-
+def test_requests_of_several_clients_share_entries_and_keep_their_results(requests: list[object]) -> None:
     async def test(setting: ClusterEnv) -> None:
         counts: list[int] = []
 
@@ -127,29 +123,29 @@ def test_requests_of_several_clients_share_entries_and_keep_their_results(
             for _ in range(20):
                 programs.start_soon(use_a_client)
         assert sorted(counts) == list(range(1, 301))
-        assert 0 < done["_call_batch"] < 0.7 * done["batch_request"], done
+        assert 0 < setting.cluster.nodes["n1"].applied_index < 0.7 * len(requests)
 
     with_cluster(test, options=OPTIONS)
 
 
-def test_calls_with_large_results_are_not_batched_into_one_entry() -> None:
-    """Every member builds all results of an entry before it continues, and again after a restart."""
+def test_calls_with_large_results_are_not_batched_into_one_request(requests: list[object]) -> None:
+    """The leader holds all results of a request in memory, and the session stores them."""
 
     async def test(setting: ClusterEnv) -> None:
         async def repeat(times: int) -> None:
             assert len(await db.call(Ledger.repeat, "x", times)) == times
 
         async with setting.connect() as db:
-            entries = {}
+            sent = {}
             await repeat(1)  # connects
             for times in (100_000, 10):
                 await repeat(times)  # updates the estimate of the result size
-                before = setting.cluster.nodes["n1"].applied_index
+                before = len(requests)
                 async with trio.open_nursery() as callers:
                     for _ in range(60):
                         callers.start_soon(repeat, times)
-                entries[times] = setting.cluster.nodes["n1"].applied_index - before
-        assert entries[100_000] >= 30 and entries[10] <= 3
+                sent[times] = len(requests) - before
+        assert sent[100_000] >= 30 and sent[10] <= 3
 
     with_cluster(test, options=OPTIONS)
 
@@ -215,34 +211,6 @@ def test_every_call_in_a_batch_times_out_at_its_deadline(leaves_after: float) ->
         assert len(durations) == 10 and 0.9 < min(durations) <= max(durations) < 1.1
 
     with_cluster(test, options=OPTIONS)
-
-
-def test_calls_are_sent_individually_if_a_member_lacks_batching(monkeypatch: pytest.MonkeyPatch) -> None:
-    having = Machines.local_support
-    monkeypatch.setattr(
-        Machines,
-        "local_support",
-        lambda self: {name: one for name, one in having(self).items() if name != BATCH},
-    )
-    batch_sizes: list[int] = []
-    batch_request = Machines.batch_request
-
-    def record_batch(self: Machines, request: machines_pb2.CallManyRequest) -> machines_pb2.CallRequest:
-        batch_sizes.append(len(request.calls))
-        return batch_request(self, request)
-
-    monkeypatch.setattr(Machines, Machines.batch_request.__name__, record_batch)
-
-    async def test(setting: ClusterEnv) -> None:
-        async def note(what: str) -> None:
-            assert [await db.call(Ledger.note, what) for _ in range(5)] == [1, 2, 3, 4, 5]
-
-        async with setting.connect() as db, trio.open_nursery() as callers:
-            for number in range(9):
-                callers.start_soon(note, f"{number}")
-
-    with_cluster(test, options=OPTIONS)
-    assert len(batch_sizes) == 1, "batching is retried only after a delay"
 
 
 def test_permission_error_of_one_call_does_not_fail_its_batch() -> None:

@@ -169,7 +169,7 @@ def test_synchronously_rejected_calls_yield_to_other_tasks() -> None:
         async with single_member() as db, trio.open_nursery() as nursery:
             await db.call(Counter.add, "ann")
             nursery.start_soon(other)
-            rejected: Any = (db.put, "", ""), (db.call, "counter.sub"), (db.call, Counter.add)
+            rejected: Any = (db.put, "", ""), (db.call, Counter.add, "too large" * 200_000)
             for call, *arguments in rejected:
                 before = iterations
                 for _ in range(5):

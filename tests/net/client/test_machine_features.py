@@ -11,10 +11,10 @@ import pytest
 import trio
 
 import tercet
-from tercet.core.statemachine import events, sessions
-from tercet.core.statemachine.definition import definition_of
 from tercet.net.client.rpc.batcher import _Batch
 from tercet.net.client.rpc.errors import ConnectionLost
+from tercet.net.statemachine import sessions, transaction
+from tercet.net.statemachine.definition import definition_of
 
 from ...snippets import run_snippet
 from .world import ClusterEnv, with_cluster
@@ -101,6 +101,10 @@ def test_retry_after_a_lost_response_gets_the_original_result(monkeypatch: pytes
 
 def test_expired_session_fails_only_a_retry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "IDLE_SECONDS", 1)
+    expire = sessions.Sessions.expire
+
+    def expire_all(index: sessions.Sessions, now: float) -> None:
+        expire(index, now + 2)
 
     async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
@@ -108,24 +112,12 @@ def test_expired_session_fails_only_a_retry(monkeypatch: pytest.MonkeyPatch) -> 
             await trio.sleep(2)
             assert await db.call(Counter.add, 1) == 2
             with monkeypatch.context() as patch:
-                lose_responses(patch, lambda: patch.setattr(sessions, "IDLE_SECONDS", 0))
+                lose_responses(patch, lambda: patch.setattr(sessions.Sessions, "expire", expire_all))
                 with pytest.raises(tercet.SessionExpired, match="it may have been applied"):
                     await db.call(Counter.add, 1)
             assert await db.call(Counter.add, 1) == 4
 
     with_cluster(test, options=OPTIONS)
-
-
-def test_command_is_not_retried_below_apply_version_3(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def test(setting: ClusterEnv) -> None:
-        async with setting.connect() as db:
-            assert await db.call(Counter.increment) == 1
-            lose_responses(monkeypatch)
-            with pytest.raises(ConnectionLost):
-                await db.call(Counter.increment)
-            assert await db.call(Counter.divide, 1) == 2
-
-    with_cluster(test, options={**OPTIONS, "max_apply_version": 2})
 
 
 def test_declared_error_keeps_its_class_and_a_bug_is_logged(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -149,7 +141,7 @@ def test_declared_error_keeps_its_class_and_a_bug_is_logged(monkeypatch: pytest.
 
 
 def test_subscription_reports_a_gap_and_misuse(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(events, "EVENTS_MAX", 2)
+    monkeypatch.setattr(transaction, "EVENTS_MAX", 2)
 
     async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:

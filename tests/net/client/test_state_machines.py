@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 import tercet
-from tercet.core.statemachine.arguments import json_reader
-from tercet.core.statemachine.definition import definition_of
 from tercet.core.wire.proto import auth_pb2, machines_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.client import RpcClient
+from tercet.net.statemachine.arguments import json_reader
+from tercet.net.statemachine.definition import definition_of
 from tercet.sim.faults.operator import call_unary
 
 from .world import ClusterEnv, with_cluster
@@ -100,6 +100,7 @@ def test_anonymous_client_learns_nothing_about_state_machines() -> None:
         ("OpenSession", machines_pb2.CallRequest(machine="counter", method="ad")),
         ("Events", machines_pb2.EventsRequest(machine="count")),
         ("CallMany", unknown_method),
+        ("ResetTime", machines_pb2.ResetTimeRequest()),
     ]
 
     async def test(setting: ClusterEnv) -> None:
@@ -111,6 +112,8 @@ def test_anonymous_client_learns_nothing_about_state_machines() -> None:
                     await db._client.call(f"/tercetpb.Machines/{method}", request, bytes)
         async with setting.connect(user="reader", password="r") as reader:
             assert b"counter" in await reader._client.call("/tercetpb.Machines/List", requests[0][1], bytes)
+            with pytest.raises(tercet.Rejected, match="permission denied"):
+                await reader._client.call("/tercetpb.Machines/ResetTime", requests[-1][1], bytes)
 
     with_cluster(test, options=OPTIONS)
 

@@ -280,7 +280,7 @@ async def test_advertised_url_is_tried_only_after_the_known_url_fails() -> None:
     [
         (
             Hello(1, CLUSTER, 1, 2),
-            "peer protocol version mismatch: got 1, this is 2; "
+            "peer protocol version mismatch: got 1, this is 3; "
             "these builds of Tercet cannot be members of one cluster",
         ),
         (Hello(FORMAT_VERSION, 0xBAD, 1, 2), "cluster ID mismatch: got bad, this is c1"),

@@ -11,7 +11,7 @@ import trio
 from google.protobuf.message import Message
 
 from tercet.core import rpc_errors
-from tercet.core.machine import ApplyResult, Command, Machine, encode_command
+from tercet.core.machine import Alarm, ApplyResult, Command, Machine, encode_command
 from tercet.core.members import MemberCommand, MemberView, conf_change
 from tercet.core.mvcc.chunks import missing_value
 from tercet.core.mvcc.store import Store
@@ -62,6 +62,10 @@ class FakeMember:
     @property
     def commit_index(self) -> int:
         return self.machine.applied_index
+
+    @property
+    def alarms(self) -> tuple[Alarm, ...]:
+        return self.machine.alarms
 
     @property
     def is_leader(self) -> bool:

@@ -11,12 +11,9 @@ import trio
 import trio.testing
 
 from tercet.core import rpc_errors
-from tercet.core.machine import ApplyResult, Command, encode_command
-from tercet.core.mvcc.incremental import PAGE_KEYS, finish
-from tercet.core.raft.types import Entry
+from tercet.core.mvcc.incremental import PAGE_KEYS
 from tercet.core.wire.grpc import frame_message
 from tercet.core.wire.proto import lock_pb2 as lockpb
-from tercet.core.wire.proto import machines_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.jepsen_like.fuzz.cost_inputs import grpc_session
 from tercet.net.server import read_scheduler
@@ -28,9 +25,8 @@ from tercet.net.world import InlineCompute, World
 from tercet.sim.contract_runner import run_in_world
 from tercet.sim.faults.knobs import override_knobs
 
-from ...core.statemachine.ledger import Bank, batch_of, call_request, member_with
 from ..auth.harness import AuthHarness, with_auth_harness
-from .service_harness import FakeCall, ServiceHarness
+from .service_harness import ServiceHarness
 from .stub_server import Services
 
 CALLS, STEPS = 400, 20
@@ -170,38 +166,6 @@ def test_full_queue_rejects_requests_until_it_has_drained(monkeypatch: pytest.Mo
                 status_of(rpc_errors.TOO_MANY_REQUESTS),
             ]
             assert small.status == (0, ""), "one client's large requests must not fail everyone's reads"
-
-    with_services(test)
-
-
-@pytest.mark.parametrize("by_snapshot", [False, True])
-def test_query_sleeps_until_the_end_of_a_partly_applied_batch(by_snapshot: bool) -> None:
-    """A snapshot can interrupt the batch and take minutes to load, so the query must not spin."""
-
-    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
-        nursery.start_soon(harness.services._machines.run)
-        machine = harness.member.machine = member_with(Bank)
-        calls = batch_of(*[call_request("bank.deposit", f'["{name}"]') for name in "ab"])
-        data = encode_command(
-            Command.MACHINE_CALL, 1, 1, machine.custom.batch_request(calls).SerializeToString()
-        )
-        steps = machine.begin(Entry(1, machine.applied_index + 1, data))
-        assert not isinstance(steps, ApplyResult)
-        next(steps)
-        query = FakeCall(call_request("bank.names").SerializeToString(), {})
-        harness.services.unary["/tercetpb.Machines/Call"](query)
-        for _ in range(3):
-            await trio.lowlevel.checkpoint()
-            for listener in harness.member.on_applied:
-                listener()
-        assert not query.responded and not trio.lowlevel.current_statistics().tasks_runnable
-        finish(steps)
-        if by_snapshot:  # which applies no entry
-            await harness.world.clock.sleep(0.1)
-        else:
-            for listener in harness.member.on_applied:
-                listener()
-        assert machines_pb2.CallResponse.FromString(query.response).result == '["a","b"]'
 
     with_services(test)
 

@@ -9,10 +9,11 @@ import msgspec
 import pytest
 import trio
 
-from tercet.core.apply_version import SUPPORTED
+from tercet.core import apply_version
+from tercet.core.apply_version import INITIAL, SUPPORTED
 from tercet.core.backend_schema import META_BUCKET, META_KEY, decode_meta
 from tercet.core.data_format import DATA_FORMAT, UnsupportedFormat
-from tercet.core.etcd.schema import EtcdState, encode_state
+from tercet.core.etcd.schema import VERSIONS, EtcdState, encode_state
 from tercet.core.etcd.snapshot import Export, Import
 from tercet.core.wal import HEADER_BYTES
 from tercet.core.wal import format as wal_format
@@ -26,7 +27,7 @@ from tercet.net.real.backend import RealBackend
 from tercet.net.real.member_world import member_world
 from tercet.net.real.thread_pool import DiskThreads
 
-NEWER = DATA_FORMAT + 1
+OLDER, NEWER = DATA_FORMAT - 1, DATA_FORMAT + 1
 ANY_PORT = ("http://127.0.0.1:0",)
 
 
@@ -35,7 +36,7 @@ def start_and_stop(directory: Path) -> None:
     config = MemberConfig(
         data_dir=str(directory / "data"), wal_dir=str(directory / "wal"), log_level="error",
         listen_client_urls=ANY_PORT, listen_peer_urls=ANY_PORT, wal_segment_bytes=1 << 16,
-        max_apply_version=1,  # a newer one can only come from the data
+        max_apply_version=INITIAL,  # a newer one can only come from the data
     )  # fmt: skip
 
     async def main() -> None:
@@ -63,6 +64,11 @@ def newer_directory(directory: Path) -> str:
     return f"the data directory {directory}/data has format version {NEWER}, but this build supports only"
 
 
+def older_directory(directory: Path) -> str:
+    (directory / "data/member/format").write_text(f"{OLDER}\n")
+    return f"has format version {OLDER}, but this build supports only {DATA_FORMAT}"
+
+
 def garbled_version(directory: Path) -> str:
     (directory / "data/member/format").write_bytes(b"two")
     return "has format version 'two'"
@@ -70,7 +76,7 @@ def garbled_version(directory: Path) -> str:
 
 def unversioned_directory(directory: Path) -> str:
     (directory / "data/member/format").unlink()
-    return "save a snapshot with the build that wrote it"
+    return "(member/format is missing) has no format version"
 
 
 def newer_wal(directory: Path) -> str:
@@ -83,7 +89,9 @@ def newer_wal(directory: Path) -> str:
     return f"WAL segment {segment} has format version {NEWER}"
 
 
-@pytest.mark.parametrize("change", [newer_directory, garbled_version, unversioned_directory, newer_wal])
+@pytest.mark.parametrize(
+    "change", [newer_directory, older_directory, garbled_version, unversioned_directory, newer_wal]
+)
 def test_directory_of_another_format_is_rejected_and_not_modified(
     tmp_path: Path, capfd: pytest.CaptureFixture[str], change: Callable[[Path], str]
 ) -> None:
@@ -107,15 +115,15 @@ def test_directory_of_another_format_is_rejected_and_not_modified(
     assert contents(tmp_path) == before
 
 
-@pytest.mark.parametrize(("prefix", "version"), [(b"%d\n" % NEWER, NEWER), (b"", 1)])
+@pytest.mark.parametrize("version", [OLDER, NEWER])
 def test_backend_of_another_format_is_rejected_wherever_it_was_copied(
-    tmp_path: Path, capfd: pytest.CaptureFixture[str], prefix: bytes, version: int
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], version: int
 ) -> None:
     start_and_stop(tmp_path)
     path = str(tmp_path / "data/member/backend")
     backend = RealBackend(path, DiskThreads(1))
     meta = decode_meta(backend.get(META_BUCKET, META_KEY) or b"")
-    backend.commit_now([(META_BUCKET, META_KEY, prefix + msgspec.msgpack.encode(meta))])
+    backend.commit_now([(META_BUCKET, META_KEY, b"%d\n" % version + msgspec.msgpack.encode(meta))])
     backend.close()
     message = f"the backend has format version {version}"
     with pytest.raises(UnsupportedFormat, match=message):
@@ -124,10 +132,13 @@ def test_backend_of_another_format_is_rejected_wherever_it_was_copied(
     assert message in capfd.readouterr().err
 
 
-def restore(directory: Path, data_format: int, apply_version: int) -> int:
-    """Write a snapshot file with these versions and restore it; return the exit status."""
-    versions = b"tercet:format=%d:apply=%d" % (data_format, apply_version)
-    export = Export([*encode_state(EtcdState(), tuple)[:-1], (versions, tuple)])
+def restore(directory: Path, data_format: int | None, apply_version: int) -> int:
+    """Restore a snapshot with a state machine and these versions (None: none); return the exit status."""
+    buckets = encode_state(EtcdState(machines=lambda: [(b"stock\0total", b"\1")]), tuple)
+    buckets = [one for one in buckets if not one[0].startswith(VERSIONS)]
+    if data_format is not None:
+        buckets.append((VERSIONS + b"format=%d:apply=%d" % (data_format, apply_version), tuple))
+    export = Export(sorted(buckets, key=lambda one: one[0]))
     list(export.measure())
     (directory / "snapshot.db").write_bytes(b"".join(export.chunks(1 << 20)))
     target = ["--data-dir", str(directory / "data"), "--wal-dir", str(directory / "wal")]
@@ -137,23 +148,32 @@ def restore(directory: Path, data_format: int, apply_version: int) -> int:
 @pytest.mark.parametrize(
     ("data_format", "apply_version", "message"),
     [
-        (NEWER, 1, f"the snapshot has format version {NEWER}"),
+        (None, INITIAL, "the snapshot has no format version"),
+        (OLDER, INITIAL, f"the snapshot has format version {OLDER}"),
+        (NEWER, INITIAL, f"the snapshot has format version {NEWER}"),
         (DATA_FORMAT, SUPPORTED.stop, f"the snapshot requires apply version {SUPPORTED.stop}"),
     ],
 )
-def test_snapshot_of_a_newer_build_is_not_restored(
-    tmp_path: Path, capfd: pytest.CaptureFixture[str], data_format: int, apply_version: int, message: str
+def test_snapshot_of_another_build_is_not_restored(
+    tmp_path: Path,
+    capfd: pytest.CaptureFixture[str],
+    data_format: int | None,
+    apply_version: int,
+    message: str,
 ) -> None:
     assert restore(tmp_path, data_format, apply_version) == 1
     assert message in capfd.readouterr().err
     assert [path.name for path in tmp_path.iterdir()] == ["snapshot.db"]
 
 
-def test_restore_writes_the_format_and_keeps_the_apply_version(tmp_path: Path) -> None:
-    assert restore(tmp_path, DATA_FORMAT, SUPPORTED[-1]) == 0
+def test_restore_writes_the_format_and_keeps_the_apply_version(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(apply_version, "SUPPORTED", range(INITIAL, SUPPORTED.stop + 1))
+    assert restore(tmp_path, DATA_FORMAT, SUPPORTED.stop) == 0
     assert (tmp_path / "data/member/format").read_text() == f"{DATA_FORMAT}\n"
     start_and_stop(tmp_path)
     with as_snapshot(str(tmp_path / "data")) as path:
         data = Path(path).read_bytes()
     saved = Import(lambda offset, length: data[offset : offset + length], len(data))
-    assert saved.state().apply_version == SUPPORTED[-1]
+    assert saved.state().apply_version == SUPPORTED.stop

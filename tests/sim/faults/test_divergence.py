@@ -13,13 +13,14 @@ from tercet.core import rpc_errors
 from tercet.core.errors import Corruption
 from tercet.core.machine import Command, Machine
 from tercet.core.rpc_errors import RpcError
-from tercet.core.statemachine.definition import definition_of
 from tercet.core.v2.values import Write
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.jepsen_like.workloads.features.state_machine_upgrade import Tally, TallyNext
 from tercet.net.background.corruption_check import DEFAULT_SECONDS, PAUSE_FACTOR
 from tercet.net.client.state_machines import call_machine
+from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.schema import stored_schemas
 from tercet.net.work_budget import WorkBudget
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.divergence import DIVERGENCES, corrupt_members
@@ -92,12 +93,8 @@ class Members:
 def set_counter(machine: Machine, value: int = 99) -> None:
     """Change the state machine in memory and in the backend."""
     row = b"tally\0old", msgspec.msgpack.encode(value)
-    machine.custom.loaders()["machine"](*row)
+    machine.custom.load(*row)
     machine.change("machine", *row)
-
-
-def announce(machine: Machine) -> None:
-    machine.custom.loaders()["machines_of_member"](b"\1", msgspec.msgpack.encode({}))
 
 
 CHANGES: dict[str, Callable[[Machine], object]] = {
@@ -105,8 +102,8 @@ CHANGES: dict[str, Callable[[Machine], object]] = {
     "revision": lambda machine: machine.store.compact(1),
     "apply version": lambda machine: setattr(machine.apply_version, "active", 99),
     "v2 events": lambda machine: machine.v2.events.pop(),
-    "state machine announcements": announce,
-    "state machine tally.old": set_counter,
+    "state machine groups": lambda machine: machine.custom.load(b"other\0row", b""),
+    "state machine tally": set_counter,
 }
 
 
@@ -136,7 +133,7 @@ def test_default_check_detects_diverged_leader_or_learner(role: str) -> None:
         set_counter(node.machine)
         await members.sim.sleep(ROUND)
         assert members.alarms() == [node.member_id]
-        assert members.mismatches() == {"state machine tally.old"}
+        assert members.mismatches() == {"state machine tally"}
 
     members.run(body)
 
@@ -197,7 +194,7 @@ def test_lagging_restarted_upgraded_and_new_members_raise_no_alarm() -> None:
             await sim.sleep(4)
             await members.write()
         await sim.sleep(1)
-        assert members.nodes[members.leader].machine.custom.active_versions["tally"] == 2
+        assert stored_schemas(members.nodes[members.leader].machine.custom.groups)["tally"].version == 2
         assert (members.alarms(), members.mismatches(), sim.failures) == ([], set(), [])
         set_counter(members.nodes[lagging].machine)  # the members were really being compared
         await sim.sleep(1)
@@ -224,7 +221,7 @@ def test_restart_with_diverged_backend_is_detected_early(initial: bool) -> None:
         if initial:
             ((_, _, error),) = members.sim.failures
             assert isinstance(error, Corruption)
-            assert "different hash of state machine tally.old" in str(error)
+            assert "different hash of state machine tally" in str(error)
             members.sim.failures.clear()
         else:
             assert members.alarms() == [member_id]

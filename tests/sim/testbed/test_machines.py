@@ -7,10 +7,8 @@ import random
 import pytest
 
 import tercet
-from tercet.sim.checkers import runaway_calls
-from tercet.sim.testbed.world import NotDeterministic, SimulatedWorld
-
-_SOURCES = [random.randrange]  # evades the lint, which does not inspect containers
+from tercet.sim.testbed.world import SimulatedWorld
+from tercet.sim.world import user_code
 
 
 class Tickets(tercet.StateMachine):
@@ -28,8 +26,13 @@ class Tickets(tercet.StateMachine):
 
     @tercet.command
     def raffle(self) -> int:
-        """Generate a random number, which is nondeterministic."""
-        self.luck = _SOURCES[0](1 << 30)
+        """Store a random number."""
+        self.luck = random.randrange(1 << 30)
+        return self.luck
+
+    @tercet.query
+    def drawn(self) -> int:
+        """Return the last random number."""
         return self.luck
 
     @tercet.command
@@ -57,20 +60,18 @@ async def test_retried_purchase_returns_same_ticket(world: SimulatedWorld) -> No
     assert numbers == [0, 0]
 
 
-def test_random_command_raises_not_deterministic() -> None:
-    async def draw() -> int:
-        async with tercet.connect() as db:
-            return await db.call(Tickets.raffle)
-
-    async def test(world: SimulatedWorld) -> None:
-        await world.run_clients(draw)
-
-    with pytest.raises(NotDeterministic, match=r"tickets.raffle with \[\] .* it uses randomness"):
-        SimulatedWorld(1, members=3, clients=1, machines=[Tickets]).run(test)
+@tercet.simulate(members=3, machines=[Tickets], faults="none", seeds=1)
+async def test_result_of_a_random_command_survives_its_leader(world: SimulatedWorld) -> None:
+    async with tercet.connect() as db:
+        drawn = await db.call(Tickets.raffle)
+    assert world.leader is not None
+    world.crash(world.leader)
+    async with tercet.connect(timeout=30) as db:
+        assert await db.call(Tickets.drawn) == drawn
 
 
-def test_a_runaway_command_fails_the_test_with_its_entry_and_stack(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(runaway_calls, "CPU_SECONDS", 0.2)
+def test_a_runaway_command_fails_the_test_with_its_name_and_stack(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(user_code, "CPU_SECONDS", 0.2)
 
     async def spin() -> None:
         async with tercet.connect() as db:
@@ -80,5 +81,5 @@ def test_a_runaway_command_fails_the_test_with_its_entry_and_stack(monkeypatch: 
     async def test(world: SimulatedWorld) -> None:
         await world.run_clients(spin)
 
-    with pytest.raises(runaway_calls.RunawayCall, match=r"(?s)tickets.spin \(entry \d+\) has not .* in spin"):
+    with pytest.raises(user_code.RunawayCall, match=r"(?s)tickets.spin has not .* in spin"):
         test()

@@ -48,10 +48,12 @@ def _listing(found: rpc.ListMachinesResponse) -> str:
     lines = []
     for machine in found.machines:
         state = f"version {machine.active_version} active" if machine.active_version else "not active yet"
-        if machine.active_version < machine.version:
-            missing = ", ".join(f"{member:x}" for member in machine.missing_members)
-            why = machine.problem or f"not yet on {missing or 'every member'}"
-            state += f"; version {machine.version}: {why}"
+        if not machine.version:
+            state += "; this member lacks the class"
+        elif not machine.is_active:
+            is_old = machine.version < machine.active_version
+            why = machine.problem or ("it forwards all calls" if is_old else "a majority must have it")
+            state += f"; this member has version {machine.version}: {why}"
         lines.append(f"{machine.name}  {_first_line(machine.description)}  ({state})")
         shown = [f"  {machine.name}.{one.name}{one.signature}" for one in machine.methods]
         width = max(map(len, shown), default=0)

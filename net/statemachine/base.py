@@ -1,0 +1,175 @@
+"""The base class of user state machines.
+
+A subclass is an ordinary class that can be tested without a cluster: ``Counter().add(1)``. In a cluster, the
+annotated fields are the replicated state, and each call gets a new instance with its own copies of them.
+Mistakes in the class are reported when it is defined, with a suggested fix.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Callable
+from typing import Any, ClassVar, ParamSpec, Self, TypeVar
+
+from .declare import Field, Method
+from .standalone import Standalone
+from .transaction import Transaction
+
+__all__ = ["StateMachine"]
+
+P = ParamSpec("P")
+E = TypeVar("E")
+
+_EMPTY: dict[str, Callable[[], Any]] = {"dict": dict, "list": list, "set": set}
+_CONTAINER = re.compile(r"(?:<class ')?(dict|list|set)\b")
+_NAME = re.compile(r"[a-z][a-z0-9_-]{0,99}")
+
+
+class StateMachine:
+    """Base class of replicated state machines.
+
+    Class arguments:
+        name: the name that clients use: at most 100 lowercase letters, digits, ``-`` and ``_``. Defaults to
+            the class name in snake case: ``JobQueue`` becomes ``job_queue``.
+        version: the version of the stored types, from 1. Raise it when the fields need an ``upgrade``. It
+            becomes active once a majority of the voters has it. A change of a method needs no new version.
+
+    Annotated fields are the state, and their defaults are the initial values; a dict, list or set starts
+    empty. A ``dict`` may be as large as memory allows, because only the entries that a command touches are
+    written. Any other field is rewritten whole when it changes. The supported types are those of msgspec:
+    numbers (64-bit integers), strings, bytes, dates, lists, sets, dataclasses, ``msgspec.Struct`` and so on.
+    A value that would be read back as another one, such as a tuple under ``Any``, fails the command.
+
+    A command may use randomness and any library, but must have no external side effects: it can run more
+    than once, or run and then not commit. It can read the replicated time (``now``), schedule commands
+    (``set_timer``) and notify subscribers (``emit``). An instance outside a cluster behaves in the same way,
+    for unit tests.
+
+    Example::
+
+        class Counter(tercet.StateMachine):
+            value: int = 0
+
+            @tercet.command
+            def add(self, n: int) -> int:
+                self.value += n
+                return self.value
+
+        assert Counter().add(2) == 2  # in a cluster: await db.call(Counter.add, 2)
+    """
+
+    __slots__ = ("__dict__", "_alone", "_transaction")
+    _alone: Standalone | None  # created by the first use outside a cluster
+    _transaction: Transaction | None  # the call for which this instance exists; None outside a cluster
+
+    machine_name: ClassVar[str]
+    machine_version: ClassVar[int]
+
+    def __new__(cls) -> Self:
+        """Create a standalone instance, for tests."""
+        machine = super().__new__(cls)
+        machine._transaction = machine._alone = None
+        return machine
+
+    def __init_subclass__(cls, *, name: str = "", version: int = 1, **rest: Any) -> None:
+        super().__init_subclass__(**rest)
+        cls.machine_name = name or re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "_", cls.__name__).strip("_").lower()
+        cls.machine_version = version
+        if not _NAME.fullmatch(cls.machine_name):
+            raise ValueError(f"{cls.machine_name!r} is not a valid state machine name: use a-z, 0-9, - and _")
+        if not 1 <= version < 1 << 31:
+            raise ValueError(f"{cls.__name__}: version must be a positive integer, got {version!r}")
+        annotations = _annotations(cls)
+        for field, value in list(vars(cls).items()):
+            if isinstance(value, Method):
+                value.machine = cls.machine_name
+            elif field not in annotations and isinstance(value, dict | list | set) and field[:2] != "__":
+                raise TypeError(
+                    f"{cls.__name__}.{field} is a mutable class variable and would not be replicated: "
+                    f"annotate it, e.g. {field}: {type(value).__name__}[...], to make it part of the state"
+                )
+        for field, kind in annotations.items():
+            if "ClassVar" in str(kind):
+                continue
+            container = _CONTAINER.match(str(kind))
+            if field in vars(cls):
+                default = vars(cls)[field]
+            elif container is not None:
+                default = _EMPTY[container[1]]()
+            else:
+                raise TypeError(f"{cls.__name__}.{field} needs an initial value: {field}: {kind} = ...")
+            setattr(cls, field, Field(field, default))
+
+    def upgrade(self, version: int) -> None:
+        """Migrate the state from the previous version to ``version``. Override this in a new version.
+
+        The leader calls it for each version after the stored one, as one command. A field that the class has
+        removed, or cannot read with its new type, holds its stored value as plain data: a dataclass is a
+        dict, and a set or tuple a list. If it raises, nothing changes and the previous version stays active.
+        """
+
+    def now(self) -> float:
+        """Return the replicated time of this command, in Unix seconds. It never decreases.
+
+        It follows the clocks of a majority of the members. Outside a cluster, it starts at 0 and changes only
+        with ``advance_time``. A query cannot call this.
+        """
+        return self._current().now()
+
+    def set_timer(
+        self, name: str, delay: float, method: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs
+    ) -> None:
+        """Schedule a command of this state machine, as in ``self.set_timer("job/7", 30, self.retry, 7)``.
+
+        The command is applied exactly once, when the replicated time has advanced by ``delay`` >= 0 seconds,
+        also across restarts and leader changes. If it raises, it is rolled back, logged and not repeated.
+        This replaces a timer with the same ``name``.
+        """
+        self._current().set_timer(name, delay, method, args, kwargs)
+
+    def cancel_timer(self, name: str) -> bool:
+        """Cancel a timer. Return False if there is none with this name, for example because it has fired."""
+        return self._current().cancel_timer(name)
+
+    def emit(self, event: object) -> None:
+        """Publish an event to subscribers (``Client.subscribe``), unless the command fails.
+
+        The event is an instance of a dataclass or a ``msgspec.Struct``, of at most 16 KiB as JSON.
+        """
+        self._current().emit(event)
+
+    def last_event(self) -> int:
+        """Return the number of the newest event; 0 if there is none.
+
+        A query can return it with the state, and the caller can subscribe from there without a gap.
+        """
+        return self._current().last_event()
+
+    def advance_time(self, seconds: float) -> None:
+        """In a unit test, advance ``now`` and fire the timers that become due. Propagates their errors."""
+        self._standalone().advance(self, seconds)
+
+    def emitted_events(self, kind: type[E], /, *others: type[E]) -> list[E]:
+        """In a unit test, return the events of these classes that were emitted so far, oldest first."""
+        return self._standalone().emitted(self, (kind, *others))
+
+    def _current(self) -> Transaction:
+        return self._transaction or self._standalone().outside_calls()
+
+    def _standalone(self) -> Standalone:
+        if self._transaction is not None:
+            raise TypeError("this method is for unit tests: a command or query cannot call it")
+        if self._alone is None:
+            self._alone = Standalone(type(self))
+        return self._alone
+
+
+def _annotations(cls: type) -> dict[str, Any]:
+    """Return the annotations of a class that is being defined. They may name classes that follow it."""
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format, get_annotations
+
+        return get_annotations(cls, format=Format.FORWARDREF)
+    else:
+        return dict(vars(cls).get("__annotations__", {}))

@@ -1,0 +1,63 @@
+"""The record of the calls that a member has run, for its log and its metrics."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from typing import Any, Final, TypeAlias
+
+from tercet.core.rpc_errors import Status
+
+from ..world import Interrupted, Probe
+from .definition import Definition
+from .errors import Failure, unexpected
+from .transaction import Outcome, Transaction
+
+__all__ = ["CallLog", "Job", "unknown_method"]
+
+#: Work for ``World.user_code``.
+Job: TypeAlias = Generator[Transaction, Outcome | Interrupted, None]
+_LOGGED_MAX: Final = 16  # failures per job
+
+
+def unknown_method(definition: Definition, method: str) -> Failure:
+    """Return the failure of a call whose method the class does not have."""
+    names = ", ".join(definition.methods)
+    text = f"{definition.name} has no command or query {method[:100]!r}; available: {names}"
+    return Failure(Status.NOT_FOUND, text)
+
+
+class CallLog:
+    """Collects the metrics and failures of a job, which cannot use the probe from its thread."""
+
+    def __init__(self) -> None:
+        self._counts: list[tuple[str, str, int, int, float]] = []
+        self._failures: list[dict[str, Any]] = []
+
+    def count(self, machine: str, method: str, calls: int, errors: int, seconds: float) -> None:
+        """Record calls of a method that exists."""
+        self._counts.append((machine, method, calls, errors, seconds))
+
+    def log(self, call: str, error: str) -> None:
+        """Record an error of the method ``call``, which has the form ``counter.add``."""
+        if len(self._failures) < _LOGGED_MAX:
+            machine, _, method = call.partition(".")
+            self._failures.append({"machine": machine, "method": method, "error": error})
+
+    def failure_in(self, call: Transaction, outcome: Outcome | Interrupted) -> Failure | None:
+        """Return the failure of a call, and record it if it is unexpected; None if the call has succeeded."""
+        if isinstance(outcome, Interrupted):
+            self.log(call.name, f"{outcome.reason}\n{outcome.stack}".rstrip())
+            return unexpected(f"{call.name} {outcome.reason}")
+        if outcome.trace:
+            self.log(call.name, outcome.trace)
+        return outcome.failure
+
+    def publish(self, probe: Probe) -> None:
+        """Update the metrics and write the log lines."""
+        for machine, method, calls, errors, seconds in self._counts:
+            probe.count("tercet_machine_calls_total", calls, machine=machine, method=method)
+            probe.count("tercet_machine_call_seconds_total", seconds, machine=machine, method=method)
+            if errors:
+                probe.count("tercet_machine_call_errors_total", errors, machine=machine, method=method)
+        for fields in self._failures:
+            probe.log("error", "a state machine method failed", **fields)

@@ -1,0 +1,45 @@
+"""The replicated time: the leader gives each entry a time, and it never decreases (thesis, section 6.3).
+
+The leader compares the wall clocks of the voters every second (``rollout``), and advances on its monotonic
+clock in between. One wrong or stepped clock therefore does not move the time. If the agreed clock is behind
+the replicated time, the leader continues 1% slower than its monotonic clock until it has caught up.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from math import inf
+from typing import Final
+
+from .layout import Time
+
+__all__ = ["TOLERANCE_SECONDS", "LeaderClock", "agreed_offset"]
+
+#: Clocks that differ by at most this much agree.
+TOLERANCE_SECONDS: Final = 3.0
+#: The rate of replicated time while it is ahead of the wall clocks.
+_SLEW_RATE: Final = 0.99
+
+
+def agreed_offset(own: float, offsets: Collection[float], quorum: int) -> float:
+    """Return the latest clock that ``quorum`` of ``offsets`` have reached, or ``own`` if it agrees."""
+    reached = sorted(offsets)[-quorum]
+    return own if abs(own - reached) <= TOLERANCE_SECONDS else reached
+
+
+class LeaderClock:
+    """Computes the time of one member's entries from its monotonic clock. It is not replicated."""
+
+    def __init__(self) -> None:
+        #: The agreed wall clock minus the monotonic clock; None: not known in this term.
+        self.offset: float | None = None
+        self._floor = -inf
+
+    def observe(self, elapsed: float, monotonic: float) -> None:
+        """Record that the replicated time has been reached. Followers do this too, to be ready to lead."""
+        self._floor = max(self._floor, elapsed - _SLEW_RATE * monotonic)
+
+    def after(self, last: Time, monotonic: float) -> Time:
+        """Return the time of an entry that follows one with the time ``last``."""
+        wall = -inf if self.offset is None else self.offset + monotonic
+        return Time(max(last.elapsed, wall + last.shift, self._floor + _SLEW_RATE * monotonic), last.shift)

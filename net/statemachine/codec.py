@@ -1,0 +1,162 @@
+"""Encode values of declared types. A value that would be read back as another value is rejected.
+
+msgspec converts silently: a tuple under ``Any`` becomes a list, an instance of a subclass loses its class,
+NaN becomes ``null`` in JSON. Comparing the decoded value with the original, types included, finds all of
+these. An ``int`` where a ``float`` is declared is allowed, as in Python's typing rules.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import fields, is_dataclass
+from functools import lru_cache
+from typing import Any, Final
+
+import msgspec
+from msgspec import inspect as types
+
+__all__ = [
+    "EXACT_IN_JSON", "NESTING_MAX", "Codec", "check_round_trip", "encode", "field_names", "fill_defaults",
+    "type_parts",
+]  # fmt: skip
+
+EXACT_IN_JSON: Final = frozenset({type(None), bool, int, str})
+#: Nesting levels of a stored value. Deeper ones could be written but fail to be read from a deeper stack.
+NESTING_MAX: Final = 128
+_CONVERTIBLE: Final = frozenset({list, tuple, set, frozenset, dict, str, int})
+_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
+
+encode: Final = msgspec.msgpack.Encoder().encode
+
+
+class Codec:
+    """Encodes and decodes the values of one type. Raises ``TypeError`` for an unsupported type.
+
+    Args:
+        name: Names the values in error messages.
+    """
+
+    __slots__ = ("decode", "name", "plain")
+
+    def __init__(self, kind: Any, name: str) -> None:
+        self.name = name
+        self.decode: Callable[[bytes], Any] = msgspec.msgpack.Decoder(kind).decode
+        #: The type itself if it is a primitive that needs no check; otherwise None.
+        self.plain = kind if kind in (int, str, bytes, bool, float) else None
+
+    def encode(self, value: Any) -> bytes:
+        """Encode a value without ``check``. Raises ``TypeError`` if it has no encoding."""
+        try:
+            return encode(value)
+        except _ERRORS as problem:
+            raise TypeError(f"{self.name} cannot be stored: {problem}") from None
+
+    def check(self, value: Any, data: bytes) -> bytes:
+        """Return ``data``, the encoding of ``value``. Raises ``TypeError`` unless it decodes to it."""
+        if type(value) is not self.plain:
+            try:
+                decoded = self.decode(data)
+            except _ERRORS as problem:
+                raise TypeError(f"{self.name} does not have its declared type: {problem}") from None
+            check_round_trip(value, decoded, self.name)
+        return data
+
+
+def check_round_trip(value: Any, decoded: Any, what: str, *, convert: bool = False) -> None:
+    """Raise ``TypeError`` unless ``decoded`` equals ``value`` and has the same types at every level.
+
+    Args:
+        what: Names the value in the message.
+        convert: Allow a value of a built-in type to become another type, which must then be a declared one.
+    """
+    try:
+        found = _difference(value, decoded, convert, NESTING_MAX)
+    except RecursionError:
+        raise TypeError(f"{what} is nested more than {NESTING_MAX} levels deep") from None
+    if found is not None:
+        before, after = (f"{repr(one)[:80]} ({type(one).__name__})" for one in found)
+        raise TypeError(
+            f"{what} holds {before}, which would be read back as {after}: declare its exact type, "
+            "or convert it to the declared type"
+        )
+
+
+def _difference(value: Any, decoded: Any, convert: bool, levels: int) -> tuple[Any, Any] | None:
+    """Return the first pair of corresponding parts that differ."""
+    kind = type(value)
+    if kind is not type(decoded):
+        is_widened = kind is int and type(decoded) is float and value == decoded
+        return None if is_widened or (convert and kind in _CONVERTIBLE) else (value, decoded)
+    if kind in EXACT_IN_JSON:
+        return None if value == decoded else (value, decoded)
+    ours, theirs = _parts(value), _parts(decoded)
+    if ours is None or theirs is None:
+        if hasattr(value, "utcoffset") and value.utcoffset() != decoded.utcoffset():
+            return value, decoded  # the same instant in another time zone
+        return None if value == decoded or (value != value and decoded != decoded) else (value, decoded)
+    if not levels:
+        raise RecursionError
+    if len(ours) != len(theirs):
+        return value, decoded
+    if isinstance(value, set | frozenset):  # pair each element with its equal
+        equal = dict(zip(theirs, theirs, strict=True))
+        if not all(map(equal.__contains__, ours)):
+            return None if convert else (value, decoded)
+        theirs = [equal[one] for one in ours]
+    for one, other in zip(ours, theirs, strict=True):
+        if found := _difference(one, other, convert, levels - 1):
+            return found
+    return None
+
+
+def _parts(value: Any) -> Sequence[Any] | None:
+    if isinstance(value, list | tuple):
+        return value
+    if isinstance(value, dict):
+        return [*value, *value.values()]
+    if isinstance(value, set | frozenset):
+        return list(value)
+    names = field_names(value)
+    return None if names is None else [getattr(value, name, None) for name in names]
+
+
+def field_names(value: object) -> tuple[str, ...] | None:
+    """Return the fields of a Struct, dataclass or attrs instance; None for any other value."""
+    kind: Any = type(value)
+    return value.__struct_fields__ if isinstance(value, msgspec.Struct) else _declared_names(kind)
+
+
+@lru_cache(1024)
+def _declared_names(kind: Any) -> tuple[str, ...] | None:
+    declared = fields(kind) if is_dataclass(kind) else getattr(kind, "__attrs_attrs__", None)
+    return None if declared is None else tuple(one.name for one in declared)
+
+
+def fill_defaults(value: Any) -> None:
+    """Set each attribute of the dataclasses in ``value`` that only their class has.
+
+    msgspec leaves a plain default out of a decoded instance, and then out of its encoding. An item that was
+    stored before the attribute was added would otherwise lack it in a result.
+    """
+    parts = _parts(value) or ()
+    if parts and is_dataclass(value) and len(getattr(value, "__dict__", parts)) < len(parts):
+        for name, part in zip(field_names(value) or (), parts, strict=True):
+            object.__setattr__(value, name, part)
+    for part in parts:
+        if type(part) not in EXACT_IN_JSON:
+            fill_defaults(part)
+
+
+def type_parts(kind: Any) -> Iterator[types.Type]:
+    """Yield the type and each of its component types once."""
+    waiting: list[Any] = [types.type_info(kind)]
+    seen: dict[int, Any] = {}
+    while waiting:
+        one = waiting.pop()
+        if isinstance(one, tuple):
+            waiting += one
+        elif isinstance(one, types.Type | types.Field) and id(one) not in seen:
+            seen[id(one)] = one
+            if isinstance(one, types.Type):
+                yield one
+            waiting += [getattr(one, name) for name in one.__struct_fields__]

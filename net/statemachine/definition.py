@@ -1,0 +1,230 @@
+"""Introspect a state machine class: the types of its fields and the calling convention of its methods."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping, MutableMapping
+from functools import lru_cache
+from inspect import Parameter, cleandoc, signature
+from typing import Annotated, Any, Final, NamedTuple, get_args, get_origin, get_type_hints
+
+import msgspec
+from msgspec import inspect as types
+from msgspec.structs import asdict, astuple
+
+from tercet.core.rpc_errors import Status
+
+from .codec import EXACT_IN_JSON, Codec, check_round_trip, fill_defaults, type_parts
+from .declare import Field, Method
+from .errors import InvalidCall
+from .schema import Schema, Shape, shape_of, table_shape
+from .table import ItemCodec, Table
+
+__all__ = ["RESULT_BYTES_MAX", "Definition", "Function", "Scalar", "definition_of"]
+
+#: The size of a result as JSON.
+RESULT_BYTES_MAX: Final = 16 << 20
+_FIELD_NAME_BYTES_MAX: Final = 100
+_DICTS: Final = (dict, Mapping, MutableMapping)
+_NO_JSON_KEYS: Final = (
+    types.TupleType, types.VarTupleType, types.NamedTupleType, types.FrozenSetType, types.StructType,
+    types.DataclassType, types.BoolType,
+)  # fmt: skip
+_to_json: Final = msgspec.json.Encoder().encode
+
+
+class Function:
+    """A method that is called with JSON: a list of positional arguments or an object of named ones."""
+
+    def __init__(self, method: Method[..., Any]) -> None:
+        self.function = function = method.function
+        self.name = method.name
+        self.is_query = method.is_query
+        self.description = cleandoc(method.__doc__ or "")
+        hints = _hints(function, function.__qualname__)
+        names = list(signature(function).parameters.values())[1:]
+        fields: list[Any] = []
+        for one in names:
+            if one.kind not in (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY):
+                raise TypeError(
+                    f"{function.__qualname__}: the parameter {one} is not supported: name each argument"
+                )
+            kind = hints.get(one.name, Any)
+            fields.append((one.name, kind) if one.default is one.empty else (one.name, kind, one.default))
+        self._names = [one.name for one in names]
+        self._by_position = all(one.kind is not Parameter.KEYWORD_ONLY for one in names)
+        in_order, by_name = (
+            msgspec.defstruct(
+                "Arguments", fields, array_like=is_array, forbid_unknown_fields=True, kw_only=True
+            )
+            for is_array in (True, False)
+        )
+        self._in_order, self._by_name = (_reader(function, "arguments", one) for one in (in_order, by_name))
+        result = hints.get("return", Any)
+        self._read_result = _reader(function, "result", result)
+        #: The types of results that need no round-trip check.
+        self._exact = EXACT_IN_JSON if result is Any else EXACT_IN_JSON & {result}
+        self._has_defaults = any(
+            isinstance(one, types.DataclassType) and not all(field.required for field in one.fields)
+            for one in type_parts(result)
+        )
+        shown = ", ".join(str(one.replace(annotation=_TypeRepr(hints.get(one.name, Any)))) for one in names)
+        self.signature = f"({shown})" + (f" -> {_TypeRepr(result)!r}" if "return" in hints else "")
+
+    def call(self, machine: Any, arguments: str) -> bytes:
+        """Call the method and return its result as JSON. Propagates its exceptions and those of ``read``."""
+        given, function = self.read(arguments), self.function
+        result = (
+            function(machine, *astuple(given)) if self._by_position else function(machine, **asdict(given))
+        )
+        data = _to_json(result) if type(result) in self._exact else self._encode_result(result)
+        if len(data) > RESULT_BYTES_MAX:
+            size = f"{len(data):,} bytes, more than {RESULT_BYTES_MAX:,}"
+            text = f"the result of {function.__qualname__} has {size}: return it in pages"
+            raise InvalidCall(Status.RESOURCE_EXHAUSTED, text)
+        return data
+
+    def _encode_result(self, result: Any) -> bytes:
+        """Raise ``TypeError`` if the caller would decode another value."""
+        if type(result) is Table:
+            result = result.copy()
+        if self._has_defaults:
+            fill_defaults(result)
+        data, what = _to_json(result), f"the result of {self.function.__qualname__}"
+        try:
+            decoded = self._read_result(data)
+        except msgspec.ValidationError as problem:
+            raise TypeError(f"{what} does not have its declared type as JSON: {problem}") from None
+        if decoded != result:
+            check_round_trip(result, decoded, what)
+        return data
+
+    def read(self, arguments: str) -> msgspec.Struct:
+        """Decode the arguments, which runs their ``__post_init__``. May raise ``InvalidCall``."""
+        by_name = arguments[:1] != "[" and arguments.lstrip()[:1] == "{"
+        try:
+            found: msgspec.Struct = (self._by_name if by_name else self._in_order)(arguments or "[]")
+        except (msgspec.DecodeError, RecursionError) as problem:
+            wrong = str(problem) if by_name else self._describe_error(arguments or "[]") or problem
+            text = f"{self.function.__qualname__}{self.signature}: {wrong}"
+            raise InvalidCall(Status.INVALID_ARGUMENT, text) from None
+        return found
+
+    def _describe_error(self, arguments: str) -> str:
+        """Describe the error in an argument list by parameter name; return "" if it is not a list."""
+        try:
+            given = msgspec.json.decode(arguments, type=list[msgspec.Raw])
+            if len(given) > len(self._names):
+                return f"got {len(given)} arguments, at most {len(self._names)} expected"
+            self._by_name(_to_json(dict(zip(self._names, given, strict=False))))
+        except msgspec.ValidationError as problem:
+            return str(problem)
+        except (msgspec.DecodeError, RecursionError):
+            pass
+        return ""
+
+
+class Scalar(NamedTuple):
+    """A field that is stored in a single row."""
+
+    row: bytes  # the row key
+    codec: Codec
+    default: bytes  # encoded
+
+
+class Definition:
+    """One state machine class: its ``scalars``, its ``tables`` (dict fields) and its ``methods``."""
+
+    def __init__(self, machine: type[Any]) -> None:
+        self.machine = machine
+        self.name: str = machine.machine_name
+        self.description = cleandoc(machine.__doc__ or "")
+        self.has_upgrade = sum("upgrade" in vars(base) for base in machine.__mro__) > 1
+        self.scalars: dict[str, Scalar] = {}
+        self.tables: dict[str, ItemCodec] = {}
+        self.methods: dict[str, Function] = {}
+        hints, shapes = _hints(machine, machine.__name__), {}
+        members = {name: value for base in reversed(machine.__mro__) for name, value in vars(base).items()}
+        for name, value in members.items():
+            if isinstance(value, Method):
+                self.methods[name] = Function(value)
+            elif isinstance(value, Field):
+                shapes[name] = self._add_field(name, hints[name], value.default)
+        self.schema = Schema(machine.machine_version, shapes)
+
+    def _add_field(self, name: str, kind: Any, default: Any) -> Shape:
+        where = f"{self.machine.__name__}.{name}"
+        try:
+            if len(name.encode()) > _FIELD_NAME_BYTES_MAX:
+                raise TypeError(f"its name has more than {_FIELD_NAME_BYTES_MAX} bytes")
+            if get_origin(kind) is not Annotated and (get_origin(kind) or kind) in _DICTS:
+                if default:
+                    raise TypeError("a dict must start empty; fill it in a command")
+                key, value = get_args(kind) or (Any, Any)
+                self.tables[name] = ItemCodec(key, value, where, f"{self.name}.{name}")
+                return table_shape(key, value)
+            codec = Codec(kind, where)
+            self.scalars[name] = Scalar(name.encode(), codec, codec.encode(default))
+            codec.decode(self.scalars[name].default)
+            return shape_of(kind)
+        except (TypeError, ValueError) as problem:
+            raise TypeError(f"{where} cannot be replicated: {problem}") from None
+
+    def problem_with(self, stored: Schema) -> str:
+        """Return why this class can neither read nor upgrade the stored state, with the remedy; else ""."""
+        reasons = self.schema.unreadable(stored).values()
+        if not reasons or self.schema.can_replace(stored, self.has_upgrade):
+            return ""
+        name = self.machine.__name__
+        return (
+            f"class {name} (version {self.schema.version}) cannot read version {stored.version} of the state "
+            f"machine {self.name}: {'; '.join(f'the field {one}' for one in reasons)}. Start with a class "
+            f"that has the stored fields, or declare class {name}(tercet.StateMachine, version="
+            f"{stored.version + 1}) with a method upgrade(self, version) that converts them"
+        )
+
+    def __deepcopy__(self, memo: object) -> Definition:
+        return self  # copies of an instance share the definition of their class
+
+
+def definition_of(machine: Any) -> Definition:
+    """Validate a class and return its definition. Raises ``TypeError`` with the problem and a fix."""
+    if not (isinstance(machine, type) and hasattr(machine, "machine_version")):
+        raise TypeError(f"expected a subclass of tercet.StateMachine, got {machine!r}")
+    if machine.__init__ is not object.__init__:  # type: ignore[misc]
+        raise TypeError(
+            f"{machine.__name__} has an __init__ (@dataclass generates one too), which would hide the stored "
+            "state: set initial values in the class, as in value: int = 0"
+        )
+    return _cached(machine)
+
+
+_cached: Final[Callable[[Any], Definition]] = lru_cache(Definition)  # simulations need it for every world
+
+
+def _hints(owner: Any, name: str) -> dict[str, Any]:
+    try:
+        return get_type_hints(owner, include_extras=True)
+    except NameError as problem:
+        text = f"{name}: cannot resolve a type annotation ({problem}); define the type at module level"
+        raise TypeError(text) from None
+
+
+def _reader(function: Callable[..., Any], what: str, kind: Any) -> Callable[[str | bytes], Any]:
+    try:
+        for one in type_parts(kind):
+            if isinstance(one, types.DictType) and isinstance(one.key_type, _NO_JSON_KEYS):
+                raise TypeError("dict keys must be strings or numbers in JSON: use a list of pairs")
+        return msgspec.json.Decoder(kind).decode
+    except (TypeError, ValueError) as problem:
+        raise TypeError(f"{function.__qualname__}: its {what} cannot be sent as JSON: {problem}") from None
+
+
+class _TypeRepr:
+    """Formats a type as it is written in source code."""
+
+    def __init__(self, kind: Any) -> None:
+        self._text = str(kind) if get_args(kind) else getattr(kind, "__name__", str(kind))
+
+    def __repr__(self) -> str:
+        return "None" if self._text == "NoneType" else re.sub(r"(?:\w+\.)+(?=\w)", "", self._text)

@@ -1,0 +1,171 @@
+"""The failure of a state machine call, from the method's exception to the caller's.
+
+A subclass of ``Rejected`` is a declared error. It travels as its class names, arguments and attributes, and
+the client rebuilds it from a class that it has already imported; nothing is imported or unpickled. Any other
+exception is a bug in the method: the caller gets ``StateMachineError``, and the member logs the traceback.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from traceback import walk_tb
+from typing import Any, Final, TypeAlias, get_type_hints
+
+import msgspec
+
+from tercet.core.errors import Rejected
+from tercet.core.rpc_errors import RpcError, RpcRejected, Status
+from tercet.core.wire.proto import machines_pb2 as rpc
+
+__all__ = [
+    "NOT_ANNOUNCED", "Failure", "InvalidCall", "Outcomes", "StateMachineError", "describe", "error_of",
+    "unexpected",
+]  # fmt: skip
+
+#: Part of the rejection of a call that may succeed once more members have started.
+NOT_ANNOUNCED: Final = "is not available until a majority of the voters has announced it"
+#: Longer messages are cut, because a gRPC status travels in a header.
+MESSAGE_CHARACTERS_MAX: Final = 2048
+#: The size of a declared error as JSON.
+EXCEPTION_BYTES_MAX: Final = 64 << 10
+_FRAMES_MAX: Final = 30  # of a logged traceback
+
+
+class InvalidCall(RpcRejected):
+    """Tercet rejects a call because of its arguments or a limit. The caller gets the code and the message."""
+
+
+class StateMachineError(RpcRejected):
+    """A method of a state machine raised an exception that is not a ``Rejected``, such as a ``KeyError``.
+
+    This is also the error of a call that exceeds the time limit. The state is unchanged.
+    The message names the exception and its line, and the member logs the traceback.
+
+    Example::
+
+        try:
+            await db.call("shop.buy", "tea")
+        except tercet.StateMachineError as error:
+            print("a bug in the state machine:", error)
+        except tercet.Rejected as error:
+            print("rejected:", error)
+    """
+
+
+class _Exception(msgspec.Struct):
+    """The JSON form of a declared error."""
+
+    classes: list[tuple[str, str]]  # module and qualified name of the class, then of its bases
+    args: list[Any]
+    attributes: dict[str, Any]
+
+
+class Failure(msgspec.Struct, frozen=True, array_like=True):
+    """A failed call, as a session stores it. The fields are those of ``CallFailure``."""
+
+    code: int
+    message: str
+    cause: int = 0
+    exception: str = ""
+
+    def to_message(self, position: int = 0) -> rpc.CallFailure:
+        """Return the wire form."""
+        cause: Any = self.cause
+        return rpc.CallFailure(
+            position=position, code=self.code, message=self.message, cause=cause, exception=self.exception
+        )
+
+
+#: The JSON result or the failure of each call of a group.
+Outcomes: TypeAlias = list[bytes | Failure]
+
+
+def unexpected(message: str) -> Failure:
+    """Return the failure that the caller raises as ``StateMachineError``."""
+    return Failure(Status.FAILED_PRECONDITION, _plain(message), rpc.CallFailure.UNEXPECTED)
+
+
+def describe(problem: BaseException, function: Callable[..., Any]) -> tuple[Failure, str]:
+    """Return the failure for an exception of ``function``, and its traceback if it is unexpected, else "".
+
+    This runs user code, such as ``__str__``, and may raise anything. The result holds only built-in values.
+    """
+    if type(problem) is InvalidCall:
+        return Failure(int(problem.code), _plain(problem.message)), ""
+    kind = type(problem).__name__
+    try:
+        text = _plain(str(problem)) or kind
+    except Exception as reason:
+        text = f"(its text cannot be formatted: {type(reason).__name__})"
+    # The status of a nested RPC is not this call's: a client would take UNAVAILABLE as a reason to retry.
+    if isinstance(problem, Rejected) and not isinstance(problem, RpcError):
+        try:
+            return Failure(Status.FAILED_PRECONDITION, _plain(text), exception=_declared(problem)), ""
+        except (TypeError, ValueError, RecursionError) as reason:
+            text += f" (its arguments and attributes must be JSON values: {reason})"
+    frames = [(frame.f_code, line) for frame, line in walk_tb(problem.__traceback__)]
+    own = getattr(function, "__code__", describe.__code__).co_filename
+    places = [f" ({own.rpartition('/')[2]}, line {line})" for code, line in frames if code.co_filename == own]
+    lines = [f'  File "{code.co_filename}", line {line}, in {code.co_name}' for code, line in frames]
+    trace = "\n".join(("Traceback (most recent call last):", *lines[-_FRAMES_MAX:], f"{kind}: {text}"))
+    message = f"{function.__qualname__}: {kind}: {text}{places[-1] if places else ''}"
+    return unexpected(message), trace.encode(errors="replace").decode()
+
+
+def _plain(text: str) -> str:
+    """Return an exact ``str`` of bounded length without surrogates, which protobuf would reject."""
+    return str.encode(text, errors="replace").decode()[:MESSAGE_CHARACTERS_MAX]
+
+
+def _declared(problem: Rejected) -> str:
+    """Return the JSON form of a declared error; "" for ``Rejected`` itself."""
+    if type(problem) is Rejected:
+        return ""
+    classes = [one for one in type(problem).__mro__ if issubclass(one, Rejected) and one is not Rejected]
+    names = [(one.__module__, one.__qualname__) for one in classes]
+    data = msgspec.json.encode(_Exception(names, list(problem.args), vars(problem)))
+    if len(data) > EXCEPTION_BYTES_MAX:
+        raise ValueError(f"they have {len(data):,} bytes, more than {EXCEPTION_BYTES_MAX:,}")
+    msgspec.json.decode(data, type=_Exception)  # as the caller will
+    return data.decode()
+
+
+def error_of(failure: rpc.CallFailure, module: str) -> Rejected | None:
+    """Return the typed error of a failed call; None if it has none, or if this program lacks its class.
+
+    Args:
+        module: where the client has defined the method. A module can have another name on the member, such
+            as ``__main__``.
+    """
+    if failure.cause == rpc.CallFailure.UNEXPECTED:
+        return StateMachineError(Status.FAILED_PRECONDITION, failure.message)
+    if not failure.exception:
+        return None
+    sent = msgspec.json.decode(failure.exception, type=_Exception)
+    for origin, name in sent.classes:
+        named = {one.__module__: one for one in _subclasses(Rejected) if one.__qualname__ == name}
+        own = [one for where, one in named.items() if not where.startswith("tercet.")]
+        if kind := named.get(origin) or named.get(module) or (own[0] if len(own) == 1 else None):
+            return _rebuilt(kind, sent)
+    return None
+
+
+def _subclasses(kind: type[Rejected]) -> Iterator[type[Rejected]]:
+    for one in kind.__subclasses__():
+        yield one
+        yield from _subclasses(one)
+
+
+def _rebuilt(kind: type[Rejected], sent: _Exception) -> Rejected:
+    """Restore an exception without calling ``__init__``, whose parameters need not match ``args``."""
+    error = kind.__new__(kind)
+    error.args = tuple(sent.args)
+    hints: dict[str, Any] = {}
+    with suppress(NameError):
+        hints = get_type_hints(kind.__init__) | get_type_hints(kind)
+    for name, value in sent.attributes.items():
+        with suppress(msgspec.ValidationError):  # a parameter may have another type than its attribute
+            value = msgspec.convert(value, hints.get(name, Any), str_keys=True)
+        vars(error)[name] = value
+    return error

@@ -1,0 +1,282 @@
+"""Evaluate calls, timers and upgrades on the leader's rows, and collect their writes for one entry.
+
+``Evaluator.evaluate`` is a job for ``World.user_code``: it yields each ``Transaction`` and receives its
+outcome. The job may run in another thread while the member goes on, so it touches only the evaluator and its
+``Batch``. It is never interrupted: it is suspended while user code runs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+import msgspec
+
+from tercet.core.machine_rows import MachineRows, Writes
+from tercet.core.rpc_errors import NO_SPACE, Status
+
+from ..world import Interrupted
+from .call_log import CallLog, Job, unknown_method
+from .clock import TOLERANCE_SECONDS
+from .codec import encode
+from .definition import RESULT_BYTES_MAX, Definition
+from .errors import Failure
+from .layout import EVENTS, SESSIONS, TIME, TIMERS, PendingRows, Time, TimerQueue, Write, stored_time
+from .requests import Action, Calls, Request
+from .schema import stored_schemas
+from .sessions import Sessions
+from .transaction import Activation, Outcome, Scope, Transaction
+
+__all__ = ["ENTRY_BYTES", "Batch", "Evaluator", "Progress"]
+
+#: An entry takes no further call once its writes and results have this size.
+ENTRY_BYTES: Final = 256 << 10
+#: Timers of one state machine per entry, so that they leave room for calls.
+TIMERS_PER_ENTRY: Final = 256
+#: A timer that needs space in a full database, or a thread, is tried again after this many seconds.
+_BLOCKED_SECONDS: Final = 1.0
+_NO_SPACE: Final = Failure(NO_SPACE.code, NO_SPACE.message)
+_RESPONSE_FULL: Final = Failure(
+    Status.RESOURCE_EXHAUSTED, "the earlier results of this request are too large: send this call again"
+)
+
+
+class Progress:
+    """A request and the outcomes so far. A long request spans several entries."""
+
+    __slots__ = ("is_complete", "outcomes", "request", "result_bytes")
+
+    def __init__(self, request: Request) -> None:
+        self.request = request
+        self.outcomes: list[list[bytes | Failure]] = []  # for each group that has been started
+        self.result_bytes = 0
+        self.is_complete = False
+
+
+class Batch(msgspec.Struct):
+    """The input and the output of one evaluation."""
+
+    time: Time
+    wall: float  # the agreed wall clock, in Unix seconds
+    room: float  # bytes by which the database may grow
+    requests: Sequence[Progress]  # authorized, and only for state machines that the evaluator ``serves``
+    activations: Sequence[Definition]
+    started: int = 0  # how many of the requests the evaluation has reached
+    size: int = 0
+    is_closed: bool = False  # the entry takes no further call
+    exceeds_quota: bool = False
+    problems: dict[str, str] = {}  # why an activation has failed, by state machine
+    log: CallLog = msgspec.field(default_factory=CallLog)
+
+    def close(self) -> None:
+        """End the evaluation after the current call. Any thread may call this."""
+        self.is_closed = True
+
+
+class Evaluator:
+    """The state of a leader: the rows ``applied``, plus the writes of the entries that it has evaluated.
+
+    If one of those entries does not take effect, the leader must replace the evaluator.
+
+    Args:
+        writes_max: The bytes that one call may write.
+        clock: Returns monotonic seconds, for metrics.
+    """
+
+    def __init__(
+        self, definitions: Mapping[str, Definition], applied: MachineRows, writes_max: int,
+        clock: Callable[[], float],
+    ) -> None:  # fmt: skip
+        self.schemas = stored_schemas(applied.groups)
+        self.time = stored_time(applied.groups)
+        self.last = applied.last
+        self._definitions = definitions
+        self._writes_max = writes_max
+        self._clock = clock
+        self._rows = PendingRows(applied.groups)
+        # Copied now: the job could otherwise see half of an entry of a later leader.
+        self._rows[SESSIONS] = applied.groups.get(SESSIONS, {}).copy()
+        self._sessions: Sessions | None = None
+        self._timers: dict[str, TimerQueue] = {}
+        self._overdue: dict[str, set[str]] = {}  # timers that the previous leader may have started
+        self._blocked_until: dict[str, float] = {}  # the first timer of a state machine cannot run now
+        self._served = {name for name, one in definitions.items() if one.schema == self.schemas.get(name)}
+        #: When the next timer is due, as ``Time.elapsed``; None: there is none. 0 until they are indexed.
+        self.next_timer: float | None = 0.0 if self._served else None
+
+    def serves(self, machine: str) -> bool:
+        """Return whether this member has the class of a state machine, with the active schema."""
+        return machine in self._served
+
+    def evaluate(self, batch: Batch) -> Job:
+        """Evaluate the activations, the due timers and the requests, until the entry is full or closed."""
+        self.time = batch.time
+        self._sessions = sessions = self._sessions or Sessions(self._rows)
+        sessions.expire(batch.time.elapsed)
+        for definition in batch.activations:
+            yield from self._activate(batch, definition)
+        if self.next_timer is not None and self.next_timer <= batch.time.elapsed:
+            for name in sorted(self._served):
+                yield from self._fire_timers(batch, name)
+        for progress in batch.requests:
+            batch.started += 1
+            yield from self._serve(batch, progress, sessions)
+            if batch.is_closed:
+                break
+        self.next_timer = None
+        for name, timers in self._timers.items():
+            if (due := timers.deadlines.next_deadline()) is not None:
+                due = max(due, self._blocked_until.get(name, 0.0))
+                self.next_timer = due if self.next_timer is None else min(due, self.next_timer)
+
+    def take_entry(self, term: int, number: int, auth_revision: int) -> Writes:
+        """Return the writes since the last entry. ``number`` must exceed all that this term has used."""
+        self._rows.write(TIME, b"", encode(self.time))
+        previous, self.last = self.last, (term, number)
+        return Writes(self.last, previous, auth_revision, self._rows.take_writes())
+
+    @property
+    def has_writes(self) -> bool:
+        """Whether there are writes since the last entry."""
+        return self._rows.has_writes
+
+    def _scope(self, machine: str) -> Scope:
+        return Scope(self._definitions[machine], self._rows, self.time, self._writes_max)
+
+    def _activate(self, batch: Batch, definition: Definition) -> Job:
+        stored = self.schemas.get(definition.name)
+        call = Activation(self._scope(definition.name), needs_trial=stored is not None, stored=stored)
+        if failure := self._commit(batch, call, (yield call)):
+            batch.problems[definition.name] = failure.message
+        else:
+            self.schemas[definition.name] = definition.schema
+            self._served.add(definition.name)
+            self.next_timer = 0.0
+
+    def _timers_of(self, machine: str) -> TimerQueue:
+        if machine not in self._timers:
+            timers = self._timers[machine] = TimerQueue(self._rows, machine + TIMERS)
+            self._overdue[machine] = set(
+                timers.deadlines.due(self.time.elapsed + TOLERANCE_SECONDS, TIMERS_PER_ENTRY)
+            )
+        return self._timers[machine]
+
+    def _fire_timers(self, batch: Batch, machine: str) -> Job:
+        """Run each due timer as a command. The same entry removes the timer, so it fires exactly once."""
+        scope, timers, now = self._scope(machine), self._timers_of(machine), self.time.elapsed
+        for _ in range(TIMERS_PER_ENTRY if self._blocked_until.get(machine, 0.0) <= now else 0):
+            if (timer := timers.first_due(now)) is None:
+                return
+            function = scope.definition.methods.get(timer.method)
+            if function is None or function.is_query:
+                # During a deployment, a leader with newer code may have set it. Its row stays.
+                timers.deadlines.drop(timer.name)
+                text = f"the timer {timer.name!r} waits for a leader whose class has this command"
+                batch.log.log(f"{machine}.{timer.method}", text)
+                continue
+            call = Transaction(scope, function, timer.arguments, timer.name in self._overdue[machine])
+            freed, began = timers.remove(timer), self._clock()
+            outcome = yield call
+            failure = self._commit(batch, call, outcome, freed)
+            batch.log.count(machine, function.name, 1, failure is not None, self._clock() - began)
+            if failure is _NO_SPACE or (isinstance(outcome, Interrupted) and not outcome.has_run):
+                timers.put(timer)
+                self._blocked_until[machine] = now + _BLOCKED_SECONDS
+                return
+            self._overdue[machine].discard(timer.name)
+            if failure is not None:
+                batch.log.log(call.name, f"the timer {timer.name!r} failed: {failure.message}")
+            if batch.is_closed:
+                return
+
+    def _serve(self, batch: Batch, progress: Progress, sessions: Sessions) -> Job:
+        """Continue a request with at least one call."""
+        request, outcomes = progress.request, progress.outcomes
+        if request.action == Action.OPEN_SESSION:
+            sessions.open(request.user.name, request.groups[0].session, self.time.elapsed)
+        elif request.action == Action.RESET_TIME:
+            self.time = Time(self.time.elapsed, max(0.0, self.time.elapsed - batch.wall))
+        else:
+            for number in range(max(0, len(outcomes) - 1), len(request.groups)):
+                calls = request.groups[number]
+                if number == len(outcomes):
+                    outcomes.append([])
+                if len(outcomes[number]) < len(calls.arguments):
+                    yield from self._run_calls(batch, progress, calls, sessions)
+                    if batch.is_closed and (
+                        len(outcomes[number]) < len(calls.arguments) or request.groups[number + 1 :]
+                    ):
+                        return
+        progress.is_complete = True
+
+    def _run_calls(self, batch: Batch, progress: Progress, calls: Calls, sessions: Sessions) -> Job:
+        user, outcomes, scope = progress.request.user.name, progress.outcomes[-1], self._scope(calls.machine)
+        known = sessions.known(user, calls) if calls.session else {}
+        function = scope.definition.methods.get(calls.method)
+        first, errors, began = len(outcomes), 0, self._clock()
+        for position in range(first, len(calls.arguments)):
+            found: bytes | Failure
+            if position in known:
+                found = known[position]
+            elif function is None:
+                found = unknown_method(scope.definition, calls.method)
+            elif progress.result_bytes > RESULT_BYTES_MAX:
+                found = _RESPONSE_FULL
+            else:
+                call = Transaction(scope, function, calls.arguments[position], progress.request.is_retry)
+                outcome = yield call
+                found = self._commit(batch, call, outcome) or outcome.result  # type: ignore[union-attr]
+                errors += type(found) is Failure
+            outcomes.append(found)
+            progress.result_bytes += len(found) if type(found) is bytes else 0
+            if batch.is_closed:
+                break
+        sequences, fresh = calls.sequences[first : len(outcomes)], outcomes[first:]
+        if known:
+            positions = [one for one in range(first, len(outcomes)) if one not in known]
+            sequences, fresh = (
+                [calls.sequences[one] for one in positions],
+                [outcomes[one] for one in positions],
+            )
+        if fresh and calls.session:
+            sessions.record(user, calls, sequences, fresh, self.time.elapsed)
+        if fresh and function is not None:
+            batch.log.count(calls.machine, function.name, len(fresh), errors, self._clock() - began)
+
+    def _commit(
+        self, batch: Batch, call: Transaction, outcome: Outcome | Interrupted, freed: int = 0
+    ) -> Failure | None:
+        """Make the writes of a call pending, or return its failure. ``freed``: bytes that it has deleted."""
+        if type(outcome) is not Outcome or outcome.failure is not None:
+            failure = batch.log.failure_in(call, outcome)
+            batch.size += len(failure.message) + len(failure.exception) if failure else 0
+        elif outcome.size > batch.room and self._needs_space(outcome.writes, batch.room, freed):
+            batch.exceeds_quota, failure = True, _NO_SPACE
+        else:
+            timers = self._timers_of(call.scope.definition.name) if outcome.timers else None
+            for write in outcome.writes:
+                self._rows.write(*write)
+            if timers is not None and outcome.timers:
+                timers.update(outcome.timers)
+            batch.room -= outcome.size
+            batch.size += outcome.size + len(outcome.result)
+            failure = None
+        if batch.size >= ENTRY_BYTES:
+            batch.is_closed = True
+        return failure
+
+    def _needs_space(self, writes: Sequence[Write], room: float, freed: int) -> bool:
+        """Return whether the writes need more than ``room`` bytes. A call that frees some may emit events."""
+        state, events = -freed, 0
+        cleared = {name for name, key, _ in writes if key is None}
+        for name in cleared:
+            state -= sum(map(len, self._rows[name])) + sum(map(len, self._rows[name].values()))
+        for (name, key), value in {
+            (name, key): value for name, key, value in writes if key is not None
+        }.items():
+            old = None if name in cleared else self._rows[name].get(key)
+            growth = (0 if value is None else len(key) + len(value)) - (
+                0 if old is None else len(key) + len(old)
+            )
+            events, state = (events + growth, state) if name.endswith(EVENTS) else (events, state + growth)
+        return state >= 0 and state + events > max(room, 0)

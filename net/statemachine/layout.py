@@ -1,0 +1,184 @@
+"""The groups of rows in which state machines are stored (``core.machine_rows``). Values are msgpack.
+
+| Group         | Key                     | Value                                        |
+|---------------|-------------------------|----------------------------------------------|
+| `NAME`        | a field that is no dict | its value                                    |
+| `NAME.FIELD`  | derived from a dict key | [position, value, key]                       |
+| `NAME/timers` | derived from its name   | ``Timer``                                    |
+| `NAME/events` | its number              | [number, class name, JSON]                   |
+| `*schemas`    | NAME                    | the active ``schema.Schema``                 |
+| `*sessions`   | see ``sessions``        |                                              |
+| `*time`       | empty                   | ``Time``                                     |
+
+Nothing here needs the class of a state machine.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from hashlib import blake2b
+from typing import Final, TypeAlias
+
+import msgspec
+
+from tercet.core.lease.deadlines import Deadlines
+from tercet.core.machine_rows import Group, GroupWrites
+
+__all__ = [
+    "EVENTS", "EVENTS_MAX", "EVENT_BYTES_MAX", "NUMBERED_BYTES", "SCHEMAS", "SESSIONS", "TIME", "TIMERS",
+    "Event", "EventLog", "PendingRows", "Rows", "Time", "Timer", "TimerQueue", "Write", "last_number",
+    "numbered", "short_key", "stored_time",
+]  # fmt: skip
+
+SCHEMAS, SESSIONS, TIME = "*schemas", "*sessions", "*time"
+#: These follow the name of a state machine.
+TIMERS, EVENTS = "/timers", "/events"
+#: The number of events that a state machine retains, and the size of one as JSON.
+EVENTS_MAX: Final = 10_000
+EVENT_BYTES_MAX: Final = 16 << 10
+#: The length of what ``numbered`` returns.
+NUMBERED_BYTES: Final = 10
+_READ_BYTES: Final = 256 << 10  # one read of events stops at this size
+_KEY_BYTES_MAX: Final = 64
+
+#: Groups by name. A group that does not exist reads as empty.
+Rows: TypeAlias = Mapping[str, Group]
+#: A group, a key and a value. The value None deletes the row, and the key None all rows of the group.
+Write: TypeAlias = tuple[str, bytes | None, bytes | None]
+
+
+class Time(msgspec.Struct, frozen=True, array_like=True):
+    """The replicated time, in seconds. Commands see ``elapsed - shift``, which is Unix time."""
+
+    elapsed: float = 0.0  # never decreases; timers and sessions use it
+    shift: float = 0.0  # by how much an operator has set the time back
+
+
+class Timer(msgspec.Struct, frozen=True, array_like=True):
+    """A scheduled command."""
+
+    name: str
+    due: float  # a value of ``Time.elapsed``
+    method: str
+    arguments: str  # JSON
+
+
+class Event(msgspec.Struct, frozen=True, array_like=True):
+    """An emitted event. The events of a state machine are numbered consecutively from 1."""
+
+    number: int
+    type: str  # the name of its class
+    data: str  # JSON
+
+
+def stored_time(groups: Mapping[str, Group]) -> Time:
+    """Return the time of the last entry."""
+    rows = groups.get(TIME)
+    return msgspec.msgpack.decode(rows[b""], type=Time) if rows else Time()
+
+
+def short_key(data: bytes) -> bytes:
+    """Return ``data`` or, if it is too long for the key of a row, its hash."""
+    return data if len(data) < _KEY_BYTES_MAX else blake2b(data, digest_size=_KEY_BYTES_MAX).digest()
+
+
+def numbered(number: int) -> bytes:
+    """Return the start of an array of 3 elements whose first is ``number``. Such values sort by number."""
+    return b"\x93\xcf" + number.to_bytes(8)
+
+
+def last_number(rows: Group) -> int:
+    """Return the number of the last row in a group of ``numbered`` rows; 0 if there is none."""
+    return int.from_bytes(next(reversed(rows.values()))[2:NUMBERED_BYTES]) if rows else 0
+
+
+class EventLog:
+    """A view of the retained events, ``first`` to ``last``. Before the first event, these are 1 and 0."""
+
+    def __init__(self, rows: Group) -> None:
+        self._rows = rows
+        self.last = last_number(rows)
+        self.first = self.last - len(rows) + 1
+
+    def after(self, number: int) -> list[Event]:
+        """Return the next events after ``number``, up to a size limit; none if the next is not retained."""
+        found: list[Event] = []
+        size = 0
+        while size < _READ_BYTES and (data := self._rows.get(b"%d" % (number + len(found) + 1))):
+            found.append(msgspec.msgpack.decode(data, type=Event))
+            size += len(data)
+        return found
+
+
+class PendingRows(dict[str, Group]):
+    """The leader's rows: the applied ones plus the writes that are not applied yet.
+
+    A group is copied from ``applied`` when it is first used. The copy shares the keys and values.
+    """
+
+    def __init__(self, applied: Mapping[str, Group]) -> None:
+        self._applied = applied
+        self._writes: dict[str, GroupWrites] = {}
+
+    def __missing__(self, name: str) -> Group:
+        return self.setdefault(name, self._applied.get(name, {}).copy())
+
+    def write(self, name: str, key: bytes | None, value: bytes | None) -> None:
+        """Carry out a ``Write``, and record it for the next entry."""
+        writes = self._writes.get(name) or self._writes.setdefault(name, GroupWrites())
+        if key is None:
+            self[name], self._writes[name] = {}, GroupWrites(clear=True)
+        elif value is not None:
+            self[name][key] = writes.put[key] = value
+        elif self[name].pop(key, None) is not None:
+            writes.put.pop(key, None)
+            writes.delete[key] = None
+
+    @property
+    def has_writes(self) -> bool:
+        """Whether ``take_writes`` would return any."""
+        return bool(self._writes)
+
+    def take_writes(self) -> dict[str, GroupWrites]:
+        """Return the writes since the last call, with one write per row."""
+        writes, self._writes = self._writes, {}
+        return writes
+
+
+class TimerQueue:
+    """An index of the timers in one group by due time. Only the leader has it."""
+
+    def __init__(self, rows: PendingRows, group: str) -> None:
+        self._rows = rows
+        self._group = group
+        self.deadlines = Deadlines[str]()
+        for data in rows[group].values():
+            timer = msgspec.msgpack.decode(data, type=Timer)
+            self.deadlines.set(timer.name, timer.due)
+
+    def update(self, timers: Mapping[str, Timer | None]) -> None:
+        """Index timers whose rows were written. None stands for a cancelled one."""
+        for name, timer in timers.items():
+            if timer is None:
+                self.deadlines.drop(name)
+            else:
+                self.deadlines.set(name, timer.due)
+
+    def first_due(self, now: float) -> Timer | None:
+        """Return the earliest timer that is due, by name among equals; None if there is none."""
+        for name in self.deadlines.due(now, 1):
+            return msgspec.msgpack.decode(self._rows[self._group][short_key(name.encode())], type=Timer)
+        return None
+
+    def remove(self, timer: Timer) -> int:
+        """Delete a timer, and return the size of its row in bytes."""
+        key = short_key(timer.name.encode())
+        size = len(key) + len(self._rows[self._group][key])
+        self.deadlines.drop(timer.name)
+        self._rows.write(self._group, key, None)
+        return size
+
+    def put(self, timer: Timer) -> None:
+        """Store a timer again that was removed."""
+        self.deadlines.set(timer.name, timer.due)
+        self._rows.write(self._group, short_key(timer.name.encode()), msgspec.msgpack.encode(timer))

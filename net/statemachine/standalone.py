@@ -1,0 +1,99 @@
+"""Run a state machine outside a cluster with the semantics that it has inside, for unit tests.
+
+Each call is a ``Transaction`` on rows, as on a leader, but its exception propagates unchanged and it has no
+limit on time or size. Between calls the fields are ordinary attributes of the instance. Each call encodes and
+decodes all of them, so its cost grows with the state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from .arguments import encode_arguments, json_reader
+from .declare import Method
+from .definition import definition_of
+from .layout import EVENTS, TIMERS, Event, PendingRows, Time, TimerQueue
+from .transaction import Outcome, Scope, Transaction
+
+__all__ = ["Standalone"]
+
+#: ``advance`` gives up after this many timers at one instant.
+_TIMERS_PER_INSTANT_MAX: Final = 100_000
+
+
+class Standalone:
+    """The rows and the time of an instance outside a cluster. The time starts at 0."""
+
+    def __init__(self, machine: type[Any]) -> None:
+        self._definition = definition_of(machine)
+        self._rows = PendingRows({})
+        self._timers = TimerQueue(self._rows, self._definition.name + TIMERS)
+        self._time = 0.0
+        self._outside: Transaction | None = None
+        #: Whether a call has read the time or set a timer.
+        self.uses_time = False
+
+    def _scope(self) -> Scope:
+        return Scope(self._definition, self._rows, Time(self._time))
+
+    def outside_calls(self) -> Transaction:
+        """Return the transaction of code that a test calls directly, such as ``upgrade``."""
+        self._outside = self._outside or Transaction(self._scope())
+        return self._outside
+
+    def call(
+        self, machine: Any, method: Method[..., Any], args: Sequence[Any], named: Mapping[str, Any]
+    ) -> Any:
+        """Call a method as a client would."""
+        result = self._call(machine, method.name, encode_arguments(method.function, args, named))
+        return json_reader(method.function, "return")(result)
+
+    def advance(self, machine: Any, seconds: float) -> None:
+        """Advance the time, and fire each timer at its due time."""
+        if not seconds >= 0:
+            raise ValueError(f"time cannot go back: seconds must be >= 0, got {seconds}")
+        self._store_fields(machine)
+        end, fired = self._time + seconds, 0
+        while timer := self._timers.first_due(end):
+            fired = fired + 1 if timer.due == self._time else 0
+            if fired > _TIMERS_PER_INSTANT_MAX:
+                raise RuntimeError(f"the timer {timer.name!r} keeps firing at one instant: give it a delay")
+            self._time = timer.due
+            self._timers.remove(timer)
+            self._call(machine, timer.method, timer.arguments)
+        self._time = end
+
+    def emitted(self, machine: Any, types: Sequence[type]) -> list[Any]:
+        """Return the retained events of these types."""
+        self._store_fields(machine)
+        rows, by_name = self._rows[self._definition.name + EVENTS], {one.__name__: one for one in types}
+        events = (msgspec.msgpack.decode(row, type=Event) for row in rows.values())
+        return [
+            msgspec.json.decode(one.data, type=by_name[one.type]) for one in events if one.type in by_name
+        ]
+
+    def _call(self, machine: Any, name: str, arguments: str) -> bytes:
+        self._store_fields(machine)
+        transaction = Transaction(self._scope(), self._definition.methods[name], arguments)
+        try:
+            outcome = transaction.execute()
+        finally:
+            self.uses_time |= transaction.has_read_time or bool(transaction.timers)
+        self._commit(outcome)
+        reader = Transaction(self._scope(), has_plain_dicts=True)
+        vars(machine).update({field: reader.load(field) for field in self._definition.schema.fields})
+        return outcome.result
+
+    def _store_fields(self, machine: Any) -> None:
+        """Store what the test has done to the instance since the last call."""
+        transaction, self._outside = self.outside_calls(), None
+        self._commit(transaction.finish(b"", vars(machine)))
+
+    def _commit(self, outcome: Outcome) -> None:
+        for write in outcome.writes:
+            self._rows.write(*write)
+        self._rows.take_writes()
+        self._timers.update(outcome.timers or {})

@@ -1,0 +1,303 @@
+"""One call of a state machine: the only place in a member where user code runs.
+
+A call gets a new instance, which decodes the fields that it reads. When the method returns, they are encoded
+again, and the rows that differ are its writes. The call changes nothing itself, so it can fail, be
+interrupted or be abandoned at any point. ``Transaction.run`` returns only built-in values.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import lru_cache
+from math import inf, isfinite
+from typing import Any
+
+import msgspec
+
+from tercet.core.rpc_errors import Status
+
+from .arguments import encode_arguments
+from .codec import check_round_trip, encode, field_names, fill_defaults
+from .definition import Definition, Function
+from .errors import Failure, InvalidCall, describe, unexpected
+from .layout import (
+    EVENT_BYTES_MAX,
+    EVENTS,
+    EVENTS_MAX,
+    SCHEMAS,
+    TIMERS,
+    Rows,
+    Time,
+    Timer,
+    Write,
+    last_number,
+    numbered,
+    short_key,
+)
+from .schema import TABLE, Schema
+from .table import Table, UnloadedItems
+
+__all__ = ["Activation", "Outcome", "Scope", "Transaction"]
+
+
+class Scope(msgspec.Struct, frozen=True):
+    """What the calls of one state machine read."""
+
+    definition: Definition
+    rows: Rows
+    time: Time
+    writes_max: int = 0  # bytes that one call may write
+
+
+class Outcome(msgspec.Struct, frozen=True, gc=False):
+    """The end of a call. After a ``failure``, it has neither a result nor writes."""
+
+    result: bytes = b""  # JSON
+    writes: Sequence[Write] = ()
+    size: int = 0  # of the writes, in bytes
+    timers: Mapping[str, Timer | None] | None = None  # those that the writes set or cancel
+    failure: Failure | None = None
+    trace: str = ""  # for the log, if the failure is unexpected
+
+
+class Transaction(msgspec.Struct):
+    """A call of ``function``. Without one, it serves an instance outside a cluster between its calls."""
+
+    scope: Scope
+    function: Function | None = None
+    arguments: str = ""  # JSON
+    needs_trial: bool = False  # see ``net.world.UserCall``
+    has_plain_dicts: bool = False  # decode a dict field completely, instead of on access
+    has_read_time: bool = False
+    timers: dict[str, Timer | None] = {}  # None: cancelled
+    events: list[bytes] = []  # rows without their numbers
+
+    @property
+    def name(self) -> str:
+        """The name of the method, as in ``counter.add``."""
+        return f"{self.scope.definition.name}.{self.function.name if self.function else 'upgrade'}"
+
+    def run(self) -> Outcome:
+        """Run the call. Never raises: any exception, also in formatting another one, becomes a failure."""
+        try:
+            return self.execute()
+        except BaseException as problem:
+            try:
+                method = self.function.function if self.function else self.scope.definition.machine.upgrade
+                failure, trace = describe(problem, method)
+            except BaseException:
+                trace = f"{self.name} raised an exception that cannot be formatted"
+                failure = unexpected(trace)
+            return Outcome(failure=failure, trace=trace)
+
+    def execute(self) -> Outcome:
+        """Run the call, and propagate its exception."""
+        try:
+            return self._execute()
+        except Exception as problem:
+            if self.has_plain_dicts or not _names_unloaded_items(problem):
+                raise
+        self.has_plain_dicts, self.timers, self.events = True, {}, []
+        return self._execute()
+
+    def _execute(self) -> Outcome:
+        assert self.function is not None
+        machine = self._instance()
+        result = self.function.call(machine, self.arguments)
+        return Outcome(result) if self.function.is_query else self.finish(result, machine.__dict__)
+
+    def _instance(self) -> Any:
+        machine: Any = object.__new__(self.scope.definition.machine)
+        machine._transaction = self
+        return machine
+
+    # ---- fields
+
+    def load(self, name: str) -> Any:
+        """Return a new copy of a field."""
+        definition, rows = self.scope.definition, self.scope.rows
+        field = definition.scalars.get(name)
+        if field is not None:
+            return field.codec.decode(rows[definition.name].get(field.row, field.default))
+        codec = definition.tables[name]
+        table = Table(codec, rows[codec.group], self)
+        return table.copy() if self.has_plain_dicts else table
+
+    def finish(self, result: bytes, fields: Mapping[str, Any], replaced: Collection[str] = ()) -> Outcome:
+        """Return the outcome of a command that has left these values in its instance.
+
+        Args:
+            replaced: Fields whose rows have another type. They are written completely.
+
+        Raises:
+            TypeError, AttributeError: A value cannot be stored.
+            InvalidCall: The writes are too large.
+        """
+        definition, rows = self.scope.definition, self.scope.rows
+        writes: list[Write] = []
+        for name, value in fields.items():
+            if (field := definition.scalars.get(name)) is not None:
+                data = field.codec.encode(value)
+                if data != rows[definition.name].get(field.row) or name in replaced:
+                    writes.append((definition.name, field.row, field.codec.check(value, data)))
+            elif (codec := definition.tables.get(name)) is None:
+                raise AttributeError(
+                    f"self.{name} is not a field: declare it in the class, {name}: ... = ..."
+                )
+            elif type(value) is Table and value.codec is codec and value.owner is self:
+                writes += value.writes()
+            else:
+                writes += codec.replace({} if name in replaced else rows[codec.group], value)
+        if self.timers or self.events:
+            writes += self._effects()
+        size = 0
+        for _, key, row in writes:
+            size += len(key or b"") + len(row or b"")
+        if size > self.scope.writes_max > 0:
+            raise self._too_large(writes, size)
+        return Outcome(result, writes, size, self.timers)
+
+    def _too_large(self, writes: list[Write], size: int) -> InvalidCall:
+        sizes, machine = Counter[str](), self.scope.definition.name
+        for group, key, row in writes:
+            field = f"{group}.{(key or b'').decode()}" if group == machine else group
+            sizes[field] += len(key or b"") + len(row or b"")
+        field, largest = sizes.most_common(1)[0]
+        return InvalidCall(
+            Status.RESOURCE_EXHAUSTED,
+            f"{self.name} writes {size:,} bytes, {largest:,} of them to {field}, but the limit is "
+            f"{self.scope.writes_max:,} (--max-request-bytes). Only a dict field is written item by item: "
+            "keep large data in one, and change it in several commands",
+        )
+
+    # ---- the time, timers and events
+
+    def now(self) -> float:
+        """Implement ``StateMachine.now``."""
+        self._require_command("now")
+        self.has_read_time = True
+        return self.scope.time.elapsed - self.scope.time.shift
+
+    def _require_command(self, caller: str) -> None:
+        if self.function is not None and self.function.is_query:
+            raise TypeError(f"a query has no log entry, so it cannot call self.{caller}(): make it a command")
+
+    def set_timer(
+        self, name: str, delay: float, method: Any, args: Sequence[Any], named: Mapping[str, Any]
+    ) -> None:
+        """Implement ``StateMachine.set_timer``."""
+        self._require_command("set_timer")
+        _timer_key(name)
+        if not (isfinite(delay) and 0 <= (seconds := float(delay)) < inf):
+            raise ValueError(f"the delay of the timer {name!r} must be >= 0 seconds and finite, got {delay}")
+        definition = self.scope.definition
+        function = getattr(method, "__func__", None) or getattr(method, "function", None)
+        found = definition.methods.get(getattr(function, "__name__", ""))
+        if found is None or found.is_query:
+            raise TypeError(
+                f"the timer {name!r} needs a command of {definition.machine.__name__}: mark the "
+                "method with @tercet.command and pass it without calling it, as in self.retry"
+            )
+        arguments = encode_arguments(found.function, args, named)
+        try:
+            found.read(arguments)
+        except InvalidCall as problem:
+            raise TypeError(f"the timer {name!r} has invalid arguments: {problem}") from None
+        self.timers[name] = Timer(name, self.scope.time.elapsed + seconds, found.name, arguments)
+
+    def cancel_timer(self, name: str) -> bool:
+        """Implement ``StateMachine.cancel_timer``."""
+        self._require_command("cancel_timer")
+        is_stored = _timer_key(name) in self.scope.rows[self.scope.definition.name + TIMERS]
+        was_set = self.timers[name] is not None if name in self.timers else is_stored
+        self.timers[name] = None
+        return was_set
+
+    def emit(self, event: object) -> None:
+        """Implement ``StateMachine.emit``."""
+        self._require_command("emit")
+        kind: Any = type(event)
+        if field_names(event) is None:
+            raise TypeError(f"an event must be an instance of a dataclass or a msgspec.Struct, got {event!r}")
+        fill_defaults(event)
+        data = msgspec.json.encode(event)
+        if len(data) > EVENT_BYTES_MAX:
+            raise ValueError(
+                f"the event {kind.__name__} has {len(data):,} bytes as JSON, more than {EVENT_BYTES_MAX:,}: "
+                "store the data in a field and emit its key"
+            )
+        check_round_trip(event, _event_reader(kind)(data), f"the event {kind.__name__}")
+        self.events.append(encode(f"{kind.__name__}") + encode(data.decode()))
+
+    def last_event(self) -> int:
+        """Implement ``StateMachine.last_event``."""
+        return last_number(self.scope.rows[self.scope.definition.name + EVENTS]) + len(self.events)
+
+    def _effects(self) -> list[Write]:
+        name = self.scope.definition.name
+        writes: list[Write] = [
+            (name + TIMERS, _timer_key(one), None if timer is None else encode(timer))
+            for one, timer in self.timers.items()
+        ]
+        for number, event in enumerate(self.events, self.last_event() - len(self.events) + 1):
+            writes.append((name + EVENTS, b"%d" % number, numbered(number) + event))
+            if number > EVENTS_MAX:
+                writes.append((name + EVENTS, b"%d" % (number - EVENTS_MAX), None))
+        return writes
+
+
+class Activation(Transaction):
+    """Makes the schema of the class the active one: runs ``upgrade`` and stores the initial values."""
+
+    stored: Schema | None = None  # None: the state machine is new
+
+    def _execute(self) -> Outcome:
+        definition, machine, stored = self.scope.definition, self._instance(), self.stored
+        schema, fields = definition.schema, machine.__dict__
+        unreadable = schema.unreadable(stored) if stored else {}
+        if stored is not None:
+            fields |= {name: self._load_untyped(name, stored) for name in unreadable}
+            for version in range(stored.version + 1, schema.version + 1):
+                machine.upgrade(version)
+        writes: list[Write] = [(SCHEMAS, definition.name.encode(), encode(schema))]
+        for name in unreadable:
+            writes += [(definition.name, name.encode(), None), (f"{definition.name}.{name}", None, None)]
+            if name not in schema.fields:
+                fields.pop(name, None)
+        # A later class may have other initial values, which must not change the state.
+        for name, field in definition.scalars.items():
+            if name not in fields and field.row not in self.scope.rows[definition.name]:
+                writes.append((definition.name, field.row, field.default))
+        outcome = self.finish(b"", fields, unreadable)
+        return msgspec.structs.replace(outcome, writes=[*writes, *outcome.writes])
+
+    def _load_untyped(self, name: str, stored: Schema) -> Any:
+        machine, rows = self.scope.definition.name, self.scope.rows
+        if stored.fields[name].kind != TABLE:
+            return msgspec.msgpack.decode(rows[machine][name.encode()])
+        items = (msgspec.msgpack.decode(row) for row in rows[f"{machine}.{name}"].values())
+        return {_hashable(key): value for _, value, key in items}
+
+
+def _hashable(key: Any) -> Any:
+    parts = key.values() if isinstance(key, dict) else key
+    return tuple(map(_hashable, parts)) if isinstance(key, list | dict) else key
+
+
+def _names_unloaded_items(problem: Exception) -> bool:
+    try:
+        return UnloadedItems.__name__ in str(problem)
+    except Exception:
+        return False
+
+
+def _timer_key(name: object) -> bytes:
+    if type(name) is not str:
+        raise TypeError(f"the name of a timer must be a str, got {name!r}")
+    return short_key(name.encode())
+
+
+@lru_cache(1024)
+def _event_reader(kind: type) -> Callable[[bytes], Any]:
+    return msgspec.json.Decoder(kind).decode

@@ -1,0 +1,88 @@
+"""A leader's evaluator and the members that apply its entries, without Raft or Trio."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from math import inf
+from typing import Any
+
+import msgspec
+
+from tercet.core.auth.values import Identity
+from tercet.core.command import Command, encode_command
+from tercet.core.machine import Machine
+from tercet.core.raft.types import Entry
+from tercet.net.statemachine.definition import Definition, definition_of
+from tercet.net.statemachine.errors import Failure
+from tercet.net.statemachine.evaluator import Batch, Evaluator, Progress
+from tercet.net.statemachine.layout import Time
+from tercet.net.statemachine.requests import Action, Calls, Request
+
+
+class Harness:
+    """One state machine on a leader. ``member`` applies every entry, and ``backend`` holds its rows."""
+
+    def __init__(self, machine: type[Any], writes_max: int = 1 << 20) -> None:
+        self.member = Machine()
+        self.backend: dict[bytes, bytes] = {}
+        self.time = 1000.0
+        self.room = inf
+        self._writes_max = writes_max
+        assert not self.deploy(machine)
+
+    def deploy(self, machine: type[Any]) -> str:
+        """Elect a leader with this class, and activate it if necessary. Return why that has failed, or ""."""
+        self.definition = definition_of(machine)
+        self.restart()
+        name = self.definition.name
+        batch = self.run(activations=[] if self.evaluator.serves(name) else [self.definition])
+        return batch.problems.get(name, "")
+
+    def restart(self) -> None:
+        """Load the rows from the backend, check that they equal those in memory, and start a new term."""
+        old, self.member = self.member, Machine()
+        self.member.applied_index, self.member.applied_term = old.applied_index, old.applied_term + 1
+        for key, value in sorted(self.backend.items()):
+            self.member.custom.load(key, value)
+        self.member.custom.finish_loading()
+        assert self.member.custom.groups == old.custom.groups
+        for name, rows in old.custom.groups.items():
+            assert list(rows) == list(self.member.custom.groups[name]) or "." not in name
+        definitions = {self.definition.name: self.definition}
+        self.evaluator = Evaluator(definitions, self.member.custom, self._writes_max, lambda: 0.0)
+
+    def run(self, *requests: Progress, activations: list[Definition] | None = None) -> Batch:
+        """Evaluate and apply one entry."""
+        batch = Batch(Time(self.time, self.evaluator.time.shift), 0.0, self.room, requests, activations or [])
+        job, outcome = self.evaluator.evaluate(batch), None
+        with suppress(StopIteration):
+            while True:
+                outcome = job.send(outcome).run()  # type: ignore[arg-type]
+        term, index = self.member.applied_term, self.member.applied_index + 1
+        payload = msgspec.msgpack.encode(self.evaluator.take_entry(term, index, 0))
+        entry = Entry(term=term, index=index, data=encode_command(Command.MACHINE_WRITES, 1, index, payload))
+        assert self.member.apply(entry).error is None
+        for (_, key), value in self.member.take_changes().items():
+            self.backend.pop(key, None)
+            if value is not None:
+                self.backend[key] = value
+        for name, rows in self.evaluator._rows.items():
+            assert list(rows.items()) == list(self.member.custom.groups.get(name, {}).items())
+        return batch
+
+    def request(self, calls: Calls, user: str = "", action: Action = Action.CALL) -> list[Any]:
+        """Run a request to its end, and return the decoded result or the ``Failure`` of each call."""
+        progress = Progress(Request(Identity(user, 0), [calls], 0, action=action))
+        while not progress.is_complete:
+            self.run(progress)
+        found = progress.outcomes[0] if progress.outcomes else []
+        return [one if isinstance(one, Failure) else json.loads(one) for one in found]
+
+    def call(self, method: str, *arguments: Any) -> Any:
+        """Call a command or a query, and return its result or its ``Failure``."""
+        return self.request(Calls(self.definition.name, method, [json.dumps(arguments)]))[0]
+
+    def state(self) -> dict[str, dict[bytes, bytes]]:
+        """Return a copy of the rows of the fields, timers and events."""
+        return {name: dict(rows) for name, rows in self.member.custom.groups.items() if name[0] != "*"}

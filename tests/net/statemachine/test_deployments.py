@@ -1,0 +1,222 @@
+"""Rolling deployments, wrong clocks and histories, on a simulated cluster."""
+
+from __future__ import annotations
+
+import random
+import re
+import sys
+import time
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import pytest
+import trio
+
+import tercet
+from tercet.core.wire.proto import machines_pb2 as rpc
+from tercet.net.statemachine.definition import definition_of
+
+GUIDE = Path(__file__).parents[3] / "docs" / "state-machines.md"
+HOURS_8 = 8 * 3600
+
+
+class Votes(tercet.StateMachine):
+    names: list[str]
+
+    @tercet.command
+    def add(self, name: str) -> int:
+        self.names.append(name)
+        return len(self.names)
+
+    @tercet.query
+    def count(self) -> int:
+        return len(self.names)
+
+
+class Ranked(tercet.StateMachine, name="votes", version=2):
+    ranks: dict[str, int]
+
+    def upgrade(self: Any, version: int) -> None:
+        self.ranks = {name: rank for rank, name in enumerate(self.names, 1)}
+
+    @tercet.command
+    def add(self, name: str) -> int:
+        assert name not in self.ranks
+        return self.ranks.setdefault(name, len(self.ranks) + 1)
+
+    @tercet.query
+    def count(self) -> int:
+        return len(self.ranks)
+
+
+class Broken(Ranked, name="votes", version=2):
+    def upgrade(self, version: int) -> None:
+        raise KeyError("typo")
+
+
+@tercet.simulate(members=3, machines=[Votes], seeds=4)
+async def test_deployment_under_faults_loses_and_repeats_no_command(world: tercet.SimulatedWorld) -> None:
+    async with tercet.connect(timeout=60) as db, trio.open_nursery() as nursery:
+        await db.call(Votes.add, "first")
+        nursery.start_soon(world.deploy, Ranked)
+        count = 1
+        while nursery.child_tasks or count < 5:
+            count += 1
+            assert (await db.call(Votes.add, str(count)), await db.call(Votes.count)) == (count, count)
+            await trio.sleep(0.1)
+
+
+def test_guide_tests_pass(monkeypatch: pytest.MonkeyPatch) -> None:
+    blocks = re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)
+    module = ModuleType("guide")
+    monkeypatch.setitem(sys.modules, "guide", module)
+    source = "\n".join(one for one in blocks if "from counter import" not in one)
+    exec(
+        compile(source.replace("[Counter])", "[Counter], seeds=2)"), "guide", "exec", dont_inherit=True),
+        vars(module),
+    )
+    module.test_no_vote_is_lost()
+    module.test_upgrade_keeps_the_votes()
+
+
+def restart(world: tercet.SimulatedWorld, name: str, *machines: type[tercet.StateMachine]) -> None:
+    assert world._cluster is not None
+    world._cluster.reconfigure(name, machines=tuple(map(definition_of, machines)))
+    world._sim.kill(name)
+    world._cluster.start_one(name)
+
+
+async def versions(db: tercet.Client) -> rpc.MachineInfo:
+    request, read = rpc.ListMachinesRequest(), rpc.ListMachinesResponse.FromString
+    return (await db._client.call("/tercetpb.Machines/List", request, read, idempotent=True)).machines[0]
+
+
+@pytest.mark.parametrize("machines", [(), (Ranked,)], ids=["no class", "newer class"])
+def test_member_without_the_active_class_forwards_calls_and_gives_up_leadership(machines: Any) -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        async with tercet.connect("n1:2379", timeout=20) as db:
+            await db.call(Votes.add, "ann")
+            restart(world, "n1", *machines)
+            await trio.sleep(3)
+            while world.leader != "n1":
+                world.inflict("move-leader", "n1")
+                await trio.sleep(0.005)
+            assert (await db.call(Votes.add, "bob"), await db.call(Votes.count)) == (2, 2)
+            assert world.leader != "n1" and (await versions(db)).active_version == 1
+
+    tercet.SimulatedWorld(1, members=3, machines=[Votes]).run(test)
+
+
+def test_version_becomes_active_with_a_majority_and_not_if_its_upgrade_fails() -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        async with tercet.connect(timeout=20) as db:
+            await db.call(Votes.add, "ann")
+            for number, (machine, active) in enumerate(((Broken, 1), (Ranked, 2)), 2):
+                restart(world, "n1", machine), restart(world, "n2", machine)  # type: ignore[func-returns-value]
+                await trio.sleep(10)
+                assert await db.call(Votes.add, str(number)) == number
+                assert (await versions(db)).active_version == active
+
+    tercet.SimulatedWorld(1, members=3, machines=[Votes]).run(test)
+
+
+def test_failed_upgrade_on_all_members_is_reported_to_callers() -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        async with tercet.connect(timeout=20) as db:
+            await db.call(Votes.add, "ann")
+            await world.deploy(Broken)
+            with pytest.raises(tercet.Rejected, match=r"votes cannot be activated: Broken.upgrade: KeyError"):
+                await db.call(Votes.add, "bob")
+            await db.put("keys", "still work")
+            await world.deploy(Votes)
+            assert await db.call(Votes.add, "bob") == 2
+
+    tercet.SimulatedWorld(1, members=3, machines=[Votes]).run(test)
+
+
+def test_class_that_cannot_read_the_state_fails_at_startup_even_right_after_a_crash() -> None:
+    class Renamed(tercet.StateMachine, name="votes"):
+        voters: list[str]
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        async with tercet.connect() as db:
+            await db.call(Votes.add, "ann")
+        await world.deploy(Renamed)
+
+    with pytest.raises(tercet.Rejected, match=r"state machine votes: the field names is stored.*version=2"):
+        tercet.SimulatedWorld(1, members=1, machines=[Votes]).run(test)
+
+
+class Seats(tercet.StateMachine):
+    is_held: bool = False
+
+    @tercet.command
+    def hold(self, seconds: float) -> None:
+        self.is_held = True
+        self.set_timer("release", seconds, self.release)
+
+    @tercet.command
+    def release(self) -> None:
+        self.is_held = False
+
+    @tercet.command
+    def state(self) -> tuple[bool, float]:
+        return self.is_held, self.now()
+
+
+@pytest.mark.parametrize("others_up", [2, 1])
+@pytest.mark.parametrize("offset", [HOURS_8, -HOURS_8])
+def test_one_wrong_clock_does_not_move_the_time(offset: float, others_up: int) -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        async with tercet.connect(timeout=20) as db:
+            await db.call(Seats.hold, 3600)
+            leader = world.leader
+            assert leader is not None
+            if others_up == 1:
+                world.crash(next(one for one in world.members if one != leader))
+            with world.skew(leader, offset):
+                for _ in range(5):
+                    is_held, now = await db.call(Seats.state)
+                    assert is_held and abs(now - time.time()) < 1
+                    await trio.sleep(0.7)
+            assert (await db.call(Seats.state))[0]
+
+    tercet.SimulatedWorld(1, members=3, machines=[Seats]).run(test)
+
+
+def test_reset_sets_the_time_back_and_timers_keep_their_delays() -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        async with tercet.connect(timeout=20) as db:
+            with world.skew("n1", HOURS_8):
+                await trio.sleep(2)
+                await db.call(Seats.hold, 10)
+            await trio.sleep(2)
+            assert (await db.call(Seats.state))[1] > time.time() + HOURS_8 - 5
+            await db._client.call("/tercetpb.Machines/ResetTime", rpc.ResetTimeRequest(), bytes)
+            world.crash("n1").heal()
+            for is_held in (True, False):
+                await trio.sleep(5)
+                assert await db.call(Seats.state) == (is_held, pytest.approx(time.time(), abs=0.5))
+
+    tercet.SimulatedWorld(1, members=1, machines=[Seats]).run(test)
+
+
+def test_history_of_a_machine_with_time_or_randomness_has_no_false_violation() -> None:
+    class Dice(tercet.StateMachine):
+        @tercet.command
+        def state(self) -> float:
+            return random.random()
+
+    async def test(world: tercet.SimulatedWorld) -> list[tercet.History]:
+        histories = [tercet.History(), tercet.History()]
+        async with tercet.connect() as db:
+            await histories[0].record(db.call, Seats.state)
+            await histories[1].record(db.call, Dice.state)
+        return histories
+
+    with_time, with_dice = tercet.SimulatedWorld(0, members=1, machines=[Seats, Dice]).run(test)
+    with pytest.raises(ValueError, match="uses the replicated time"):
+        with_time.check(Seats)
+    with pytest.raises(ValueError, match="state is not deterministic"):
+        with_dice.check(Dice)

@@ -1,0 +1,151 @@
+"""Which classes can read the stored state, and what an activation does to it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, make_dataclass
+from enum import Enum
+from typing import Annotated, Any, Literal
+
+import msgspec
+import pytest
+
+import tercet
+from tercet.net.statemachine.definition import definition_of
+
+from .harness import Harness
+
+
+def record(*fields: Any, frozen: bool = False) -> type:
+    return make_dataclass("Hold", fields, frozen=frozen)
+
+
+def machine(kind: Any, version: int = 1, name: str = "holds", **members: Any) -> type[Any]:
+    namespace = {"__annotations__": {name: kind}, **members}
+    return type("Seats", (tercet.StateMachine,), namespace, version=version)
+
+
+USER, PRICE = ("user", str), ("price", int, 0)
+Tree = msgspec.defstruct("Tree", [("children", "list[Tree]")], module=__name__)
+
+
+@pytest.mark.parametrize(("old", "new", "problem"), [
+    (list[int], list[float], ""),
+    (list[int], list[int | None], ""),
+    (list[int | str], list[str | int | None], ""),
+    (list[Tree], list[Tree], ""),
+    (list[Literal["a"]], list[Enum("Kind", {"A": "a", "B": "b"})], ""),
+    (dict[str, record(USER)], dict[str, record(USER, PRICE)], ""),
+    (dict[str, record(USER)], dict[str, msgspec.defstruct("Other", [USER])], ""),
+    (list[float], list[int], "holds.item is stored as float, but the class declares int"),
+    (list[int | None], list[int], "holds.item is stored as none"),
+    (list[int], list[Annotated[int, msgspec.Meta(ge=0)]], "declares int(ge=0)"),
+    (list[Literal["a", "b"]], list[Literal["a"]], "holds.item.'b' is stored"),
+    (list[str], set[str], "holds is stored as list"),
+    (dict[str, int], list[int], "holds is stored as dict field"),
+    (dict[str, record(USER)], dict[str, record(USER, PRICE[:2])], "holds.value.price is required"),
+    (dict[str, record(USER, PRICE)], dict[str, record(USER)], "holds.value.price is stored"),
+    (dict[record(USER, frozen=True), int], dict[record(USER, PRICE, frozen=True), int], "holds.key.price"),
+])  # fmt: skip
+def test_class_that_cannot_read_a_field_is_named_with_the_remedy(old: Any, new: Any, problem: str) -> None:
+    stored = definition_of(machine(old)).schema
+    for version in (1, 2):
+        found = definition_of(machine(new, version)).problem_with(stored)
+        assert problem in found and bool(problem) == ("state machine seats" in found and "version=2" in found)
+    assert not definition_of(machine(new, 2, upgrade=lambda *_: None)).problem_with(stored)
+
+
+def test_renamed_field_and_rollback_are_rejected() -> None:
+    old, new = definition_of(machine(list[int])), definition_of(machine(list[int], 2, "seats"))
+    assert "the field holds is stored, but the class does not have it" in new.problem_with(old.schema)
+    assert "version=3" in old.problem_with(new.schema)
+
+
+@dataclass
+class Hold:
+    user: str
+
+
+@dataclass
+class PricedHold:
+    user: str
+    price: int
+
+
+@dataclass
+class FreeHold:
+    user: str
+    price: int = 0
+
+
+class Seats(tercet.StateMachine):
+    limit: int = 1
+    owner: str = "ann"
+    holds: dict[tuple[int, str], Hold]
+
+    @tercet.command
+    def hold(self, seat: str) -> None:
+        self.holds[1, seat] = Hold("ann")
+
+    @tercet.query
+    def read(self) -> int:
+        return self.limit
+
+
+class Priced(tercet.StateMachine, name="seats", version=3):
+    limit: str = ""
+    owners: list[str]
+    holds: dict[tuple[int, str], PricedHold]
+
+    def upgrade(self: Any, version: int) -> None:
+        if version == 2:
+            self.limit, self.owners = str(self.limit), [self.owner]
+        else:
+            self.holds = {key: PricedHold(**hold, price=5) for key, hold in self.holds.items()}
+
+    @tercet.query
+    def read(self) -> str:
+        return f"{self.limit!r} {self.owners} {self.holds}"
+
+
+def test_upgrade_converts_fields_from_their_stored_values() -> None:
+    harness = Harness(Seats)
+    harness.call("hold", "b"), harness.call("hold", "a")
+    assert harness.deploy(Priced) == ""
+    harness.restart()
+    hold = "PricedHold(user='ann', price=5)"
+    assert harness.call("read") == f"'1' ['ann'] {{(1, 'b'): {hold}, (1, 'a'): {hold}}}"
+    assert b"owner" not in harness.state()["seats"]
+
+
+@pytest.mark.parametrize(("upgrade", "problem"), [
+    (lambda self, _: setattr(self, "limit", "1"), "Broken.holds does not have its declared type"),
+    (lambda self, _: self.holds.clear() or 1 / 0, "ZeroDivisionError"),
+])  # fmt: skip
+def test_failed_upgrade_changes_nothing(upgrade: Any, problem: str) -> None:
+    harness = Harness(Seats)
+    harness.call("hold", "a")
+    before = harness.state()
+    assert problem in harness.deploy(type("Broken", (Priced,), {"upgrade": upgrade}, name="seats", version=2))
+    assert harness.state() == before and not harness.evaluator.serves("seats")
+    assert harness.deploy(Seats) == "" and harness.call("read") == 1
+
+
+def test_new_initial_value_does_not_change_the_state() -> None:
+    class Larger(Seats, name="seats"):
+        limit: int = 5
+
+    harness = Harness(Seats)
+    assert harness.deploy(Larger) == "" and harness.call("read") == 1
+
+
+def test_result_has_an_attribute_that_was_added_after_the_item_was_stored() -> None:
+    class Free(Seats, name="seats"):
+        holds: dict[tuple[int, str], FreeHold]  # type: ignore[assignment]
+
+        @tercet.query
+        def all(self) -> list[FreeHold]:
+            return list(self.holds.values())
+
+    harness = Harness(Seats)
+    harness.call("hold", "a")
+    assert harness.deploy(Free) == "" and harness.call("all") == [{"user": "ann", "price": 0}]
