@@ -74,6 +74,7 @@ nav:
       - Synchronous client: sync-client.md
       - Replicated state machines: state-machines.md
       - Sessions, timers and events: state-machine-features.md
+      - Inspection, metrics and backups: state-machine-operations.md
       - Embed a member: embed.md
       - Run fault-injection campaigns: campaigns.md
       - Check recorded histories: histories.md

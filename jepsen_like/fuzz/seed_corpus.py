@@ -219,6 +219,12 @@ _MAKE: Final[Mapping[str, _Make]] = {
     "/tercetpb.Machines/Events": lambda aim, rng: machines_pb2.EventsRequest(
         machine=_machine_call(aim, rng).machine, after=rng.randrange(3), wait_ms=rng.randrange(2)
     ),
+    "/tercetpb.Machines/Inspect": lambda aim, rng: machines_pb2.InspectRequest(
+        machine=_machine_call(aim, rng).machine,
+        part=rng.choice(machines_pb2.InspectRequest.Part.values()),
+        limit=rng.randrange(3),
+        after=rng.choice(("", "1", "1.5/61")),
+    ),
     "/tercetpb.Machines/List": lambda aim, rng: machines_pb2.ListMachinesRequest(),
     "/tercetpb.Machines/ResetTime": lambda aim, rng: machines_pb2.ResetTimeRequest(),
     "/grpc.health.v1.Health/Check": lambda aim, rng: health_pb2.HealthCheckRequest(service=aim.user),

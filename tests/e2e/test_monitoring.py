@@ -13,6 +13,7 @@ import urllib.request
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,7 @@ from tercet.net.client.rpc.client import open_client
 from tercet.net.real.world import real_world
 
 from .processes import HOST, Cluster, free_ports, wait_until
+from .shop_machine import FLAGS, order_request
 
 pytestmark = pytest.mark.needs("prometheus", "promtool")
 
@@ -88,7 +90,8 @@ def stuck(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory, stuck: Path) -> Iterator[Cluster]:
-    made = Cluster(tmp_path_factory.mktemp("members"), 3, flags=["--quota-backend-bytes", str(QUOTA_BYTES)])
+    flags = ["--quota-backend-bytes", str(QUOTA_BYTES), *FLAGS]
+    made = Cluster(tmp_path_factory.mktemp("members"), 3, flags=flags)
     made.members[2].program = ["env", f"STUCK_DISK={stuck}", sys.executable, "-m", "tests.e2e.slow_disk"]
     with made:
         yield made
@@ -146,6 +149,9 @@ def test_promtool_accepts_the_rules_and_config() -> None:
 def test_healthy_cluster_fires_no_alert_and_fills_the_dashboard(
     cluster: Cluster, prometheus: Prometheus
 ) -> None:
+    call = partial(cluster.members[0].http, "/v3/machine/call")
+    wait_until("a command succeeds", lambda: call(order_request("ann", "tea", 1, 3600)))
+    assert call(order_request("ann", "tea", 0, 3600)) is None
     panels = json.loads((SHIPPED / "dashboard.json").read_text())["panels"]
     expressions = {target["expr"] for panel in panels for target in panel.get("targets", ())}
     assert len(expressions) > 15

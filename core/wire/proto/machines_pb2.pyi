@@ -409,6 +409,239 @@ class MachineEvent(_message.Message):
 Global___MachineEvent: _TypeAlias = MachineEvent  # noqa: Y015
 
 @_typing.final
+class InspectRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Part:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _PartEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[InspectRequest._Part.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        FIELDS: InspectRequest._Part.ValueType  # 0
+        """by name"""
+        TIMERS: InspectRequest._Part.ValueType  # 1
+        """earliest first"""
+        EVENTS: InspectRequest._Part.ValueType  # 2
+        """newest first"""
+
+    class Part(_Part, metaclass=_PartEnumTypeWrapper): ...
+    FIELDS: InspectRequest.Part.ValueType  # 0
+    """by name"""
+    TIMERS: InspectRequest.Part.ValueType  # 1
+    """earliest first"""
+    EVENTS: InspectRequest.Part.ValueType  # 2
+    """newest first"""
+
+    MACHINE_FIELD_NUMBER: _builtins.int
+    PART_FIELD_NUMBER: _builtins.int
+    FIELD_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    machine: _builtins.str
+    part: Global___InspectRequest.Part.ValueType
+    field: _builtins.str
+    """with FIELDS: only this field and, if it is a dict, its items in insertion order"""
+    limit: _builtins.int
+    """of the page; 0: 100; at most 1,000. A page also ends after about 512 KiB."""
+    after: _builtins.str
+    """InspectResponse.next of the previous page; empty: the first page"""
+    def __init__(
+        self,
+        *,
+        machine: _builtins.str = ...,
+        part: Global___InspectRequest.Part.ValueType = ...,
+        field: _builtins.str = ...,
+        limit: _builtins.int = ...,
+        after: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "field", b"field", "limit", b"limit", "machine", b"machine", "part", b"part"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InspectRequest: _TypeAlias = InspectRequest  # noqa: Y015
+
+@_typing.final
+class InspectResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    ROWS_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    TIMER_COUNT_FIELD_NUMBER: _builtins.int
+    EVENT_COUNT_FIELD_NUMBER: _builtins.int
+    FIELDS_FIELD_NUMBER: _builtins.int
+    ITEMS_FIELD_NUMBER: _builtins.int
+    TIMERS_FIELD_NUMBER: _builtins.int
+    EVENTS_FIELD_NUMBER: _builtins.int
+    NEXT_FIELD_NUMBER: _builtins.int
+    version: _builtins.int
+    """the active one"""
+    rows: _builtins.int
+    """The stored rows of the fields, timers and events, and their bytes. Only for FIELDS without a field."""
+    size: _builtins.int
+    timer_count: _builtins.int
+    event_count: _builtins.int
+    """of the retained events"""
+    next: _builtins.str
+    """the token of the next page; empty: this is the last"""
+    @_builtins.property
+    def header(self) -> _rpc_pb2.ResponseHeader: ...
+    @_builtins.property
+    def fields(self) -> _containers.RepeatedCompositeFieldContainer[Global___InspectedField]: ...
+    @_builtins.property
+    def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___InspectedItem]: ...
+    @_builtins.property
+    def timers(self) -> _containers.RepeatedCompositeFieldContainer[Global___InspectedTimer]: ...
+    @_builtins.property
+    def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___InspectedEvent]: ...
+    def __init__(
+        self,
+        *,
+        header: _rpc_pb2.ResponseHeader | None = ...,
+        version: _builtins.int = ...,
+        rows: _builtins.int = ...,
+        size: _builtins.int = ...,
+        timer_count: _builtins.int = ...,
+        event_count: _builtins.int = ...,
+        fields: _abc.Iterable[Global___InspectedField] | None = ...,
+        items: _abc.Iterable[Global___InspectedItem] | None = ...,
+        timers: _abc.Iterable[Global___InspectedTimer] | None = ...,
+        events: _abc.Iterable[Global___InspectedEvent] | None = ...,
+        next: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["event_count", b"event_count", "events", b"events", "fields", b"fields", "header", b"header", "items", b"items", "next", b"next", "rows", b"rows", "size", b"size", "timer_count", b"timer_count", "timers", b"timers", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InspectResponse: _TypeAlias = InspectResponse  # noqa: Y015
+
+@_typing.final
+class InspectedField(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    IS_CUT_FIELD_NUMBER: _builtins.int
+    IS_DICT_FIELD_NUMBER: _builtins.int
+    ITEM_COUNT_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    value: _builtins.str
+    """JSON; empty for a dict field"""
+    is_cut: _builtins.bool
+    """only the start of the value is shown, up to the mark "...(cut)" """
+    is_dict: _builtins.bool
+    item_count: _builtins.int
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        value: _builtins.str = ...,
+        is_cut: _builtins.bool = ...,
+        is_dict: _builtins.bool = ...,
+        item_count: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_cut", b"is_cut", "is_dict", b"is_dict", "item_count", b"item_count", "name", b"name", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InspectedField: _TypeAlias = InspectedField  # noqa: Y015
+
+@_typing.final
+class InspectedItem(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    IS_CUT_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    """JSON"""
+    value: _builtins.str
+    """JSON"""
+    is_cut: _builtins.bool
+    def __init__(
+        self,
+        *,
+        key: _builtins.str = ...,
+        value: _builtins.str = ...,
+        is_cut: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_cut", b"is_cut", "key", b"key", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InspectedItem: _TypeAlias = InspectedItem  # noqa: Y015
+
+@_typing.final
+class InspectedTimer(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    DUE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    METHOD_FIELD_NUMBER: _builtins.int
+    ARGUMENTS_FIELD_NUMBER: _builtins.int
+    IS_CUT_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    due_unix_ms: _builtins.int
+    """in replicated time; at most the end of the year 9999"""
+    method: _builtins.str
+    arguments: _builtins.str
+    """JSON"""
+    is_cut: _builtins.bool
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        due_unix_ms: _builtins.int = ...,
+        method: _builtins.str = ...,
+        arguments: _builtins.str = ...,
+        is_cut: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "due_unix_ms", b"due_unix_ms", "is_cut", b"is_cut", "method", b"method", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InspectedTimer: _TypeAlias = InspectedTimer  # noqa: Y015
+
+@_typing.final
+class InspectedEvent(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    TYPE_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    type: _builtins.str
+    """the name of its class"""
+    data: _builtins.str
+    """JSON"""
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        type: _builtins.str = ...,
+        data: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "number", b"number", "type", b"type"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InspectedEvent: _TypeAlias = InspectedEvent  # noqa: Y015
+
+@_typing.final
 class ListMachinesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

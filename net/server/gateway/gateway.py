@@ -97,6 +97,7 @@ ROUTES: Final[Mapping[str, str]] = {
     "/machine/call": "/tercetpb.Machines/Call",
     "/machine/events": "/tercetpb.Machines/Events",
     "/machine/session": "/tercetpb.Machines/OpenSession",
+    "/machine/inspect": "/tercetpb.Machines/Inspect",
     "/machine/list": "/tercetpb.Machines/List",
     "/machine/reset-time": "/tercetpb.Machines/ResetTime",
 }

@@ -29,6 +29,7 @@ from .leader_forwarding import LeaderCalls
 from .learner import guard_streams, guard_unary
 from .lease import LeaseService
 from .machine_events import MachineEventService
+from .machine_inspect import MachineInspectService
 from .maintenance import LeadershipService, MaintenanceService, database_bytes
 from .metrics import service_samples
 from .permissions import protect_streams, protect_unary
@@ -94,6 +95,7 @@ class Services:
             node, Handlers(kv.range, kv.delete_range, kv.txn, lease.grant), self._key_waiters, world.budget
         )
         unary = {**kv.unary(), **lease.unary(), **self._machines.unary(), **self._machine_events.unary()}
+        unary |= MachineInspectService(node, responses, authenticator, reads).unary()
         return unary, {
             **RangeStreams(world.clock, node, responses, authenticator).stream(),
             **lease.stream(),

@@ -37,7 +37,7 @@ _USERS: Final = frozenset({
     "/etcdserverpb.Lease/LeaseTimeToLive",
     # The permission for the method is checked where the call runs.
     "/tercetpb.Machines/Call", "/tercetpb.Machines/CallMany", "/tercetpb.Machines/List",
-    "/tercetpb.Machines/OpenSession", "/tercetpb.Machines/Events",
+    "/tercetpb.Machines/OpenSession", "/tercetpb.Machines/Events", "/tercetpb.Machines/Inspect",
 })  # fmt: skip
 #: Open to anonymous callers in etcd 3.4.
 _USERS_IF_STRICT: Final = frozenset({"/etcdserverpb.Cluster/MemberList", "/etcdserverpb.Maintenance/Status"})

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from tercet.core.data_format import UnsupportedFormat
 from tercet.core.errors import CannotApply, TercetError
-from tercet.core.etcd.bbolt import DamagedDatabase
+from tercet.core.etcd.bbolt import DamagedDatabase, Database
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.cli.goflags.go_format import size_text
 
@@ -22,6 +22,7 @@ from ..settings import Settings
 
 if TYPE_CHECKING:
     from tercet.net.startup.restore import RestoreOptions
+    from tercet.net.statemachine.inspection import Summary
 
 __all__ = ["restore", "save", "status"]
 
@@ -94,7 +95,30 @@ def status(context: Context) -> None:
 
     with as_snapshot(context.arguments[0]) as path, opened(path, "stat") as (read, size):
         found = snapshot_status(read, size)
+        machines = _machines(Database(read, size))
+    if printer.format == "json":
+        printer.show("db_status", found, *machines)
+        return
     printer.show("db_status", found)
+    if machines:
+        printer.show("db_machines", machines)
+
+
+def _machines(database: Database) -> list[Summary]:
+    """Return the user state machines in a snapshot file."""
+    import msgspec
+
+    from tercet.core.etcd.schema import MACHINES
+
+    bucket = dict(database.buckets()).get(MACHINES)
+    if bucket is None:
+        return []
+    from tercet.net.statemachine.inspection import summarize
+
+    try:
+        return summarize(bucket.items())
+    except (msgspec.DecodeError, UnicodeDecodeError) as problem:
+        raise Failure(ERROR, f"the state machines in the snapshot are damaged: {problem}") from None
 
 
 def _members(text: str) -> dict[str, tuple[str, ...]]:

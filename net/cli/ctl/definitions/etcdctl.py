@@ -12,6 +12,7 @@ from tercet.net.cli.goflags.parser import Flag, bool_flag, text_flag
 
 from .auth import AUTH, ROLE, USER
 from .command import Command, Program, group
+from .machine import MACHINE
 from .register import REGISTER
 
 __all__ = ["ETCDCTL", "SNAPSHOT_FILES", "WRITE_OUT", "common_commands"]
@@ -512,6 +513,7 @@ ETCDCTL: Final = Program(
         "A simple command line client for etcd3.",
         children=(
             *_KEY_VALUE, *_CLUSTER, *_STREAMS, _MEMBER, *_COPIES, AUTH, USER, ROLE, _CHECK, _CALL, REGISTER,
+            MACHINE,
             Command("options", "Show the global command-line flags", "commands.help:options"),
             *common_commands("etcdctl"),
         ),

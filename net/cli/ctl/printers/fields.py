@@ -170,6 +170,11 @@ def _named(*names: str) -> Callable[[Any], Fields]:
     return lambda values: zip(names, values, strict=True)
 
 
+def _db_machines(machines: Any) -> Fields:
+    for one in machines:
+        yield from _named("Machine", "MachineVersion", "MachineRows", "MachineSize")(one)
+
+
 _FORMATTERS: Final[dict[str, Callable[[Any], Fields]]] = {
     "get": _get, "put": _put, "delete": _delete, "txn": _txn, "watch": _watch, "grant": _lease,
     "keep_alive": _lease, "time_to_live": _time_to_live, "leases": _leases, "revoke": _header,
@@ -177,7 +182,7 @@ _FORMATTERS: Final[dict[str, Callable[[Any], Fields]]] = {
     "role_get": _role_get, "role_list": _role_list, "role_add": _header, "role_delete": _header,
     "role_grant": _header, "role_revoke": _header, "user_add": _header, "user_delete": _header,
     "user_passwd": _header, "user_grant": _header, "user_revoke": _header,
-    "db_status": _named("Hash", "Revision", "Keys", "Size", "Version"),
+    "db_status": _named("Hash", "Revision", "Keys", "Size", "Version"), "db_machines": _db_machines,
     "db_hash": _named("Hash", "Hash revision", "Compact revision"),
 }  # fmt: skip
 

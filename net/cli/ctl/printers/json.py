@@ -134,10 +134,15 @@ def _health(responses: Any, *_: Any) -> str:
     return f"[{','.join(parts)}]" if responses else "null"
 
 
-def _db_status(response: Any, *_: Any) -> str:
+def _db_status(response: Any, *machines: Any) -> str:
+    listed = ",".join(
+        f'{{"name":{_text(one.name)},"version":{one.version},"rows":{one.rows},"size":{one.size}}}'
+        for one in machines
+    )
+    more = listed and f',"machines":[{listed}]'
     return (
         f'{{"hash":{response.hash},"revision":{response.revision},"totalKey":{response.total_key},'
-        f'"totalSize":{response.total_size},"version":{_text(response.version)}}}'
+        f'"totalSize":{response.total_size},"version":{_text(response.version)}{more}}}'
     )
 
 
@@ -154,7 +159,6 @@ _FORMATTERS: Final[dict[str, Callable[..., str]]] = {
     "status": _per_endpoint("Status"),
     "hashkv": _per_endpoint("HashKV"),
     "health": _health,
-    "db_status": _db_status,
     "db_hash": _db_hash,
 }
 
@@ -169,6 +173,9 @@ class JsonPrinter:
         self.value_only = False
 
     def show(self, kind: str, response: Any, *more: Any) -> None:
+        if kind == "db_status":
+            write(_db_status(response, *more) + "\n")
+            return
         shape = _FORMATTERS.get(kind)
         text = shape(response) if shape else message_json(response)
         if self._hex and kind.startswith("member_"):

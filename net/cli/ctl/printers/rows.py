@@ -68,6 +68,10 @@ def _db_status(response: Any) -> list[list[str]]:
     ]
 
 
+def _db_machines(machines: Any) -> list[list[str]]:
+    return [[one.name, str(one.version), str(one.rows), size_text(one.size)] for one in machines]
+
+
 def _bool_text(value: bool) -> str:
     return "true" if value else "false"
 
@@ -81,6 +85,7 @@ HEADERS: Final = {
         "downgrade target version", "downgrade enabled",
     ),
     "hashkv": ("endpoint", "hash", "hash revision"),
+    "db_machines": ("state machine", "version", "rows", "size"),
     "db_status": ("hash", "revision", "total keys", "total size", "version"),
     "db_hash": ("hash", "hash revision", "compact revision"),
 }  # fmt: skip
@@ -89,6 +94,7 @@ ROWS: Final[dict[str, Callable[[Any], list[list[str]]]]] = {
     "health": _health,
     "status": _status,
     "hashkv": _hashkv,
+    "db_machines": _db_machines,
     "db_status": _db_status,
     "db_hash": lambda numbers: [list(map(str, numbers))],
 }

@@ -163,6 +163,9 @@ class SimplePrinter:
             write_bytes(self._bytes_kinds[kind](response))
         elif kind == "health":
             _print_health(response)
+        elif kind == "db_machines":
+            for row in ROWS[kind](response):
+                write("state machine {} (version: {}, rows: {}, size: {})\n".format(*row))
         elif kind in ROWS:
             write_bytes("".join(", ".join(row) + "\n" for row in ROWS[kind](response)).encode())
         elif kind in _FORMATTERS:

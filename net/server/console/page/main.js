@@ -8,6 +8,7 @@ const VIEWS = {
   leases: { name: "Leases & locks", show: showLeases, draw: drawLeases },
   raft: { name: "Raft, live", show: showRaft, draw: null },
   services: { name: "Services", show: showServices, draw: drawServices },
+  machines: { name: "State machines", show: showMachines, draw: null },
 };
 const page = { name: "", writes: false, ended: null };
 const writing = () => page.writes;

@@ -1,0 +1,112 @@
+"""``machine``: inspect user state machines. This command is a Tercet extension."""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+from tercet.core.wire.proto import machines_pb2 as rpc
+from tercet.net.cli.goflags.go_format import size_text
+
+from ..blocking_client import call_once
+from ..context import Context
+from ..output import write, write_error
+from ..printers.printer import unsupported
+
+__all__ = ["events", "reset_time", "show", "timers"]
+
+
+def show(context: Context) -> None:
+    """Run ``machine show NAME [FIELD]``."""
+    context.require(
+        len(context.arguments) in (1, 2), "machine show needs NAME [FIELD]; 'tercetctl call' lists the names"
+    )
+    name, field = [*context.arguments, ""][:2]
+    found = _inspect(context, field=field)
+    if not field:
+        totals = {
+            "rows": found.rows,
+            "size": found.size,
+            "timers": found.timer_count,
+            "events": found.event_count,
+        }
+        lines = [
+            f"{name}  (version: {found.version}, size: {size_text(found.size)}, rows: {found.rows}, "
+            f"timers: {found.timer_count}, events: {found.event_count})",
+            *(f"  {one.name} = {one.value or f'dict (items: {one.item_count})'}" for one in found.fields),
+        ]
+        fields = [_field(one) for one in found.fields]
+        _print(context, found, {"version": found.version, **totals, "fields": fields}, lines)
+    elif found.fields and not found.fields[0].is_dict:
+        _print(context, found, _field(found.fields[0]), [found.fields[0].value])
+    else:
+        items = [
+            {"key": json.loads(one.key), "value": json.loads(one.value), "is_cut": one.is_cut}
+            for one in found.items
+        ]
+        document = {"name": field, "item_count": sum(one.item_count for one in found.fields), "items": items}
+        _print(context, found, document, [f"{one.key}: {one.value}" for one in found.items])
+
+
+def _field(field: rpc.InspectedField) -> dict[str, Any]:
+    if field.is_dict:
+        return {"name": field.name, "item_count": field.item_count}
+    return {"name": field.name, "value": json.loads(field.value), "is_cut": field.is_cut}
+
+
+def timers(context: Context) -> None:
+    """Run ``machine timers NAME``."""
+    found = _inspect(context, part=rpc.InspectRequest.TIMERS)
+    listed, lines = [], []
+    for one in found.timers:
+        listed.append({
+            "name": one.name, "due": one.due_unix_ms / 1000, "method": one.method,
+            "arguments": json.loads(one.arguments), "is_cut": one.is_cut,
+        })  # fmt: skip
+        due = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=one.due_unix_ms)
+        name = json.dumps(one.name, ensure_ascii=False)  # it may contain control characters
+        lines.append(f"{due:%Y-%m-%dT%H:%M:%SZ}  {name}  {one.method} {one.arguments}")
+    _print(context, found, {"count": found.timer_count, "timers": listed}, lines)
+
+
+def events(context: Context) -> None:
+    """Run ``machine events NAME``."""
+    found = _inspect(context, part=rpc.InspectRequest.EVENTS)
+    listed = [{"number": one.number, "type": one.type, "data": json.loads(one.data)} for one in found.events]
+    lines = [f"{one.number}  {one.type} {one.data}" for one in found.events]
+    _print(context, found, {"count": found.event_count, "events": listed}, lines)
+
+
+def reset_time(context: Context) -> None:
+    """Run ``machine reset-time``."""
+    context.require(
+        not context.arguments, "machine reset-time takes no arguments: all state machines share the time"
+    )
+    is_json = _is_json(context)
+    call_once(
+        context.settings(), "/tercetpb.Machines/ResetTime", rpc.ResetTimeRequest(), rpc.ResetTimeResponse
+    )
+    write("{}\n" if is_json else "OK\n")
+
+
+def _is_json(context: Context) -> bool:
+    if context.printer.format not in ("simple", "json"):
+        raise unsupported(context.printer.format)
+    return context.printer.format == "json"
+
+
+def _inspect(context: Context, **selection: Any) -> rpc.InspectResponse:
+    limit, after = context.number("limit"), context.text("after")
+    context.require(1 <= limit <= 1000, f"--limit must be 1 to 1000, got {limit}; continue with --after")
+    request = rpc.InspectRequest(machine=context.arguments[0], limit=limit, after=after, **selection)
+    return call_once(context.settings(), "/tercetpb.Machines/Inspect", request, rpc.InspectResponse)
+
+
+def _print(context: Context, found: rpc.InspectResponse, document: dict[str, Any], lines: list[str]) -> None:
+    if _is_json(context):
+        write(json.dumps({**document, "next": found.next}, separators=(",", ":")) + "\n")
+        return
+    write("".join(f"{line}\n" for line in lines))
+    if found.next:
+        write_error(f"There are more results. Continue with --after {found.next}\n")

@@ -1,0 +1,223 @@
+"""The Inspect RPC: previews of values, pages, bounded work, permissions and linearizability."""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, datetime
+from typing import Any
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.msgpack import Ext, encode
+
+import tercet
+from tercet.core.errors import TercetError
+from tercet.core.mvcc.incremental import finish
+from tercet.core.rpc_errors import RpcError, Status
+from tercet.core.wire.proto import auth_pb2, rpc_pb2
+from tercet.core.wire.proto.machines_pb2 import InspectRequest, InspectResponse, ResetTimeRequest
+from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.inspection import LIMIT_MAX, RESPONSE_BYTES, inspect
+from tercet.net.statemachine.layout import SCHEMAS, TIME, Time, Timer, numbered
+from tercet.net.statemachine.preview import CUT, PREVIEW_BYTES, preview
+from tercet.net.statemachine.schema import Schema, shape_of, table_shape
+from tercet.sim.faults.operator import call_unary
+
+from ...core.steps import calls_per_step
+from ...e2e.shop_machine import Shop
+from ..client.world import ClusterEnv, with_cluster
+
+OPTIONS = {"machines": (definition_of(Shop),), "bcrypt_cost": 4}
+PARTS = {"items": {"field": "d"}, "timers": {"part": "TIMERS"}, "events": {"part": "EVENTS"}}
+
+
+class Point(msgspec.Struct, frozen=True):
+    x: int
+
+
+@pytest.mark.parametrize(
+    ("value", "shown"),
+    [
+        (b"\x00\xff", "AP8="),
+        ([float("nan"), float("inf"), float("-inf")], ["NaN", "Infinity", "-Infinity"]),
+        ({1: "a", "b": 2}, {"1": "a", "b": 2}),
+        ({1: "a", "1": "b"}, [[1, "a"], ["1", "b"]]),
+        ({(1, "a"): None, Point(2): True}, [[[1, "a"], None], [{"x": 2}, True]]),
+        (datetime(2030, 1, 2, tzinfo=UTC), "2030-01-02T00:00:00Z"),
+        (Ext(5, b"abc"), {"ext": 5, "data": "YWJj"}),
+    ],
+)
+def test_preview_shows_values_that_json_lacks(value: Any, shown: Any) -> None:
+    text, is_cut = preview(encode(value))
+    assert (json.loads(text), is_cut) == (shown, False)
+
+
+_SCALARS = st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.text(max_size=300)
+
+
+@given(
+    st.recursive(
+        _SCALARS | st.floats(allow_nan=False, allow_infinity=False),
+        lambda inner: st.lists(inner, max_size=20) | st.dictionaries(st.text(max_size=5), inner, max_size=20),
+        max_leaves=20,
+    )
+)
+def test_preview_of_a_json_value_equals_that_value(value: Any) -> None:
+    text, is_cut = preview(encode(value))
+    assert is_cut or json.loads(text) == value
+    assert not is_cut or len(encode(value)) > 1000
+
+
+@given(st.sampled_from([b"", b"\x93", b"\x82", b"\xd7\xff", b"\xc7\x0c\xff"]), st.binary(max_size=40))
+def test_preview_of_any_bytes_is_json(start: bytes, rest: bytes) -> None:
+    json.loads(preview(start + rest)[0])
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        encode("é" * 10**6), encode("\0" * 10**6), encode(bytes(10**6)), encode([0] * 10**6),
+        encode(dict.fromkeys(range(10**5))), encode(Ext(1, bytes(10**6))), b"\x91" * 10**4 + b"\0",
+        b"\x81" * 10**4 + bytes(10**4 + 1),
+    ],
+    ids=range(8),
+)  # fmt: skip
+def test_preview_cuts_a_huge_value_and_stays_json(data: bytes) -> None:
+    text, is_cut = preview(data)
+    assert is_cut and CUT in text and len(text) < 7 * PREVIEW_BYTES
+    json.loads(text)
+
+
+def rows(count: int, text: str = "") -> dict[str, dict[bytes, bytes]]:
+    """Return ``count`` items, timers and events. Later timers are due earlier, in pairs."""
+    numbers, data = range(1, count + 1), json.dumps(text)
+    timers = (Timer(f"t{n}", 1000.0 + (count - n) // 2, "fire", data) for n in numbers)
+    return {
+        SCHEMAS: {b"m": encode(Schema(3, {"d": table_shape(int, str), "n": shape_of(int)}))},
+        TIME: {b"": encode(Time(500, shift=100))},
+        "m": {b"n": encode(7)},
+        "m.d": {encode(n): numbered(n) + encode(text) + encode(n) for n in numbers},
+        "m/timers": {one.name.encode(): encode(one) for one in timers},
+        "m/events": {b"%d" % n: numbered(n) + encode("E") + encode(data) for n in numbers},
+    }
+
+
+def read_all(groups: Any, part: str, limit: int) -> list[Any]:
+    found, after = [], ""
+    while True:
+        page = finish(
+            inspect(groups, InspectRequest(machine="m", limit=limit, after=after, **PARTS.get(part, {})))
+        )
+        assert page.ByteSize() < RESPONSE_BYTES + 15 * PREVIEW_BYTES
+        assert 0 < len(getattr(page, part)) <= min(limit, LIMIT_MAX)
+        found += getattr(page, part)
+        if not (after := page.next):
+            return found
+
+
+@pytest.mark.parametrize(
+    ("count", "limit", "size"), [(6, 1, 0), (6, 3, 0), (2500, 10**6, 0), (80, 1000, 20_000)]
+)
+def test_pages_have_every_element_once_and_in_order(count: int, limit: int, size: int) -> None:
+    groups, numbers = rows(count, "x" * size), list(range(1, count + 1))
+    assert [one.name for one in read_all(groups, "fields", limit)] == ["d", "n"]
+    assert [int(one.key) for one in read_all(groups, "items", limit)] == numbers
+    assert [one.number for one in read_all(groups, "events", limit)] == numbers[::-1]
+    timers = read_all(groups, "timers", limit)
+    assert len({one.name for one in timers}) == count and timers[0].is_cut == bool(size)
+    assert [one.due_unix_ms for one in timers] == [900_000 + n // 2 * 1000 for n in range(count)]
+
+
+@pytest.mark.parametrize(
+    "selection",
+    [{}, {"field": "d", "after": "14000"}, {"part": "TIMERS"}, {"part": "EVENTS", "after": "500"}],
+    ids=str,
+)
+def test_work_per_step_does_not_grow_with_the_rows(selection: dict[str, str]) -> None:
+    counts = calls_per_step(inspect(rows(15_000), InspectRequest(machine="m", limit=1000, **selection)))
+    assert len(counts) > 10 and max(counts) < 10_000
+
+
+@pytest.mark.parametrize(
+    ("selection", "code"),
+    [
+        ({"machine": "m/timers"}, Status.NOT_FOUND),
+        ({"field": "x"}, Status.NOT_FOUND),
+        ({"part": 9}, Status.INVALID_ARGUMENT),
+        ({"part": "TIMERS", "field": "d"}, Status.INVALID_ARGUMENT),
+        *(({**one, "after": "²/z"}, Status.INVALID_ARGUMENT) for one in PARTS.values()),
+        ({"field": "d", "after": "9" * 30}, Status.INVALID_ARGUMENT),
+    ],
+)
+def test_invalid_request_is_rejected(selection: dict[str, Any], code: Status) -> None:
+    with pytest.raises(RpcError) as raised:
+        finish(inspect(rows(1), InspectRequest(**{"machine": "m", **selection})))
+    assert raised.value.code == code
+
+
+async def total(db: tercet.Client, machine: str = "shop") -> str:
+    request = InspectRequest(machine=machine, field="total")
+    response = await db._client.call("/tercetpb.Machines/Inspect", request, InspectResponse.FromString)
+    return response.fields[0].value
+
+
+def test_every_member_shows_each_acknowledged_command_and_none_responds_without_a_quorum() -> None:
+    async def test(setting: ClusterEnv) -> None:
+        async with setting.connect() as db:
+            for endpoint in setting.cluster.endpoints:
+                async with tercet.connect(endpoint) as reader:
+                    for _ in range(5):
+                        expected = await db.call(Shop.sold) + 1
+                        await db.call(Shop.order, "ann", "tea", 1, 3600)
+                        assert await total(reader) == str(expected)
+        async with tercet.connect(setting.cluster.endpoints[0]) as reader:
+            await total(reader)
+            setting.sim.crash("n2")
+            setting.sim.crash("n3")
+            with pytest.raises(TercetError):
+                await total(reader)
+
+    with_cluster(test, size=3, options=OPTIONS)
+
+
+def test_inspect_requires_read_permission_on_the_whole_prefix() -> None:
+    read, write = auth_pb2.Permission.READ, auth_pb2.Permission.WRITE
+    grants = {
+        "root": (read, b"x", b""),
+        "operator": (read, b"machine/shop/", b"machine/shop0"),
+        "one-query": (read, b"machine/shop/sold", b""),
+        "most-queries": (read, b"machine/shop/", b"machine/shop/z"),
+        "writer": (write, b"machine/shop/", b"machine/shop0"),
+    }
+
+    async def test(setting: ClusterEnv) -> None:
+        async with setting.connect() as db:
+            await db.call(Shop.order, "ann", "tea", 2, 3600)
+            for name, (kind, key, end) in grants.items():
+                permission = auth_pb2.Permission(permType=kind, key=key, range_end=end)
+                for method, request in (
+                    ("UserAdd", rpc_pb2.AuthUserAddRequest(name=name, password="p")),
+                    ("RoleAdd", rpc_pb2.AuthRoleAddRequest(name=name)),
+                    ("UserGrantRole", rpc_pb2.AuthUserGrantRoleRequest(user=name, role=name)),
+                    (
+                        "RoleGrantPermission",
+                        rpc_pb2.AuthRoleGrantPermissionRequest(name=name, perm=permission),
+                    ),
+                ):
+                    await call_unary(db._client, f"Auth/{method}", request)
+            await call_unary(db._client, "Auth/AuthEnable", rpc_pb2.AuthEnableRequest())
+            with pytest.raises(tercet.Rejected, match="user name is empty"):
+                await total(db)
+        for name in grants:
+            async with setting.connect(user=name, password="p") as db:
+                if name in ("root", "operator"):
+                    assert await total(db) == "2"
+                if name != "root":
+                    with pytest.raises(tercet.Rejected, match="permission denied"):
+                        await total(db, "other" if name == "operator" else "shop")
+                    with pytest.raises(tercet.Rejected, match="permission denied"):
+                        await db._client.call("/tercetpb.Machines/ResetTime", ResetTimeRequest(), bytes)
+
+    with_cluster(test, options=OPTIONS)
