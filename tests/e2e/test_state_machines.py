@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from itertools import count, cycle
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import tercet
 from tercet.jepsen_like.workloads.features.exactly_once import Change, Meter, Undone
 
-from .processes import CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster, Member, environment
+from .processes import CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster, Member, environment, wait_until
 
 GUIDE = Path(__file__).parents[2] / "docs" / "state-machines.md"
 
@@ -124,3 +132,70 @@ def test_class_that_cannot_read_the_state_is_rejected_at_startup(tmp_path: Path,
         member.start()
         assert member.process is not None and member.process.wait(TIMEOUT) == 1
         assert "counter: the field votes.value is stored as int, but the class declares bytes" in member.log
+
+
+_BUDGET = """import random, sys, uuid, tercet
+class Budget(tercet.StateMachine):
+    orders: dict[int, tuple[float, str, str]]
+    tags: set[str]
+
+    @tercet.command
+    def order(self, number: int) -> tuple[float, str, str]:
+        if number in self.orders:
+            raise tercet.Rejected("repeated")
+        self.tags |= {uuid.uuid4().hex, str(random.random())}
+        # The sum is 1.0 only since Python 3.12, and the order of a set differs in every process.
+        self.orders[number] = sum([0.1] * 10), self.tags.pop() + self.tags.pop(), sys.version[:4]
+        return self.orders[number]
+
+    @tercet.query
+    def read(self) -> dict[int, tuple[float, str, str]]:
+        return self.orders
+"""
+#: Members that are killed. For a longer test, set this variable.
+KILLS = int(os.environ.get("MACHINE_KILLS", "3"))
+
+
+def interpreters() -> list[str]:
+    """Return this interpreter, and those of other versions on PATH that have Tercet's dependencies."""
+    others = (shutil.which(f"python3.{minor}") for minor in range(11, 16) if minor != sys.version_info.minor)
+    check = ["-c", "import tercet.net.member"]
+    run = partial(subprocess.run, capture_output=True, env=environment(), timeout=TIMEOUT)
+    return [sys.executable, *(one for one in others if one and not run([one, *check]).returncode)]
+
+
+def test_no_command_is_lost_or_repeated_when_killed_members_return_on_another_python(tmp_path: Path) -> None:
+    (tmp_path / "budget.py").write_text(_BUDGET)
+    flags = ("--machine", f"{tmp_path}/budget.py:Budget", "--corrupt-check-time", "300ms")
+    cluster, pythons = Cluster(tmp_path / "data", 3, flags=flags), interpreters()
+    for member, python in zip(cluster.members, cycle(pythons)):
+        member.program = [python, "-m", "tercet"]
+    results: dict[str, Any] = {}
+    numbers, stopping = count(), threading.Event()
+
+    def order(db: Any) -> None:
+        while not stopping.wait(0.01):
+            number = next(numbers)
+            with suppress(tercet.OutcomeUnknown, tercet.Unreachable):
+                results[str(number)] = db.call("budget.order", number)
+
+    with cluster, tercet.connect_sync(cluster.endpoints, timeout=30) as db, ThreadPoolExecutor() as pool:
+        callers = [pool.submit(order, db) for _ in range(4)]
+        try:
+            for _ in range(KILLS):
+                wanted = len(results) + 20
+                wait_until("20 more commands succeed", lambda wanted=wanted: len(results) > wanted)  # type: ignore[misc]
+                member = cluster.leader()
+                member.stop(signal.SIGKILL)
+                member.program[0] = pythons[(pythons.index(member.program[0]) + 1) % len(pythons)]
+                member.start()
+                cluster.wait_healthy()
+        finally:
+            stopping.set()
+        for caller in callers:
+            caller.result()
+        for member in cluster.members:
+            with tercet.connect_sync(member.endpoint, timeout=30) as one:
+                assert one.call("budget.read").items() >= results.items()
+            assert "alarms" not in member.http("/v3/maintenance/alarm", {"action": "GET"})
+    print(f"{len(results)} commands on Python", *sorted({python for _, _, python in results.values()}))
