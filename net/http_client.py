@@ -101,7 +101,12 @@ class HttpExchange:
     async def receive_more(self) -> None:
         """Receive and parse the next bytes of an incomplete response."""
         try:
-            self.feed(await self._connection.receive(READ_BYTES))
+            data = await self._connection.receive(READ_BYTES)
+            if not (data or self.status):  # h11 would describe its state machine
+                raise ConnectionResetError(
+                    "the server closed the connection without a complete HTTP response"
+                )
+            self.feed(data)
         except (h11.RemoteProtocolError, trio.ClosedResourceError) as problem:
             raise ConnectionResetError(str(problem)) from None
 

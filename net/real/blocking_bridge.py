@@ -39,6 +39,7 @@ from .trio_thread import (
     Operation,
     Stalled,
     TrioThread,
+    Unpicklable,
     check_interpreter,
 )
 
@@ -140,7 +141,7 @@ class _Session(TrioThread):
         return results[0].unwrap()
 
 
-class Connector:
+class Connector(Unpicklable):
     """Provides the session of the current process.
 
     Args:

@@ -25,7 +25,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import partial
 from math import inf
 from queue import Empty, SimpleQueue
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, NoReturn, Self, TypeVar
 
 import trio
 
@@ -35,7 +35,7 @@ from .portable import require_native_threads
 
 __all__ = [
     "BlockingWait", "CannotWait", "ClientClosed", "Deadline", "ForkGuard", "Notifier", "Operation", "Stalled",
-    "TrioThread", "check_interpreter",
+    "TrioThread", "Unpicklable", "check_interpreter",
 ]  # fmt: skip
 
 T = TypeVar("T")
@@ -92,6 +92,16 @@ def check_interpreter() -> None:
         )
 
 
+class Unpicklable:
+    """A part of a client that explains why the client cannot be passed to another process."""
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(
+            "a Tercet client cannot be pickled or deep-copied: pass the endpoints instead, and connect in the"
+            " other process"
+        )
+
+
 class Notifier:
     """An object whose state changes on Trio. ``waiters`` has a function for each wait, which wakes it."""
 
@@ -116,7 +126,7 @@ class _WakeupSockets:
             self.writer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
 
-class TrioThread(Notifier):
+class TrioThread(Notifier, Unpicklable):
     """A context manager that runs the loop. Tasks that are still running at exit are cancelled.
 
     Args:

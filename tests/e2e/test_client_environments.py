@@ -54,6 +54,21 @@ def run_program(cluster: Cluster, text: str) -> list[str]:
     return subprocess.check_output(command, text=True, timeout=TIMEOUT).splitlines()
 
 
+def test_pickling_a_client_says_what_to_do_instead(cluster: Cluster) -> None:
+    def check(*objects: object) -> None:
+        for one in objects:
+            with pytest.raises(TypeError, match="connect in the other process"):
+                pickle.dumps(one)
+
+    async def check_asyncio() -> None:
+        async with tercet.connect(cluster.endpoints, timeout=60) as db:
+            check(db, db.queue("jobs"))
+
+    with tercet.connect_sync(cluster.endpoints, timeout=60) as db:
+        check(db, db.queue("jobs"))
+    asyncio.run(check_asyncio())
+
+
 def test_call_works_in_atexit_and_raises_in_finalizers(cluster: Cluster) -> None:
     program = """
         import atexit

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -103,6 +104,45 @@ def test_unregistered_command_is_not_drained_and_is_killed_after_the_grace_perio
         job.number()
         job.terminate()
         assert job.wait(TIMEOUT) == 137
+
+
+def test_suspended_command_is_resumed_so_that_it_handles_the_stop_signal(cluster: Cluster) -> None:
+    with register(cluster, "--drain=0 --grace-period=1h", "sh", "-c", "echo $$; kill -STOP $$") as job:
+        stat = Path(f"/proc/{job.number()}/stat")
+        wait_until("the command is suspended", lambda: ") T " in stat.read_text())
+        job.terminate()
+        assert job.wait(TIMEOUT) == 143
+
+
+@pytest.mark.parametrize("stderr", ["full", "full and non-blocking", "without a reader", "closed"])
+def test_unusable_stderr_affects_neither_the_registration_nor_the_stop(cluster: Cluster, stderr: str) -> None:
+    script = f"""
+import contextlib, os, sys
+reader, writer = os.pipe2(os.O_NONBLOCK)
+with contextlib.suppress(BlockingIOError):
+    while True:
+        os.write(writer, bytes(4096))
+os.set_blocking(writer, {stderr == "full"})
+if {stderr == "without a reader"}:
+    os.close(reader)
+os.dup2(writer, 2)
+if {stderr == "closed"}:
+    os.close(2)
+os.execv(sys.argv[1], sys.argv[1:])
+"""
+    with register(cluster, "--drain=1ms", "sleep", "600", prefix=[sys.executable, "-c", script]) as job:
+        wait_until("the instance is registered", lambda: is_registered(cluster))
+        job.terminate()
+        assert job.wait(TIMEOUT) == 143 and not is_registered(cluster)
+
+
+def test_repeated_check_header_sends_all_values(cluster: Cluster) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(TIMEOUT)
+        flags = f"--check=http://127.0.0.1:{server.getsockname()[1]} --check-timeout=60s"
+        flags += "".join(f" --check-header={one}" for one in ("X-A:1", "x-a:2", "Cookie:a=1", "Cookie:b=2"))
+        with register(cluster, flags), server.accept()[0] as connection:
+            assert {b"X-A: 1, 2", b"Cookie: a=1; b=2"} <= set(connection.recv(4096).splitlines())
 
 
 def test_each_further_ctrl_c_skips_a_wait(cluster: Cluster) -> None:

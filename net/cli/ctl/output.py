@@ -2,10 +2,20 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Final
 
-__all__ = ["log", "write", "write_bytes", "write_error"]
+__all__ = ["errors_in_background", "log", "write", "write_bytes", "write_error"]
+
+#: The limits of ``errors_in_background``: the queued messages, and the wait for them at the end.
+QUEUED_MESSAGES_MAX: Final = 1000
+FLUSH_SECONDS: Final = 1.0
+
+_queue_error: Callable[[bytes], None] | None = None
 
 
 def write_bytes(data: bytes) -> None:
@@ -20,9 +30,50 @@ def write(text: str) -> None:
 
 
 def write_error(text: str) -> None:
-    """Write text to standard error."""
-    sys.stderr.buffer.write(text.encode("utf-8", "surrogateescape"))
-    sys.stderr.buffer.flush()
+    """Write text to standard error, unless that was closed at startup."""
+    data = text.encode("utf-8", "surrogateescape")
+    if _queue_error is not None:
+        _queue_error(data)
+    elif sys.stderr is not None:
+        sys.stderr.buffer.write(data)
+        sys.stderr.buffer.flush()
+
+
+@contextmanager
+def errors_in_background() -> Iterator[None]:
+    """During the body, ``write_error`` and ``log`` neither block nor raise.
+
+    A thread writes the messages. They are dropped if the reader has exited or is too far behind.
+    """
+    import queue  # lazy: only a supervisor needs these
+    import threading
+
+    global _queue_error
+    if sys.stderr is None:  # its descriptor may now belong to a socket
+        yield
+        return
+    descriptor = sys.stderr.fileno()
+    messages = queue.SimpleQueue[bytes | None]()
+
+    def put(data: bytes) -> None:
+        if messages.qsize() < QUEUED_MESSAGES_MAX:
+            messages.put(data)
+
+    def write_messages() -> None:
+        while (data := messages.get()) is not None:
+            with suppress(OSError):
+                while data:  # not through ``sys.stderr``, whose lock the exit of the process needs
+                    data = data[os.write(descriptor, data) :]
+
+    thread = threading.Thread(target=write_messages, name="stderr", daemon=True)
+    thread.start()
+    _queue_error = put
+    try:
+        yield
+    finally:
+        _queue_error = None
+        messages.put(None)
+        thread.join(FLUSH_SECONDS)
 
 
 def log(level: str, message: str, **fields: object) -> None:

@@ -107,8 +107,10 @@ class Supervisor:
             if not self._exited.is_set():
                 self._report(f"sending {portable.signal_name(self._stop_signal)} to the command")
                 self._send(self._stop_signal)
+                _resume(process.pid)
                 await self._exited.wait()
             portable.signal_group(process.pid, self._stop_signal)
+            _resume(process.pid)
             while portable.signal_group(process.pid, 0):  # noqa: ASYNC110 - there is no event for this
                 await trio.sleep(POLL_SECONDS)
             return
@@ -154,3 +156,9 @@ class Supervisor:
             else:
                 with suppress(ChildProcessError):
                     os.waitpid(pid, 0)  # noqa: ASYNC222 - it has exited
+
+
+def _resume(group: int) -> None:
+    """Send SIGCONT, as systemd does: a suspended process would not handle its stop signal."""
+    for number in portable.signals_named("CONT"):
+        portable.signal_group(group, number)

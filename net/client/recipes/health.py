@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import re
+import string
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import closing, suppress
 from dataclasses import KW_ONLY, dataclass, field
@@ -291,13 +292,17 @@ class _HttpCheck:
         with closing(await (self._dialer if own else self._foreign_dialer).dial(_origin(url))) as connection:
             exchange = HttpExchange(connection, "GET", target, fields, head_bytes_max=HEAD_BYTES_MAX)
             await exchange.send()
-            await exchange.receive_head()
+            try:
+                await exchange.receive_head()
+            except OSError:
+                if not exchange.status:  # otherwise an invalid body has arrived together with the head
+                    raise
             location = exchange.headers.get(b"location", b"") if exchange.status // 100 == 3 else b""
             is_page = b"html" in exchange.headers.get(b"content-type", b"")  # too noisy for a message
             await self._read_body(exchange, keep=not (location or is_page))
         if not location and exchange.status // 100 != 2:
             raise OSError(f"HTTP status {exchange.status}")
-        return location.decode(errors="replace")
+        return quote(location, safe=string.punctuation)  # the bytes need not be UTF-8
 
     async def _read_body(self, exchange: HttpExchange, *, keep: bool) -> None:
         """Read the start of the body. The check's timeout no longer applies, and neither does an error."""

@@ -93,6 +93,27 @@ async def test_http_check_depends_on_the_final_status(path: str, expected: str) 
     assert problem.endswith(expected) and bool(problem) == bool(expected)
 
 
+@pytest.mark.parametrize(
+    ("response", "expected"),
+    [
+        (b"", "the server closed the connection without a complete HTTP response"),
+        (b"+PONG\r\n", "the server closed the connection without a complete HTTP response"),
+        (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nnot a chunk\r\n", ""),
+        (b"HTTP/1.1 302 Found\r\nLocation: /caf\xe9\r\n\r\n", ""),
+    ],
+)
+async def test_http_check_of_an_unusual_response(response: bytes, expected: str) -> None:
+    async def respond(stream: trio.SocketStream) -> None:
+        redirected = b"GET /caf%E9 " in await stream.receive_some()
+        await stream.send_all(b"HTTP/1.0 200 OK\r\n\r\n" if redirected else response)
+
+    listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    async with trio.open_nursery() as nursery:
+        await nursery.start(trio.serve_listeners, respond, listeners)
+        assert await problem_of(f"http://127.0.0.1:{listeners[0].socket.getsockname()[1]}") == expected
+        nursery.cancel_scope.cancel()
+
+
 async def test_headers_and_credentials_reach_the_instance_but_no_other_host() -> None:
     with serving() as server:
         path = f"/302/http://web.example.com/302/http://localhost:{server.server_port}/200"

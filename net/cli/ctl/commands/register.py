@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-
 import trio
 
 from tercet.net.client.recipes.health import HealthCheck, HealthMonitor
@@ -14,7 +12,7 @@ from tercet.net.real import portable
 from ..connect import connect, world
 from ..context import Context
 from ..errors import BAD_ARGS, Failure
-from ..output import write_error
+from ..output import errors_in_background, write_error
 from ..settings import Settings
 from ..supervisor import Supervisor
 
@@ -39,15 +37,21 @@ def register(context: Context) -> None:
         if name in ("drain", "grace-period"):
             context.require(context.seconds(name) >= 0, f"--{name} must not be negative")
     context.require(context.number("ttl") > 0, "--ttl must be at least 1 second")
-    context.run(_register, context, context.settings())
+    # The command shares stderr, and can fill it. That must not delay renewals, checks, signals or the exit.
+    with errors_in_background():
+        try:
+            context.run(_register, context, context.settings())
+        except Failure as failure:
+            if failure.text:
+                write_error(f"Error: {failure.text}\n")
+            raise Failure(failure.status, "") from None
 
 
 async def _register(context: Context, settings: Settings) -> None:
     service, address, *command = context.arguments
 
     def report(status: str) -> None:
-        with suppress(OSError):  # a log reader that has exited must not stop the service
-            write_error(f"{service} {address}: {status}\n")
+        write_error(f"{service} {address}: {status}\n")
 
     try:
         value = instance_value(context.number("weight"), context.texts("tag")).encode()
@@ -83,12 +87,15 @@ def _monitor(context: Context) -> HealthMonitor | None:
     """Return the monitor for ``--check``, if that is given. Raises ``ValueError``."""
     if not context.texts("check"):
         return None
-    headers = [text.partition(":") for text in context.texts("check-header")]
-    if not all(colon for _, colon, _ in headers):
-        raise ValueError("--check-header needs 'NAME: VALUE'")
+    headers: dict[str, list[str]] = {}
+    for name, colon, value in (text.partition(":") for text in context.texts("check-header")):
+        if not colon:
+            raise ValueError("--check-header needs 'NAME: VALUE'")
+        headers.setdefault(name.lower(), []).append(value.strip())
     check = HealthCheck(
         context.texts("check")[0],
-        headers={name: value.strip() for name, _, value in headers},
+        # Repeated fields combine as in RFC 9110, section 5.3, and RFC 6265, section 5.4.
+        headers={name: ("; " if name == "cookie" else ", ").join(values) for name, values in headers.items()},
         server_name=context.text("check-tls-server-name"),
         skip_verify=context.flag("check-tls-skip-verify"),
         cacert=context.text("check-cacert"),
