@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import shlex
+import socketserver
 import ssl
 import subprocess
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -66,6 +68,31 @@ def test_tercetctl_names_the_tls_problem(cluster: Cluster, arguments: str, expec
         return line
 
     wait_until(first_line, lambda: expected in first_line())
+
+
+def test_tercetctl_suggests_http_if_the_peer_closes_the_connection_during_the_handshake() -> None:
+    class Close(socketserver.BaseRequestHandler):  # as a client port of etcd without TLS does
+        def handle(self) -> None:
+            self.request.recv(65536)
+
+    with socketserver.TCPServer((HOST, 0), Close) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        argv = [*CTL, "--command-timeout=300ms", f"--endpoints=https://{HOST}:{server.server_address[1]}"]
+
+        def errors() -> str:
+            done = subprocess.run([*argv, "get", "a"], capture_output=True, text=True, env=environment())
+            return done.stderr
+
+        try:
+            wait_until(errors, lambda: "try http://" in errors())
+        finally:
+            server.shutdown()
+
+
+def test_top_prints_once_without_a_terminal() -> None:
+    argv = [*TERCET, "top", f"--endpoints={HOST}:1"]
+    done = subprocess.run(argv, capture_output=True, text=True, env=environment(), timeout=TIMEOUT)
+    assert done.returncode == 1 and "refused" in done.stdout
 
 
 def test_top_names_the_missing_certificate(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:

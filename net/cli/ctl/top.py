@@ -165,15 +165,17 @@ def _row(
 def top(endpoints: tuple[str, ...], cacert: str, cert: str, key: str, interval: float, once: bool) -> None:
     """Monitor the leader, replication lag and fault tolerance. Press Ctrl-C to exit."""
     tls = ClientTls(ca_file=cacert, cert_file=cert, key_file=key) if cacert or cert else None
+    console = Console()
+    once = once or not console.is_terminal  # a live display would write nothing to a pipe until Ctrl-C
     timeout = ONCE_TIMEOUT_SECONDS if once else TIMEOUT_SECONDS
     urls = tuple(url for text in endpoints for url in text.split(",") if url) or ("",)
-    poller, console = StatusPoller(Settings(urls, timeout, tls, None)), Console()
+    poller = StatusPoller(Settings(urls, timeout, tls, None))
     status = poller.poll()
     if once:
         console.print(render(status))
         raise SystemExit(0 if status.members and status.fault_tolerance()[0] >= 0 else 1)
     try:
-        with Live(render(status), console=console, auto_refresh=False, screen=console.is_terminal) as live:
+        with Live(render(status), console=console, auto_refresh=False, screen=True) as live:
             while True:
                 time.sleep(interval)
                 live.update(render(poller.poll()), refresh=True)
