@@ -404,7 +404,7 @@ class UserCode(Protocol):
         """Run a job to its end, and each of its calls for at most ``seconds``. This need not be a checkpoint.
 
         The job may run in another thread while other tasks go on, so it must not touch their state. ``close``
-        may be called from any thread, and asks the job to end after its current call.
+        may be called from any thread, and makes the job end after its current call.
         """
 
 

@@ -1,8 +1,8 @@
 """Run user code in a worker thread, with a time limit (``World.user_code``).
 
 The thread keeps user code away from the member. It cannot block the event loop, a signal handler cannot raise
-inside it, and the exception that interrupts it cannot land in the member's code. The loop waits for a short
-job in place, which costs two context switches, and goes on with other work during a long one.
+inside it, and the exception that interrupts it cannot land in the member's code. The loop blocks for a short
+job, which costs two context switches, and goes on with other work during a long one.
 
 A call that exceeds its limit is abandoned: the job continues in a new thread, so it does not matter whether
 the call sleeps, waits for a lock or catches the interrupt. Only a C function that holds the GIL still blocks
@@ -30,7 +30,7 @@ from ..world import Interrupted, UserCall, UserJob
 
 __all__ = ["ThreadedUserCode", "raise_in_thread"]
 
-#: The event loop waits in place for this long. Then the job should end soon, and the loop polls for that.
+#: The event loop blocks for this long. Then the job should end soon, and the loop polls for that.
 BLOCK_SECONDS: Final = 0.01
 _POLL_SECONDS: Final = 0.002
 #: One poll counts for at most this long, so that a paused process does not use up the limit of a call.

@@ -33,7 +33,7 @@ __all__ = ["ENTRY_BYTES", "Batch", "Evaluator", "Progress"]
 ENTRY_BYTES: Final = 256 << 10
 #: Timers of one state machine per entry, so that they leave room for calls.
 TIMERS_PER_ENTRY: Final = 256
-#: A timer that needs space in a full database, or a thread, is tried again after this many seconds.
+#: A timer that needs space in a full database, or a thread, is retried after this many seconds.
 _BLOCKED_SECONDS: Final = 1.0
 _NO_SPACE: Final = Failure(NO_SPACE.code, NO_SPACE.message)
 _RESPONSE_FULL: Final = Failure(

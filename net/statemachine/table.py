@@ -20,7 +20,7 @@ from .layout import NUMBERED_BYTES, Write, last_number, numbered, short_key
 
 __all__ = ["ItemCodec", "Table", "UnloadedItems"]
 
-#: Items that a scan decodes at once. It starts with one, because a loop often ends early.
+#: Items that a scan decodes together. It starts with one, because a loop often ends early.
 _PAGE_MAX: Final = 1024
 _MISSING: Final = object()
 _split: Final = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw, msgspec.Raw]).decode
@@ -144,7 +144,7 @@ class Table(MutableMapping[Any, Any], _Dict):
         self._size = len(rows)
         self._is_cleared = False
         # These are indexed by the key of the row.
-        self._values: dict[bytes, Any] = {}  # read or written; the call may change them in place
+        self._values: dict[bytes, Any] = {}  # read or written; the call may mutate them
         self._deleted: dict[bytes, None] = {}  # stored rows; also those that were inserted again
         self._new: dict[bytes, Any] = {}  # the inserted keys, in order
 

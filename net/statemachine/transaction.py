@@ -42,7 +42,7 @@ __all__ = ["Activation", "Outcome", "Scope", "Transaction"]
 
 
 class Scope(msgspec.Struct, frozen=True):
-    """What the calls of one state machine read."""
+    """The class, the rows and the time for the calls of one state machine."""
 
     definition: Definition
     rows: Rows

@@ -1,8 +1,8 @@
 """Check client sessions, timers and events with a counter that is not idempotent.
 
 Each call adds 1, draws a random ticket, sets a timer and emits an event. The client retries by itself, some
-calls are sent twice at once, and an unknown outcome does not end the check: the model lasts for the whole
-run. One subscription delivers all events, which must show:
+calls are sent twice concurrently, and an unknown outcome does not end the check: the model lasts for the
+whole run. One subscription delivers all events, which must show:
 
 - The counter equals the successful calls, plus at most those whose outcome stayed unknown.
 - No call is applied twice, a rejected call is not applied, and a retry returns the original result.
