@@ -103,14 +103,16 @@ class Supervisor:
         self.draining.cancel()
         if (process := self._process) is None:
             return
+        # SIGCONT follows, as in systemd: a suspended process would not handle its stop signal.
+        signals = (self._stop_signal, *portable.signals_named("CONT"))
         with self._stopping, trio.move_on_after(self._grace_period):
             if not self._exited.is_set():
                 self._report(f"sending {portable.signal_name(self._stop_signal)} to the command")
-                self._send(self._stop_signal)
-                _resume(process.pid)
+                for number in signals:
+                    self._send(number)
                 await self._exited.wait()
-            portable.signal_group(process.pid, self._stop_signal)
-            _resume(process.pid)
+            for number in signals:
+                portable.signal_group(process.pid, number)
             while portable.signal_group(process.pid, 0):  # noqa: ASYNC110 - there is no event for this
                 await trio.sleep(POLL_SECONDS)
             return
@@ -156,9 +158,3 @@ class Supervisor:
             else:
                 with suppress(ChildProcessError):
                     os.waitpid(pid, 0)  # noqa: ASYNC222 - it has exited
-
-
-def _resume(group: int) -> None:
-    """Send SIGCONT, as systemd does: a suspended process would not handle its stop signal."""
-    for number in portable.signals_named("CONT"):
-        portable.signal_group(group, number)
