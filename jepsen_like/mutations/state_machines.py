@@ -77,11 +77,11 @@ def _remove_from_index(self: TimerQueue, timer: Timer) -> int:
     return 0
 
 
-def _keep_replaced_timers(self: Transaction) -> list[Any]:
+def _keep_replaced_timers(self: Transaction, timers: Any, events: Any) -> list[Any]:
     rows = self.scope.rows
     return [
         one
-        for one in _effects(self)
+        for one in _effects(self, timers, events)
         if not (one[0].endswith("/timers") and one[2] and one[1] in rows[one[0]])
     ]
 

@@ -67,7 +67,7 @@ class _Run:
         self.job = job
         self.seconds = seconds
         self.close = close
-        self.verified: int | None = None  # further calls that have returned in the trial; None: no trial
+        self.verified: int | None = None  # further calls that have passed the trial; None: no trial
         self.trial_failure: Interrupted | None = None  # of the call after those
         self.error: BaseException | None = None  # of the job itself
         self.finished = threading.Lock()
@@ -158,8 +158,9 @@ class ThreadedUserCode:
                     worker = self._start(run, interrupted)
         except BaseException:  # the member is stopping
             close()
-            while worker is not None and not self._abandon(worker):
-                if run.finished.acquire(timeout=_POLL_SECONDS):
+            # If this job has ended, its worker may be running another one, which would then never end.
+            while worker is not None and not run.finished.acquire(timeout=_POLL_SECONDS):
+                if self._abandon(worker):
                     break
             raise
         if run.error is not None:
@@ -226,7 +227,8 @@ class ThreadedUserCode:
 
     def rejection(self, run: _Run, call: UserCall) -> Interrupted | None:
         """Return why a call must not run; None if it may. This is called in the worker."""
-        if call.needs_trial and run.verified is None:
+        # A closed job can go on: an entry takes one request after an overdue timer has used up the trial.
+        if call.needs_trial and (run.verified is None or run.verified < (run.trial_failure is None)):
             run.verified = 0
             run.verified, run.trial_failure = _trial(run, call)
         if run.verified is not None:
@@ -245,7 +247,7 @@ class ThreadedUserCode:
 
 
 def _trial(run: _Run, call: UserCall) -> tuple[int, Interrupted | None]:
-    """Run the rest of a job in a child process. Return how many calls returned, and why the next did not."""
+    """Run the rest of a job in a child process. Return how many calls passed, and why the next did not."""
     descriptors: tuple[int, ...] = ()
     try:
         reader, writer = descriptors = os.pipe()
@@ -257,11 +259,9 @@ def _trial(run: _Run, call: UserCall) -> tuple[int, Interrupted | None]:
     if not pid:
         _run_in_child(run, call, writer)
     os.close(writer)
-    poller, received = select.poll(), b""
+    poller, received, milliseconds = select.poll(), b"", 4000 * (_TRIAL_SECONDS + run.seconds)
     poller.register(reader, select.POLLIN)
-    while (
-        not received.endswith(b"\n") and poller.poll(4000 * run.seconds) and (data := os.read(reader, 4096))
-    ):
+    while not received.endswith(b"\n") and poller.poll(milliseconds) and (data := os.read(reader, 4096)):
         received += data
     os.close(reader)
     with suppress(OSError):
@@ -275,10 +275,14 @@ def _run_in_child(run: _Run, call: Any, writer: int) -> NoReturn:
     try:
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGALRM, signal.SIG_DFL)  # the kernel ends the process, whatever holds the GIL
+        signal.setitimer(signal.ITIMER_REAL, _TRIAL_SECONDS + 2 * run.seconds)
+        # If this thread can run, the member can interrupt the call. It may even return there: a call that
+        # uses a thread pool or a lock can wait forever here, because a child has no other threads.
+        with suppress(RuntimeError):
+            threading.Timer(_TRIAL_SECONDS + run.seconds, os.write, (writer, b".\n")).start()
         pid, began = os.getpid(), time.monotonic()
         with suppress(StopIteration):
             while True:
-                signal.setitimer(signal.ITIMER_REAL, 2 * run.seconds)
                 outcome = call.run()
                 if os.getpid() != pid:
                     os._exit(0)

@@ -95,6 +95,8 @@ class Function:
             decoded = self._read_result(data)
         except msgspec.ValidationError as problem:
             raise TypeError(f"{what} does not have its declared type as JSON: {problem}") from None
+        if not data.isascii():
+            data.decode()  # a ``msgspec.Raw`` can hold any bytes, but a response needs UTF-8
         if decoded != result:
             check_round_trip(result, decoded, what)
         return data

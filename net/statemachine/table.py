@@ -44,7 +44,8 @@ def _normalized(key: Any) -> Any:
         return sorted(encode(_normalized(one)) for one in key)
     names = field_names(key)
     if names is not None:
-        key = tuple(getattr(key, name) for name in sorted(names))
+        tag = key.__struct_config__.tag if isinstance(key, msgspec.Struct) else None  # tells a union apart
+        return {tag: [_normalized(getattr(key, name)) for name in sorted(names)]}
     return [_normalized(one) for one in key] if isinstance(key, tuple) else key
 
 

@@ -149,14 +149,16 @@ class Transaction(msgspec.Struct):
                 writes += value.writes()
             else:
                 writes += codec.replace({} if name in replaced else rows[codec.group], value)
+        timers = None
         if self.timers or self.events:
-            writes += self._effects()
+            timers = self.timers.copy()  # a thread that the method has started may still change them
+            writes += self._effects(timers, self.events.copy())
         size = 0
         for _, key, row in writes:
             size += len(key or b"") + len(row or b"")
         if size > self.scope.writes_max > 0:
             raise self._too_large(writes, size)
-        return Outcome(result, writes, size, self.timers)
+        return Outcome(result, writes, size, timers)
 
     def _too_large(self, writes: list[Write], size: int) -> InvalidCall:
         sizes, machine = Counter[str](), self.scope.definition.name
@@ -234,13 +236,13 @@ class Transaction(msgspec.Struct):
         """Implement ``StateMachine.last_event``."""
         return last_number(self.scope.rows[self.scope.definition.name + EVENTS]) + len(self.events)
 
-    def _effects(self) -> list[Write]:
+    def _effects(self, timers: Mapping[str, Timer | None], events: list[bytes]) -> list[Write]:
         name = self.scope.definition.name
         writes: list[Write] = [
             (name + TIMERS, _timer_key(one), None if timer is None else encode(timer))
-            for one, timer in self.timers.items()
+            for one, timer in timers.items()
         ]
-        for number, event in enumerate(self.events, self.last_event() - len(self.events) + 1):
+        for number, event in enumerate(events, last_number(self.scope.rows[name + EVENTS]) + 1):
             writes.append((name + EVENTS, b"%d" % number, numbered(number) + event))
             if number > EVENTS_MAX:
                 writes.append((name + EVENTS, b"%d" % (number - EVENTS_MAX), None))

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -300,3 +301,32 @@ def test_session_that_never_acknowledges_has_bounded_rows(monkeypatch: pytest.Mo
         add(harness, 1, sequence)
     assert len(harness.member.custom.groups[SESSIONS]) == 5
     assert add(harness, 1, 3, 19) == ["SESSION_EXPIRED", 19] and add(harness, 1, 20, 20) == ["REJECTED"] * 2
+
+
+def test_result_that_is_not_utf_8_is_rejected() -> None:
+    class Cache(tercet.StateMachine):
+        @tercet.command
+        def read(self) -> msgspec.Raw:
+            return msgspec.Raw('"é"'.encode("latin-1"))
+
+    assert "UnicodeDecodeError" in Harness(Cache).call("read").message
+
+
+def test_timer_that_a_thread_sets_after_its_call_has_no_effect(monkeypatch: pytest.MonkeyPatch) -> None:
+    instances, run = [], transaction.Transaction.run
+
+    class Late(tercet.StateMachine):
+        @tercet.command
+        def start(self) -> None:
+            instances.append(self)
+
+    def run_then_set_timer(call: transaction.Transaction) -> transaction.Outcome:
+        outcome = run(call)
+        instances[0].set_timer("late", 0, instances[0].start)
+        return outcome
+
+    harness = Harness(Late)
+    monkeypatch.setattr(transaction.Transaction, "run", run_then_set_timer)
+    harness.call("start")
+    harness.run()
+    assert len(instances) == 1

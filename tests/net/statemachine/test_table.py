@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 from typing import Any
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -114,3 +115,25 @@ def test_mutation_during_iteration_raises_like_dict() -> None:
     machine.items[1] = 1
     with pytest.raises(RuntimeError, match="changed size during iteration"):
         machine.grow()
+
+
+class User(msgspec.Struct, frozen=True, tag=True):
+    id: int
+
+
+class Team(msgspec.Struct, frozen=True, tag=True):
+    id: int
+
+
+def test_keys_of_different_alternatives_with_equal_values_are_different_items() -> None:
+    class Accounts(tercet.StateMachine):
+        balances: dict[User | Team | tuple[int], int]
+
+        @tercet.command
+        def open(self) -> list[int]:
+            for balance, key in enumerate((User(1), Team(1), (1,))):
+                self.balances.setdefault(key, balance)
+            return list(self.balances.values())
+
+    harness = Harness(Accounts)
+    assert harness.call("open") == harness.call("open") == [0, 1, 2]

@@ -7,6 +7,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
@@ -149,3 +150,48 @@ async def test_calls_are_rejected_if_no_thread_can_start(monkeypatch: pytest.Mon
     monkeypatch.setattr(threading.Thread, "start", fail)
     outcomes = await run(ThreadedUserCode(), Call(time.time), Call(time.time))
     assert [one.has_run for one in outcomes] == [False, False]
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+async def test_trial_accepts_a_call_that_waits_for_a_thread_which_the_child_lacks() -> None:
+    with ThreadPoolExecutor(1) as pool:
+        call = Call(lambda: pool.submit(int, "7").result(), needs_trial=True)
+        call.run()
+        assert await run(ThreadedUserCode(), call, seconds=0.5) == [7]
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+async def test_call_that_follows_in_a_closed_job_gets_its_own_trial() -> None:
+    parent, outcomes = os.getpid(), []
+
+    def job() -> UserJob:  # like an entry with an overdue timer, which still takes one request
+        for _ in range(2):
+            outcomes.append((yield Call(lambda: os.getpid() == parent or os._exit(1), needs_trial=True)))
+
+    await ThreadedUserCode().run(job(), AMPLE, lambda: None)
+    assert [type(one) for one in outcomes] == [Interrupted, Interrupted]
+
+
+async def test_cancelled_job_that_has_ended_leaves_the_next_job_of_its_worker_alone() -> None:
+    runner, first, second, started = (
+        ThreadedUserCode(),
+        threading.Event(),
+        threading.Event(),
+        threading.Event(),
+    )
+
+    def job(function: Callable[[], object]) -> UserJob:
+        yield Call(function)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(runner.run, job(first.wait), AMPLE, lambda: None)
+        await trio.sleep(0.01)
+        # No checkpoint follows, so the first task does not see the end of its job before it is cancelled.
+        first.set()
+        while not runner.idle:
+            time.sleep(0.001)  # noqa: ASYNC251
+        runner._start(user_code._Run(job(lambda: (started.set(), second.wait())), AMPLE, lambda: None), None)
+        started.wait()
+        nursery.cancel_scope.cancel()
+    second.set()
+    assert not runner.abandoned
