@@ -19,12 +19,14 @@ from tercet.core.rpc_errors import RpcError, RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 
 __all__ = [
-    "NOT_ANNOUNCED", "Failure", "InvalidCall", "Outcomes", "StateMachineError", "describe", "error_of",
-    "unexpected",
+    "NOT_ANNOUNCED", "RESPONSE_FULL", "Failure", "InvalidCall", "Outcomes", "StateMachineError", "describe",
+    "error_of", "unexpected",
 ]  # fmt: skip
 
 #: Part of the rejection of a call that may succeed once more members have started.
 NOT_ANNOUNCED: Final = "is not available until a majority of the voters has announced it"
+#: The failure of a batched call that was not run.
+RESPONSE_FULL: Final = "the earlier results of this request are too large: send this call again"
 #: Longer messages are cut, because a gRPC status travels in a header.
 MESSAGE_CHARACTERS_MAX: Final = 2048
 #: The size of a declared error as JSON.

@@ -20,7 +20,7 @@ from .call_log import CallLog, Job, unknown_method
 from .clock import TOLERANCE_SECONDS
 from .codec import encode
 from .definition import RESULT_BYTES_MAX, Definition
-from .errors import Failure
+from .errors import RESPONSE_FULL, Failure
 from .layout import EVENTS, SESSIONS, TIME, TIMERS, PendingRows, Time, TimerQueue, Write, stored_time
 from .requests import Action, Calls, Request
 from .schema import stored_schemas
@@ -36,9 +36,7 @@ TIMERS_PER_ENTRY: Final = 256
 #: A timer that needs space in a full database, or a thread, is retried after this many seconds.
 _BLOCKED_SECONDS: Final = 1.0
 _NO_SPACE: Final = Failure(NO_SPACE.code, NO_SPACE.message)
-_RESPONSE_FULL: Final = Failure(
-    Status.RESOURCE_EXHAUSTED, "the earlier results of this request are too large: send this call again"
-)
+_RESPONSE_FULL: Final = Failure(Status.RESOURCE_EXHAUSTED, RESPONSE_FULL)
 
 
 class Progress:

@@ -19,8 +19,9 @@ from typing import Any, Final, Protocol, TypeVar
 import trio
 
 from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
-from tercet.core.rpc_errors import LEADER_CHANGED, RpcError
+from tercet.core.rpc_errors import LEADER_CHANGED, RpcError, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
+from tercet.net.statemachine.errors import RESPONSE_FULL
 from tercet.net.world import World
 
 from .batcher import CALL, ClientSession
@@ -148,7 +149,11 @@ class CommandSender:
                     )
             finally:
                 del session.pending[sequence]
-            if isinstance(outcome, str) or self._is_final(outcome, number, unknown_outcome):
+            if isinstance(outcome, str):
+                return outcome
+            if batch and outcome.code == Status.RESOURCE_EXHAUSTED and outcome.message == RESPONSE_FULL:
+                batch = False  # the caller did not ask for the batch, so it must not fail because of it
+            elif self._is_final(outcome, number, unknown_outcome):
                 return outcome
 
     def _is_final(self, failure: rpc.CallFailure, number: int, unknown_outcome: TercetError | None) -> bool:

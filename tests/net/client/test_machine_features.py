@@ -13,7 +13,7 @@ import trio
 import tercet
 from tercet.net.client.rpc.batcher import _Batch
 from tercet.net.client.rpc.errors import ConnectionLost
-from tercet.net.statemachine import sessions, transaction
+from tercet.net.statemachine import evaluator, sessions, transaction
 from tercet.net.statemachine.definition import definition_of
 
 from ...snippets import run_snippet
@@ -194,3 +194,22 @@ async def test_embedded_members_observe_a_leader_change(world: tercet.SimulatedW
     await trio.sleep(5)
     (second,) = (view for view in views.values() if view.is_leader)
     assert second.term > first.term and views[str(first.leader)].leader is None
+
+
+def test_batched_call_is_sent_again_if_earlier_results_fill_the_response(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def test(setting: ClusterEnv) -> None:
+        results: list[int] = []
+
+        async def add() -> None:
+            results.append(await db.call(Counter.increment))
+
+        async with setting.connect() as db, trio.open_nursery() as callers:
+            await add()
+            for _ in range(8):
+                callers.start_soon(add)
+        assert sorted(results) == list(range(1, 10))
+
+    monkeypatch.setattr(evaluator, "RESULT_BYTES_MAX", 1)
+    with_cluster(test, options=OPTIONS)
