@@ -340,7 +340,9 @@ def _check_with_applied_changes(history: History, result: Result) -> tuple[Histo
 
 def _main_workload_succeeded(history: History) -> bool:
     """Return whether one of its operations succeeded. Otherwise the checks prove nothing."""
-    return any(one.outcome == "ok" and not is_feature_operation(one) for one in history.operations)
+    succeeded = (one for one in history.operations if one.outcome == "ok" and not is_feature_operation(one))
+    # The history of a workload file also has the calls of its checks.
+    return any(one.f == "client" or history.header.model != "user" for one in succeeded)
 
 
 def _combine_verdicts(verdict: Verdict, violations: list[Violation]) -> tuple[Status, str, str]:

@@ -7,6 +7,7 @@ ordinary Python classes to it.
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Awaitable, Callable, Mapping
 from copy import deepcopy
 from dataclasses import dataclass
@@ -23,9 +24,9 @@ from tercet.sim.testbed.client_calls import format_call, format_value
 from tercet.sim.world.host import CURRENT_PROCESS
 
 from ..checkers.linearizable import check_linearizable
-from ..checkers.models import IMPOSSIBLE, MODELS, Impossible, Model, State
+from ..checkers.models import IMPOSSIBLE, MODELS, Impossible, Model, State, register_state
 from ..checkers.verdict import Verdict
-from ..history.format import Operation, Outcome
+from ..history.format import Operation, Outcome, Term
 
 __tracebackhide__ = True  # pytest shows only the test's frames
 
@@ -36,6 +37,7 @@ R = TypeVar("R")
 
 #: How often a call of a state machine is repeated to detect that its result is random.
 _REPEATS = 4
+_REGISTER_ARGUMENTS = {"read": 0, "write": 1, "cas": 2}
 
 
 class PropertyViolation(AssertionError):
@@ -147,7 +149,8 @@ class History:
             checker = adapter = _ClassModel(model)
             operations = [adapter.operation(call) for call in self._calls]
         elif model in MODELS:
-            checker, operations = MODELS[model], [_builtin_operation(model, call) for call in self._calls]
+            checker, unhashable = MODELS[model], list[object]()
+            operations = [_builtin_operation(model, call, unhashable) for call in self._calls]
         else:
             raise ValueError(unknown_name_message("model", model, MODELS))
         verdict = check_linearizable(operations, checker)
@@ -169,17 +172,31 @@ class History:
         require_decided(verdict)
 
 
-def _builtin_operation(model: str, call: _Call) -> Operation:
+def _builtin_operation(model: str, call: _Call, unhashable: list[object]) -> Operation:
     f, args, key = call.name, call.args, ""
-    if call.kwargs or (model == "kv" and not args):
+    result = call.result if f in ("read", "get", "cas") else None
+    if call.kwargs or (not args if model == "kv" else len(args) != _REGISTER_ARGUMENTS.get(f, len(args))):
         raise ValueError(f"the {model} model does not support {format_call(f, args, call.kwargs)}")
     if model == "kv":
         key, args = repr(args[0]), args[1:]
         if f == "delete":
             f, args = "put", ("",)
+    else:
+        args = tuple(_register_value(one, unhashable) for one in args)
+        result = _register_value(result, unhashable) if f == "read" else result
     value = args if len(args) > 1 else next(iter(args), None)
-    result = call.result if f in ("read", "get", "cas") else None
     return Operation(0, f, call.invoke, call.returned, call.outcome, key, value, result)
+
+
+def _register_value(value: Any, unhashable: list[object]) -> State:
+    """Return a value as a register's state. ``unhashable`` collects lists and the like, to number them."""
+    try:
+        hash(value)
+    except TypeError:
+        if value not in unhashable:
+            unhashable.append(value)
+        return Term(f"<value {unhashable.index(value)}>")
+    return register_state(value)
 
 
 class _Hashed:
@@ -219,6 +236,8 @@ class _ClassModel:
     def validate(self, operation: Operation) -> None:
         if not callable(getattr(self._initial, operation.f, None)):
             raise ValueError(f"the model {self.name} has no method {operation.f!r}")
+        if inspect.iscoroutinefunction(getattr(self._initial, operation.f)):
+            raise ValueError(f"{self.name}.{operation.f} is async, but a model's methods must be synchronous")
 
     def initial(self) -> State:
         return _state_of(self._initial)

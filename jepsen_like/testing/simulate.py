@@ -112,6 +112,8 @@ class Simulation:
         self.seeds = range(seeds) if isinstance(seeds, int) else seeds
         self.replay: str | None = None  # if set, run only this plan
         self.folder: Path | None = None  # where to write the trace of a failure
+        self.generated: tuple[str, ...] = ()  # the parameters that ``@given`` supplies
+        self.is_registered = False  # with Hypothesis
 
     def run(self, test: AsyncTest, settings: hypothesis.settings) -> None:
         """Search for a failure and raise its error, with the failure report as the last note."""
@@ -196,6 +198,16 @@ def _is_internal_frame(trace: TracebackType) -> bool:
     return str(trace.tb_frame.f_globals.get("__name__")).startswith(_INTERNAL_MODULES)
 
 
+def _copy_containers(value: Any) -> Any:
+    """Copy nested built-in containers. Other objects may have an identity, or draw from Hypothesis."""
+    kind = type(value)
+    if kind is dict:
+        return {key: _copy_containers(item) for key, item in value.items()}
+    if kind in (list, tuple):
+        return kind(map(_copy_containers, value))
+    return value.copy() if kind in (set, bytearray) else value
+
+
 def _wrapped(test: AsyncTest, simulation: Simulation) -> Callable[..., None]:
     @wraps(test)
     def run(*args: Any, **fixtures: Any) -> None:
@@ -205,7 +217,9 @@ def _wrapped(test: AsyncTest, simulation: Simulation) -> Callable[..., None]:
         given = dict(zip((one.name for one in others), args, strict=False)) | fixtures
 
         async def once(world: object) -> None:
-            await test(**given, world=world)
+            # One example runs in several worlds, and the test may consume its input in each.
+            copies = {name: _copy_containers(given[name]) for name in simulation.generated}
+            await test(**given | copies, world=world)
 
         simulation.run(once, settings)
 
@@ -226,9 +240,14 @@ def register_with_hypothesis(test: Any) -> None:
 
     This must run after decoration; otherwise Hypothesis would reject the user's ``@given`` as a duplicate.
     """
+    simulation = test.tercet_simulation
+    if simulation.is_registered:  # pytest collects a parametrized test several times
+        return
+    simulation.is_registered = True
     if is_hypothesis_test(test):
         user_settings = test._hypothesis_internal_use_settings
         test._hypothesis_internal_use_settings = for_simulations(user_settings)
+        simulation.generated = tuple(getattr(test.hypothesis, "_given_kwargs", ()))
     else:
         test.is_hypothesis_test = True
         test.hypothesis = SimpleNamespace(inner_test=test)

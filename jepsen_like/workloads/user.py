@@ -56,6 +56,9 @@ def load_workload(file: str) -> ModuleType:
     for wanted in ("client(db, rng)", "check(db)"):
         if not inspect.iscoroutinefunction(getattr(module, wanted.partition("(")[0], None)):
             raise ValueError(f"{file} needs a function: async def {wanted}")
+    for name in ("check_operations", "faults"):
+        if inspect.iscoroutinefunction(getattr(module, name, None)):
+            raise ValueError(f"{file}: {name} must not be async")
     return module
 
 

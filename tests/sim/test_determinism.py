@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import os
+import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -13,6 +16,7 @@ import pytest
 from . import toy
 
 SEEDS = (0, 7, 123_456_789)
+SOURCE = Path(__file__).parents[2] / "src"
 
 
 def _in_a_process(hash_seed: str, seeds: tuple[int, ...]) -> dict[int, str]:
@@ -55,3 +59,25 @@ def test_signals_do_not_change_digest(here: dict[int, str]) -> None:
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, before)
     assert came
+
+
+def _digest_with(python: str, workloads: str) -> str | None:
+    """Return the digest of a short run, or None if the interpreter lacks Tercet's dependencies."""
+    environment = {**os.environ, "PYTHONPATH": str(SOURCE)}
+    command = [python, "-m", "tercet", "sim", "run", "--seed=1", "--seconds=1", f"--workload={workloads}"]
+    found = subprocess.run([*command, "--json"], env=environment, capture_output=True, text=True, timeout=120)
+    # The shim of pyenv exits with 127 for a version that is not active.
+    if found.returncode == 127 or re.search("ModuleNotFoundError|pip install", found.stderr):
+        return None
+    assert found.returncode == 0, f"{python}: {found.stdout}{found.stderr}"
+    return str(json.loads(found.stdout)["digest"])
+
+
+@pytest.mark.parametrize("workloads", ["txn", "machine-register,machines"])
+def test_digest_is_independent_of_python_version(workloads: str) -> None:
+    names = (f"python3.{minor}" for minor in range(11, 20) if minor != sys.version_info.minor)
+    pythons = filter(None, map(shutil.which, names))
+    digests = {python: digest for python in pythons if (digest := _digest_with(python, workloads))}
+    if not digests:
+        pytest.skip("no other version of Python on PATH has Tercet's dependencies")
+    assert digests == dict.fromkeys(digests, _digest_with(sys.executable, workloads))

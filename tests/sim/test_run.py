@@ -156,6 +156,23 @@ def test_run_in_which_every_operation_fails_is_unknown(monkeypatch: pytest.Monke
     assert "no operation of the workload machine-register succeeded" in found.stdout
 
 
+def test_workload_file_whose_operations_all_fail_is_unknown(tmp_path: Path) -> None:
+    file = tmp_path / "rejected.py"
+    file.write_text("async def client(db, rng): await db.put('', 'no key')\nasync def check(db): pass\n")
+    found = _invoke("--seed", "1", "--faults", "none", "--nodes", "1", "--workload", str(file))
+    assert found.exit_code == 2
+    assert "rejected.py succeeded" in found.stdout
+
+
+def test_workload_file_with_async_check_operations_is_rejected(tmp_path: Path) -> None:
+    file = tmp_path / "mistaken.py"
+    names = ("client(db, rng)", "check(db)", "check_operations(calls)")
+    file.write_text("".join(f"async def {name}: pass\n" for name in names))
+    found = _invoke("--seed", "1", "--workload", str(file))
+    assert found.exit_code == 2
+    assert "check_operations must not be async" in found.output
+
+
 def test_seed_is_random_and_printed_by_default() -> None:
     first, second = (_invoke("--faults", "none").stdout.split()[1] for _ in range(2))
     assert first != second

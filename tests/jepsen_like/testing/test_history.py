@@ -61,13 +61,18 @@ UNKNOWN, REJECTED = tercet.OutcomeUnknown(), tercet.Rejected()
         (dict, [("setdefault", "a", 1, 1), ("setdefault", "a", 2, 1)], 2),
         ("kv", [("put", "a", "1", 2), ("put", "b", "2", 3), ("delete", "a", 1), ("get", "a", None)], "1"),
         ("cas-register", [("write", 1, None), ("cas", 1, 2, True), ("read", 2)], 1),
+        ("cas-register", [("write", False, None), ("cas", False, True, True), ("read", True)], False),
+        ("cas-register", [("write", True, None), ("cas", True, False, True)], False),
+        ("cas-register", [("write", [1], None), ("cas", [1], {"a": 2}, True), ("read", {"a": 2})], [1]),
     ],
 )
 def test_model_accepts_a_history_and_rejects_a_wrong_last_result(
     model: Any, calls: list[tuple[Any, ...]], wrong: object
 ) -> None:
     sequential(*calls).check(model)
-    with pytest.raises(tercet.PropertyViolation, match=rf"(?s)linearizability.*\) -> {wrong!r}"):
+    with pytest.raises(
+        tercet.PropertyViolation, match=rf"(?s)linearizability.*\) -> {re.escape(repr(wrong))}"
+    ):
         sequential(*calls[:-1], (*calls[-1][:-1], wrong)).check(model)
 
 
@@ -76,6 +81,8 @@ def test_model_accepts_a_history_and_rejects_a_wrong_last_result(
     [
         (Stack, [], "history is empty"),
         (Stack, [("peek", 1)], "no method 'peek'"),
+        (trio.Lock, [("acquire", None)], "Lock.acquire is async"),
+        ("register", [("write", "key", 1, None)], r"does not support write\('key', 1\)"),
         ("kv", [("txn", "a", 1)], "no operation 'txn'"),
         ("queue", [("pop", 1)], "unknown model"),
     ],

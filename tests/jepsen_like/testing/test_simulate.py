@@ -235,6 +235,22 @@ def test_failure_after_a_draw_in_a_task_is_reported_once_with_its_draw() -> None
     assert [note.partition(": ")[2] for note in caught.value.__notes__ if note.startswith("Draw")] == ["7"]
 
 
+@FEW
+@given(queue=st.builds(lambda: {"jobs": [1]}))
+@tercet.simulate(clients=1)
+async def test_each_simulation_gets_the_generated_data_unchanged(
+    world: tercet.SimulatedWorld, queue: dict[str, list[int]]
+) -> None:
+    assert queue["jobs"].pop() == 1
+
+
+@pytest.mark.parametrize("seconds", [1, 2])
+@tercet.simulate(clients=1, seeds=1)
+async def test_simulated_test_can_be_parametrized(world: tercet.SimulatedWorld, seconds: int) -> None:
+    await trio.sleep(seconds)
+    assert world.now == pytest.approx(seconds)
+
+
 @pytest.mark.parametrize("seeds", [None, 8])
 def test_note_target_and_assume_work_without_given(seeds: int | None) -> None:
     @FEW
