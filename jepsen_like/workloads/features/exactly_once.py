@@ -146,8 +146,8 @@ class _Model:
             token = self.tokens
             arguments = self.client, token, self.rng.choice(_DELAYS), self.rng.random() < 0.1
             with suppress(Indeterminate):
-                await self.feature.request("meter.add", partial(self._add, *arguments), value=token)
-                self.calls[token] = self.feature.last_call
+                readers = [self._read_soon] * self.rng.choice((0, 0, 2))
+                await self.feature.concurrently(partial(self._record_add, *arguments), *readers)
                 match self.rng.randrange(6):
                     case 0:
                         await self.feature.request("cancel", self._cancel(token), value=token)
@@ -155,9 +155,18 @@ class _Model:
                         moved = self.client, token, self.rng.choice(_DELAYS)
                         move = partial(call_machine, self.feature.client, Meter.move, moved, {})
                         await self.feature.request("move", move, value=token)
-                    case 2 | 3:
+                    case 2:
                         await self._read()
             await self.feature.clock.sleep(self.rng.randrange(_PAUSE_MS) / 1000)
+
+    async def _record_add(self, client: int, token: int, delay: float, undo: bool) -> None:
+        await self.feature.request("meter.add", partial(self._add, client, token, delay, undo), value=token)
+        self.calls[token] = self.feature.last_call
+
+    async def _read_soon(self) -> None:
+        """Read while the entry of a concurrent call is likely to be in flight."""
+        await self.feature.clock.sleep(self.rng.choice((0.0, 0.0005, 0.002, 0.01)))
+        await self._read()
 
     async def _read(self) -> tuple[int, int]:
         """Return the counter and the number of the last event, while other calls may be in flight."""
