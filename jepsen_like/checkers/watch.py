@@ -136,11 +136,15 @@ def _violations(
     yield from _against_the_log(watch, log, compactions, closed=closed)
 
 
+def _single_events(batch: WatchBatch) -> list[tuple[WatchEvent, ...]]:
+    return [(event,) for event in batch.events] or [()]
+
+
 def _evidence(
     watch: Watch, violation: _Violation, check: Callable[[Watch], Iterator[_Violation]], time: int
 ) -> Watch:
     """Return the watch with only the events that show this violation, and the response at ``time``."""
-    items = [(batch, events) for batch in watch.batches for events in [(e,) for e in batch.events] or [()]]
+    items = [(batch, events) for batch in watch.batches for events in _single_events(batch)]
     first_wrong = [position for position, (batch, _) in enumerate(items) if batch.time == time][:1]
 
     def with_only(positions: list[int]) -> Watch:

@@ -11,7 +11,7 @@ from ..world.world import SimWorld
 from .kind import Fault
 from .operator import Job
 
-__all__ = ["FaultContext", "Heal", "Injector", "cut", "others"]
+__all__ = ["FaultContext", "Heal", "cut", "others"]
 
 Heal: TypeAlias = Callable[[], None]
 
@@ -45,9 +45,6 @@ class FaultContext(Protocol):
 
     def operate(self, job: Job, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
         """Have the operator run a job. Return None if there is no operator or nothing to do."""
-
-
-Injector: TypeAlias = Callable[[FaultContext, Fault, tuple[str, ...]], Heal | None]
 
 
 def others(context: FaultContext, names: tuple[str, ...]) -> list[str]:

@@ -17,6 +17,8 @@ from .message_faults import install_proxies, isolate_until_snapshot_needed, with
 from .operator import Job, Operator
 from .rare_point import fault_at_rare_point
 
+__all__ = ()  # importing this module registers the kinds
+
 _MS = 1_000_000
 
 

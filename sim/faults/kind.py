@@ -5,14 +5,11 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from enum import Flag, auto
-from typing import TYPE_CHECKING, Final, Literal, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 
 from tercet.net.failpoint_names import POINTS
-
-if TYPE_CHECKING:
-    from .context import Injector
 
 __all__ = ["INSTANT", "REGISTERED", "Fault", "Kind", "Trait", "failpoint_of", "fault_kind"]
 
@@ -30,6 +27,10 @@ class Fault(msgspec.Struct, frozen=True, order=True):
     duration: int = 0  # ms; 0 for an instantaneous fault
     targets: tuple[str, ...] = ()
     amount: int = 0
+
+
+#: Takes a ``context.FaultContext``, a fault and its targets. Returns the function that heals it, or None.
+Injector: TypeAlias = Callable[[Any, Fault, tuple[str, ...]], Callable[[], None] | None]
 
 
 class Trait(Flag):
