@@ -41,6 +41,7 @@ _INTERRUPT_SECONDS: Final = 0.1  # between interrupts of an abandoned call
 _INTERRUPTS_MAX: Final = 5
 _IDLE_SECONDS: Final = 10.0  # after which a worker exits
 _TRIAL_SECONDS: Final = 0.1  # after which a trial starts no further call
+_TRIAL_CALL_SECONDS_MAX: Final = 10.0  # caps the limit of a call in a trial
 _STACK_FRAMES: Final = 20
 
 
@@ -248,6 +249,7 @@ class ThreadedUserCode:
 
 def _trial(run: _Run, call: UserCall) -> tuple[int, Interrupted | None]:
     """Run the rest of a job in a child process. Return how many calls passed, and why the next did not."""
+    seconds = min(run.seconds, _TRIAL_CALL_SECONDS_MAX)
     descriptors: tuple[int, ...] = ()
     try:
         reader, writer = descriptors = os.pipe()
@@ -257,9 +259,9 @@ def _trial(run: _Run, call: UserCall) -> tuple[int, Interrupted | None]:
             os.close(one)
         return sys.maxsize, None
     if not pid:
-        _run_in_child(run, call, writer)
+        _run_in_child(run, call, writer, seconds)
     os.close(writer)
-    poller, received, milliseconds = select.poll(), b"", 4000 * (_TRIAL_SECONDS + run.seconds)
+    poller, received, milliseconds = select.poll(), b"", 4000 * (_TRIAL_SECONDS + seconds)
     poller.register(reader, select.POLLIN)
     while not received.endswith(b"\n") and poller.poll(milliseconds) and (data := os.read(reader, 4096)):
         received += data
@@ -271,15 +273,15 @@ def _trial(run: _Run, call: UserCall) -> tuple[int, Interrupted | None]:
     return received.count(b"."), None if received.endswith(b"\n") else Interrupted(reason)
 
 
-def _run_in_child(run: _Run, call: Any, writer: int) -> NoReturn:
+def _run_in_child(run: _Run, call: Any, writer: int, seconds: float) -> NoReturn:
     try:
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGALRM, signal.SIG_DFL)  # the kernel ends the process, whatever holds the GIL
-        signal.setitimer(signal.ITIMER_REAL, _TRIAL_SECONDS + 2 * run.seconds)
+        signal.setitimer(signal.ITIMER_REAL, _TRIAL_SECONDS + 2 * seconds)
         # If this thread can run, the member can interrupt the call. It may even return there: a call that
         # uses a thread pool or a lock can wait forever here, because a child has no other threads.
         with suppress(RuntimeError):
-            threading.Timer(_TRIAL_SECONDS + run.seconds, os.write, (writer, b".\n")).start()
+            threading.Timer(_TRIAL_SECONDS + seconds, os.write, (writer, b".\n")).start()
         pid, began = os.getpid(), time.monotonic()
         with suppress(StopIteration):
             while True:

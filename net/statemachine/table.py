@@ -7,7 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, ItemsView, Iterator, KeysView, MutableMapping, ValuesView
 from decimal import MAX_PREC, Context, Decimal
+from enum import Enum
 from itertools import chain, islice
+from numbers import Integral
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
@@ -36,15 +38,20 @@ def _row_key(key: Any) -> bytes:
 
 
 def _normalized(key: Any) -> Any:
-    if isinstance(key, bool) or (isinstance(key, float) and key.is_integer() and abs(key) < 2**63):
-        return int(key)
+    if type(key) in (str, int) or isinstance(key, Enum):
+        return key
+    # numpy's scalars have no encoding, but they find the items of a built-in dict.
+    if isinstance(key, float):
+        return int(key) if key.is_integer() and abs(key) < 2**63 else float(key)
+    if isinstance(key, str | Integral):
+        return str.__str__(key) if isinstance(key, str) else int(key)
     if isinstance(key, Decimal):
         return key.normalize(Context(prec=MAX_PREC)) if key else Decimal(0)
     if isinstance(key, frozenset):
         return sorted(encode(_normalized(one)) for one in key)
     names = field_names(key)
     if names is not None:
-        tag = key.__struct_config__.tag if isinstance(key, msgspec.Struct) else None  # tells a union apart
+        tag = key.__struct_config__.tag if isinstance(key, msgspec.Struct) else None  # differs within a union
         return {tag: [_normalized(getattr(key, name)) for name in sorted(names)]}
     return [_normalized(one) for one in key] if isinstance(key, tuple) else key
 

@@ -152,7 +152,7 @@ class CommandSender:
             if isinstance(outcome, str):
                 return outcome
             if batch and outcome.code == Status.RESOURCE_EXHAUSTED and outcome.message == RESPONSE_FULL:
-                batch = False  # the caller did not ask for the batch, so it must not fail because of it
+                batch = False  # the caller did not choose the batch, so it must not fail because of it
             elif self._is_final(outcome, number, unknown_outcome):
                 return outcome
 

@@ -137,3 +137,16 @@ def test_keys_of_different_alternatives_with_equal_values_are_different_items() 
 
     harness = Harness(Accounts)
     assert harness.call("open") == harness.call("open") == [0, 1, 2]
+
+
+@pytest.mark.parametrize("key", [3, 1.5, "a"])
+def test_instance_of_a_subclass_finds_the_item_of_its_value(key: Any) -> None:
+    class Scores(tercet.StateMachine):
+        items: dict[Any, int]
+
+        @tercet.command
+        def find(self) -> int | None:
+            self.items[key] = 1
+            return self.items.get(type("Scalar", (type(key),), {})(key))  # like numpy's scalars
+
+    assert Harness(Scores).call("find") == 1

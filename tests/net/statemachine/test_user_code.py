@@ -195,3 +195,8 @@ async def test_cancelled_job_that_has_ended_leaves_the_next_job_of_its_worker_al
         nursery.cancel_scope.cancel()
     second.set()
     assert not runner.abandoned
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+async def test_trial_works_with_a_very_long_limit() -> None:
+    assert await run(ThreadedUserCode(), Call(int, needs_trial=True), seconds=1000 * 3600) == [0]
