@@ -28,15 +28,23 @@ async def save_keys(client: RpcClient, prefix: bytes) -> tuple[int, tuple[KeyVal
         ValueError: The file does not end with its hash.
     """
     pieces: list[bytes] = []
-    with client.world.clock.timeout(client.request_timeout):
-        call = (await client.connection()).start(_PATH, client.metadata)
-        try:
+    clock, call = client.world.clock, None
+    try:
+        with clock.timeout(client.request_timeout):
+            call = (await client.connection()).start(_PATH, client.metadata)
             call.send(rpc.SnapshotRequest().SerializeToString(), end=True)
-            while (message := await call.receive()) is not None:
-                pieces.append(rpc.SnapshotResponse.FromString(message).blob)
-        finally:
+        # The timeout applies to each message, because other workloads determine the size of the snapshot.
+        while call is not None:
+            with clock.timeout(client.request_timeout) as scope:
+                message = await call.receive()
+            if scope.cancelled_caught:
+                break
+            if message is None:
+                return _keys_in(b"".join(pieces), prefix)
+            pieces.append(rpc.SnapshotResponse.FromString(message).blob)
+    finally:
+        if call is not None:
             call.cancel()
-        return _keys_in(b"".join(pieces), prefix)
     raise OutcomeUnknown("timed out waiting for the snapshot")
 
 
