@@ -21,7 +21,7 @@ from .thread_pool import DiskThreads
 if TYPE_CHECKING:
     from .backend import RealBackend
 
-__all__ = ["RealDisk", "RealFile", "RealLock"]
+__all__ = ["RealDisk", "RealFile", "RealLock", "working_directory"]
 
 T = TypeVar("T")
 
@@ -149,9 +149,11 @@ class RealDisk:
     Args:
         threads: Maximum number of concurrent syncs.
         durable: If False, opened files are never synced, so a power cut may lose their contents.
+        directory: The base of relative paths; "": the working directory at the time of each operation.
     """
 
-    def __init__(self, threads: int = 4, *, durable: bool = True) -> None:
+    def __init__(self, threads: int = 4, *, durable: bool = True, directory: str = "") -> None:
+        self._resolve: Callable[[str], str] = partial(os.path.join, directory)
         self._file_class = RealFile if durable else _NoFsyncFile
         self._threads = DiskThreads(threads)
 
@@ -159,14 +161,15 @@ class RealDisk:
         return await self._threads.run(job)
 
     def exists(self, path: str) -> bool:
-        return os.path.exists(path)
+        return os.path.exists(self._resolve(path))
 
     def list(self, path: str) -> list[str]:
-        return sorted(os.listdir(path))
+        return sorted(os.listdir(self._resolve(path)))
 
     def make_dirs(self, path: str) -> None:
         # os.makedirs applies its mode only to the last directory.
         missing: list[str] = []
+        path = self._resolve(path)
         while path and not os.path.isdir(path):
             missing.append(path)
             path = os.path.dirname(path)
@@ -174,10 +177,11 @@ class RealDisk:
             os.mkdir(directory, 0o700)
 
     def read(self, path: str) -> bytes:
-        with open(path, "rb") as file:
+        with open(self._resolve(path), "rb") as file:
             return file.read()
 
     def write_atomic(self, path: str, data: bytes) -> None:
+        path = self._resolve(path)
         temporary = f"{path}.tmp"
         descriptor = portable.open_file(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
         try:
@@ -190,24 +194,24 @@ class RealDisk:
 
     def open(self, path: str, *, create: bool = False) -> RealFile:
         flags = os.O_RDWR | (os.O_CREAT if create else 0)
-        return self._file_class(path, portable.open_file(path, flags), self._threads)
+        return self._file_class(path, portable.open_file(self._resolve(path), flags), self._threads)
 
     def open_backend(self, path: str) -> RealBackend:
         from .backend import RealBackend  # imported lazily: plain file access does not need LMDB
 
-        return RealBackend(path, self._threads)
+        return RealBackend(self._resolve(path), self._threads)
 
     def rename(self, old: str, new: str) -> None:
-        os.replace(old, new)
+        os.replace(self._resolve(old), self._resolve(new))
 
     def remove(self, path: str) -> None:
-        os.unlink(path)
+        os.unlink(self._resolve(path))
 
     def sync_dir(self, path: str) -> None:
-        portable.sync_directory(path)
+        portable.sync_directory(self._resolve(path))
 
     def lock(self, path: str) -> RealLock:
-        descriptor = portable.open_file(path, os.O_RDWR | os.O_CREAT)
+        descriptor = portable.open_file(self._resolve(path), os.O_RDWR | os.O_CREAT)
         try:
             portable.lock_file(descriptor)
         except BlockingIOError:
@@ -217,3 +221,11 @@ class RealDisk:
             os.close(descriptor)
             raise
         return RealLock(descriptor)
+
+
+def working_directory() -> str:
+    """Return the working directory of the process, or "" if it was deleted."""
+    try:
+        return os.getcwd()
+    except OSError:
+        return ""

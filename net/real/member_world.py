@@ -13,6 +13,7 @@ from ..telemetry.metrics import Metrics
 from ..telemetry.runtime_metrics import runtime_samples
 from ..world import World
 from . import portable
+from .disk import working_directory
 from .user_code import ThreadedUserCode
 from .world import real_world
 
@@ -36,6 +37,7 @@ def member_world(config: MemberConfig, environment: Mapping[str, str] | None = N
         environment=environment,
         reuse_port=config.socket_reuse_port,
         local_address=config.local_address,
+        directory=working_directory(),  # a state machine or an embedding program may change it
     )
     if config.machines:
         world = replace(world, user_code=ThreadedUserCode())

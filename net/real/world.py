@@ -478,6 +478,7 @@ def real_world(
     environment: Mapping[str, str] | None = None,
     reuse_port: bool = False,
     local_address: str = "",
+    directory: str = "",
 ) -> World:
     """Create the production world for a member or client.
 
@@ -486,7 +487,7 @@ def real_world(
         seed: Seed of the random streams. None uses a random seed.
         log_level: The minimum level to log.
         log_format: json or console.
-        durable: See ``RealDisk``.
+        durable, directory: See ``RealDisk``.
         write_log: Receives formatted log lines. None writes them to standard error.
         environment: The environment variables. None uses the process's.
         reuse_port: Set SO_REUSEPORT, so that other processes that set it may listen on the same ports.
@@ -503,7 +504,7 @@ def real_world(
         name=name,
         clock=clock,
         net=RealNetwork(reuse_port=reuse_port, local_address=local_address),
-        disk=RealDisk(durable=durable),
+        disk=RealDisk(durable=durable, directory=directory),
         rng=RealRng(seed),
         probe=probe,
         environment=dict(os.environ) if environment is None else environment,

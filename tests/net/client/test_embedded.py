@@ -358,6 +358,16 @@ async def test_real_member_keeps_its_state_across_restarts(options: dict[str, st
                 assert await other.call(Counter.of, "ann") == times
 
 
+async def test_member_keeps_its_relative_data_directory_after_chdir(
+    options: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    async with single_member(**options | {"data_dir": "n1"}) as db:
+        monkeypatch.chdir("n1")
+        await db._client.call("/etcdserverpb.Maintenance/Defragment", rpc.DefragmentRequest(), bytes)
+        assert await db.call(Counter.add, "ann") == 1
+
+
 def test_member_runs_on_asyncio_and_stops_with_its_body(options: dict[str, str]) -> None:
     async def add() -> None:
         async with single_member(**options) as db, db.lock("l") as held:
