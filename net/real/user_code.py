@@ -89,10 +89,13 @@ class _Worker(threading.Thread):
         self._released = threading.Event()  # no further interrupt will be sent
 
     def run(self) -> None:
+        pid = os.getpid()
         try:
             while self._serve():
                 pass
         finally:
+            if os.getpid() != pid:
+                os._exit(0)  # a call has forked, and this child holds the member's sockets and locks
             self.is_done = True
             self._released.wait(2 * _INTERRUPT_SECONDS)  # or a new thread with its identifier could get one
 
@@ -107,7 +110,7 @@ class _Worker(threading.Thread):
             except ValueError:
                 return True  # a job is on its way
             return False
-        pid, running, owner = os.getpid(), self.running, self._owner
+        running, owner = self.running, self._owner
         try:
             while True:
                 call = run.job.send(outcome)
@@ -115,8 +118,6 @@ class _Worker(threading.Thread):
                 if not (needs_check and (outcome := owner.rejection(run, call))):
                     running.append(call)
                     outcome = call.run()
-                    if os.getpid() != pid:
-                        os._exit(0)  # the call has forked, and the child holds the member's sockets and locks
                     try:
                         running.pop()
                     except IndexError:
@@ -137,6 +138,16 @@ class _Worker(threading.Thread):
             raise_in_thread(self.ident or 0, TimeLimitExceeded)
             self.join(_INTERRUPT_SECONDS)
         self._released.set()
+
+
+def _abandon_in_child() -> None:
+    """Make the child of a call that forks exit when the call returns."""
+    if isinstance(worker := threading.current_thread(), _Worker):
+        worker.running.clear()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_abandon_in_child)
 
 
 class ThreadedUserCode:
