@@ -22,8 +22,9 @@ from .layout import NUMBERED_BYTES, Write, last_number, numbered, short_key
 
 __all__ = ["ItemCodec", "Table", "UnloadedItems"]
 
-#: Items that a scan decodes together. It starts with one, because a loop often ends early.
-_PAGE_MAX: Final = 1024
+#: Items that a scan decodes together. It starts with one, because a loop often ends early. Larger pages
+#: are slower: their tuples survive a garbage collection and are scanned again.
+_PAGE_MAX: Final = 128
 _MISSING: Final = object()
 _split: Final = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw, msgspec.Raw]).decode
 
