@@ -104,6 +104,8 @@ class UserWorkload:
             return found
         now = self.recorder.time(0)
         anomaly = check(found.operations)
+        if not isinstance(anomaly, str | None):  # False could mean "failed" or "no violation"
+            anomaly = f"check_operations returned {anomaly!r}: return a description of the violation, or None"
         self.recorder.note(
             Operation(
                 0, "check_operations", now, returned=self.recorder.time(0), outcome="ok", error=anomaly or ""

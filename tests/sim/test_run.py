@@ -233,3 +233,10 @@ def test_crashed_leader_records_no_further_step(seed: int) -> None:
         assert steps and [event for name, event in steps if name == leader] == []
 
     sim.run(main)
+
+
+def test_check_operations_that_returns_a_boolean_does_not_pass(tmp_path: Path) -> None:
+    source = "async def client(db, rng): await db.put('a', 'b')\nasync def check(db): ...\n"
+    (tmp_path / "own.py").write_text(f"{source}def check_operations(calls): return False\n")
+    found = _invoke("--seed", "1", "--faults", "none", "--nodes", "1", "--workload", str(tmp_path / "own.py"))
+    assert found.exit_code == 1 and "check_operations returned False" in found.stdout
