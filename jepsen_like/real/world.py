@@ -193,6 +193,10 @@ class Members:
         for name in self.names:
             self._connect(name)
 
+    def reconfigure(self, name: str, **fields: object) -> None:
+        """Change ``MemberConfig`` fields of a member from its next start."""
+        self.options_of[name] = {**self.options_of.get(name, {}), **fields}
+
     async def start(self) -> None:
         """Start every member and wait until all serve. Raise ``NeverStarted`` if one does not."""
         for name in self.names:

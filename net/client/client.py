@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, AnyStr, ParamSpec, TypeVar, cast, overloa
 
 import trio
 
-from ..real.trio_thread import ForkGuard
+from ..real.trio_thread import ClientClosed, ForkGuard
 from .conflict import Conflict, write_if
 from .encoding import decode, encode, span_of
 from .leadership import LeadershipChanges, LeadershipSource
@@ -69,7 +69,8 @@ class Client:
     @property
     def _client(self) -> RpcClient:
         if self._entered is None:
-            raise RuntimeError("not connected: use the client inside `async with tercet.connect(...) as db:`")
+            # A signal handler can also close a synchronous client after the bridge has checked it.
+            raise ClientClosed("the client is closed: use it inside `async with tercet.connect(...) as db:`")
         self._entered.check()
         self._rpc.check_loop()
         return self._rpc

@@ -72,17 +72,15 @@ def test_trace_and_report_show_the_holders_and_the_violation(shrunk: Path) -> No
 
 
 def test_state_machine_calls_have_arguments_and_results() -> None:
-    plan = replace(
-        TWO_HOLDERS, workloads=("register", "machines"), mutation="apply-depends-on-clock", until=2.5
-    )
+    plan = replace(TWO_HOLDERS, workloads=("register", "machines"), mutation="result-before-commit", until=2.5)
     parts: list[bytes] = []
     outcome, record = run_plan(replace(plan, idle=(Idle(MAIN, None, 0, 4000),)), parts.append)
     assert outcome.verdict == "invalid"
     calls = "\n".join(map(describe, record.history.operations))
-    assert re.search(r"^meter\.add\(\d+, \d+, [\d.]+, False\) -> \d+$", calls, re.MULTILINE)
+    assert re.search(r"^meter\.add\(\d+, \d+, [\d.]+, False\) -> .*\d+, \d+", calls, re.MULTILINE)
     trace = "\n".join(lines_of(read_trace(b"".join(parts))))
-    assert re.search(r"meter\.add\(\d+,\d+,[\d.]+,false\)", trace), "log entries name their calls"
-    assert "machine call" not in trace
+    assert "write meter.counts" in trace or "meter.tickets" in trace, "log entries name their fields"
+    assert "machine writes" not in trace
 
 
 @tercet.simulate(members=3, faults="none", seeds=0)

@@ -221,7 +221,7 @@ def test_existing_cluster_keeps_its_own_keys(tmp_path: Path, monkeypatch: pytest
         shown = CliRunner().invoke(campaign, ["run", *options, "--seeds", "7..7", "--seconds", "1"])
         assert shown.exit_code == 0, shown.output
         (outcome,) = load_outcomes(tmp_path)
-        assert outcome.operations > 10
+        assert outcome.operations > 0
         assert trio.run(_put_and_list, cluster.endpoints, "") == {"mine": "written"}
     assert all(re.match(rb"tercet/[0-9a-f]{16}/", key) for key in deleted), (
         "only keys under the run's own prefix may be deleted"

@@ -33,8 +33,8 @@ def test_transient_divergence_is_detected(planted: bool, monkeypatch: pytest.Mon
     result, _ = load.run(1, schedule=())
     assert bool(result.violations) == planted, result.violations
     if planted:
-        assert result.violations[0].cause() == ("divergence", "same state at an index")
-        assert re.search(
-            r"lease 5 is .*\(TTL 100 s, checkpoint 0 s, keys \[\]\) on n\d", result.violations[0].detail
+        (found,) = (
+            one for one in result.violations if one.cause() == ("divergence", "same state at an index")
         )
-        assert re.search(r"absent on n\d", result.violations[0].detail)
+        assert re.search(r"lease 5 is .*\(TTL 100 s, checkpoint 0 s, keys \[\]\) on n\d", found.detail)
+        assert re.search(r"absent on n\d", found.detail)
