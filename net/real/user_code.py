@@ -21,12 +21,14 @@ import time
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
 from queue import Empty, SimpleQueue
 from typing import Any, Final, NoReturn
 
 import trio
 
 from ..world import Interrupted, UserCall, UserJob
+from .portable import can_fork
 
 __all__ = ["ThreadedUserCode", "raise_in_thread"]
 
@@ -146,7 +148,8 @@ def _abandon_in_child() -> None:
         worker.running.clear()
 
 
-if hasattr(os, "register_at_fork"):
+@cache
+def _install_fork_hook() -> None:
     os.register_at_fork(after_in_child=_abandon_in_child)
 
 
@@ -154,6 +157,7 @@ class ThreadedUserCode:
     """The production ``UserCode``."""
 
     def __init__(self) -> None:
+        _install_fork_hook()
         self.idle: list[_Worker] = []
         self.abandoned: list[tuple[str, _Worker]] = []  # with the name of the call
 
@@ -261,6 +265,8 @@ class ThreadedUserCode:
 def _trial(run: _Run, call: UserCall) -> tuple[int, Interrupted | None]:
     """Run the rest of a job in a child process. Return how many calls passed, and why the next did not."""
     seconds = min(run.seconds, _TRIAL_CALL_SECONDS_MAX)
+    if not can_fork():
+        return sys.maxsize, None
     descriptors: tuple[int, ...] = ()
     try:
         reader, writer = descriptors = os.pipe()

@@ -50,9 +50,12 @@ UNIX_MODULES = {
 #: Names that Windows lacks although the stubs declare them, or that work differently there.
 NOT_ON_WINDOWS = {"trio.lowlevel.FdStream", "trio.open_unix_socket", "select.select", "os.open"}
 #: Modules that manage member processes. They run only after ``require_unix``, but Windows imports them.
-UNIX_ONLY = ("net/cli/cluster/", "jepsen_like/real/", "jepsen_like/testing/local_cluster.py")
+UNIX_ONLY = (
+    "net/cli/cluster/", "net/real/user_code.py", "jepsen_like/real/", "jepsen_like/testing/local_cluster.py",
+)  # fmt: skip
 #: These use ``os.open`` for text, where newline translation is harmless.
 ALLOWED = {
+    "jepsen_like/check_command.py: os.open",
     "net/cli/ctl/main.py: os.open",
     "net/telemetry/log_rotation.py: os.open",
     "net/tls/commands.py: os.open",

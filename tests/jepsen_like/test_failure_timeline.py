@@ -72,7 +72,9 @@ def test_trace_and_report_show_the_holders_and_the_violation(shrunk: Path) -> No
 
 
 def test_state_machine_calls_have_arguments_and_results() -> None:
-    plan = replace(TWO_HOLDERS, workloads=("register", "machines"), mutation="result-before-commit", until=2.5)
+    plan = replace(
+        TWO_HOLDERS, workloads=("register", "machines"), mutation="result-before-commit", until=2.5
+    )
     parts: list[bytes] = []
     outcome, record = run_plan(replace(plan, idle=(Idle(MAIN, None, 0, 4000),)), parts.append)
     assert outcome.verdict == "invalid"
