@@ -74,6 +74,7 @@ class Operator:
         self.compactions: list[tuple[int, int]] = []  # requested compactions: (virtual ns, revision)
         self._hosts: list[str] = []
         self._member_count = len(cluster.names)  # number of member names used so far
+        self._indeterminate_adds: set[str] = set()  # members for which a MemberAdd got no response
         self._reconfiguring_host: str | None = None  # host of the job that is changing membership
         self.atlas = FaultAtlas(sim, cluster)
 
@@ -170,13 +171,16 @@ class Operator:
 
     async def grow(self, client: RpcClient, task: _Task) -> None:
         """Add a member, as a learner first if ``amount`` is 1, and remove it when the fault ends."""
-        name = self._new_name()
+        name, others = self._new_name(), self._cluster.names
         if not await self._add(client, name, learner=task.fault.amount == 1):
             return
         while not task.ending:
             if task.fault.amount == 1:
                 await self._promote(client, name)
             await client.world.clock.sleep(_RETRY_SECONDS)
+        # After the removal, a late MemberAdd would add a voter that never starts.
+        if name in self._indeterminate_adds:
+            await self._wait_for_late_requests(client.world, others)
         await self._remove(client, name, give_up=False)
         self._cluster.leave(name)
         await client.world.clock.sleep(_STOP_SECONDS)
@@ -255,16 +259,16 @@ class Operator:
             await client.world.clock.sleep(_RETRY_SECONDS)
         await _retry(client, "Auth/AuthDisable", rpc.AuthDisableRequest(), lambda: False)
         if indeterminate:  # an AuthEnable that got no response may still be in flight
-            await self._wait_for_late_requests(client.world)
+            await self._wait_for_late_requests(client.world, self._cluster.names)
             await _retry(client, "Auth/AuthDisable", rpc.AuthDisableRequest(), lambda: False)
 
-    async def _wait_for_late_requests(self, world: World) -> None:
-        """Wait until no request that was sent earlier can still take effect.
+    async def _wait_for_late_requests(self, world: World, names: tuple[str, ...]) -> None:
+        """Wait until no request that was sent earlier to one of ``names`` can still take effect.
 
         A request can wait in the socket buffer of a paused or starting member for any length of time. Its
-        timeout starts only when the member reads it, so first wait for a response from every member.
+        timeout starts only when the member reads it, so first wait for a response from each member.
         """
-        for name in tuple(self._cluster.names):
+        for name in names:
             url = self._cluster.client_url(name)
             async with open_client(world, (url,), request_timeout=_REQUEST_SECONDS) as client:
                 while name in self._cluster.names and not await _responds(client):
@@ -282,6 +286,7 @@ class Operator:
         request = rpc.MemberAddRequest(peerURLs=[self._cluster.peer_url(name)], isLearner=learner)
 
         async def present() -> bool:
+            self._indeterminate_adds.add(name)
             return name in await self._ids(client)
 
         if not await _change_membership(client, "Cluster/MemberAdd", request, present, give_up=True):

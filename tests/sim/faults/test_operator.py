@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
 import pytest
 
-from tercet.net.client.rpc import RpcClient
+from tercet.core.errors import OutcomeUnknown, TercetError
+from tercet.net.client.rpc import RpcClient, open_client
+from tercet.net.world import World
 from tercet.sim.faults import operator
 from tercet.sim.faults.catalog import Fault
+from tercet.sim.faults.operator import Operator, call_unary
 from tercet.sim.run import Result
 
 from ..load import OPERATIONS, run
@@ -91,3 +98,33 @@ def test_auth_ends_disabled_if_a_starting_member_reads_the_enable_request_late(
     result, _ = run(3, seconds=4.0, clients=1, schedule=(*slow_start, Fault(3000, "auth", 500)))
     assert result.violations == []
     assert any("enabled authentication" in line and line[0] > 20e9 for line in result.logs["n1"])
+
+
+def test_grow_leaves_no_member_if_an_add_request_takes_effect_late(monkeypatch: pytest.MonkeyPatch) -> None:
+    operators: list[Operator] = []
+    sizes: list[int] = []
+
+    async def work(self: Operator, *args: Any) -> None:
+        operators.append(self)
+        await real_work(self, *args)
+
+    async def delay_first_add(client: RpcClient, method: str, request: Any) -> Any:
+        if method == "Cluster/MemberAdd" and operators:
+            self = operators.pop()
+            self._sim.start("late", partial(add_late, self._cluster.endpoints, request))
+            raise OutcomeUnknown("timed out")
+        return await call_unary(client, method, request)
+
+    async def add_late(endpoints: tuple[str, ...], request: Any, world: World) -> None:
+        await world.clock.sleep(7.5)
+        async with open_client(world, endpoints) as client:
+            with suppress(TercetError):
+                await call_unary(client, "Cluster/MemberAdd", request)
+            await world.clock.sleep(10)
+            sizes.append(len(await client.members()))
+
+    real_work = Operator._work
+    monkeypatch.setattr(Operator, "_work", work)
+    monkeypatch.setattr(operator, "call_unary", delay_first_add)
+    result, _ = run(3, seconds=26.0, clients=1, schedule=(Fault(6000, "grow", 500),))
+    assert (result.violations, sizes) == ([], [3])
