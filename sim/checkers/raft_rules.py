@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from tercet.core.raft.membership import meta_of
 from tercet.core.raft.quorum import Configuration
 from tercet.core.raft.state import Leadership, RaftState
 from tercet.core.raft.types import (
@@ -78,6 +79,12 @@ def check_step(before: RaftState, event: object, effects: Effects, after: RaftSt
         _check_leadership(step, before.leadership, after.leadership)
         _check_lease(step, before.leadership, after.leadership)
     _check_reads(step)
+    if (reported := effects.configuration) is not None:
+        _require(
+            meta_of(after.configuration, reported.index, reported.term) == reported,
+            "membership (thesis 4.1)",
+            "a node uses the configuration of its last change or snapshot",
+        )
 
 
 def _require(holds: object, rule: str, text: str) -> None:

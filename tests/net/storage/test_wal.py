@@ -66,6 +66,20 @@ async def test_the_log_rotates_through_segments(world: World, folder: str) -> No
     assert (await reopen(world, folder))[1] == entries(1, 200, size=700)
 
 
+async def test_a_vote_from_before_a_restart_survives_the_release_of_its_segment(
+    world: World, folder: str
+) -> None:
+    storage, _ = await Storage.open(world, folder, ME, segment_bytes=SMALL)
+    await storage.append(HardState(1, 2, 0), entries(1, 1))
+    storage.close()
+    storage, _ = await Storage.open(world, folder, ME, segment_bytes=SMALL)
+    for index in range(2, 12):
+        await storage.append(None, entries(index, 1, size=4000))
+    await storage.release(10)
+    storage.close()
+    assert (await reopen(world, folder))[0] == HardState(1, 2, 0)
+
+
 async def test_a_record_larger_than_a_segment_gets_a_larger_segment(world: World, folder: str) -> None:
     storage, _ = await Storage.open(world, folder, ME, segment_bytes=SMALL)
     await storage.append(None, entries(1, 1))

@@ -3,10 +3,11 @@
 import random
 
 import pytest
+from msgspec.structs import replace
 
 from tercet.core.raft import Config, Entry, restart, step
 from tercet.core.raft.membership import meta_of
-from tercet.core.raft.types import HardState, Receive, SnapshotRequest
+from tercet.core.raft.types import HardState, Receive, SnapshotMeta, SnapshotRequest
 from tercet.jepsen_like.mutations import MUTATIONS
 from tercet.sim.checkers.invariants import RuleViolation
 from tercet.sim.checkers.raft_probes import probe
@@ -45,3 +46,13 @@ def test_snapshot_that_is_skipped_despite_a_conflict_breaks_a_rule() -> None:
     check_step(before, matching, skipped, after)
     with pytest.raises(RuleViolation, match="skips a snapshot only if"):
         check_step(before, conflicting, skipped, after)
+
+
+def test_snapshot_that_is_installed_without_its_learners_breaks_a_rule() -> None:
+    before = restart(Config(node_id=1, voters=(1, 2, 3)), HardState(2, 0, 0), ())
+    meta = SnapshotMeta(3, 2, voters=(1, 2, 3), learners=(4,))
+    event = Receive(SnapshotRequest(sender=2, to=1, term=2, meta=meta))
+    after, effects = step(before, event)
+    check_step(before, event, effects, after)
+    with pytest.raises(RuleViolation, match="uses the configuration of its last change or snapshot"):
+        check_step(before, event, effects, replace(after, configuration=before.configuration))
