@@ -79,3 +79,10 @@ def test_sent_request_has_unknown_outcome_unless_reported_not_processed() -> Non
     assert isinstance(state.last, RequestTimedOut)
     state.decide(NotProcessed("refused"), has_token=False)
     assert isinstance(state.last, NotProcessed)
+
+
+def test_write_with_unknown_outcome_is_not_retried_even_if_an_earlier_attempt_was_rejected() -> None:
+    state = sent_state()
+    assert state.decide(NotProcessed("refused"), has_token=False) == FAIL_OVER
+    state.begin()
+    assert state.decide(ConnectionLost("gone"), has_token=False) == GIVE_UP_AND_SWITCH
