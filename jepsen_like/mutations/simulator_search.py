@@ -54,7 +54,9 @@ SEARCH_HINTS: Final[Mapping[str, SearchHint]] = MappingProxyType(
         "premature-progress": SearchHint("scenarios:slow-watchers,compacting", (3,), "watch", 100),
         "compaction-drops-tombstone": SearchHint("compact", (3,), "large-range", seconds=3.0),
         "slow-watch-drops-events": SearchHint("scenarios:slow-watchers", (3,), "watch", 60),
-        "compaction-not-atomic": SearchHint("compact,crash-at-point:committer.purge.step", (3,), "txn", 500),
+        "compaction-not-atomic": SearchHint(
+            sizes=(3,), workload="txn", seconds=4.0, failpoint="crash-at-point:committer.purge.step"
+        ),
         "snapshot-replaced-during-install": SearchHint(
             "scenarios:two-snapshots", (3,), "append", 500, 7.0, clients=3, once=True
         ),

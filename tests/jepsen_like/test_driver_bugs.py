@@ -15,6 +15,7 @@ from tercet.jepsen_like.mutations.simulator_search import _plans
 @pytest.mark.parametrize(("mutation", "first_seed", "cause"), [
     ("read-released-early", 2, ("driver", "read after apply")),
     ("snapshot-resumes-after-failed-write", 2, ("driver", "stop after a failed write")),
+    ("compaction-not-atomic", 8, ("divergence", "same state at an index")),
     ("failed-expiry-reported", 4, ("leases", "final expiry")),
     ("watch-before-compaction", 0, ("auto-compaction", "compacted start")),
 ])  # fmt: skip

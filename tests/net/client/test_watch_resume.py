@@ -116,7 +116,7 @@ def test_watch_raises_compacted_when_an_undelivered_event_is_gone() -> None:
             await db.put("a", "1", idempotent=True)
             await db._client.compact(await write_elsewhere(db, 2))
             with pytest.raises(tercet.Compacted, match="have been compacted"):
-                await anext(changes)
+                await next_within(setting, changes)
 
     with_cluster(test)
 
