@@ -1,4 +1,4 @@
-# Explanations of violations (`sim.violation.Violation`) for readers who do not know the checkers.
+# Explanations of violations (`sim.violation.Violation`). They assume no knowledge of the checkers.
 
 # A headline, and the guarantee that was checked. `etcd` also stands for the other models of linearizability.
 # Feature workloads have theirs in `Workload.explanation`.

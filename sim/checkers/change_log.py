@@ -34,7 +34,7 @@ class ChangeLog:
         for record in (event.record for event in events):
             position = record.mod_revision, record.sub
             if position not in self._records or self._records[position].data is None:
-                self._records[position] = copy(record)  # the store evicts values in place
+                self._records[position] = copy(record)  # eviction modifies the original
 
     def records(self) -> list[Record]:
         """Return the changes in order, each as the first member applied it."""

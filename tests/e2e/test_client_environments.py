@@ -54,7 +54,7 @@ def run_program(cluster: Cluster, text: str) -> list[str]:
     return subprocess.check_output(command, text=True, timeout=TIMEOUT).splitlines()
 
 
-def test_pickling_a_client_says_what_to_do_instead(cluster: Cluster) -> None:
+def test_pickling_a_client_raises_an_error_with_advice(cluster: Cluster) -> None:
     def check(*objects: object) -> None:
         for one in objects:
             with pytest.raises(TypeError, match="connect in the other process"):

@@ -38,7 +38,7 @@ CALL_MANY: Final = "/tercetpb.Machines/CallMany"
 #: Limits of a batch: calls, and bytes of arguments plus expected results. A larger call is not batched.
 CALLS_MAX: Final = 256
 BYTES_MAX: Final = 64 << 10
-#: The initial estimate of a result's size. The leader builds all results of a batch in memory at once.
+#: The initial estimate of a result's size. The leader holds all results of a batch in memory together.
 RESULT_BYTES: Final = 4 << 10
 #: The maximum time that a batch waits for the previous request.
 WAIT_SECONDS: Final = 0.005
