@@ -211,7 +211,7 @@ zoo: $(VENV)/.run-installed
 	$(BIN)/tercet campaign zoo
 
 hypothesis-zoo: $(VENV)/.run-installed
-	$(BIN)/python -m tercet.jepsen_like.testing.planted $(ZOO_ARGS)
+	$(BIN)/python -m tercet.jepsen_like.zoo.hypothesis_search $(ZOO_ARGS)
 
 simulate-zoo: $(VENV)/.run-installed
 	$(BIN)/python -m tests.jepsen_like.testing.systems $(ZOO_ARGS)

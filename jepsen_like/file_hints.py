@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from tercet.net.command_hints import command
+from tercet.net.common.command_hints import command
 
 __all__ = ["file_hint"]
 

@@ -1,6 +1,6 @@
 """A member's configuration. Fields use etcd's flag names in snake case.
 
-``net.cli.server`` builds a ``MemberConfig`` from flags, ``ETCD_*`` variables or ``--config-file``, and
+``net.flags`` builds a ``MemberConfig`` from flags, ``ETCD_*`` variables or ``--config-file``, and
 ``net.member`` runs it.
 """
 
@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from .compatibility import ETCD_VERSION, Behavior, behavior_of
+from .common.compatibility import ETCD_VERSION, Behavior, behavior_of
 from .statemachine.definition import Definition
 from .telemetry.log_rotation import Rotation
 from .tls.settings import ClientTls, TlsSettings

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from .address import Address, read_url
+from .common.address import Address, read_url
 from .http_client import open_tunnel
 from .tls.connection import TlsConnection
 from .tls.context import ClientCredentials

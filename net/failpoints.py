@@ -22,8 +22,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from .cli.goflags.go_format import parse_duration
 from .config import MemberConfig
+from .flags.goflags.go_format import parse_duration
 from .server.http.handlers import TEXT, Request, Response, plain_error
 from .world import World
 

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple, Protocol
 import h11
 import trio
 
-from .address import read_url
+from .common.address import read_url
 from .world import Connection
 
 __all__ = ["READ_BYTES", "Headers", "HttpExchange", "Response", "http_request", "open_tunnel"]

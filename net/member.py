@@ -29,17 +29,18 @@ from .background.apply_version import ApplyVersionMonitor
 from .background.compactor import Compactor
 from .background.corruption_check import CorruptionCheck
 from .background.version_monitor import VersionMonitor
+from .call import Methods
+from .channel import Identity
 from .config import MemberConfig
 from .dial import Dialer
 from .listeners import Listeners, with_auto_certificates
 from .node.node import Limits, Node
 from .node.peer_calls import PeerCalls
+from .node.startup_gate import StartupGate
 from .parts import MemberParts
-from .peers.channel import Identity
 from .peers.server import PeerServer
 from .peers.snapshots import SnapshotDriver
 from .peers.transport import Peers, peer_samples
-from .server.call import Methods
 from .server.console.handler import Console
 from .server.grpc.durations import CallDurations
 from .server.grpc.flush import Flusher
@@ -48,7 +49,6 @@ from .server.limits import server_limits
 from .server.mux import ClientServer
 from .server.node_metrics import node_samples
 from .server.services import Services
-from .server.startup_gate import StartupGate
 from .server.v2.router import V2Router
 from .startup.bootstrap import BootstrapResult, plan_start
 from .startup.discovery import join_discovery

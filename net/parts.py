@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from .node.node import Node
 from .node.peer_calls import PeerCalls
-from .server.startup_gate import StartupGate
+from .node.startup_gate import StartupGate
 from .storage.committer import Committer
 from .telemetry.flight_recorder import FlightRecorder
 

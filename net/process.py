@@ -27,17 +27,17 @@ from tercet.core import __version__, apply_version
 from tercet.core.data_format import DATA_FORMAT
 from tercet.core.errors import TercetError
 
-from .address import read_url
-from .cli.server.command_line import FlagError, Startup, UsageError, help_text, parse, usage_text
-from .command_hints import command
+from .common.address import read_url
+from .common.command_hints import command
+from .common.exception_groups import only_leaf
+from .common.portable import UnsupportedPlatform, lock_memory, raise_open_files_limit, unix_family
 from .config import MemberConfig
 from .connection_limits import ConnectionLimiter
 from .dial import listen
-from .exception_groups import only_leaf
+from .flags.command_line import FlagError, Startup, UsageError, help_text, parse, usage_text
 from .member import RunningMember, run_member
 from .proxies.v2.server import run_proxy, starts_as_proxy
 from .real.member_world import member_world
-from .real.portable import UnsupportedPlatform, lock_memory, raise_open_files_limit, unix_family
 from .real.world import RealProbe, default_host
 from .server.console.live_trace import Player
 from .startup.discovery import ClusterFull

@@ -441,7 +441,7 @@ class Probe(Protocol):
         """Call ``source`` at each scrape, for samples (``net.telemetry.metrics``) of its counters."""
 
     def point(self, name: str) -> float | None:
-        """Mark a failpoint from ``net.failpoint_names.POINTS``. The simulator may crash the member here.
+        """Mark a failpoint from ``net.common.failpoint_names``. The simulator may crash the member here.
 
         Returns the seconds of a ``sleep`` term (``net.failpoints``) for ``stall``; normally None.
         """

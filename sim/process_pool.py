@@ -15,7 +15,7 @@ from concurrent.futures import Future, ProcessPoolExecutor
 from multiprocessing import get_context, parent_process
 from typing import TypeVar
 
-from tercet.net.real.portable import can_fork
+from tercet.net.common.portable import can_fork
 
 __all__ = ["parallel_map"]
 

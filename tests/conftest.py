@@ -68,7 +68,7 @@ MARKERS = {
             "tests/net/cli/ctl/test_import_time.py",
             "tests/net/client/test_call_batching.py",
             "tests/net/client/test_machine_features.py",
-            "tests/net/client/test_embedded.py",
+            "tests/net/embed/test_embedded.py",
             "tests/net/client/test_public_client.py",
             "tests/net/client/test_watch_resume.py",
             "tests/net/discovery/",

@@ -20,8 +20,8 @@ import yaml
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from tercet.net.cli.server.command_line import parse
-from tercet.net.cli.server.flag_table import FLAGS
+from tercet.net.flags.command_line import parse
+from tercet.net.flags.flag_table import FLAGS
 
 from .e2e.processes import Cluster
 from .e2e.systemd_units import run_backup, settings_of

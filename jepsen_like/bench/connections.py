@@ -9,7 +9,7 @@ from pathlib import Path
 import trio
 
 from tercet.core.wire.http2.frames import PREFACE, settings_frame
-from tercet.net.real.portable import raise_open_files_limit
+from tercet.net.common.portable import raise_open_files_limit
 from tercet.net.real.world import real_world
 from tercet.net.world import Connection
 

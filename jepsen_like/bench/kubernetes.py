@@ -26,8 +26,8 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.channel import Call
 from tercet.net.client.rpc.connection import GrpcConnection
 from tercet.net.client.rpc.framing import ClientFraming, Event
+from tercet.net.common.exception_groups import only_leaf
 from tercet.net.dial import Dialer
-from tercet.net.exception_groups import only_leaf
 from tercet.net.tls.authority import Authority
 from tercet.net.tls.settings import ClientTls
 

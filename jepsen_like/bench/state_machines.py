@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.net.real.portable import cpu_seconds
+from tercet.net.common.portable import cpu_seconds
 
 from ..real.port_reservation import held_ports
 from .h2load import Load, LoadFailed, run_h2load

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
 
+from tercet.net.common.portable import cpu_seconds
 from tercet.net.real.launch import TERCET, wait_or_kill
-from tercet.net.real.portable import cpu_seconds
 
 from ..real.processes import ProcessCluster
 

@@ -13,7 +13,7 @@ from typing import Final
 
 import trio
 
-from tercet.net.real.portable import raise_open_files_limit
+from tercet.net.common.portable import raise_open_files_limit
 from tercet.net.real.world import real_world
 from tercet.net.world import Connection
 

@@ -46,10 +46,12 @@ AREAS: Final[Mapping[str, str]] = {
     "*auth* */declare.py */services/dispatch.py */caller.py": "permissions revoked-reads *tokens auth*",
     "net/response_memory.py": "stalled-readers watch large-range",
     "*v2*": "v2 v2-keys ttls",
-    "*statemachine* *state_machine* */machine_events.py": "machines upgrades client-retry rolling-crash",
+    "*statemachine* *state_machine* */machines/* */machine_events.py": (
+        "machines upgrades client-retry rolling-crash"
+    ),
     "*/concurrency.py */key_waiters.py */recipes/* net/client/leadership.py": "lock queues long-pause",
     "net/client/*": "client-api concurrent-calls append reset client-retry",
-    "net/peers/* */wire/peer.py */leader_forwarding.py": (
+    "net/peers/* net/channel.py */wire/peer.py */leader_forwarding.py": (
         "concurrent-calls late-messages reset half-open corrupt tcp-split clog"
     ),
     "*/compactor.py": "auto-compaction",

@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 __all__ = ["EXCLUDED", "LineTracer", "Uncovered", "as_text", "find_uncovered", "write_uncovered"]
 
 EXCLUDED: Final = (
-    "core/etcd/", "core/wire/proto/", "net/cli/ctl/", "net/cli/server/", "net/cli/cluster/", "net/process.py",
-    "net/proxies/", "net/real/", "net/tls/",
+    "core/etcd/", "core/wire/proto/", "net/cli/ctl/", "net/flags/", "net/cli/cluster/", "net/process.py",
+    "net/proxies/", "net/real/", "net/tls/", "net/client/bridges/", "net/common/portable.py",
 )  # fmt: skip
 _SHOWN: Final = 15  # files in the summary table
 _OPTIMIZED: Final = 1  # ``co_flags`` bit that is set for functions, not for classes or modules

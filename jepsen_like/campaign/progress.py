@@ -11,7 +11,7 @@ from textwrap import wrap
 import click
 import msgspec
 
-from tercet.net.command_hints import command
+from tercet.net.common.command_hints import command
 from tercet.sim.checkers.coverage_marks import COVERAGE_MARKS
 from tercet.sim.progress_bar import ProgressBar
 

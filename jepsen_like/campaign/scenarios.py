@@ -14,7 +14,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from tercet.core.suggest import unknown_name_message
-from tercet.net.failpoint_names import POINTS
+from tercet.net.common.failpoint_names import POINTS
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import LEADER, Fault, Schedule, Trait, failpoint_of, generate_fault, has_trait
 from tercet.sim.faults.slow_work import SMALL_RESPONSE_MEMORY

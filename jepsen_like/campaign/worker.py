@@ -20,7 +20,7 @@ from typing import Final
 import msgspec
 
 import tercet
-from tercet.net.real import portable
+from tercet.net.common import portable
 from tercet.sim.violation import Checker, Violation
 
 from .line_coverage import LineTracer

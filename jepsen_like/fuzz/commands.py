@@ -22,7 +22,7 @@ from typing import Any, Final
 import click
 import trio
 
-from tercet.net.real import portable
+from tercet.net.common import portable
 from tercet.sim.progress_bar import ProgressBar
 
 from ..bench.targets import Target, TargetFailed

@@ -26,7 +26,7 @@ import hypothesis
 
 from tercet.core.wire.grpc import frame_message
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.real.portable import thread_cpu_seconds
+from tercet.net.common.portable import thread_cpu_seconds
 from tercet.sim.progress_bar import ProgressBar
 
 from ..bench.targets import Target, TargetFailed

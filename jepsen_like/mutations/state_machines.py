@@ -12,10 +12,10 @@ from tercet.core.machine_rows import MachineRows, Writes
 from tercet.net.client.rpc.commands import CommandSender
 from tercet.net.client.state_machines import Subscription
 from tercet.net.node.node import Node
+from tercet.net.server.machines.leader import Leader
+from tercet.net.server.machines.queries import Queries
 from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.layout import SESSIONS, Timer, TimerQueue
-from tercet.net.statemachine.leader import Leader
-from tercet.net.statemachine.queries import Queries
 from tercet.net.statemachine.requests import Calls
 from tercet.net.statemachine.sessions import Sessions
 from tercet.net.statemachine.transaction import Transaction

@@ -15,8 +15,8 @@ from tercet.core.raft import RaftState
 from tercet.core.raft.types import Effects, Persisted
 from tercet.core.wal import Tail
 from tercet.net.node.node import Node
+from tercet.net.node.startup_gate import StartupGate
 from tercet.net.peers.snapshot_receive import SnapshotReceiver
-from tercet.net.server.startup_gate import StartupGate
 from tercet.net.storage.committer import Committer
 from tercet.net.storage.wal import Storage
 from tercet.net.world import Backend, Change, Probe

@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from tercet.net.real import portable
+from tercet.net.common import portable
 
 from .processes import ProcessCluster
 

@@ -16,7 +16,7 @@ from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc import RpcClient, open_client
-from tercet.net.real import portable
+from tercet.net.common import portable
 from tercet.net.real.launch import TERCET, environment, member_flags, spawn
 from tercet.net.real.world import real_world
 from tercet.net.world import World

@@ -16,7 +16,7 @@ from types import TracebackType
 from tercet.core.errors import TercetError
 from tercet.core.suggest import unknown_name_message
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.real.trio_thread import TrioThread
+from tercet.net.client.bridges.trio_thread import TrioThread
 from tercet.sim.testbed.fault_handle import FaultHandle
 
 from ..real.network import ProxyNetwork, RunClock

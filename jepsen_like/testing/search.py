@@ -30,7 +30,7 @@ from hypothesis import strategies as st
 from hypothesis.errors import Unsatisfiable
 from msgspec.structs import replace
 
-from tercet.net.exception_groups import only_leaf
+from tercet.net.common.exception_groups import only_leaf
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import Schedule
 from tercet.sim.testbed.nemesis import TriggeredFault

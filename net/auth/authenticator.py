@@ -20,10 +20,10 @@ from tercet.core.auth.store import AuthStore
 from tercet.core.auth.values import ANONYMOUS, Identity
 from tercet.core.rpc_errors import RpcError
 
-from ..compatibility import Behavior
+from ..common.compatibility import Behavior
+from ..common.wakeup import WaitList
 from ..node.future import wait_for
 from ..node.node import Node
-from ..node.wakeup import WaitList
 from ..world import Clock
 from .tokens import SWEEP_SECONDS, TokenProvider
 

@@ -21,7 +21,7 @@ from cryptography.x509 import load_pem_x509_certificate
 from tercet.core.auth.values import Identity
 from tercet.core.rpc_errors import RpcRejected, Status
 
-from ..cli.goflags.go_format import parse_duration
+from ..flags.goflags.go_format import parse_duration
 
 __all__ = ["JwtTokens"]
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, AnyStr, ParamSpec, TypeVar, cast, overloa
 
 import trio
 
-from ..real.trio_thread import ClientClosed, ForkGuard
+from .bridges.trio_thread import ClientClosed, ForkGuard
 from .conflict import Conflict, write_if
 from .encoding import decode, encode, span_of
 from .leadership import LeadershipChanges, LeadershipSource
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from tercet.net.statemachine.base import StateMachine
     from tercet.net.statemachine.declare import Method
 
-    from ..real.asyncio_bridge import AsyncioScope
+    from .bridges.asyncio_bridge import AsyncioScope
 
 __all__ = ["Client"]
 
@@ -77,7 +77,7 @@ class Client:
 
     async def __aenter__(self) -> Client:
         if not trio.lowlevel.in_trio_run():
-            from ..real.asyncio_bridge import AsyncioScope  # imported lazily: Trio programs never need it
+            from .bridges.asyncio_bridge import AsyncioScope  # imported lazily: Trio programs never need it
 
             self._asyncio_scope = AsyncioScope(self, self._rpc.request_timeout)
             self._rpc.ping_application = self._asyncio_scope.thread.ping

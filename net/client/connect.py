@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from ..address import read_url
+from ..common.address import read_url
 from ..real.client_world import client_world
 from ..tls.context import ClientCredentials
 from ..tls.settings import ClientTls

@@ -1,4 +1,4 @@
-"""The synchronous client: ``net.real.blocking_bridge`` applied to ``Client``, and its static types.
+"""The synchronous client: ``net.client.bridges.blocking_bridge`` applied to ``Client``, and its static types.
 
 Nothing here implements an operation. The method declarations exist only for type checkers and editors;
 ``tests/test_sync_client_types.py`` compares them with the async classes.
@@ -13,8 +13,8 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Any, AnyStr, ParamSpec, Protocol, Self, TypeVar, overload
 
-from ..real.blocking_bridge import BlockingProxy, Connector
 from ..real.world import RealClock
+from .bridges.blocking_bridge import BlockingProxy, Connector
 from .client import Client
 from .connect import connect
 from .lease import Lease

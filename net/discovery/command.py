@@ -9,9 +9,9 @@ import click
 import trio
 
 from ..client.connect import connect
+from ..common.tasks import in_background
 from ..real.world import default_host, real_world
 from ..startup.recovery_hints import explain
-from ..tasks import in_background
 from ..tls.settings import TlsError
 from ..world import World
 from .instance import PREFIX

@@ -16,8 +16,8 @@ from typing import Any, Final
 
 import trio
 
-from ..address import read_url
 from ..client.connect import connect
+from ..common.address import read_url
 from ..connection_limits import ConnectionLimiter, divide_descriptors
 from ..server.http.connection import make_router_handler, only_http
 from ..world import Connection, DatagramSocket, World

@@ -51,6 +51,7 @@ from tercet.core.raft.types import (
 )
 from tercet.core.rpc_errors import RpcError
 
+from ..common.wakeup import Waker
 from ..telemetry.metrics import histogram_of
 from ..work_budget import WorkBudget
 from ..world import World, stall
@@ -63,7 +64,6 @@ from .persist import DiskMonitor, LogStorage, Persister, SnapshotInstaller, WalB
 from .proposal_queue import ProposalQueue
 from .read_index import Done as ReadDone
 from .read_index import ReadIndexQueue
-from .wakeup import Waker
 
 __all__ = ["Limits", "MemberView", "Node"]
 

@@ -7,7 +7,7 @@ from typing import Final, TypeAlias
 
 from tercet.core import rpc_errors
 
-from ..server.handler_errors import status_of
+from ..handler_errors import status_of
 from ..world import Probe
 from .node import Node
 

@@ -18,8 +18,8 @@ import trio
 
 from tercet.core.raft.types import Entry, HardState, Message, SnapshotMeta
 
+from ..common.wakeup import Waker
 from ..world import Clock, Probe
-from .wakeup import Waker
 
 __all__ = ["DiskMonitor", "LogStorage", "Persister", "SnapshotInstaller", "WalBatch"]
 

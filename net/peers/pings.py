@@ -15,8 +15,8 @@ from typing import Final
 
 from tercet.core.wire.peer import Ping, Pong, encode
 
+from ..channel import Channel
 from ..world import Clock
-from .channel import Channel
 
 __all__ = ["PING_SECONDS", "Pings", "Pongs"]
 

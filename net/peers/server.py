@@ -40,8 +40,8 @@ from tercet.core.wire.peer import (
     encode,
 )
 
+from ..channel import PENDING_BYTES_MAX, Channel, Identity, read_frames, until_error
 from ..world import Connection, World
-from .channel import PENDING_BYTES_MAX, Channel, Identity, read_frames, until_error
 from .pings import Pongs
 from .v2_stats import Traffic
 

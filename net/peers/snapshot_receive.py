@@ -30,8 +30,8 @@ from tercet.core.wire.peer import (
     rows_checksum,
 )
 
+from ..channel import RECEIVE_BYTES, until_error
 from ..world import Backend, Connection, World
-from .channel import RECEIVE_BYTES, until_error
 
 __all__ = ["SnapshotReceiver"]
 

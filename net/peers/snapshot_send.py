@@ -29,9 +29,9 @@ from tercet.core.wire.peer import (
     rows_checksum,
 )
 
-from ..tasks import Tasks
+from ..channel import read_frames
+from ..common.tasks import Tasks
 from ..world import BackendView, Connection, World
-from .channel import read_frames
 
 __all__ = ["OpenView", "SnapshotSender"]
 

@@ -36,10 +36,10 @@ from tercet.core.wire.peer import (
     encode_batches,
 )
 
+from ..channel import PENDING_BYTES_MAX, Channel, Identity, read_frames, until_error
 from ..dial import Dialer
 from ..telemetry.metrics import Sample
 from ..world import Clock, Connection, World
-from .channel import PENDING_BYTES_MAX, Channel, Identity, read_frames, until_error
 from .pings import PING_SECONDS, Pings
 from .server import PeerServer
 from .v2_stats import Latency, Traffic

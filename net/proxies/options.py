@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from ..cli.goflags.go_format import parse_bool, parse_duration, parse_int
+from ..flags.goflags.go_format import parse_bool, parse_duration, parse_int
 
 __all__ = ["ProxyCommand", "duration", "flag", "number", "text", "texts"]
 

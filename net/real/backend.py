@@ -24,8 +24,8 @@ import lmdb
 
 from tercet.core.errors import Corruption
 
+from ..common import portable
 from ..world import Change
-from . import portable
 from .thread_pool import DiskThreads
 
 __all__ = ["OnDamage", "RealBackend"]

@@ -6,7 +6,7 @@ import errno
 import os
 from typing import Final
 
-from . import portable
+from ..common import portable
 
 __all__ = ["bind_error", "lock_error", "port_owner"]
 

@@ -7,9 +7,9 @@ from functools import cache
 
 from trio._core._thread_cache import THREAD_CACHE
 
+from ..common.portable import after_fork
 from ..work_budget import WorkBudget
 from ..world import World
-from .portable import after_fork
 from .world import RealClock, RealDisk, RealNetwork, RealRng
 
 __all__ = ["client_world"]

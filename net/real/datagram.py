@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import trio
 
-from . import portable
+from ..common import portable
 
 __all__ = ["RealDatagramSocket"]
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import trio
 
-from . import portable
+from ..common import portable
 from .bind_errors import lock_error
 from .thread_pool import DiskThreads
 

@@ -10,8 +10,8 @@ from typing import Final
 
 import trio
 
-from ..tasks import in_background
-from .portable import kill_process_group, signal_name, split_command
+from ..common.portable import kill_process_group, signal_name, split_command
+from ..common.tasks import in_background
 
 __all__ = ["exec_check", "may_be_check"]
 

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from . import portable
+from ..common import portable
 
 __all__ = ["TERCET", "environment", "member_flags", "spawn", "wait_or_kill"]
 

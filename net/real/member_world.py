@@ -7,12 +7,12 @@ from dataclasses import replace
 
 from prometheus_client import ProcessCollector
 
+from ..common import portable
 from ..config import MemberConfig
 from ..telemetry.log_outputs import open_outputs
 from ..telemetry.metrics import Metrics
 from ..telemetry.runtime_metrics import runtime_samples
 from ..world import World
-from . import portable
 from .disk import working_directory
 from .user_code import ThreadedUserCode
 from .world import real_world

@@ -18,7 +18,7 @@ from typing import Any, Final, TypeAlias
 import outcome
 import trio
 
-from . import portable
+from ..common import portable
 
 __all__ = ["notify_closing", "receive_each"]
 

@@ -27,8 +27,8 @@ from typing import Any, Final, NoReturn
 
 import trio
 
+from ..common.portable import can_fork
 from ..world import Interrupted, UserCall, UserJob
-from .portable import can_fork
 
 __all__ = ["ThreadedUserCode", "raise_in_thread"]
 

@@ -20,12 +20,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 import trio
 
-from ..exception_groups import only_leaf
+from ..common import portable
+from ..common.exception_groups import only_leaf
 from ..telemetry.log import JsonLog
 from ..telemetry.log_outputs import open_outputs
 from ..work_budget import WorkBudget
 from ..world import ReceiveLoop, World
-from . import portable
 from .bind_errors import bind_error
 from .datagram import RealDatagramSocket
 from .disk import RealDisk, RealFile, RealLock

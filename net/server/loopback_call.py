@@ -6,9 +6,9 @@ from collections.abc import Callable, Mapping, Sequence
 
 from tercet.core.rpc_errors import RpcError, Status
 
+from ..call import StreamCall, UnaryHandler, UnaryTask
 from ..node.future import Future
 from ..response_memory import SMALL_BYTES, Account, Reservation
-from .call import StreamCall, UnaryHandler, UnaryTask
 
 __all__ = ["CallbackCall", "UnarySequence", "call_unary", "metadata_of"]
 
@@ -77,7 +77,7 @@ class CallbackCall:
         return False
 
     def when_drained(self, callback: Callable[[], None]) -> None:
-        """See ``net.server.call.Client``."""
+        """See ``net.call.Client``."""
         callback()
 
     @property

@@ -19,15 +19,15 @@ from tercet.core.wire.http2.frames import PREFACE
 from tercet.core.wire.http2.request_head import Route
 from tercet.core.wire.http2.streams import Stream, UnaryRequest
 
+from ..call import Methods
+from ..handler_errors import Http1Handler
+from ..node.startup_gate import StartupGate
 from ..world import Connection, World
-from .call import Methods
 from .grpc.connection import GrpcConnection
 from .grpc.durations import CallDurations
 from .grpc.flush import Flusher
 from .grpc.metrics import duration_samples, grpc_samples
-from .handler_errors import Http1Handler
 from .limits import ServerLimits
-from .startup_gate import StartupGate
 from .state import ServerState
 
 __all__ = ["ClientServer", "serve_client_connection"]

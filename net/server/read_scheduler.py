@@ -25,12 +25,12 @@ from tercet.core.machine import Machine
 from tercet.core.mvcc.incremental import Steps
 from tercet.core.rpc_errors import TOO_MANY_REQUESTS, RpcError, RpcRejected, Status
 
+from ..call import Client, UnaryCall
+from ..common.wakeup import Waker
 from ..node.cooperative import restarting
 from ..node.future import Future
-from ..node.wakeup import Waker
 from ..response_memory import SMALL_BYTES, Reservation, ResponseMemory, account_of
 from ..work_budget import WorkBudget
-from .call import Client, UnaryCall
 
 __all__ = ["ReadScheduler"]
 

@@ -6,10 +6,10 @@ from math import inf
 
 from tercet.core.wire.http2.request_head import Route
 
-from ..node.wakeup import Waker
+from ..call import Methods
+from ..common.wakeup import Waker
 from ..work_budget import WorkBudget
 from ..world import World
-from .call import Methods
 from .grpc.durations import CallDurations
 from .grpc.flush import Flusher
 from .limits import ServerLimits

@@ -18,8 +18,8 @@ from tercet.core.data_format import UnsupportedFormat
 from tercet.core.errors import Corruption
 from tercet.core.members import MemberView
 
-from ..cli.server.command_line import FlagError, settings_of
 from ..config import MemberConfig
+from ..flags.command_line import FlagError, settings_of
 from ..storage.wal import StorageFailed
 from ..world import BackendView, Disk
 from .bootstrap import AlreadyStarted

@@ -12,7 +12,7 @@ from typing import Final
 
 from tercet.core.errors import Rejected
 
-from ..address import Address, read_url
+from ..common.address import Address, read_url
 from ..world import World
 
 __all__ = ["UnknownHost", "resolve_urls", "same_urls"]

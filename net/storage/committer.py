@@ -42,8 +42,8 @@ from tercet.core.raft import RaftState
 from tercet.core.raft.membership import meta_of
 from tercet.core.raft.types import HardState, SnapshotMeta, SnapshotReady
 
+from ..common.wakeup import Waker
 from ..node.node import Node
-from ..node.wakeup import Waker
 from ..world import Backend, BackendView, Change, Clock, World, stall
 from .record_chunks import ChunkCommit, ValueReader
 from .wal import Storage, failure

@@ -20,7 +20,7 @@ import trio
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from ..real import portable
+from ..common import portable
 from .metrics import Sample
 
 __all__ = ["GcPauses", "runtime_samples"]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import ssl
 
-from ..real.portable import private_file
+from ..common.portable import private_file
 from .settings import TlsError
 
 __all__ = ["load_chain"]

@@ -21,7 +21,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from tercet.net.real import portable
+from tercet.net.common import portable
 
 from .submission import Job, Report
 

@@ -18,7 +18,7 @@ from typing import Final
 
 import msgspec
 
-from tercet.net.real.portable import limit_own_memory
+from tercet.net.common.portable import limit_own_memory
 
 from .explain import headline, write_failure
 from .loader import BadProgram, load_server

@@ -2,7 +2,7 @@
 
 A campaign that never hits a mark has not tested that condition, however many seeds it ran. ``COVERAGE_MARKS``
 lists all marks: Raft conditions, fault effects, the core's rejection rules, command types and the drivers'
-failpoints (``net.failpoint_names``).
+failpoints (``net.common.failpoint_names``).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from tercet.core.raft.types import (
     SnapshotRequest,
     TimeoutNow,
 )
-from tercet.net.failpoint_names import POINTS
+from tercet.net.common.failpoint_names import POINTS
 
 __all__ = ["COVERAGE_MARKS", "FAULT_MARKS", "RAFT_MARKS", "Marks"]
 

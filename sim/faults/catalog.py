@@ -16,7 +16,7 @@ from types import MappingProxyType
 from typing import TypeAlias
 
 from tercet.core.suggest import unknown_name_message
-from tercet.net.failpoint_names import POINTS
+from tercet.net.common.failpoint_names import POINTS
 
 from ..engine.seeds import stream
 from . import injectors as injectors  # registers the kinds

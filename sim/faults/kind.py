@@ -9,7 +9,7 @@ from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 
-from tercet.net.failpoint_names import POINTS
+from tercet.net.common.failpoint_names import POINTS
 
 __all__ = ["INSTANT", "REGISTERED", "Fault", "Kind", "Trait", "failpoint_of", "fault_kind"]
 
@@ -97,7 +97,7 @@ class Kind(msgspec.Struct, frozen=True):
 
 
 class _Kinds(dict[str, Kind]):
-    """Also resolves ``KIND:NAME``, unlisted, for kinds with ``at_points`` and ``net.failpoint_names``."""
+    """Also resolves ``KIND:NAME``, unlisted, for kinds with ``at_points`` and every failpoint name."""
 
     def __contains__(self, name: object) -> bool:
         return super().__contains__(name) or (isinstance(name, str) and failpoint_of(name) in POINTS)

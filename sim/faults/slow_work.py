@@ -18,10 +18,10 @@ from tercet.core.errors import TercetError
 from tercet.core.wire.grpc import frame_message
 from tercet.core.wire.http2.frames import Setting, settings_frame
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.address import read_url
+from tercet.net.call import Client
 from tercet.net.client.rpc.framing import ClientFraming
+from tercet.net.common.address import read_url
 from tercet.net.node.apply import Applier
-from tercet.net.server.call import Client
 from tercet.net.server.read_scheduler import ReadScheduler
 from tercet.net.world import Connection, World
 

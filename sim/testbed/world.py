@@ -16,7 +16,7 @@ from typing import Any, TypeVar, overload
 import trio
 
 from tercet.core.suggest import unknown_name_message
-from tercet.net.exception_groups import only_leaf
+from tercet.net.common.exception_groups import only_leaf
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.definition import definition_of
 

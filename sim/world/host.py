@@ -20,7 +20,7 @@ from typing import Final, Protocol, TypeAlias
 import outcome
 import trio
 
-from tercet.net.node.wakeup import NOTHING
+from tercet.net.common.wakeup import NOTHING
 
 from ..engine.engine import Engine
 

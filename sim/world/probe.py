@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import trio
 
-from tercet.net.server.handler_errors import HANDLER_ERROR_LOG
+from tercet.net.handler_errors import HANDLER_ERROR_LOG
 
 from ..engine.engine import SECOND
 from .host import LogLine, Process

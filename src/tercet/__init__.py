@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from tercet.net.client.client import Client
     from tercet.net.client.conflict import Conflict
     from tercet.net.client.connect import connect
-    from tercet.net.client.embedded import MemberStopped, member
     from tercet.net.client.leadership import Leadership
     from tercet.net.client.lease import Lease, LeaseLost
     from tercet.net.client.observe import Observer
@@ -41,6 +40,7 @@ if TYPE_CHECKING:
     from tercet.net.client.txn_builder import Key, Prefix, TxnResult
     from tercet.net.client.values import Event, KeyValue, Listing
     from tercet.net.client.watch import WatchStream
+    from tercet.net.embed.embedded import MemberStopped, member
     from tercet.net.statemachine.base import StateMachine
     from tercet.net.statemachine.declare import command, query
     from tercet.net.statemachine.errors import StateMachineError
@@ -126,7 +126,7 @@ _EXPORTS = {
     "net.client.sync": ("SyncClient", "SyncTransaction", "connect_sync"),
     "net.client.lease": ("Lease", "LeaseLost"),
     "net.client.recipes.mutex": ("LockHandle", "NotAcquired"),
-    "net.client.embedded": ("MemberStopped", "member"),
+    "net.embed.embedded": ("MemberStopped", "member"),
     "net.client.recipes.queue": ("Job", "Queue"),
     "net.client.recipes.health": ("HealthCheck",),
     "net.client.recipes.registry": ("Registry",),

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from importlib import import_module
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from tercet.net.real.portable import use_utf8_output
+from tercet.net.common.portable import use_utf8_output
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -29,9 +29,9 @@ _TESTING_EXTRA: Final = ("edn_format", "hpack", "hypothesis", "time_machine")
 #: Maps each command to its module and click object. The subcommands of ``sim`` are listed separately.
 COMMANDS: Final[Mapping[str, tuple[str, str]]] = {
     "cluster": ("tercet.net.cli.cluster.commands", "cluster"),
-    "campaign": ("tercet.jepsen_like.campaign.commands", "campaign"),
+    "campaign": ("tercet.jepsen_like.campaign_command", "campaign"),
     "check": ("tercet.jepsen_like.check_command", "check"),
-    "trace": ("tercet.reports.trace.commands", "trace"),
+    "trace": ("tercet.reports.player.commands", "trace"),
     "lesson": ("tercet.reports.lessons.commands", "lesson"),
     "lab": ("tercet.reports.lab.commands", "lab"),
     "bench": ("tercet.jepsen_like.bench.commands", "bench"),
@@ -117,7 +117,7 @@ def _click(module: str, name: str, args: list[str], prog_name: str) -> NoReturn:
     import click
 
     from tercet.core.errors import TercetError
-    from tercet.net.exception_groups import only_leaf
+    from tercet.net.common.exception_groups import only_leaf
 
     try:
         with _importing():

@@ -20,7 +20,7 @@ import trio
 import tercet
 from tercet.core.rpc_errors import EMPTY_KEY, Status
 from tercet.core.v2.errors import Reason, V2Error
-from tercet.net.real.trio_thread import ClientClosed, Stalled, TrioThread
+from tercet.net.client.bridges.trio_thread import ClientClosed, Stalled, TrioThread
 
 from .processes import TIMEOUT, Cluster
 

@@ -1,7 +1,7 @@
 """macOS and Windows, as far as Linux can check them; see docs/reference/platforms.md.
 
 The type stubs of mypy declare which names each platform has. A static check keeps the others out of
-all modules but ``net/real/portable.py``. The other tests run programs with that module's fallbacks forced.
+all modules but ``net/common/portable.py``. The other tests run programs with that module's fallbacks forced.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import mypy
 import pytest
 
 import tercet
-from tercet.net.real import portable
+from tercet.net.common import portable
 
 from .processes import wait_until
 from .test_cluster_command import Launcher, port  # noqa: F401
@@ -142,7 +142,7 @@ def test_only_the_portable_module_uses_platform_specific_names() -> None:
     for package in ("core", "net", "sim", "jepsen_like", "reports", "src/tercet"):
         for path in (ROOT / package).glob("*.py" if package == "src/tercet" else "**/*.py"):
             name = path.relative_to(ROOT).as_posix()
-            if name != "net/real/portable.py" and not name.endswith("_pb2.py"):
+            if name != "net/common/portable.py" and not name.endswith("_pb2.py"):
                 found |= {f"{name}: {use}" for use in unguarded(path.read_text(), name.startswith(UNIX_ONLY))}
     assert sorted(found - ALLOWED) == []
 
@@ -183,7 +183,7 @@ def run(directory: Path, program: str, *arguments: str, status: int = 0) -> str:
 def test_pretending_hides_linux(platform: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     pretend(platform, monkeypatch, tmp_path)
     program = (
-        "from tercet.net.real.portable import *; print(HAS_EPOLL, can_fork(), open_files(), memory_usage())"
+        "from tercet.net.common.portable import *; print(HAS_EPOLL, can_fork(), open_files(), memory_usage())"
     )
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "False False [] {}\n"
 

@@ -10,12 +10,12 @@ from pathlib import Path
 import click
 import pytest
 
-from tercet.net.cli.server.command_line import parse
-from tercet.net.cli.server.flag_table import FLAGS
-from tercet.net.cli.server.flag_values import read_value
+from tercet.net.common.portable import memory_usage
+from tercet.net.flags.command_line import parse
+from tercet.net.flags.flag_table import FLAGS
+from tercet.net.flags.flag_values import read_value
 from tercet.net.proxies.commands import gateway
 from tercet.net.proxies.grpc.command import grpc_proxy
-from tercet.net.real.portable import memory_usage
 from tercet.net.server.http.parser import BODY_BYTES_MAX
 
 from .etcd_servers import cluster_of

@@ -12,10 +12,10 @@ from hypothesis import HealthCheck, Phase, given, settings
 
 from tercet.core.rpc_errors import NO_SPACE
 from tercet.core.trace import read_trace
-from tercet.jepsen_like.campaign.commands import campaign
 from tercet.jepsen_like.campaign.plan import Plan, RunResult, resolve_plan, run_plan
 from tercet.jepsen_like.campaign.runner import Summary, run_campaign
 from tercet.jepsen_like.campaign.store import load_outcomes, load_plan
+from tercet.jepsen_like.campaign_command import campaign
 from tercet.jepsen_like.checkers.errors import KEY_ERRORS
 from tercet.jepsen_like.checkers.linearizable import check_linearizable
 from tercet.jepsen_like.checkers.models import MODELS

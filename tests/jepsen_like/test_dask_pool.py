@@ -17,11 +17,11 @@ import pytest
 from click.testing import CliRunner
 
 import tercet
-from tercet.jepsen_like.campaign.commands import campaign
 from tercet.jepsen_like.campaign.dask_pool import DaskPool
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.jepsen_like.campaign.runner import run_campaign
 from tercet.jepsen_like.campaign.store import load_run
+from tercet.jepsen_like.campaign_command import campaign
 from tercet.reports.run.report import write_report
 
 PLANS = [Plan(seed=seed, seconds=1.0, clients=2, workloads=("register",)) for seed in range(8)]

@@ -13,10 +13,10 @@ from click.testing import CliRunner
 
 import tercet
 from tercet.jepsen_like.campaign.changed import AREAS, changed_files, focus_for, matching_names
-from tercet.jepsen_like.campaign.commands import campaign
 from tercet.jepsen_like.campaign.design import COVERING_RUNS, OPENING_RUNS, Design
 from tercet.jepsen_like.campaign.plan import Plan
 from tercet.jepsen_like.campaign.scenarios import FAILPOINTS, SCENARIOS, reach_failpoint
+from tercet.jepsen_like.campaign_command import campaign
 from tercet.jepsen_like.workloads.registry import WORKLOADS
 from tercet.sim.faults.catalog import AT_POINTS, Fault, parse_kinds
 from tercet.sim.faults.knobs import KNOBS

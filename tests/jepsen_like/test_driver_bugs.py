@@ -9,7 +9,7 @@ from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.jepsen_like.checkers.applied_order import with_applied_changes
 from tercet.jepsen_like.checkers.dispatch import check_history
 from tercet.jepsen_like.checkers.verdict import Limits
-from tercet.jepsen_like.mutations.simulator_search import _plans
+from tercet.jepsen_like.zoo.simulator_search import _plans
 
 from ..seeds import Scan
 

@@ -44,9 +44,9 @@ from tercet.net.client.rpc.values import GetResult
 from tercet.net.client.transaction import Transaction
 from tercet.net.client.txn_builder import Key
 from tercet.net.node.read_index import Done, ReadIndexQueue
+from tercet.net.node.startup_gate import StartupGate
 from tercet.net.server.services.caller import Caller
 from tercet.net.server.services.concurrency import LockQueue, Waiter
-from tercet.net.server.startup_gate import StartupGate
 from tercet.net.statemachine import transaction
 from tercet.net.statemachine.table import Table
 from tercet.sim.faults.catalog import Fault

@@ -9,14 +9,14 @@ import pytest
 from click.testing import CliRunner
 
 from tercet.core.trace import Header, Trace, write_trace
-from tercet.jepsen_like.campaign.commands import campaign
+from tercet.jepsen_like.campaign_command import campaign
 from tercet.jepsen_like.check_command import check
 from tercet.jepsen_like.file_hints import file_hint
 from tercet.jepsen_like.history.format import encode
 from tercet.jepsen_like.history.synthetic import etcd_history
 from tercet.jepsen_like.sim_commands import run
+from tercet.reports.player.commands import trace
 from tercet.reports.trace.cbor import pack_trace
-from tercet.reports.trace.commands import trace
 
 
 @pytest.fixture

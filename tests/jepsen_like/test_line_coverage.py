@@ -8,8 +8,8 @@ from pathlib import Path
 from click.testing import CliRunner
 
 from tercet.core.mvcc import pagination
-from tercet.jepsen_like.campaign.commands import campaign
 from tercet.jepsen_like.campaign.line_coverage import find_uncovered
+from tercet.jepsen_like.campaign_command import campaign
 
 
 def test_campaign_reports_uncovered_code(tmp_path: Path) -> None:

@@ -18,9 +18,9 @@ from click.testing import CliRunner
 
 import tercet
 from tercet.core.rpc_errors import RpcRejected, Status
-from tercet.jepsen_like.campaign.commands import campaign
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.jepsen_like.campaign.store import load_outcomes, load_run
+from tercet.jepsen_like.campaign_command import campaign
 from tercet.jepsen_like.real import runner
 from tercet.jepsen_like.real.flags import flags_of_fields, generate_flags
 from tercet.jepsen_like.real.processes import NeverStarted
@@ -29,8 +29,8 @@ from tercet.jepsen_like.real.shrink import shrink_on_processes
 from tercet.jepsen_like.real.world import Members, Processes
 from tercet.jepsen_like.testing.local_cluster import LocalCluster
 from tercet.jepsen_like.workloads.registry import WORKLOADS
-from tercet.net.cli.server.command_line import parse
 from tercet.net.client.rpc import RpcClient
+from tercet.net.flags.command_line import parse
 from tercet.reports.run.report import write_report
 from tercet.sim.faults.catalog import LEADER, Fault, generate_fault
 from tercet.sim.faults.nemesis import Nemesis

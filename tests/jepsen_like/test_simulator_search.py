@@ -10,8 +10,8 @@ from tercet.jepsen_like.campaign.runner import run_campaign
 from tercet.jepsen_like.campaign.scenarios import SCENARIOS, draw_scenarios, scenarios_named
 from tercet.jepsen_like.campaign.worker import Job
 from tercet.jepsen_like.mutations import MUTATIONS
-from tercet.jepsen_like.mutations.simulator_search import SEARCH_HINTS, search_simulator
 from tercet.jepsen_like.workloads.registry import WORKLOADS
+from tercet.jepsen_like.zoo.simulator_search import SEARCH_HINTS, search_simulator
 from tercet.sim.faults.catalog import parse_kinds
 
 

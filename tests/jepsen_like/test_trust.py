@@ -10,10 +10,10 @@ import msgspec
 import pytest
 from click.testing import CliRunner, Result
 
-from tercet.jepsen_like.campaign.commands import campaign
 from tercet.jepsen_like.campaign.plan import Plan, resolve_plan, run_plan
 from tercet.jepsen_like.campaign.store import save_run
 from tercet.jepsen_like.campaign.trust import require_trusted
+from tercet.jepsen_like.campaign_command import campaign
 from tercet.reports.run.report import write_report
 
 COMMAND = "sh -c 'touch executed' --"

@@ -8,7 +8,7 @@ from google.protobuf.message import Message
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.retry import RetryState
-from tercet.net.compatibility import ETCD_VERSION, behavior_of
+from tercet.net.common.compatibility import ETCD_VERSION, behavior_of
 
 from .auth.harness import AuthHarness, with_auth_harness
 

@@ -14,9 +14,9 @@ import trio
 
 from tercet.core.errors import Corruption, OutcomeUnknown
 from tercet.core.trace import read_trace, verify
-from tercet.net.cli.server.command_line import parse
 from tercet.net.client.rpc import RequestTimedOut, RpcClient, Unreachable
 from tercet.net.config import MemberConfig
+from tercet.net.flags.command_line import parse
 from tercet.net.member import RunningMember, run_member
 from tercet.net.real.world import real_world
 from tercet.net.startup.bootstrap import BootstrapError

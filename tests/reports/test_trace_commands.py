@@ -11,7 +11,7 @@ from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
 from tercet.core.trace import Step, Trace, TraceEncoder
-from tercet.reports.trace import commands
+from tercet.reports.player import commands
 
 
 def run(*arguments: object) -> Result:

@@ -50,7 +50,7 @@ class Responder(Protocol):
 
 
 class UnaryRequest(msgspec.Struct, eq=False):
-    """A complete unary request: an event and a response handle (a ``net.server.call.UnaryCall``)."""
+    """A complete unary request: an event and a response handle (a ``net.call.UnaryCall``)."""
 
     #: The connection on which the request arrived.
     client: Responder

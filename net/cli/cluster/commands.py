@@ -19,8 +19,8 @@ import click
 import trio
 from click.core import ParameterSource
 
-from tercet.net.command_hints import command
-from tercet.net.real import portable
+from tercet.net.common import portable
+from tercet.net.common.command_hints import command
 from tercet.net.real.bind_errors import port_owner
 from tercet.net.real.world import real_world
 from tercet.net.startup.state_machine_loader import find_machines

@@ -14,7 +14,7 @@ from typing import Final
 from tercet.core.backend_schema import load_members
 from tercet.core.errors import Corruption
 from tercet.core.members import Members, MemberView
-from tercet.net.address import read_url
+from tercet.net.common.address import read_url
 from tercet.net.real.launch import member_flags
 from tercet.net.real.world import RealDisk
 from tercet.net.world import Disk

@@ -14,7 +14,7 @@ from typing import Any, Final, TypeAlias
 
 import trio
 
-from tercet.net.real import portable
+from tercet.net.common import portable
 from tercet.net.real.launch import TERCET, spawn, wait_or_kill
 
 from .layout import ClusterLayout

@@ -17,7 +17,6 @@ from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.http2.hpack import Field
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.address import Address, read_url
 from tercet.net.client.rpc.errors import (
     ConnectionLost,
     NotProcessed,
@@ -30,7 +29,8 @@ from tercet.net.client.rpc.framing import ClientFraming, Event, FramingError
 from tercet.net.client.rpc.range_stream import RANGE_STREAM
 from tercet.net.client.rpc.response import Reply, framed
 from tercet.net.client.rpc.retry import RETRY_SECONDS, RetryState
-from tercet.net.real import portable
+from tercet.net.common import portable
+from tercet.net.common.address import Address, read_url
 
 from .calls import DEADLINE, NOWHERE, READS, check_size, dialable, login_failed
 from .errors import Failure

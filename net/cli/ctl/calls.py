@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from tercet.core.errors import Rejected, TercetError
 from tercet.core.rpc_errors import RpcError
-from tercet.net.address import read_url
 from tercet.net.client.rpc.errors import ConnectionLost, RequestTimedOut, Unreachable
 from tercet.net.client.rpc.range_stream import RANGE_STREAM
+from tercet.net.common.address import read_url
 
 from .errors import BAD_CONNECTION, Failure
 from .output import log

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ..goflags.go_format import quoted
-from ..goflags.parser import Flag
+from ...flags.goflags.go_format import quoted
+from ...flags.goflags.parser import Flag
 from .definitions.command import Command, Program
 
 __all__ = ["UnknownCommand", "all_flags", "find", "suggestions"]

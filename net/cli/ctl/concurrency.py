@@ -23,7 +23,7 @@ from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.lease import KeepAlive, trusted_until
 from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.client.rpc.values import Compare, Delete, Get, Put, Txn
-from tercet.net.tasks import in_background
+from tercet.net.common.tasks import in_background
 
 from .calls import unary_call
 from .errors import ERROR, Failure

@@ -17,7 +17,7 @@ from tercet.core.etcd.schema import Entries
 from tercet.core.etcd.snapshot import Export, Import
 from tercet.core.etcd.wal import newest_version, read_log
 from tercet.core.versions import minor_version
-from tercet.net.real import portable
+from tercet.net.common import portable
 
 from .errors import ERROR, Failure
 from .files import PartFile, opened, reason

@@ -8,9 +8,9 @@ from typing import Final
 
 import trio
 
-from tercet.net.real.portable import signal_name
+from tercet.net.common.portable import signal_name
 
-from ..goflags.go_format import quoted
+from ...flags.goflags.go_format import quoted
 from .errors import ERROR, Failure
 
 __all__ = ["run_command", "start_error"]

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 from tercet.core.etcd.bbolt import DamagedDatabase
 from tercet.core.etcd.bbolt import Read as Read
-from tercet.net.real import portable
+from tercet.net.common import portable
 
 from .errors import ERROR, INTERRUPTED, Failure
 

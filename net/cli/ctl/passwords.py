@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from tercet.net.real import portable
+from tercet.net.common import portable
 
 from .errors import BAD_ARGS, Failure
 from .output import write

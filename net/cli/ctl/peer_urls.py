@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from ..goflags.go_format import quoted
+from ...flags.goflags.go_format import quoted
 from .errors import ERROR, Failure
 
 __all__ = ["check_peer_urls"]

@@ -9,9 +9,9 @@ from importlib import import_module
 
 from tercet.core.data_format import UnsupportedFormat
 from tercet.core.errors import CannotApply, TercetError
-from tercet.net.real import portable
+from tercet.net.common import portable
 
-from ..goflags.parser import FlagError, Parsed, parse_flags
+from ...flags.goflags.parser import FlagError, Parsed, parse_flags
 from .command_lookup import UnknownCommand, all_flags, find
 from .context import Context
 from .definitions.command import Command, Program

@@ -17,9 +17,9 @@ from typing import Final
 
 import trio
 
-from tercet.net.real import portable
+from tercet.net.common import portable
+from tercet.net.common.tasks import in_background
 from tercet.net.real.exec_check import may_be_check
-from tercet.net.tasks import in_background
 
 from .errors import Failure
 from .exec import start_error

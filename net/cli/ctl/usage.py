@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ..goflags.go_format import duration_text, quoted
-from ..goflags.parser import Flag, Value
+from ...flags.goflags.go_format import duration_text, quoted
+from ...flags.goflags.parser import Flag, Value
 from .definitions.command import Command, Program
 
 __all__ = ["flag_lines", "help_text", "usage_text", "value_text"]

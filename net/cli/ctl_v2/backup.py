@@ -20,7 +20,7 @@ from tercet.core.errors import Corruption
 from tercet.core.etcd.data_dir import log_with_cluster_id
 from tercet.core.etcd.snapshot import HASH_BYTES, Export
 from tercet.core.etcd.wal import read_log
-from tercet.net.real import portable
+from tercet.net.common import portable
 
 from ..ctl.data_dir import check_data_format
 from ..ctl.errors import Failure

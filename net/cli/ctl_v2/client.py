@@ -17,8 +17,8 @@ from urllib.parse import SplitResult, quote, urlencode, urljoin, urlsplit
 
 import msgspec
 
+from ...flags.goflags.go_format import quoted
 from ..ctl.output import write_error
-from ..goflags.go_format import quoted
 from .errors import plain
 
 if TYPE_CHECKING:

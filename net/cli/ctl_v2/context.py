@@ -6,12 +6,12 @@ import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final, cast
 
+from ...flags.goflags.parser import Flag, Parsed, Value
 from ..ctl.context import discover_endpoints
 from ..ctl.definitions.command import Command
 from ..ctl.files import reason
 from ..ctl.output import write_error
 from ..ctl.passwords import prompt_password
-from ..goflags.parser import Flag, Parsed, Value
 from .definitions import ETCDCTL_V2
 from .errors import BAD_CONNECTION, SERVER_ERROR, error, plain
 

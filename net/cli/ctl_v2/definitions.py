@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from ...flags.goflags.parser import Flag, bool_flag, text_flag
 from ..ctl.definitions.command import Command, Program
-from ..goflags.parser import Flag, bool_flag, text_flag
 
 __all__ = ["ETCDCTL_V2"]
 

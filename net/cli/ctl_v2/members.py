@@ -8,8 +8,8 @@ from typing import Final
 
 import msgspec
 
+from ...flags.goflags.go_format import quoted
 from ..ctl.output import write, write_error
-from ..goflags.go_format import quoted
 from .client import Client, ClusterError, Request, Response, reason
 from .context import Context
 from .errors import SERVER_ERROR, UNHEALTHY, error, plain

@@ -6,12 +6,12 @@ import gc
 from collections.abc import Mapping, Sequence
 from importlib import import_module
 
-from tercet.net.real.portable import UnsupportedPlatform
+from tercet.net.common.portable import UnsupportedPlatform
 
+from ...flags.goflags.parser import Dialect, FlagError, Parsed, by_name, parse_flags
 from ..ctl.definitions.command import Command
 from ..ctl.errors import Failure
 from ..ctl.output import write, write_error
-from ..goflags.parser import Dialect, FlagError, Parsed, by_name, parse_flags
 from .context import Context
 from .definitions import ETCDCTL_V2
 from .errors import BAD_ARGS, UNKNOWN_COMMAND

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from ...flags.goflags.parser import Flag, bool_flag
 from ..ctl.definitions.command import Command, Program
-from ..goflags.parser import Flag, bool_flag
 
 __all__ = ["VERSION", "help_text", "version_text"]
 

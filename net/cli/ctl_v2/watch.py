@@ -7,9 +7,9 @@ import signal
 import subprocess
 from collections.abc import Iterator
 
+from ...flags.goflags.go_format import quoted
 from ..ctl.errors import Failure
 from ..ctl.output import write, write_error
-from ..goflags.go_format import quoted
 from .client import ClusterError, Request, key_path
 from .context import Context
 from .errors import BAD_ARGS, SERVER_ERROR, error

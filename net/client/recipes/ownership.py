@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final
 
 from tercet.core.errors import TercetError
-from tercet.net.tasks import in_background
+from tercet.net.common.tasks import in_background
 
 from ..encoding import decode
 from ..lease import LeaseLost

@@ -12,7 +12,7 @@ import trio
 
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import LEASE_NOT_FOUND
-from tercet.net.tasks import in_background
+from tercet.net.common.tasks import in_background
 
 from ..encoding import Reader, encode, prefix_span, reader_of
 from ..lease import REVOKE_SECONDS, Lease, check_ttl, open_lease

@@ -24,7 +24,7 @@ from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.rpc_errors import Status as Code
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.net.node.wakeup import WaitList
+from tercet.net.common.wakeup import WaitList
 from tercet.net.world import Clock
 
 from .errors import rpc_error

@@ -15,7 +15,7 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.core.wire.http2.frames import ErrorCode
 from tercet.core.wire.http2.hpack import Field
-from tercet.net.peers.channel import Channel
+from tercet.net.channel import Channel
 from tercet.net.world import Connection, World
 
 from .channel import Call, GrpcChannel

@@ -14,13 +14,13 @@ import trio
 from prometheus_client import ProcessCollector
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.real.portable import raise_open_files_limit
+from tercet.net.common.portable import raise_open_files_limit
 from tercet.net.startup.recovery_hints import explain
 
-from ...address import read_url
 from ...client.rpc.connection import DEFAULT_KEEPALIVE
+from ...common.address import read_url
+from ...common.exception_groups import only_leaf
 from ...config import MemberConfig
-from ...exception_groups import only_leaf
 from ...real.world import real_world
 from ...telemetry.metrics import Metrics
 from ...telemetry.runtime_metrics import GcPauses, runtime_samples

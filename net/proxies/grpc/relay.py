@@ -22,7 +22,7 @@ from tercet.net.client.rpc.channel import Call, GrpcChannel
 from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.errors import NotProcessed
 
-from ...server.call import StreamCall, StreamHandler, UnaryHandler
+from ...call import StreamCall, StreamHandler, UnaryHandler
 from .namespace import Namespace
 
 __all__ = ["Relay", "RelayLimits"]
@@ -50,7 +50,7 @@ class RelayLimits:
 
 
 class Relay:
-    """The gRPC methods of a proxy (``net.server.call.Methods``).
+    """The gRPC methods of a proxy (``net.call.Methods``).
 
     Args:
         client: the connection to the cluster; must be open while calls are served.

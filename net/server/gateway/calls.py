@@ -18,7 +18,7 @@ from tercet.core.wire.services import Method
 from tercet.net.response_memory import Account
 from tercet.net.work_budget import WorkBudget
 
-from ..call import StreamHandler
+from ...call import StreamHandler
 from .errors import ErrorFormat, GatewayFailure
 from .json_stream import json_chunks
 

@@ -30,7 +30,7 @@ from tercet.net.response_memory import Account
 from tercet.net.tls.connection import client_common_name
 from tercet.net.world import Connection
 
-from ..call import UnaryTask
+from ...call import UnaryTask
 from ..loopback_call import UnarySequence
 from ..state import ServerState
 from .streams import GrpcSequenceCall, GrpcStreamCall, GrpcUnaryTask

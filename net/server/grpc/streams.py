@@ -16,8 +16,8 @@ from tercet.core.wire.http2.connection import ServerConnection
 from tercet.core.wire.http2.streams import Stream, UnaryRequest
 from tercet.net.response_memory import Account
 
-from ..call import Client, StreamHandler, UnaryHandler, UnaryTask
-from ..handler_errors import status_of
+from ...call import Client, StreamHandler, UnaryHandler, UnaryTask
+from ...handler_errors import status_of
 from ..state import ServerState
 
 __all__ = ["GrpcSequenceCall", "GrpcStreamCall", "GrpcUnaryTask"]
@@ -125,7 +125,7 @@ class _OpenStream:
 
 
 class GrpcStreamCall(_OpenStream):
-    """A streaming call (``net.server.call.StreamCall``) whose handler runs in a task."""
+    """A streaming call (``net.call.StreamCall``) whose handler runs in a task."""
 
     def __init__(self, connection: _Connection, stream: Stream) -> None:
         super().__init__(connection, stream)
@@ -211,7 +211,7 @@ class GrpcSequenceCall(_OpenStream):
         return self
 
     def when_drained(self, callback: Callable[[], None]) -> None:
-        """See ``net.server.call.Client``."""
+        """See ``net.call.Client``."""
         callback()
 
     def reply(self, message: bytes) -> None:

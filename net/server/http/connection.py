@@ -15,18 +15,18 @@ from typing import Final
 import trio
 
 from tercet.core.rpc_errors import NOT_READY
+from tercet.net.common.tasks import in_background
 from tercet.net.config import MemberConfig
 from tercet.net.node.node import Node
-from tercet.net.tasks import in_background
 from tercet.net.world import Connection, World
 
-from ..call import Methods
+from ...call import Methods
+from ...handler_errors import Http1Handler, isolate_errors, status_of
+from ...node.startup_gate import StartupGate
 from ..gateway.errors import ErrorFormat, ErrorResponse, GatewayFailure
 from ..gateway.gateway import PARSE_INLINE_BYTES, Gateway, encode_chunked, encode_small
 from ..grpc.durations import CallDurations
-from ..handler_errors import Http1Handler, isolate_errors, status_of
 from ..loopback_call import CallbackCall, metadata_of
-from ..startup_gate import StartupGate
 from .clean_path import redirect
 from .cors import allowed_host, allowed_origin, cors_headers, host_error_text, host_name
 from .handlers import (

@@ -16,11 +16,11 @@ from tercet.net.response_memory import Account, Reservation
 from tercet.net.telemetry.metrics import CONTENT_TYPE, Metrics
 from tercet.net.world import World
 
-from ..call import Methods
+from ...call import Methods
+from ...node.startup_gate import StartupGate
 from ..gateway.gateway import Gateway
 from ..gateway.json_codec import dumps
 from ..grpc.durations import CallDurations
-from ..startup_gate import StartupGate
 from .debug import InvalidLogLevel, set_log_level, variables
 from .health import CHECKS, HealthChecks, health_body
 from .protocol import Headers, InlineRouter

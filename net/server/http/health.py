@@ -16,7 +16,7 @@ from tercet.net.node.future import wait_for
 from tercet.net.node.node import Node
 from tercet.net.world import World
 
-from ..startup_gate import StartupGate
+from ...node.startup_gate import StartupGate
 
 __all__ = ["ALARM_NAMES", "CHECKS", "READ_SECONDS", "HealthChecks", "health_body"]
 

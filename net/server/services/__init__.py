@@ -43,7 +43,7 @@ __all__ = ["Services"]
 
 
 class Services:
-    """The services of one member (``net.server.call.Methods``) and their background tasks.
+    """The services of one member (``net.call.Methods``) and their background tasks.
 
     Create them once per member, because they register callbacks. ``run`` must be running while calls are
     served. Call ``shutdown`` before the member stops, to end streams and blocked calls gracefully.

@@ -18,7 +18,7 @@ from tercet.net.node.future import wait_applied, wait_for
 from tercet.net.node.node import Node
 from tercet.net.response_memory import Reservation, account_of
 
-from ..call import StreamCall, UnaryCall
+from ...call import StreamCall, UnaryCall
 from ..read_scheduler import ReadScheduler
 
 __all__ = ["Caller", "Reply", "StreamCaller"]

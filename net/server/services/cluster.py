@@ -19,12 +19,12 @@ from tercet.core.machine import Command
 from tercet.core.members import MemberCommand, MemberView, added_member, added_member_id, list_body
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.cli.server.flag_values import check_url
+from tercet.net.flags.flag_values import check_url
 from tercet.net.node.future import wait_applied
 from tercet.net.node.node import Node
 from tercet.net.node.peer_calls import PeerCalls
 
-from ...address import read_url
+from ...common.address import read_url
 from ...config import MemberConfig
 from ...world import World
 from .caller import Caller, Reply

@@ -34,13 +34,13 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
 from tercet.core.wire.varint import encode_varint
 from tercet.net.auth.authenticator import Authenticator, Credentials, Permission
+from tercet.net.common.tasks import in_background
 from tercet.net.node.cooperative import restarting
 from tercet.net.node.node import Node
 from tercet.net.response_memory import account_of
-from tercet.net.tasks import in_background
 from tercet.net.work_budget import WorkBudget
 
-from ..call import Methods, UnaryTask
+from ...call import Methods, UnaryTask
 from ..loopback_call import CallbackCall, call_unary
 from .base import ResponseWriter
 from .caller import Caller, Reply, StreamCaller

@@ -3,7 +3,7 @@
 gRPC, JSON, WebSocket, an embedded member's client and other services all call the entries of ``unary`` and
 ``stream``. Each applies the method's ``Rule`` in the order of etcd's interceptors: the learner rule,
 ``hasleader``, then access. It passes the parsed request to the handler, and turns the result into a response
-and an exception into a status (``net.server.handler_errors``). The transport cancels a handler's task when
+and an exception into a status (``net.handler_errors``). The transport cancels a handler's task when
 the deadline passes or the client disconnects.
 """
 
@@ -22,13 +22,13 @@ from tercet.core.auth.authorize import check_admin, check_user
 from tercet.core.rpc_errors import RpcError, RpcRejected, Status
 from tercet.core.wire.services import METHODS
 from tercet.net.auth.authenticator import Authenticator, Credentials, Permission
+from tercet.net.common.tasks import in_background
 from tercet.net.node.node import Node
 from tercet.net.response_memory import SMALL_BYTES
-from tercet.net.tasks import in_background
 from tercet.net.world import Probe
 
-from ..call import StreamCall, StreamHandler, UnaryCall, UnaryHandler, UnaryTask
-from ..handler_errors import status_of
+from ...call import StreamCall, StreamHandler, UnaryCall, UnaryHandler, UnaryTask
+from ...handler_errors import status_of
 from ..loopback_call import UnarySequence
 from ..read_scheduler import ReadScheduler
 from .base import ResponseWriter
@@ -45,7 +45,7 @@ _SMALL_BYTES: Final = 4096
 
 
 class Dispatcher:
-    """The RPC methods of one member (``net.server.call.Methods``)."""
+    """The RPC methods of one member (``net.call.Methods``)."""
 
     def __init__(
         self, probe: Probe, node: Node, authenticator: Authenticator, responses: ResponseWriter,

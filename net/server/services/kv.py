@@ -24,10 +24,10 @@ from tercet.net.auth.authenticator import Authenticator, as_user
 from tercet.net.node.future import wait_for
 from tercet.net.parts import MemberParts
 
+from ...call import UnaryCall
 from ...storage.quota import Quota, put_cost, txn_cost
 from ...telemetry.metrics import histogram_of
 from ...world import World
-from ..call import UnaryCall
 from ..read_scheduler import ReadScheduler
 from .base import ResponseWriter
 from .caller import Caller, Reply

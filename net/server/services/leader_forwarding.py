@@ -10,8 +10,8 @@ from collections.abc import Callable
 
 from tercet.core import rpc_errors
 from tercet.core.rpc_errors import RpcError, Status
+from tercet.net.common.tasks import Tasks
 from tercet.net.node.peer_calls import PeerCalls
-from tercet.net.tasks import Tasks
 from tercet.net.world import World
 
 __all__ = ["LeaderCalls"]

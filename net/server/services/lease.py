@@ -25,12 +25,12 @@ from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.auth.authenticator import Authenticator
 from tercet.net.background.lease_expiry import RENEWALS_PER_BATCH, LeaseExpirer
+from tercet.net.common.wakeup import Waker
 from tercet.net.node.node import Node
-from tercet.net.node.wakeup import Waker
 
+from ...call import UnaryCall
 from ...storage.quota import LEASE_COST, Quota
 from ...world import World
-from ..call import UnaryCall
 from ..read_scheduler import ReadScheduler
 from .base import ResponseWriter
 from .caller import Caller, Reply

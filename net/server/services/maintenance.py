@@ -15,8 +15,8 @@ from tercet.core.mvcc.incremental import Steps
 from tercet.core.mvcc.validate import check_compaction
 from tercet.core.rpc_errors import RpcError, RpcRejected, RpcUnknown, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.common.wakeup import Waker
 from tercet.net.node.future import Future
-from tercet.net.node.wakeup import Waker
 from tercet.net.parts import MemberParts
 
 from ...config import MemberConfig

@@ -23,9 +23,9 @@ from tercet.core.mvcc.validate import check_range
 from tercet.core.rpc_errors import RpcError, RpcRejected, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.varint import encode_varint
+from tercet.net.common.tasks import in_background
 from tercet.net.node.future import wait_for
 from tercet.net.node.node import Node
-from tercet.net.tasks import in_background
 
 from ...response_memory import SMALL_BYTES, Account, Reservation, account_of
 from ...world import Clock

@@ -23,7 +23,7 @@ from tercet.core.wire.proto import (
     rpc_pb2,
 )
 
-from ..call import StreamCall
+from ...call import StreamCall
 from .declare import Access, bidirectional
 
 __all__ = ["ReflectionService"]

@@ -23,17 +23,17 @@ from tercet.net.auth.authenticator import Authenticator
 from tercet.net.config import MemberConfig
 from tercet.net.node.future import wait_for
 from tercet.net.parts import MemberParts
+from tercet.net.server.machines.leader import Leader
+from tercet.net.server.machines.queries import Queries
+from tercet.net.server.machines.router import Router
 from tercet.net.statemachine.definition import Definition
 from tercet.net.statemachine.errors import Failure
-from tercet.net.statemachine.leader import Leader
-from tercet.net.statemachine.queries import Queries
 from tercet.net.statemachine.requests import CALLS_MAX, Action, Calls, Done, Request, Response
-from tercet.net.statemachine.router import Router
 from tercet.net.statemachine.schema import Schema, stored_schemas
 from tercet.net.storage.quota import Quota
 from tercet.net.world import World
 
-from ..call import UnaryCall
+from ...call import UnaryCall
 from .base import ResponseWriter
 from .caller import Caller, Reply
 from .declare import Access, callback, unary

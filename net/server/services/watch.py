@@ -33,13 +33,13 @@ from tercet.core.mvcc.store import Store
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.auth.authenticator import Authenticator
+from tercet.net.common.wakeup import Waker
 from tercet.net.node.cooperative import restarting
 from tercet.net.node.node import Node
-from tercet.net.node.wakeup import Waker
 
+from ...call import StreamCall
 from ...response_memory import SMALL_BYTES, account_of
 from ...world import World
-from ..call import StreamCall
 from ..fanout import Fanout
 from .base import ResponseWriter
 from .declare import Access, bidirectional

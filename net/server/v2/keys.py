@@ -30,8 +30,8 @@ from tercet.net.node.node import Node as Member
 from tercet.net.response_memory import SMALL_BYTES, Account, Reservation, account_of
 from tercet.net.storage.quota import Quota
 
+from ...handler_errors import status_of
 from ...world import World
-from ..handler_errors import status_of
 from ..http.handlers import CHUNKED, JSON, Headers, Request, Response, StreamedResponse, plain_error
 from ..http.parser import Head
 from ..http.protocol import BUFFER_BYTES, HttpProtocol, InlineHandler
@@ -269,7 +269,7 @@ class KeysHandler:
         return self._guarded(write, done)
 
     def _guarded(self, step: Callable[[Any], Any], done: _Done) -> Callable[[Any], Any]:
-        """Wrap a callback so that an exception fails its request (``net.server.handler_errors``)."""
+        """Wrap a callback so that an exception fails its request (``net.handler_errors``)."""
 
         def guarded(argument: Any) -> Any:
             try:

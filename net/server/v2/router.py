@@ -18,7 +18,7 @@ from tercet.net.storage.quota import Quota
 from tercet.net.telemetry.metrics import Sample
 from tercet.net.world import World
 
-from ..call import Methods
+from ...call import Methods
 from ..http.handlers import Request, Response, plain_error
 from ..http.parser import Head
 from ..http.protocol import HttpProtocol, InlineHandler

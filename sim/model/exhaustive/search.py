@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from tercet.net.real import portable
+from tercet.net.common import portable
 
 from .canonical import Canonicalizer, State
 from .interning import Interner

@@ -1,4 +1,4 @@
-"""Force the fallbacks of ``tercet.net.real.portable`` in every process that has this directory on its path.
+"""Force the fallbacks of ``tercet.net.common.portable`` in every process that has this directory on its path.
 
 ``OTHER_PLATFORM`` is a JSON object: ``platform`` is a value of ``sys.platform``, ``missing`` lists modules
 and attributes to hide, and ``syncs`` is a file that gets one line per F_FULLFSYNC. Only that module sees the
@@ -57,7 +57,7 @@ def load(name):
 
 
 def import_hook(name, globals=None, locals=None, fromlist=(), level=0, real=builtins.__import__):
-    if globals is None or globals.get("__name__") != "tercet.net.real.portable" or "." in name:
+    if globals is None or globals.get("__name__") != "tercet.net.common.portable" or "." in name:
         return real(name, globals, locals, fromlist, level)
     globals["open"] = without_proc(open)
     return load(name)

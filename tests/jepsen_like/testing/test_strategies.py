@@ -18,7 +18,7 @@ from hypothesis.stateful import Bundle, initialize, rule, run_state_machine_as_t
 import tercet
 from tercet import strategies
 from tercet.jepsen_like.mutations import MUTATIONS
-from tercet.jepsen_like.testing.planted import find_planted_bug
+from tercet.jepsen_like.zoo.hypothesis_search import find_planted_bug
 from tercet.strategies import ClusterConfig, ClusterMachine, Fault, Step
 
 ROOT = Path(__file__).parents[3]

@@ -11,8 +11,8 @@ import trio
 import tercet
 from tercet.core.wire.proto import auth_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.server.machines.leader import Leader
 from tercet.net.statemachine.definition import definition_of
-from tercet.net.statemachine.leader import Leader
 from tercet.sim.faults.operator import call_unary
 
 from .world import ClusterEnv, with_cluster

@@ -10,7 +10,7 @@ import pytest
 import trio
 import trio.lowlevel
 
-from tercet.net.node.wakeup import WaitList, Waker
+from tercet.net.common.wakeup import WaitList, Waker
 from tercet.net.real.thread_pool import DiskThreads
 
 

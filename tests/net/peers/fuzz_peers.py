@@ -23,7 +23,7 @@ from tercet.core.wire.peer import (
     Ping,
     encode,
 )
-from tercet.net.peers.channel import Identity
+from tercet.net.channel import Identity
 from tercet.net.peers.server import PeerServer
 from tercet.net.real.world import real_world
 from tercet.net.world import Connection, ReceiveLoop, World

@@ -26,7 +26,7 @@ from tercet.core.wire.peer import (
     encode,
     rows_checksum,
 )
-from tercet.net.peers.channel import read_frames
+from tercet.net.channel import read_frames
 from tercet.net.peers.snapshot_receive import SnapshotReceiver
 from tercet.net.peers.snapshot_send import CHUNK_BYTES, WINDOW_CHUNKS, SnapshotSender
 from tercet.net.world import Backend, Connection

@@ -36,8 +36,8 @@ from tercet.core.wire.peer import (
     encode_batches,
 )
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.channel import Channel, Identity
 from tercet.net.dial import Dialer
-from tercet.net.peers.channel import Channel, Identity
 from tercet.net.peers.server import MEMBER_CONNECTIONS_MAX, PeerServer
 from tercet.net.peers.transport import UNKNOWN_PEERS_MAX, Peers
 from tercet.net.real.world import RealClock, real_world

@@ -15,8 +15,8 @@ from tercet.core.mvcc.counters import Counters
 from tercet.core.rpc_errors import LEASE_NOT_FOUND
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.server.call import StreamCall, UnaryCall, UnaryTask
-from tercet.net.server.handler_errors import Http1Handler
+from tercet.net.call import StreamCall, UnaryCall, UnaryTask
+from tercet.net.handler_errors import Http1Handler
 from tercet.net.world import Connection, World
 
 __all__ = ["Client", "Machine", "Methods", "Node", "Row", "serve_http"]

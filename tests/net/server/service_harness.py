@@ -20,9 +20,9 @@ from tercet.core.raft.types import Entry, EntryKind, Role, SoftState, encode_con
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
+from tercet.net.call import Client, UnaryTask
 from tercet.net.config import MemberConfig
 from tercet.net.parts import MemberParts
-from tercet.net.server.call import Client, UnaryTask
 from tercet.net.server.loopback_call import CallbackCall, call_unary
 from tercet.net.server.services import Services
 from tercet.net.world import World

@@ -15,9 +15,10 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
+from tercet.net.common.tasks import in_background
+from tercet.net.handler_errors import HANDLER_FAILED
 from tercet.net.server.console.handler import ENDPOINTS
 from tercet.net.server.gateway.gateway import ROUTES
-from tercet.net.server.handler_errors import HANDLER_FAILED
 from tercet.net.server.http import connection as http_connection
 from tercet.net.server.http import handlers
 from tercet.net.server.services import cluster as cluster_service
@@ -25,7 +26,6 @@ from tercet.net.server.services import dispatch, kv
 from tercet.net.server.services.declare import CALLBACKS, Access, Kind
 from tercet.net.server.services.key_waiters import KeyWaiters
 from tercet.net.server.v2 import keys as v2_keys
-from tercet.net.tasks import in_background
 from tercet.net.world import World
 from tercet.sim.cluster import Cluster
 from tercet.sim.contract_runner import run_in_world

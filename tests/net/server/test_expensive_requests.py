@@ -16,8 +16,8 @@ from tercet.core.wire.grpc import frame_message
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.jepsen_like.fuzz.cost_inputs import grpc_session
+from tercet.net.call import StreamCall, UnaryCall
 from tercet.net.server import read_scheduler
-from tercet.net.server.call import StreamCall, UnaryCall
 from tercet.net.server.gateway.gateway import PARSE_INLINE_BYTES, Gateway
 from tercet.net.server.mux import serve_client_connection
 from tercet.net.server.services.snapshots import VIEWS_MAX

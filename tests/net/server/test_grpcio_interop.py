@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from tercet.core import rpc_errors
-from tercet.net.server.call import StreamCall, UnaryCall
+from tercet.net.call import StreamCall, UnaryCall
 
 from .stub_server import Services, echo, echo_stream, serving
 

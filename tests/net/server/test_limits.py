@@ -11,11 +11,11 @@ import trio
 
 from tercet.core.wire.http2.frames import PREFACE, settings_frame
 from tercet.core.wire.http2.limits import Http2Limits
-from tercet.net.cli.server.command_line import parse
+from tercet.net.call import StreamCall, UnaryCall
 from tercet.net.config import MemberConfig
+from tercet.net.flags.command_line import parse
 from tercet.net.member import RunningMember, run_member
 from tercet.net.real.world import real_world
-from tercet.net.server.call import StreamCall, UnaryCall
 from tercet.net.server.grpc.metrics import grpc_samples
 from tercet.net.server.limits import ServerLimits, server_limits
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tercet.net.address import read_url
+from tercet.net.common.address import read_url
 from tercet.net.real.world import real_world
 from tercet.net.startup.url_compare import same_urls
 

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import pytest
 from click.testing import CliRunner
 
-from tercet.net.real.portable import process_activity
+from tercet.net.common.portable import process_activity
 from tercet.reports.lab.commands import lab
 
 from ...e2e.processes import wait_until

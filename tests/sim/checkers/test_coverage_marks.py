@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import tercet
-from tercet.net.failpoint_names import POINTS
+from tercet.net.common.failpoint_names import POINTS
 from tercet.sim.checkers.coverage_marks import COVERAGE_MARKS
 from tercet.sim.faults.catalog import KINDS, Fault, describe_schedule, parse_kinds
 

@@ -10,10 +10,10 @@ from click.testing import CliRunner
 
 from tercet.core.raft import election
 from tercet.jepsen_like.mutations import MUTATIONS
-from tercet.jepsen_like.mutations.commands import zoo
-from tercet.jepsen_like.mutations.model_search import SHORT, search_model
 from tercet.jepsen_like.mutations.mutation import replaced
 from tercet.jepsen_like.mutations.raft_logs import HARMLESS
+from tercet.jepsen_like.zoo.commands import zoo
+from tercet.jepsen_like.zoo.model_search import SHORT, search_model
 from tercet.sim.model.random.search import explore, run_seed
 
 from ...seeds import Scan

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from tercet.core.wire.peer import MAGIC, FrameDecoder, Hello, SnapshotChunk, encode
-from tercet.net.peers.channel import read_frames
+from tercet.net.channel import read_frames
 from tercet.net.world import Connection, World
 from tercet.sim.engine.engine import SECOND
 from tercet.sim.world import connection as connections

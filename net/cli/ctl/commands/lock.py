@@ -11,7 +11,7 @@ import trio
 from tercet.core.wire.proto import kv_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.client import RpcClient
-from tercet.net.real import portable
+from tercet.net.common import portable
 
 from ..calls import unary_call
 from ..concurrency import RANGE, Mutex, first_key, session

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.net.cli.goflags.go_format import size_text
+from tercet.net.flags.goflags.go_format import size_text
 
 from ..blocking_client import call_once
 from ..context import Context

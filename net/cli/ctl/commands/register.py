@@ -6,8 +6,8 @@ import trio
 
 from tercet.net.client.recipes.health import HealthCheck, HealthMonitor
 from tercet.net.client.recipes.registry import Registration, instance_value
+from tercet.net.common import portable
 from tercet.net.discovery.instance import parse_instance
-from tercet.net.real import portable
 
 from ..connect import connect, world
 from ..context import Context

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.cli.goflags.go_format import parse_int, quoted
-from tercet.net.cli.goflags.parser import FlagError, by_name, parse_flags
+from tercet.net.flags.goflags.go_format import parse_int, quoted
+from tercet.net.flags.goflags.parser import FlagError, by_name, parse_flags
 
 from ..argify import split_line, unquoted
 from ..blocking_client import call_once

@@ -10,9 +10,9 @@ import trio
 
 from tercet.core.errors import TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.cli.goflags.go_format import quoted
-from tercet.net.cli.goflags.parser import FlagError, Parsed, by_name, parse_flags
 from tercet.net.client.rpc.client import RpcClient
+from tercet.net.flags.goflags.go_format import quoted
+from tercet.net.flags.goflags.parser import FlagError, Parsed, by_name, parse_flags
 
 from ..argify import split_line
 from ..calls import report_error

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from tercet.net.cli.goflags.parser import Flag
+from tercet.net.flags.goflags.parser import Flag
 
 __all__ = ["Command", "Program", "group"]
 

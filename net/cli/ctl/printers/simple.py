@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from tercet.net.cli.goflags.go_format import quoted
 from tercet.net.client.rpc.prefix import prefix_end
+from tercet.net.flags.goflags.go_format import quoted
 
 from ..output import write, write_bytes, write_error
 from .printer import unsupported

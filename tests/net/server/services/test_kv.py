@@ -9,7 +9,7 @@ from tercet.core.machine import Command
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
-from tercet.net.tasks import in_background
+from tercet.net.common.tasks import in_background
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 

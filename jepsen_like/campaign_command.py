@@ -1,0 +1,605 @@
+"""``tercet campaign``: run many seeds, replay or shrink a run, and report the results."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from random import SystemRandom
+from typing import Any
+
+import click
+import msgspec
+
+from tercet.net.common.command_hints import command
+from tercet.sim.commands import list_faults_callback, parse_seeds
+from tercet.sim.faults.catalog import describe_schedule, parse_kinds
+from tercet.sim.output_files import OutputFile
+
+from .campaign.changed import changed_files, focus_for
+from .campaign.dedupe import group_by_cause
+from .campaign.design import Design
+from .campaign.guided import GuidedSearch
+from .campaign.line_coverage import LineTracer, write_uncovered
+from .campaign.plan import Plan, RunResult, mutation_named, run_plan
+from .campaign.pool import NoWorkers
+from .campaign.progress import (
+    CampaignProgress,
+    ShrinkProgress,
+    cause_lines,
+    coverage_lines,
+    describe_size,
+    echo_json,
+    show_failure,
+    summary_lines,
+    valid_line,
+)
+from .campaign.runner import Summary, can_shrink, run_campaign, shrink_run
+from .campaign.scenarios import scenarios_named
+from .campaign.store import describe_run, load_outcomes, load_plan, load_run, save_run, unused_path
+from .campaign.trust import NODES_MAX, require_trusted, trust_options
+from .checkers.verdict import EXIT_CODES, Status
+from .real.external_cluster import parse_endpoints, require_observable, run_observing
+from .real.processes import NeverStarted
+from .real.runner import require_supported, run_against
+from .real.shrink import TRIES, shrink_on_processes
+from .workloads.registry import parse_workloads, require_workloads, workload_names
+from .workloads.user import load_workload
+from .zoo.commands import zoo
+
+__all__ = ["campaign"]
+
+_DIRECTORY = click.Path(path_type=Path)
+_TRUST = click.option(
+    "--trust", "trusted", multiple=True, metavar="VALUE",
+    help="Allow this command, Python file or endpoint of the plan; repeatable. Code runs as your user.",
+)  # fmt: skip
+_INTERRUPTED = 130  # 128 + SIGINT, as in shells
+_SHRINK_RUNS = 500
+_SHRINK_SECONDS, _SHRINK_REAL_SECONDS = 60.0, 240.0  # the default wall time for shrinking one failure
+
+
+@click.group("campaign")
+def campaign() -> None:
+    """Run seeded fault-injection tests on a simulated cluster and check each run.
+
+    To start: tercet campaign run --seeds 1..20 --seconds 8. To plant a bug and see it detected: tercet
+    campaign zoo --world explored --mutation vote-ignores-last-term.
+    """
+
+
+campaign.add_command(zoo)
+
+
+class _RunOptions(msgspec.Struct, frozen=True):
+    """The options of ``campaign run``."""
+
+    seeds: str | None
+    nodes: str
+    seconds: float | None
+    changed: str
+    faults: str
+    workload: str
+    mutation: str
+    against: str
+    endpoints: str
+    jobs: int
+    dask_scheduler: str
+    check_determinism: bool
+    minutes: float | None
+    fail_fast: bool
+    guided: bool
+    coverage: bool
+    ignore_progress: bool
+    shrink_first: int
+    folder: Path | None
+    as_json: bool
+
+    def validated_seeds(self) -> range:
+        """Validate the options and return the seeds.
+
+        Raises:
+            click.UsageError: The seeds or another option are invalid.
+        """
+        _nodes(self.nodes)
+        try:
+            mutation_named(self.mutation)
+            _require_loadable(parse_workloads(self.workload))
+            if self.coverage:
+                LineTracer()
+            if self.dask_scheduler and (self.against or self.endpoints):
+                raise ValueError("--dask-scheduler supports only simulated runs")
+            if self.changed and not self.is_designed:
+                raise ValueError("--changed needs simulated runs, --faults all and built-in workloads")
+            if self.endpoints:
+                require_observable(self.plan(0))
+            elif self.against:
+                require_supported(self.plan(0))
+            if self.faults.startswith("scenarios"):
+                scenarios_named(self.faults)
+            else:
+                parse_kinds(self.faults)
+            return parse_seeds(self.seeds) if self.seeds else _random_seeds()
+        except ValueError as error:
+            raise click.UsageError(str(error)) from error
+
+    @property
+    def is_designed(self) -> bool:
+        """Whether the options leave the faults of simulated runs with built-in workloads to the design."""
+        return self.faults == "all" and not (self.against or self.endpoints or self.workload.endswith(".py"))
+
+    def plan(self, seed: int) -> Plan:
+        """Return a plan that leaves to the seed whatever the options leave open."""
+        sizes = _nodes(self.nodes)
+        return Plan(
+            seed=seed,
+            nodes=sizes[seed % len(sizes)],
+            seconds=self.seconds or 8.0,
+            faults=self.faults,
+            workloads=parse_workloads(self.workload),
+            mutation=self.mutation,
+            against=self.against,
+            endpoints=parse_endpoints(self.endpoints),
+            ignore_progress=self.ignore_progress,
+        )
+
+    def plans(self, seeds: range) -> Iterable[Plan]:
+        """Return one plan per seed. Raise ``click.UsageError`` if Git cannot resolve ``--changed``."""
+        plan_of: Callable[[int], Plan] = self.plan
+        if self.is_designed:
+            sizes, focus = (
+                _nodes(self.nodes) if self.nodes else (),
+                _focus(self.changed) if self.changed else (),
+            )
+            plan_of = Design(self.plan(0), sizes=sizes, seconds=self.seconds, focus=focus).plan
+        if self.guided and self.faults == "all" and not (self.against or self.endpoints):
+            return GuidedSearch(plan_of, seeds)
+        return map(plan_of, seeds)
+
+    def default_directory(self, seeds: range) -> Path:
+        """Return an unused default directory for failing runs."""
+        program = Path(shlex.split(self.against)[0]).name if self.against else ""
+        name = self.mutation or program or ("observed" if self.endpoints else "simulated")
+        return unused_path(Path("runs", f"{name}-{seeds.start}-{seeds.stop - 1}"))
+
+    def should_stop(self, outcome: RunResult, spent: float) -> bool:
+        """Return whether the campaign should stop after this result."""
+        late = self.minutes is not None and spent > self.minutes * 60
+        return late or (self.fail_fast and outcome.verdict == "invalid")
+
+
+def _require_loadable(workloads: tuple[str, ...]) -> None:
+    """Raise ``ValueError`` if the selection is invalid or its file is not a valid workload."""
+    require_workloads(workloads)
+    for name in workloads:
+        if name.endswith(".py"):
+            load_workload(name)
+
+
+def _focus(revision: str) -> frozenset[str]:
+    """Return what reaches the code that has changed since a Git revision, and print it."""
+    try:
+        paths = changed_files(revision)
+    except ValueError as error:
+        raise click.UsageError(f"--changed: {error}") from error
+    focus = focus_for(paths)
+    names = ", ".join(sorted(name for name in focus if "." not in name))
+    aim = f"concentrating on {names}" if names else "no particular workload or fault reaches them"
+    click.echo(f"{len(paths)} files changed since {revision}; {aim}", err=True)
+    return focus
+
+
+def _nodes(text: str) -> list[int]:
+    try:
+        found = [int(part) for part in (text or "3,5").split(",")]
+    except ValueError:
+        found = []
+    if not found or not all(1 <= size <= NODES_MAX for size in found):
+        raise click.UsageError(f"--nodes: need comma-separated sizes from 1 to {NODES_MAX}, got {text!r}")
+    return found
+
+
+@campaign.command("run", short_help="Run and check seeds, and shrink a failure.")
+@click.option("--seeds", metavar="N..M", help="Inclusive range. Default: 100 seeds from a random start.")
+@click.option("--nodes", default="", metavar="N,...",
+              help="Cluster sizes, used in turn. Default: 1, 2, 3 and 5 in the simulator with --faults "
+              "all, otherwise 3,5.")  # fmt: skip
+@click.option("--seconds", type=click.FloatRange(min=0.1),
+              help="Duration of faults: virtual time, or wall time for real processes. Default: as long as "
+              "the run needs in the simulator with --faults all, otherwise 8.")  # fmt: skip
+@click.option("--faults", default="all", show_default=True, callback=list_faults_callback,
+              help="all, none, scenarios, scenarios:NAME, or kinds, families; '?' lists them.")  # fmt: skip
+@click.option("--workload", metavar="NAME,...|FILE.py", default="",
+              help=f"One main workload ({', '.join(workload_names(features=False))}, any) and any number of "
+              f"feature workloads ({', '.join(workload_names(features=True))}, all), or your own file. "
+              "Default: chosen by the seed.")  # fmt: skip
+@click.option("--changed", metavar="REV", default="",
+              help="Concentrate on the workloads and faults that reach the code changed since this Git "
+              "revision, e.g. origin/main.")  # fmt: skip
+@click.option("--mutation", default="", help="Plant a known bug, e.g. ack-before-fsync.")
+@click.option("--against", metavar="COMMAND", default="",
+              help="Test real processes: etcd, or any command that accepts etcd's flags.")  # fmt: skip
+@click.option("--endpoints", metavar="HOST:PORT,...", default="",
+              help="Test an existing cluster. Its existing keys are not modified.")  # fmt: skip
+@click.option("--jobs", type=click.IntRange(1, 256), default=1, show_default=True, help="Worker processes.")
+@click.option("--dask-scheduler", metavar="HOST:PORT", default="",
+              help="Run on this Dask scheduler's workers; needs pip install 'tercet[dask]'.")  # fmt: skip
+@click.option(
+    "--check-determinism",
+    is_flag=True,
+    help="Run each seed under two hash seeds and compare the digests.",
+)
+@click.option("--minutes", type=click.FloatRange(min=0.0), help="Stop after this many minutes.")
+@click.option("--fail-fast", is_flag=True, help="Stop at the first failure.")
+@click.option("--guided/--no-guided", default=True, show_default=True,
+              help="Bias one run in four toward rarely reached states. Needs --faults all.")  # fmt: skip
+@click.option("--coverage", is_flag=True,
+              help="Report the lines of core and net that never ran. About 3 times slower.")  # fmt: skip
+@click.option("--ignore-progress", is_flag=True,
+              help="Do not check watch progress notifications (buggy in old etcd versions).")  # fmt: skip
+@click.option("--shrink", "shrink_first", type=click.IntRange(min=0), default=1, show_default=True,
+              help="Number of failures to shrink, each with a different cause.")  # fmt: skip
+@click.option("--folder", type=_DIRECTORY, help="Directory for failing runs. [default: runs/NAME]")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line, the summary last.")
+def run(**options: Any) -> None:
+    """Run seeds. Exit code 0: all valid; 1: at least one failed; 2: unknown or not run.
+
+    A failing seed is run again to confirm its digest before it is reported. Its directory contains the
+    history, the fault schedule, a trace and the replay command. The summary groups failures by cause. The
+    simplest failure is shrunk for at most a minute, and the result is saved next to it.
+    """
+    run_options = _RunOptions(**options)
+    seeds = run_options.validated_seeds()
+    plans = run_options.plans(seeds)
+    folder = run_options.folder or run_options.default_directory(seeds)
+    click.echo(f"seeds {seeds.start}..{seeds.stop - 1}; failing runs are saved in {folder}", err=True)
+    summary, failures, interrupted = Summary(), list[RunResult](), False
+    bar = CampaignProgress(len(seeds), summary)
+    try:
+        with bar:
+            _run_seeds(run_options, plans, folder, summary, bar, failures)
+    except* KeyboardInterrupt:
+        interrupted = True
+    spent = bar.elapsed
+    if interrupted:
+        click.echo(f"interrupted after {summary.runs} of {len(seeds)} runs; see {folder}", err=True)
+    if not run_options.as_json:
+        _print_summary(run_options, folder, summary, failures, spent)
+    try:
+        if not interrupted:
+            _shrink_causes(run_options, folder, failures)
+    except* KeyboardInterrupt:
+        interrupted = True
+    if run_options.as_json:
+        echo_json({"summary": summary, "verdict": summary.verdict, "seconds": round(spent, 1)})
+    sys.exit(_INTERRUPTED if interrupted else EXIT_CODES[summary.verdict])
+
+
+def _print_summary(
+    run_options: _RunOptions, folder: Path, summary: Summary, failures: list[RunResult], spent: float
+) -> None:
+    """Print the summary. Called before shrinking, which may take minutes."""
+    for line in (*summary_lines(summary), *cause_lines(failures, folder), *coverage_lines(summary, folder)):
+        click.echo(line)
+    if run_options.coverage:
+        for line in write_uncovered(load_outcomes(folder), folder / "lines.txt"):
+            click.echo(line)
+    click.echo(f"{spent:.1f} s, {summary.runs / max(spent, 1e-9):.2f} runs/s")
+
+
+def _shrink_causes(run_options: _RunOptions, folder: Path, failures: list[RunResult]) -> None:
+    for cause in group_by_cause(filter(can_shrink, failures))[: run_options.shrink_first]:
+        outcome = cause.example
+        target = folder / f"seed-{outcome.seed}" / "shrunk"
+        if outcome.plan.against:
+            _shrink_processes(target, outcome, _SHRINK_REAL_SECONDS, run_options.as_json)
+        else:
+            _shrink_into(target, outcome.plan, _SHRINK_RUNS, _SHRINK_SECONDS, run_options.as_json)
+
+
+def _run_seeds(
+    run_options: _RunOptions,
+    plans: Iterable[Plan],
+    folder: Path,
+    summary: Summary,
+    bar: CampaignProgress,
+    failures: list[RunResult],
+) -> None:
+    """Run the seeds, count and print the results, and append those that are not valid to ``failures``."""
+    if run_options.endpoints:
+        outcomes = run_observing(_with_progress(plans, bar), folder)
+    elif run_options.against:
+        outcomes = run_against(_with_progress(plans, bar), folder, bar.show)
+    else:
+        outcomes = run_campaign(
+            plans,
+            jobs=run_options.jobs,
+            dask_scheduler=run_options.dask_scheduler,
+            folder=folder,
+            check_determinism=run_options.check_determinism,
+            lines=run_options.coverage,
+            listener=bar,
+        )
+    try:
+        for outcome in outcomes:
+            summary.add(outcome)
+            bar.show()
+            if outcome.verdict != "valid":
+                failures.append(outcome)
+                with bar.hidden():
+                    if run_options.as_json:
+                        echo_json(outcome)
+                    else:
+                        show_failure(outcome, folder)
+                    _write_report(folder / f"seed-{outcome.seed}", as_json=run_options.as_json)
+            elif run_options.as_json:
+                with bar.hidden():
+                    echo_json(outcome)
+            elif outcome.plan.is_real:
+                bar.on_message(valid_line(outcome))
+            if run_options.should_stop(outcome, bar.elapsed):
+                break
+    except (NoWorkers, NeverStarted) as error:
+        if summary.runs and not run_options.as_json:
+            with bar.hidden():
+                _print_summary(run_options, folder, summary, failures, bar.elapsed)
+        raise click.UsageError(str(error)) from error
+    finally:
+        outcomes.close()
+
+
+def _with_progress(plans: Iterable[Plan], bar: CampaignProgress) -> Iterator[Plan]:
+    """Yield the plans and show each seed as its run starts, because real runs take a long time."""
+    for plan in plans:
+        bar.on_running((plan.seed,), 1)
+        yield plan
+
+
+def _write_report(run_folder: Path, *, as_json: bool) -> bool:
+    """Write a stored run's ``report.html`` and print its path. Return False if there is no run or no writer.
+
+    The writer is injected as the click context's ``obj``, because this layer does not import the reports.
+    """
+    write = click.get_current_context().obj
+    if write is None or not (run_folder / "outcome.json").exists():
+        return False
+    page = write(run_folder)
+    click.echo(f"  report: {page}", err=as_json)
+    return True
+
+
+def _random_seeds() -> range:
+    start = SystemRandom().getrandbits(32)
+    return range(start, start + 100)
+
+
+@campaign.command("replay", short_help="Replay a stored run and compare the digest.")
+@click.argument("run_folder", type=_DIRECTORY, metavar="RUN")
+@click.option("--trace", type=OutputFile(), help="Write a trace of all members to this file.")
+@_TRUST
+@click.option("--json", "as_json", is_flag=True)
+def replay(run_folder: Path, trace: Path | None, trusted: tuple[str, ...], as_json: bool) -> None:
+    """Replay a stored run (its directory or a plan.json) and compare the digest with the original.
+
+    Real processes get the same faults, but their runs are not deterministic. A plan that names a command,
+    a Python file or endpoints needs --trust for each of them.
+    """
+    plan = _load(run_folder, trusted)
+    if plan.is_real:
+        if trace is not None:
+            raise click.UsageError("--trace is supported only for simulated runs")
+        try:
+            sys.exit(EXIT_CODES[_replay_real(plan, run_folder, as_json)])
+        except (NeverStarted, ValueError) as error:
+            raise click.UsageError(str(error)) from error
+    parts: list[bytes] = []
+    outcome, record = run_plan(plan, parts.append if trace is not None else None)
+    if trace is not None:
+        trace.write_bytes(b"".join(parts))
+    if as_json:
+        echo_json(outcome)
+    else:
+        for line in describe_run(run_folder, outcome, record)[2:]:
+            click.echo(line)
+        click.echo(f"\n{_compare_digest(_run_directory(run_folder), outcome)}")
+    sys.exit(EXIT_CODES[outcome.verdict])
+
+
+def _replay_real(plan: Plan, run_folder: Path, as_json: bool) -> str:
+    """Repeat the faults on real processes until a run fails or the tries run out. Return the last verdict.
+
+    A new failure is saved next to the original.
+    """
+    folder = unused_path(_run_directory(run_folder) / "again")
+    click.echo(
+        f"repeating the faults ({plan.seconds:g} s per run) until a run fails, at most {TRIES} times; a "
+        f"failure is saved in {folder}", err=True,
+    )  # fmt: skip
+    for outcome in (run_observing if plan.endpoints else run_against)([plan] * TRIES, folder):
+        if outcome.verdict != "valid":
+            break
+        click.echo(valid_line(outcome), err=True)
+    if as_json:
+        echo_json(outcome)
+    elif outcome.verdict == "valid":
+        click.echo(f"valid: no failure in {TRIES} runs; the failure may depend on timing, so try again")
+    else:
+        show_failure(outcome, folder)
+        _write_report(folder / f"seed-{plan.seed}", as_json=as_json)
+    return outcome.verdict
+
+
+def _run_directory(run: Path) -> Path:
+    """Return the directory of a stored run, given that directory or its plan.json."""
+    return run if run.is_dir() else run.parent
+
+
+def _compare_digest(run_folder: Path, outcome: RunResult) -> str:
+    try:
+        before = msgspec.json.decode((run_folder / "outcome.json").read_bytes(), type=RunResult)
+    except (OSError, msgspec.MsgspecError):
+        return "no original digest to compare with"
+    if before.digest == outcome.digest:
+        return "digest matches the original run"
+    return f"DIGEST MISMATCH: the original run had {before.digest}"
+
+
+def _load(folder: Path, trusted: tuple[str, ...]) -> Plan:
+    """Return a stored plan that may be run; raise ``click.UsageError`` otherwise."""
+    try:
+        plan = load_plan(folder)
+        require_trusted(plan, trusted)
+        if plan.endpoints:
+            require_observable(plan)
+        _require_loadable(plan.workloads)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from error
+    return plan
+
+
+@campaign.command("shrink", short_help="Minimize a failing run.")
+@click.argument("run_folder", type=_DIRECTORY, metavar="RUN")
+@click.option(
+    "--runs",
+    type=click.IntRange(min=1),
+    default=_SHRINK_RUNS,
+    show_default=True,
+    help="Maximum number of runs.",
+)
+@click.option(
+    "--seconds", type=click.FloatRange(min=0, min_open=True),
+    help=f"Time limit. [default: {_SHRINK_SECONDS:g}, or {_SHRINK_REAL_SECONDS:g} for real processes]",
+)  # fmt: skip
+@click.option("--folder", type=_DIRECTORY, help="Directory for the shrunk run. [default: RUN/shrunk]")
+@_TRUST
+@click.option("--json", "as_json", is_flag=True)
+def shrink(
+    run_folder: Path,
+    runs: int,
+    seconds: float | None,
+    folder: Path | None,
+    trusted: tuple[str, ...],
+    as_json: bool,
+) -> None:
+    """Remove workloads, faults, clients and operations from a failing run, and save the shrunk run.
+
+    The shrunk run has the same first violation and stops there. Ctrl-C saves the best result so far.
+    """
+    plan, run_folder = _load(run_folder, trusted), _run_directory(run_folder)
+    target = folder or run_folder / "shrunk"
+    try:
+        if folder is None and target.is_symlink():
+            raise ValueError(f"{target} is a symbolic link: choose a directory with --folder")
+        if plan.is_real:
+            # outcome.json has its own copy of the plan, which was not checked
+            found = msgspec.structs.replace(load_run(run_folder).outcome, plan=plan)
+            if not can_shrink(found):
+                raise ValueError(f"{run_folder} has no failure that can be shrunk")
+            sys.exit(EXIT_CODES[_shrink_processes(target, found, seconds or _SHRINK_REAL_SECONDS, as_json)])
+        outcome = _shrink_into(target, plan, runs, seconds or _SHRINK_SECONDS, as_json)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from error
+    sys.exit(EXIT_CODES[outcome.verdict])
+
+
+def _shrink_into(target: Path, plan: Plan, runs: int, seconds: float, as_json: bool) -> RunResult:
+    """Shrink a failing plan, then save and print the result. Raise ``ValueError`` if the plan passes."""
+    click.echo(f"shrinking for at most {seconds:g} s; Ctrl-C keeps the best result so far", err=True)
+    try:
+        with ShrinkProgress(seconds) as bar:
+            shrunk, bar.smallest = shrink_run(plan, runs=runs, seconds=seconds, progress=bar.show)
+    except KeyboardInterrupt:
+        if bar.smallest is not None:
+            _save_shrunk(target, bar, False, as_json)
+        raise
+    return _save_shrunk(target, bar, shrunk.is_complete, as_json)
+
+
+def _save_shrunk(target: Path, bar: ShrinkProgress, is_complete: bool, as_json: bool) -> RunResult:
+    assert bar.smallest is not None
+    parts: list[bytes] = []
+    outcome, record = run_plan(bar.smallest.plan, parts.append)
+    save_run(target, outcome, record, b"".join(parts))
+    if as_json:
+        echo_json(outcome)
+    else:
+        click.echo(f"shrunk in {bar.runs} runs from {describe_size(bar.first or outcome)}")
+        click.echo(f"  to {describe_size(outcome)}")
+        if not is_complete:
+            again = command("tercet", "campaign", "shrink", str(target), *trust_options(outcome.plan))
+            click.echo(f"  shrinking stopped early; to continue: {again}")
+        for line in describe_run(target, outcome, record):
+            click.echo(line)
+    _write_report(target, as_json=as_json)
+    return outcome
+
+
+def _shrink_processes(target: Path, found: RunResult, seconds: float, as_json: bool) -> Status:
+    """Shrink a run of real processes within a time budget, save and print it, and return its verdict."""
+    click.echo(
+        f"shrinking {len(found.plan.schedule or ())} faults for at most {seconds:g} s; "
+        "press Ctrl-C to stop, or pass --shrink 0 to skip this step", err=True,
+    )  # fmt: skip
+    short = shrink_on_processes(found.plan, found, target, seconds=seconds, progress=_print_attempt)
+    if short is None:
+        click.echo("the failure did not reproduce: nothing was shrunk", err=True)
+        return "unknown"
+    if as_json:
+        echo_json(short.outcome)
+    else:
+        for line in describe_run(target, short.outcome, short.record):
+            click.echo(line)
+    _write_report(target, as_json=as_json)
+    return short.outcome.verdict
+
+
+def _print_attempt(message: str) -> None:
+    click.echo(f"  {message}", err=True)
+
+
+@campaign.command("report", short_help="Write a run's HTML report, or summarize a campaign.")
+@click.argument("folder", type=_DIRECTORY, metavar="RUN|CAMPAIGN")
+@click.option("--json", "as_json", is_flag=True)
+def report(folder: Path, as_json: bool) -> None:
+    """Regenerate a stored run's report.html, or print a campaign's summary and each failure's schedule."""
+    try:
+        if _write_report(folder, as_json=as_json):
+            return
+        outcomes = load_outcomes(folder)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from error
+    summary = Summary()
+    for outcome in outcomes:
+        summary.add(outcome)
+    if as_json:
+        echo_json({"summary": summary, "verdict": summary.verdict})
+        sys.exit(EXIT_CODES[summary.verdict])
+    for line in (*summary_lines(summary), *coverage_lines(summary)):
+        click.echo(line)
+    for outcome in outcomes:
+        if outcome.verdict != "valid":
+            show_failure(outcome, folder)
+            for line in describe_schedule(outcome.plan.schedule or ()):
+                click.echo(f"    {line}")
+    for line in cause_lines(outcomes, folder):
+        click.echo(line)
+    sys.exit(EXIT_CODES[summary.verdict])
+
+
+@campaign.command("list", short_help="List the campaigns in a directory.")
+@click.argument("folder", type=_DIRECTORY, default=Path("runs"), metavar="[FOLDER]")
+@click.option("--json", "as_json", is_flag=True)
+def list_(folder: Path, as_json: bool) -> None:
+    """List the campaigns stored in a directory."""
+    found = sorted(path.parent for path in folder.glob("*/campaign.jsonl"))
+    for path in found:
+        summary = Summary()
+        for outcome in load_outcomes(path):
+            summary.add(outcome)
+        if as_json:
+            echo_json({"campaign": str(path), "runs": summary.runs, "failing": summary.failing})
+        else:
+            click.echo(f"{path}  {summary.runs} runs, {len(summary.failing)} failed")
+    if not found and not as_json:
+        click.echo(f"no campaigns in {folder}")

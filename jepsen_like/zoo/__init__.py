@@ -1,0 +1,1 @@
+"""Search for each planted bug, then shrink and replay it."""

@@ -1,0 +1,108 @@
+"""``tercet campaign zoo``: find, shrink and replay every planted bug, and print the results as tables."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator
+from functools import partial
+
+import click
+
+from tercet.sim.process_pool import parallel_map
+
+from ..campaign.progress import echo_json
+from ..mutations import MUTATIONS, resolve_mutation
+from .model_search import search_model
+from .results import MutationResult, format_results
+from .simulator_search import search_simulator
+
+__all__ = ["zoo"]
+
+_TITLES = {
+    "explored": "explored world: the Raft core only",
+    "simulated": "\nsimulated world: members, disks, sockets and clients",
+}
+
+
+def _resolve_names(_: click.Context, __: click.Parameter, names: tuple[str, ...]) -> tuple[str, ...]:
+    try:
+        return tuple(resolve_mutation(name).name for name in names)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from error
+
+
+@click.command("zoo", short_help="Find, shrink and replay every planted bug.")
+@click.option(
+    "--world", type=click.Choice(["both", "explored", "simulated"]), default="both", show_default=True
+)
+@click.option("--mutation", "chosen", multiple=True, metavar="NAME", callback=_resolve_names,
+              help=f"Test only this bug: {', '.join(MUTATIONS)}.")  # fmt: skip
+@click.option("--seed", type=int, default=0, show_default=True, help="The first seed.")
+@click.option("--minutes", type=click.FloatRange(min=0.0), default=2.0, show_default=True,
+              help="Time limit for each bug in each world.")  # fmt: skip
+@click.option("--jobs", type=click.IntRange(1, 256), default=1, show_default=True,
+              help="Processes.")  # fmt: skip
+@click.option("--starts", type=click.IntRange(1, 1000), default=1, show_default=True,
+              help="Search from this many start seeds in the explored world; report median and worst "
+                  "time.")  # fmt: skip
+@click.option("--replays", type=click.IntRange(min=1), default=100, show_default=True,
+              help="How many times to replay each shrunk schedule.")  # fmt: skip
+@click.option("--exhaustive", is_flag=True,
+              help="Also search every interleaving of each bug's small scope.")  # fmt: skip
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
+def zoo(
+    world: str,
+    chosen: tuple[str, ...],
+    seed: int,
+    minutes: float,
+    jobs: int,
+    starts: int,
+    replays: int,
+    exhaustive: bool,
+    as_json: bool,
+) -> None:
+    """Plant each known bug in turn; find, shrink and replay it; and print a table.
+
+    Every bug must be found in the explored world. The exit code is 0 if so, and 1 otherwise.
+    """
+    names = chosen or tuple(MUTATIONS)
+    confirmed = {}
+    if world != "simulated":
+        search = partial(
+            search_model,
+            first_seed=seed,
+            cpu_seconds=minutes * 60,
+            replays=replays,
+            exhaustive=exhaustive,
+            starts=starts,
+        )
+        in_core = [name for name in names if MUTATIONS[name].world == "both"]
+        confirmed["explored"] = _show("explored", parallel_map(search, in_core, jobs), as_json)
+    if world != "explored":
+        results = _simulated_results(names, seed, minutes, jobs, replays)
+        confirmed["simulated"] = _show("simulated", results, as_json)
+    sys.exit(0 if confirmed["explored" if world == "both" else world] else 1)
+
+
+def _simulated_results(
+    names: tuple[str, ...], seed: int, minutes: float, jobs: int, replays: int
+) -> Iterator[MutationResult]:
+    for name in names:
+        click.echo(f"searching for {name} in the simulated world", err=True)
+        yield search_simulator(
+            name, first_seed=seed, seeds=100_000, minutes=minutes, jobs=jobs, replays=replays
+        )
+
+
+def _show(world: str, searches: Iterable[MutationResult], as_json: bool) -> bool:
+    """Print the results of one world. Return whether all of them are confirmed."""
+    results = []
+    try:
+        for result in searches:
+            results.append(result)
+            if as_json:
+                echo_json({"world": world, "row": result})
+    finally:  # also after Ctrl-C
+        if results and not as_json:
+            click.echo(f"{_TITLES[world]}\n{format_results(results)}")
+    return all(result.confirmed for result in results)

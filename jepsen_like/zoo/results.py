@@ -1,0 +1,63 @@
+"""The result of searching for a planted bug, with the model checker or the simulator, and its table."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from ..campaign.plan import Plan
+from ..mutations import MUTATIONS
+
+__all__ = ["MutationResult", "format_results"]
+
+
+class MutationResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The result for one planted bug. The fields from ``violation`` on describe the failure, if any."""
+
+    mutation: str
+    found: bool
+    seeds_tried: int  # the median over ``starts``
+    cpu_seconds: float  # until found; the median over ``starts``
+    worst_seconds: float  # CPU time of the slowest search
+    starts: int = 1  # the number of independent searches
+    exhaustive: str = ""  # moves and states of the exhaustive search, or why the bug has no scope for it
+    violation: str = ""  # the violated rule, or the checker and the property
+    reason: str = ""
+    faults: int = 0  # the length of the schedule that found the bug
+    shrunk_to: int = 0
+    replays: int = 0
+    replayed: bool = False  # the shrunk schedule gives the same digest and failure in all ``replays`` runs
+    valid_without_mutation: bool = False  # the shrunk schedule passes on the unmodified code
+    schedule: str = ""  # model checker: the shrunk schedule, for ``tercet sim explore --replay``
+    plan: Plan | None = None  # simulator: the shrunk plan
+
+    @property
+    def confirmed(self) -> bool:
+        """Whether the bug was found, the failure replays, and the planted bug is its cause."""
+        return self.found and self.replayed and self.valid_without_mutation
+
+
+def format_results(results: Sequence[MutationResult]) -> str:
+    """Format at least one result as a table, followed by a summary line."""
+    width = max(len(result.mutation) for result in results) + 2
+    lines = [
+        f"{'bug':<{width}}{'origin':<28}{'seeds':>7}{'median s':>10}{'worst s':>9}  {'violation':<42}"
+        f"{'faults':>12}  {'replayed':<10}exhaustive: moves, states"
+    ]
+    for result in results:
+        shrunk, replayed = "", "NOT FOUND"
+        if result.found:
+            shrunk = f"{result.faults} -> {result.shrunk_to}"
+            replayed = f"{result.replays}/{result.replays}" if result.confirmed else "NO"
+        lines.append(
+            f"{result.mutation:<{width}}{MUTATIONS[result.mutation].origin:<28}{result.seeds_tried:>7}"
+            f"{result.cpu_seconds:>10.2f}{result.worst_seconds:>9.2f}  {result.violation:<42}{shrunk:>12}  "
+            f"{replayed:<10}{result.exhaustive or '-'}"
+        )
+    lines.append(
+        f"{sum(result.found for result in results)} of {len(results)} found; CPU seconds over "
+        f"{results[0].starts} starting seeds: slowest median {max(r.cpu_seconds for r in results):.1f}, "
+        f"worst {max(r.worst_seconds for r in results):.1f}"
+    )
+    return "\n".join(lines)

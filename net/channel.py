@@ -1,0 +1,99 @@
+"""The sending half of a peer connection: non-blocking, with a bounded buffer.
+
+``send`` writes directly to the socket, and the ``write_pending`` task sends whatever the kernel did not
+accept. Data that would overflow the buffer is rejected, and the caller drops it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from .world import Connection
+
+if TYPE_CHECKING:  # clients also use channels and should not import the peer protocol
+    from tercet.core.wire.peer import Frame, FrameDecoder
+
+__all__ = ["PENDING_BYTES_MAX", "Channel", "Identity", "read_frames", "until_error"]
+
+RECEIVE_BYTES: Final = 256 << 10
+#: Bytes buffered per connection before further messages are dropped: a full window of appends and the
+#: largest frame.
+PENDING_BYTES_MAX: Final = 96 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class Identity:
+    """The IDs with which a member identifies itself to peers."""
+
+    cluster_id: int
+    member_id: int
+
+
+class Channel:
+    """Writes to one connection, buffering at most ``pending_max`` bytes."""
+
+    def __init__(self, connection: Connection, pending_max: int) -> None:
+        self.connection = connection
+        self.accepted_bytes = 0  # total accepted by ``send``
+        self._pending_max = pending_max
+        self._pending: list[bytes] = []
+        self._pending_bytes = 0
+        self._sending = False
+        self._more = trio.Event()
+
+    def send(self, data: bytes) -> bool:
+        """Accept all of ``data`` without blocking, or return False if the buffer is full.
+
+        Connection errors are left for the reader and writer tasks to detect.
+        """
+        if self._sending or self._pending:
+            if self._pending_bytes + len(data) > self._pending_max:
+                return False
+        else:
+            try:
+                taken = self.connection.try_send(data)
+            except (OSError, trio.ClosedResourceError):
+                return False
+            self.accepted_bytes += taken
+            if taken == len(data):
+                return True
+            data = data[taken:]
+        self.accepted_bytes += len(data)
+        self._pending.append(data)
+        self._pending_bytes += len(data)
+        self._more.set()
+        return True
+
+    async def write_pending(self) -> None:
+        """Send buffered data until cancelled. Raises ``OSError`` if the connection fails."""
+        while True:
+            await self._more.wait()
+            self._more = trio.Event()
+            self._sending = True
+            while self._pending:
+                data = b"".join(self._pending)
+                self._pending.clear()
+                await self.connection.send_all(data)
+                self._pending_bytes -= len(data)
+            self._sending = False
+
+
+async def read_frames(connection: Connection, decoder: FrameDecoder) -> list[Frame]:
+    """Return at least one frame, or [] at EOF. Raises ``PeerProtocolError`` or ``OSError``."""
+    while data := await connection.receive(RECEIVE_BYTES):
+        frames = decoder.feed(data)
+        if frames:
+            return frames
+    return []
+
+
+async def until_error(write: Callable[[], Awaitable[None]], scope: trio.CancelScope) -> None:
+    """Run a connection's writer and cancel ``scope`` if the connection fails."""
+    try:
+        await write()
+    except (OSError, trio.ClosedResourceError):
+        scope.cancel()

@@ -1,0 +1,1 @@
+"""Run the Trio client from asyncio and from blocking code."""

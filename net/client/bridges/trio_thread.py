@@ -1,0 +1,476 @@
+"""A Trio loop in a separate thread, and the protocol by which other threads and event loops wait for it.
+
+Application code can run between any two instructions of either side: a signal handler in the waiting thread,
+and a finalizer in any thread. That code may raise, block, fork, or start another wait. Therefore:
+
+- The two sides share no lock. Callers append jobs to a deque and write to a socket. ``TrioToken`` is not
+  used, because a signal handler can run while it holds its lock.
+- Every wait has its own result slot, so a nested wait cannot consume the wake-up of another. A wake-up only
+  means that the waiter should evaluate its condition again.
+- Every wait has a ``Deadline``, which checks that the loop is alive and responds. A loop that responds
+  enforces the timeouts of the requests itself.
+"""
+
+from __future__ import annotations
+
+import _thread
+import os
+import socket
+import sys
+import threading
+import weakref
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from functools import partial
+from math import inf
+from queue import Empty, SimpleQueue
+from typing import Any, Final, NoReturn, Self, TypeVar
+
+import trio
+
+from ...common.portable import require_native_threads
+from ...common.tasks import in_background
+from ..rpc.errors import RequestTimedOut, Unreachable
+
+__all__ = [
+    "BlockingWait", "CannotWait", "ClientClosed", "Deadline", "ForkGuard", "Notifier", "Operation", "Stalled",
+    "TrioThread", "Unpicklable", "check_interpreter",
+]  # fmt: skip
+
+T = TypeVar("T")
+
+#: The shortest silence, in seconds, after which a loop counts as blocked. A busy host causes shorter ones.
+STALL_SECONDS_MIN: Final = 1.0
+#: The longest time between two checks of a waiter, in seconds. Python runs signal handlers only in the main
+#: thread, so this also bounds the delay of a signal that the system has delivered to another thread.
+CHECK_SECONDS_MAX: Final = 1.0
+#: Seconds to wait for the exit of a thread whose loop has ended.
+JOIN_SECONDS: Final = 0.25
+
+
+class CannotWait(RuntimeError):
+    """The caller must not wait for the loop, which is gone or could not run meanwhile."""
+
+
+class ClientClosed(CannotWait):
+    """The client was closed before an operation completed. A pending write may have been applied."""
+
+    def __init__(self, message: str = "the client is closed: use it inside its `with` or `async with` block"):
+        super().__init__(message)
+
+
+class Stalled(RequestTimedOut):
+    """The loop did not respond within the client's timeout. The operation may still take effect."""
+
+
+class ForkGuard:
+    """Detects use in a child process, which shares the parent's sockets and lacks its threads."""
+
+    def __init__(self) -> None:
+        self._pid = os.getpid()
+
+    @property
+    def forked(self) -> bool:
+        """Whether the current process differs from the one that created the guard."""
+        return os.getpid() != self._pid
+
+    def check(self) -> None:
+        """Raise ``CannotWait`` in a child process."""
+        if self.forked:
+            raise CannotWait(
+                f"this client, watch or scope belongs to process {self._pid} and cannot be used after"
+                " fork(): open a new one in the child process"
+            )
+
+
+def check_interpreter() -> None:
+    """Raise ``ClientClosed`` once Python has stopped its daemon threads, which it does after ``atexit``."""
+    if sys.is_finalizing():
+        raise ClientClosed(
+            "the client is closed, because Python is shutting down: make the call from an atexit handler"
+        )
+
+
+class Unpicklable:
+    """A part of a client that explains why the client cannot be passed to another process."""
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(
+            "a Tercet client cannot be pickled or deep-copied: pass the endpoints instead, and connect in the"
+            " other process"
+        )
+
+
+class Notifier:
+    """An object whose state changes on Trio. ``waiters`` has a function for each wait, which wakes it."""
+
+    def __init__(self) -> None:
+        self.waiters: set[Callable[[], object]] = set()
+
+    def notify(self) -> None:
+        """Wake all waits."""
+        for wake in self.waiters.copy():
+            wake()
+
+
+class _WakeupSockets:
+    """A socket pair that is closed with its last reference, so that no caller writes to a closed socket."""
+
+    def __init__(self) -> None:
+        self.reader, self.writer = socket.socketpair()
+        for end in (self.reader, self.writer):
+            weakref.finalize(self, end.close).atexit = False
+            end.setblocking(False)
+        if self.writer.family == socket.AF_INET:  # Windows
+            self.writer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+
+class TrioThread(Notifier, Unpicklable):
+    """A context manager that runs the loop. Tasks that are still running at exit are cancelled.
+
+    Args:
+        timeout: Seconds for which the loop may be blocked before waits raise ``Stalled``; at least 1 applies.
+        scope: Entered before the first operation starts, and exited after the last one has ended.
+
+    Attributes:
+        ready: The loop has entered ``scope``, and ``value`` is the result.
+        stopping: The loop starts no more operations.
+        ended: The loop has exited ``scope`` or has failed.
+        responses: Grows whenever the loop runs jobs.
+    """
+
+    def __init__(self, timeout: float = inf, scope: AbstractAsyncContextManager[Any] | None = None) -> None:
+        super().__init__()
+        self.timeout = timeout
+        self.guard = ForkGuard()
+        self.value: Any = None
+        self.ready = self.stopping = self.ended = False
+        self.responses = 0
+        self._scope = scope or nullcontext()
+        self._failure: BaseException | None = None
+        self._jobs: deque[Callable[[], object]] = deque()
+        self._sockets: _WakeupSockets | None = None
+        self._nursery: trio.Nursery
+        self._cancel_scope = trio.CancelScope()
+        self._launched = threading.Lock()  # acquired once and never waited for
+        self._thread: threading.Thread | None = None
+
+    def __enter__(self) -> Self:
+        self.start()
+        BlockingWait(self).until(lambda: self.ready or self.ended, self)
+        self.check_started()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+
+    def start(self) -> None:
+        """Start the loop unless it runs, without waiting for it.
+
+        Raises:
+            Unreachable: The process cannot create a thread. The call can be repeated.
+            RuntimeError: gevent or eventlet has replaced threads.
+        """
+        if self._launched.locked():
+            return
+        check_interpreter()
+        require_native_threads()
+        try:  # unlike ``Thread.start``, this is one step, which a signal handler cannot interrupt
+            _thread.start_new_thread(self._launch, ())
+        except RuntimeError as error:
+            if error.__traceback__ and error.__traceback__.tb_next:  # raised by a signal handler
+                raise
+            raise _not_started(error) from error
+
+    def check_started(self) -> None:
+        """Once ``ready`` or ``ended`` is true: raise the error that prevented the start, if there is one."""
+        if not self.ready:
+            raise self._failure or ClientClosed()
+
+    def check_alive(self) -> None:
+        """Raise ``CannotWait`` if the loop cannot run while the calling thread waits for it."""
+        check_interpreter()
+        self.guard.check()
+        if self.ended:
+            raise self.closed_error()
+        if self._thread is not None and self._thread.ident == threading.get_ident():
+            raise CannotWait(
+                "the client cannot be called from its own background thread, which runs `report` callbacks"
+                " and can run finalizers such as __del__: make the call from another thread"
+            )
+
+    def closed_error(self) -> ClientClosed:
+        """Return the error for an operation that the end of the loop has prevented or cancelled."""
+        if self._failure is None:
+            return ClientClosed()
+        return ClientClosed(f"the client is closed, because its background thread failed: {self._failure!r}")
+
+    def request_stop(self) -> None:
+        """Cancel all tasks and let the loop end, without waiting for it."""
+        self.on_trio(self._cancel)
+        self.stopping = True
+        if self._launched.acquire(blocking=False):
+            self._end(None)
+
+    def stop(self) -> None:
+        """Cancel all tasks, and wait for the loop to end if it can."""
+        self.request_stop()
+        with suppress(CannotWait, Stalled):
+            self.check_alive()
+            BlockingWait(self).until(lambda: self.ended, self)
+            self.join()
+
+    def join(self) -> None:
+        """Once ``ended`` is true: give the thread the moment that it needs to exit."""
+        if self._thread is not None and self._thread.is_alive():
+            self._thread.join(JOIN_SECONDS)
+
+    def on_trio(self, function: Callable[[], object]) -> None:
+        """Schedule a function on the loop, unless it has ended. Safe in signal handlers and finalizers."""
+        if self.ended or self.guard.forked:  # a child process may have reused the socket's descriptor
+            return
+        self._jobs.append(function)
+        if (sockets := self._sockets) is not None:
+            try:  # noqa: SIM105 - ``suppress`` costs 0.3 us per call
+                sockets.writer.send(b"\0")
+            except BlockingIOError:
+                pass
+
+    def start_soon(self, function: Callable[[], Awaitable[object]]) -> None:
+        """Start a background task, unless the loop is stopping. If the task raises, the loop fails."""
+        self.on_trio(partial(self.spawn, function))
+
+    def spawn(self, function: Callable[[], Awaitable[object]]) -> bool:
+        """On Trio: start a task. Return False if the loop is stopping."""
+        if self.stopping:
+            return False
+        self._nursery.start_soon(function, name="operation")
+        return True
+
+    def call(self, function: Callable[..., Awaitable[T]], *args: Any) -> T:
+        """Run ``await function(*args)`` on the loop, and block until it returns or raises."""
+        operation = Operation(self, partial(function, *args))
+        BlockingWait(self).run(operation, operation.start, operation.is_done)
+        result: T = operation.result()
+        return result
+
+    def _launch(self) -> None:
+        if self._launched.acquire(blocking=False):
+            try:
+                self._thread = threading.Thread(target=self._run, name="tercet", daemon=True)
+                self._thread.start()
+            except BaseException as error:
+                self._end(_not_started(error))
+
+    def _run(self) -> None:
+        try:
+            self._sockets = _WakeupSockets()
+            trio.run(self._main, self._sockets.reader)
+        except BaseException as error:
+            self._end(error if self.ready else _not_started(error))
+            if self.ready:
+                raise  # ``threading.excepthook`` reports it
+        finally:
+            self._sockets = None
+
+    async def _main(self, wakeups: socket.socket) -> None:
+        try:
+            async with in_background(partial(self._serve_jobs, wakeups)):
+                with self._cancel_scope:
+                    async with self._scope as self.value, trio.open_nursery() as self._nursery:
+                        await self._accept_operations()
+        except Exception as error:
+            if self.ready:
+                raise
+            self._end(error)
+        self._end(None)
+
+    async def _accept_operations(self) -> None:
+        # From now on a stop cancels only the operations, because their cleanup needs the scope.
+        self._cancel_scope = self._nursery.cancel_scope
+        if not self.stopping:
+            self.ready = True
+            self.notify()
+            try:
+                await trio.sleep_forever()
+            finally:
+                self.stopping = True
+
+    async def _serve_jobs(self, wakeups: socket.socket) -> None:
+        while True:
+            self.responses += 1
+            for _ in range(len(self._jobs)):
+                self._jobs.popleft()()
+            await trio.lowlevel.wait_readable(wakeups)
+            with suppress(BlockingIOError):
+                wakeups.recv(4096)
+
+    def _cancel(self) -> None:
+        self.stopping = True
+        self._cancel_scope.cancel()
+
+    def _end(self, failure: BaseException | None) -> None:
+        """Record the end of the loop. An operation that is still queued ends at its waiter's next check."""
+        if not self.ended:
+            self._failure = failure
+            self.stopping = self.ended = True
+            self.notify()
+
+
+def _not_started(cause: BaseException) -> Unreachable:
+    error = Unreachable(
+        f"the client could not start its background thread ({type(cause).__name__}: {cause}); check the"
+        " process's limits on threads and open files"
+    )
+    error.__cause__ = cause
+    return error
+
+
+class Operation(Notifier):
+    """An async function that runs on Trio for another thread. Its outcome outlives an interrupted caller."""
+
+    def __init__(self, thread: TrioThread, function: Callable[[], Awaitable[Any]]) -> None:
+        super().__init__()
+        self.thread = thread
+        self._function = function
+        self._cancel_scope = trio.CancelScope()
+        self._value: Any = None
+        self._error: BaseException | None = None
+        self._done = False
+        #: Acquired once: by the loop, which then runs the function, or by a caller that withdraws it.
+        self._claim = threading.Lock()
+
+    def start(self) -> None:
+        """Queue the function. Raise ``CannotWait`` if the loop cannot run it."""
+        self.thread.check_alive()
+        self.thread.on_trio(self._spawn)
+        if self.thread.stopping and self.cancel():
+            raise self.thread.closed_error()
+
+    def is_done(self) -> bool:
+        """Return whether the function has ended, or will never run."""
+        return self._done
+
+    def result(self) -> Any:
+        """Return the value of the ended function, or raise its error. None if it was cancelled."""
+        if self._error is not None:
+            raise self._error
+        return self._value
+
+    def cancel(self) -> bool:
+        """Cancel the function, without waiting for it to end. Return True if it will never run."""
+        if self._claim.acquire(blocking=False):
+            self._done = True
+            return True
+        if not self._done:
+            self.thread.on_trio(self._cancel_scope.cancel)
+        return False
+
+    def abandon(self, stalled: Stalled) -> Exception:
+        """Cancel the function after a wait has given up. Return the error for the caller."""
+        return Unreachable(f"{stalled}; the request was not sent") if self.cancel() else stalled
+
+    def _spawn(self) -> None:
+        if self._claim.acquire(blocking=False) and not self.thread.spawn(self._run):
+            self._error, self._done = self.thread.closed_error(), True
+            self.notify()
+
+    async def _run(self) -> None:
+        try:
+            with self._cancel_scope:
+                await trio.lowlevel.checkpoint_if_cancelled()
+                self._value = await self._function()
+        except BaseException as error:  # also a cancellation or an interrupt of a callback
+            closed = self.thread.stopping or isinstance(error, trio.Cancelled)
+            self._error = self.thread.closed_error() if closed else error
+        self._done = True
+        self.notify()
+
+
+class Deadline:
+    """The limit of one wait. The waiter calls ``check`` after each ``interval`` seconds without a wake-up.
+
+    It counts checks instead of reading a clock, so that a pause of the whole process (SIGSTOP, a debugger, a
+    long call that holds the GIL) or of the waiter is not attributed to the loop.
+    """
+
+    def __init__(self, thread: TrioThread) -> None:
+        self._thread = thread
+        self._responses = thread.responses
+        self._silent_seconds = 0.0
+        self._limit = max(thread.timeout, STALL_SECONDS_MIN)
+        self.interval = min(self._limit / 4, CHECK_SECONDS_MAX)
+
+    def check(self, condition: Callable[[], bool]) -> None:
+        """Ping the loop. Raise ``CannotWait`` or ``Stalled`` if ``condition`` is false and may remain so."""
+        thread = self._thread
+        try:
+            thread.check_alive()
+        except CannotWait:
+            if condition():  # the loop has ended normally since the waiter evaluated it
+                return
+            raise
+        if thread.responses != self._responses:  # also to the ping of another wait
+            self._responses, self._silent_seconds = thread.responses, 0.0
+            return
+        self._silent_seconds += self.interval
+        if self._silent_seconds >= self._limit and not condition():
+            raise Stalled(
+                f"the client's background thread has not responded for {self._silent_seconds:g} s: a callback"
+                " or a finalizer may be blocking it"
+            )
+        thread.on_trio(_do_nothing)
+
+
+def _do_nothing() -> None:
+    pass
+
+
+class BlockingWait:
+    """One wait of a thread. The loop can ``post`` functions that the thread runs meanwhile."""
+
+    def __init__(self, thread: TrioThread) -> None:
+        self._thread = thread
+        self._slot: SimpleQueue[Callable[[], object]] = SimpleQueue()
+        self.post = self._slot.put
+
+    def until(self, condition: Callable[[], bool], *sources: Notifier) -> None:
+        """Block until one of ``sources`` makes ``condition`` true. See ``Deadline`` for the errors."""
+        wake, deadline = partial(self.post, _do_nothing), Deadline(self._thread)
+        try:
+            for source in sources:
+                source.waiters.add(wake)
+            while not condition():
+                try:
+                    function = self._slot.get(timeout=deadline.interval)
+                except Empty:
+                    function = partial(deadline.check, condition)
+                function()
+        finally:
+            for source in sources:
+                source.waiters.discard(wake)
+
+    def run(
+        self,
+        operation: Operation,
+        begin: Callable[[], object],
+        condition: Callable[[], bool],
+        *more: Notifier,
+    ) -> None:
+        """Call ``begin``, and block until ``condition`` is true.
+
+        An exception, such as ``KeyboardInterrupt``, cancels the operation and waits for its cleanup. A second
+        exception ends that wait, but not the cleanup.
+        """
+        try:
+            begin()
+            self.until(condition, operation, *more)
+        except Stalled as stalled:
+            raise operation.abandon(stalled) from None
+        except BaseException:
+            operation.cancel()
+            with suppress(CannotWait, Stalled):
+                self._thread.check_alive()
+                BlockingWait(self._thread).until(operation.is_done, operation)
+            raise

@@ -1,0 +1,1 @@
+"""A member inside the user's process, and its client."""

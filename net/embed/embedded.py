@@ -1,0 +1,253 @@
+"""An embedded member: a cluster member that runs inside the application, with an in-process client.
+
+It is started by the same function and with the same flags as the ``tercet`` process. The application keeps
+control of process-wide state: signals, the garbage collector and the exit status.
+"""
+
+from __future__ import annotations
+
+import gc
+import shlex
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from dataclasses import replace
+from functools import partial
+from typing import Any, cast
+
+import trio
+
+from tercet.core.errors import TercetError
+from tercet.net.statemachine.base import StateMachine
+from tercet.net.statemachine.definition import Definition, definition_of
+
+from ..client.bridges.bridge import BodyFailed
+from ..client.client import Client
+from ..client.leadership import LeadershipSource
+from ..common.command_hints import command
+from ..common.tasks import in_background
+from ..config import MemberConfig
+from ..flags.command_line import parse
+from ..member import RunningMember, run_member
+from ..proxies.v2.server import starts_as_proxy
+from ..real.member_world import member_world
+from ..startup.recovery_hints import describe, recovery_steps
+from ..startup.state_machine_loader import find_machines
+from ..world import CURRENT_WORLD, World
+from .in_process import LocalClient
+
+__all__ = ["MemberStopped", "member"]
+
+_Ping = Callable[[], Awaitable[None]]
+
+
+class MemberStopped(TercetError):
+    """The embedded member failed to start or had to stop. The message gives the cause and the next step.
+
+    If the body was running, it was cancelled; its pending writes may have been applied or may still be
+    applied. The member's data is intact, and the member resumes from it when it is restarted.
+
+    Example::
+
+        try:
+            async with tercet.member("n1", data_dir="n1.data") as db:
+                await db.put("greeting", "hello")
+        except tercet.MemberStopped as error:
+            print(error)  # for example: listen tcp 127.0.0.1:2380: bind: address already in use
+    """
+
+
+def member(
+    name: str = "default",
+    *,
+    machines: Iterable[type[StateMachine]] = (),
+    timeout: float = 5.0,
+    user: str = "",
+    password: str = "",
+    **flags: object,
+) -> AbstractAsyncContextManager[Client]:
+    """Run a cluster member inside this program during an ``async with`` block, on Trio or asyncio.
+
+    The body starts once the member has caught up with a leader. The wait has no timeout; use
+    ``trio.fail_after`` or ``asyncio.timeout`` to set one. The member stops when the body exits.
+
+    The member serves peers and other clients on its ports as usual. On Trio it shares the program's event
+    loop: blocking the loop for an election timeout makes the other members elect a new leader. On asyncio it
+    runs in its own thread.
+
+    Example::
+
+        class Counter(tercet.StateMachine):
+            value: int = 0
+
+            @tercet.command
+            def add(self, n: int) -> int:
+                self.value += n
+                return self.value
+
+        async with tercet.member("n1", data_dir="n1.data", machines=[Counter]) as db:
+            assert await db.call(Counter.add, 1) == 1
+
+    Args:
+        name: The member's name, unique within the cluster.
+        machines: The state machine classes that the cluster's members run.
+        timeout: The timeout of each request in seconds, > 0.
+        user: The user name, if the cluster has authentication enabled.
+        password: The user's password.
+        flags: etcd's flags, as listed by ``tercet --help``, for example ``data_dir="n1.data"``. A flag with
+            several values accepts a list. The peer URLs default to this member's entry in
+            ``initial_cluster``, and ``log_level`` defaults to ``"warn"``.
+
+    Returns:
+        A context manager that yields a ``Client``, which calls this member without a network connection.
+
+    Raises:
+        MemberStopped: The member failed to start, had to stop, or was removed from the cluster.
+        ValueError: A flag is invalid, or two flags conflict.
+    """
+    if timeout <= 0:
+        raise ValueError(f"timeout must be > 0 seconds, got {timeout}")
+    flags = {"name": name, "log_level": "warn", **flags}
+    login = (user, password) if user else None
+    return _MemberScope(partial(_run, flags, tuple(map(definition_of, machines)), timeout, login), timeout)
+
+
+class _MemberScope:
+    """Enters ``run`` directly on Trio, and through the bridge on asyncio."""
+
+    def __init__(
+        self, run: Callable[[_Ping | None], AbstractAsyncContextManager[Client]], timeout: float
+    ) -> None:
+        self._run = run
+        self._timeout = timeout
+        self._scope: AbstractAsyncContextManager[Client]
+
+    async def __aenter__(self) -> Client:
+        if trio.lowlevel.in_trio_run():
+            self._scope = self._run(None)
+        else:
+            from ..client.bridges.asyncio_bridge import (
+                AsyncioScope,  # imported lazily: Trio programs never need it
+            )
+
+            bridge: AsyncioScope = AsyncioScope(self._run(lambda: bridge.thread.ping()))
+            self._scope = cast("AbstractAsyncContextManager[Client]", bridge)
+            db = await self._scope.__aenter__()
+            bridge.thread.timeout = self._timeout  # only now: reading the data directory can block the loop
+            return db
+        return await self._scope.__aenter__()
+
+    async def __aexit__(self, *error: Any) -> bool | None:
+        return await self._scope.__aexit__(*error)
+
+
+@asynccontextmanager
+async def _run(
+    flags: dict[str, object],
+    machines: tuple[Definition, ...],
+    timeout: float,
+    login: tuple[str, str] | None,
+    ping_application: _Ping | None,
+) -> AsyncIterator[Client]:
+    """Run the member and its client on the current Trio loop."""
+    embedded = _open(flags, machines, CURRENT_WORLD.get(None))
+    async with in_background(embedded.run):
+        running = await embedded.wait_ready()
+        client = LocalClient(
+            embedded.world, running.methods, embedded.config.advertise_client_urls,
+            request_timeout=timeout, login=login,
+        )  # fmt: skip
+        client.ping_application = ping_application
+        async with Client(client) as db:
+            db._leadership = LeadershipSource(running.node)
+            try:
+                yield db
+            except Exception as error:
+                if running.node.is_stopping and _is_client_error(error):
+                    await trio.sleep_forever()  # the member's task is about to raise the real cause
+                raise
+
+
+def _is_client_error(error: BaseException | None) -> bool:
+    """Return whether ``error`` is a client error, or a group that contains only client errors."""
+    if isinstance(error, BodyFailed):
+        error = error.__cause__
+    return isinstance(error, TercetError) or (
+        isinstance(error, ExceptionGroup) and error.split(TercetError)[1] is None
+    )
+
+
+def _open(flags: dict[str, object], machines: tuple[Definition, ...], world: World | None) -> _EmbeddedMember:
+    """Parse the flags and create the member without starting it. ``world`` None: the real host."""
+    args = _command_line(flags)
+    startup = parse(args, {})
+    config = replace(startup.config, machines=(*machines, *find_machines(startup.machines)))
+    try:
+        world = world or member_world(config)
+    except OSError as problem:
+        raise MemberStopped(describe(problem)) from problem
+    if startup.show or starts_as_proxy(world, config):
+        raise ValueError(f"these flags do not start a member: {shlex.join(args)}")
+    for warning in startup.warnings:
+        world.probe.log("warn", warning)
+    seed = config.seed or world.rng.stream("member").getrandbits(56) | 1
+    return _EmbeddedMember(world, replace(config, seed=seed), args)
+
+
+def _command_line(flags: dict[str, object]) -> list[str]:
+    """Convert keyword flags to command-line arguments, and derive defaults for the URL flags."""
+    texts = {flag: _text(value) for flag, value in flags.items() if value is not None}
+    entries = [part.strip().partition("=") for part in texts.get("initial_cluster", "").split(",")]
+    peer_urls = [url for one, _, url in entries if one == texts["name"]]
+    if peer_urls:
+        texts.setdefault("initial_advertise_peer_urls", ",".join(peer_urls))
+        texts.setdefault("listen_peer_urls", ",".join(peer_urls))
+    clients = texts.get("listen_client_urls", "")
+    if clients and "//0.0.0.0:" not in clients and "//[::]:" not in clients:
+        texts.setdefault("advertise_client_urls", clients)
+    return [f"--{flag.replace('_', '-')}={text}" for flag, text in texts.items()]
+
+
+def _text(value: object) -> str:
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, (list, tuple)):
+        return ",".join(map(_text, value))
+    return str(value)
+
+
+class _EmbeddedMember:
+    """The lifecycle of an embedded member."""
+
+    def __init__(self, world: World, config: MemberConfig, args: list[str]) -> None:
+        self.world = world
+        self.config = config
+        self._args = args
+        self._running: RunningMember | None = None
+        self._ready = trio.Event()
+
+    async def wait_ready(self) -> RunningMember:
+        """Wait until the member is ready and has a state at least as new as before its restart."""
+        await self._ready.wait()
+        assert self._running is not None
+        await self._running.ready.wait()
+        return self._running
+
+    def started(self, value: RunningMember | None = None) -> None:
+        """Implement ``trio.TaskStatus.started``."""
+        assert value is not None
+        self._running = value
+        self._ready.set()
+
+    async def run(self) -> None:
+        """Run the member until cancelled. Raise ``MemberStopped`` if it stops for any other reason."""
+        try:
+            await run_member(self.world, self.config, task_status=self)
+        except (OSError, TercetError) as problem:
+            steps = recovery_steps(problem, self.world.disk, self.config, command, self._args)
+            raise MemberStopped("\n".join(filter(None, (describe(problem), steps)))) from problem
+        finally:
+            gc.unfreeze()  # let the member's objects, frozen by ``gc_paused``, be collected
+        raise MemberStopped(
+            f"{self.config.name} was removed from the cluster. Its data in {self.config.data_dir} is "
+            "obsolete: delete it before starting a new member there"
+        )

@@ -1,0 +1,258 @@
+"""In-process transport: call the handlers of an embedded member directly.
+
+The client sees an ordinary ``GrpcChannel``, and the services see an ordinary client (``net.call``).
+Requests and responses are the same bytes as on the network, without frames, flow-control windows or sockets.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+import trio
+
+from tercet.core.rpc_errors import RpcError, unimplemented
+from tercet.net.call import Methods, StreamHandler, UnaryHandler, UnaryTask
+from tercet.net.world import World
+
+from ..client.rpc.channel import Call, GrpcChannel
+from ..client.rpc.client import RpcClient
+from ..client.rpc.errors import ConnectionLost, NotProcessed, rpc_error
+
+__all__ = ["LocalClient"]
+
+#: Backpressure: a stream's handler waits when this many response bytes are unread.
+UNREAD_BYTES_MAX: Final = 1 << 20
+
+Metadata = tuple[tuple[str, str], ...]
+
+
+class LocalClient(RpcClient):
+    """A client bound to one embedded member. It never fails over.
+
+    Args:
+        world: The member's host.
+        methods: The member's gRPC handlers.
+        endpoints: The member's advertised client URLs.
+        request_timeout: See ``open_client``, which also describes ``login``.
+    """
+
+    def __init__(
+        self, world: World, methods: Methods, endpoints: Sequence[str], *, request_timeout: float,
+        login: tuple[str, str] | None = None,
+    ) -> None:  # fmt: skip
+        super().__init__(world, endpoints, request_timeout=request_timeout, login=login)
+        self._methods = methods
+
+    async def connection(self) -> GrpcChannel:
+        """Return the in-process channel. Never blocks."""
+        if self._current is None or not self._current.usable:
+            assert self._nursery is not None, "the client must be entered first"
+            self._current = LocalChannel(self.world, self._methods, self._nursery)
+        return self._current
+
+
+class LocalChannel(GrpcChannel):
+    """A channel that dispatches calls to ``methods``. Their tasks run in ``nursery``."""
+
+    is_behind = False  # responses are handed to the caller without buffering
+
+    def __init__(self, world: World, methods: Methods, nursery: trio.Nursery) -> None:
+        super().__init__(world.clock)
+        self._methods = methods
+        self._nursery = nursery
+
+    def start(self, path: str, metadata: Metadata = ()) -> Call:
+        """Open a call. Its handler starts with the first message."""
+        if not self.usable:
+            raise NotProcessed("the in-process channel has been retired")
+        unary = self._methods.unary.get(path)
+        if unary is not None:
+            return UnaryCall(self, unary, dict(metadata), self._nursery)
+        stream = self._methods.stream.get(path)
+        if stream is not None:
+            return StreamingCall(self, stream, dict(metadata), self._nursery)
+        service, _, method = path[1:].partition("/")
+        rejected = UnaryCall(self, _noop_handler, {}, self._nursery)
+        rejected.finish(unimplemented(service, method))
+        return rejected
+
+    def retire(self) -> None:
+        """Stop accepting calls. Open calls continue."""
+        self.usable = False
+
+    def when_drained(self, callback: Callable[[], None]) -> None:
+        """See ``net.call.Client``."""
+        callback()
+
+    def pump(self, call: Call) -> None:
+        """Do nothing: requests are not flow-controlled."""
+
+    def replenish_window(self, call: Call) -> None:
+        """Wake a handler that waits for the reader to consume responses."""
+        if isinstance(call, StreamingCall):
+            call.writable.unpark_all()
+
+    def cancel(self, call: Call) -> None:
+        """Cancel a call and its handler."""
+        call.finish(ConnectionLost("the call was cancelled"))
+        if isinstance(call, StreamingCall | UnaryCall) and call.scope is not None:
+            call.scope.cancel()
+
+
+def _noop_handler(_: object) -> None:
+    pass
+
+
+class UnaryCall(Call):
+    """A unary call, shared by the client and the handler (``net.call.UnaryCall``)."""
+
+    __slots__ = ("_handler", "_nursery", "message", "metadata", "scope")
+
+    client_common_name = ""  # there is no certificate; users authenticate with a token
+    deadline = None  # the client cancels the call when it times out
+
+    def __init__(
+        self, calls: LocalChannel, handler: UnaryHandler | UnaryTask, metadata: Mapping[str, str],
+        nursery: trio.Nursery,
+    ) -> None:  # fmt: skip
+        super().__init__(calls, 0)
+        self._handler = handler
+        self._nursery = nursery
+        self.scope: trio.CancelScope | None = None  # of the handler's task, if it has one
+        self.metadata = metadata
+        self.message = b""
+
+    @trio.lowlevel.enable_ki_protection
+    def send(self, message: bytes, *, end: bool = False) -> None:
+        """Pass the request to its handler, which may respond synchronously. Defers Ctrl-C until then."""
+        if self.ended:
+            return
+        self.message = message
+        if isinstance(self._handler, UnaryTask):
+            self.scope = trio.CancelScope()
+            self._nursery.start_soon(self._serve, self._handler, self.scope)
+        else:
+            self._handler(self)
+
+    @trio.lowlevel.enable_ki_protection
+    async def _serve(self, handler: UnaryTask, scope: trio.CancelScope) -> None:
+        with scope:
+            await handler.run(self)
+
+    @property
+    def client(self) -> LocalChannel:
+        """The channel that made the call."""
+        assert isinstance(self._channel, LocalChannel)
+        return self._channel
+
+    @property
+    def responded(self) -> bool:
+        """Whether the call has completed or been cancelled."""
+        return self.ended
+
+    def reply(self, message: bytes) -> None:
+        """Send the response. Does nothing if the call has ended."""
+        if not self.ended:
+            self.put(message)
+            self.finish(None)
+
+    def reply_in_parts(self, parts: Sequence[bytes]) -> None:
+        """Like ``reply``, for a response that is split into parts."""
+        self.reply(b"".join(parts))
+
+    def fail(self, code: int, message: str) -> None:
+        """Respond with an error."""
+        self.finish(rpc_error(code, message))
+
+
+class StreamingCall(Call):
+    """The client side of a streaming call."""
+
+    __slots__ = ("_handler", "_nursery", "arrived", "half_closed", "inbox", "metadata", "scope", "writable")
+
+    def __init__(
+        self, calls: LocalChannel, handler: StreamHandler, metadata: Mapping[str, str], nursery: trio.Nursery
+    ) -> None:
+        super().__init__(calls, 0)
+        self.metadata = metadata
+        self.inbox: deque[bytes] = deque()  # requests that the handler has not read
+        self.half_closed = False  # the client has half-closed
+        self.arrived = trio.lowlevel.ParkingLot()
+        self.writable = trio.lowlevel.ParkingLot()
+        self.scope = trio.CancelScope()
+        self._handler: StreamHandler | None = handler  # None once it has started
+        self._nursery = nursery
+
+    def send(self, message: bytes, *, end: bool = False) -> None:
+        """Send a request. ``end`` half-closes the stream after it."""
+        self.inbox.append(message)
+        self.half_closed = self.half_closed or end
+        self.arrived.unpark()
+        if self._handler is not None and not self.ended:
+            handler, self._handler = self._handler, None
+            self._nursery.start_soon(self._serve, handler)
+
+    def close_sending(self) -> None:
+        """Half-close the stream."""
+        self.half_closed = True
+        self.arrived.unpark()
+
+    async def sent(self) -> None:
+        """Wait until the handler has read all requests, or the call has ended."""
+        while self.inbox and not self.ended:
+            self._drained = trio.Event()
+            await self._drained.wait()
+
+    @trio.lowlevel.enable_ki_protection
+    async def _serve(self, handler: StreamHandler) -> None:
+        stream = LocalServerStream(self)
+        with self.scope:
+            try:
+                await handler(stream)
+            except RpcError as error:
+                stream.finish(error.code, error.message)
+            else:
+                stream.finish()
+
+
+class LocalServerStream:
+    """The handler's side of a streaming call (``net.call.StreamCall``)."""
+
+    client_common_name = ""
+
+    def __init__(self, call: StreamingCall) -> None:
+        self._call = call
+        self.metadata = call.metadata
+
+    async def receive(self) -> bytes | None:
+        """Return the next request, or None after the client has half-closed."""
+        call = self._call
+        await trio.lowlevel.checkpoint_if_cancelled()
+        while not call.inbox:
+            if call.half_closed:
+                return None
+            await call.arrived.park()
+        message = call.inbox.popleft()
+        if not call.inbox:
+            call.notify_drained()
+        return message
+
+    async def send(self, *messages: bytes) -> None:
+        """Send responses, and wait while too many bytes are unread."""
+        call = self._call
+        await trio.lowlevel.checkpoint_if_cancelled()
+        if call.ended:
+            return
+        for message in messages:
+            call.put(message)
+        call.wake()
+        if call.abandoned:
+            call.cancel()
+        while call.unread > UNREAD_BYTES_MAX and not call.ended:
+            await call.writable.park()
+
+    def finish(self, code: int = 0, message: str = "") -> None:
+        """End the call."""
+        self._call.finish(rpc_error(code, message) if code else None)

@@ -1,0 +1,463 @@
+"""Resolve flag values into a ``MemberConfig``: apply defaults and validate with etcd's error messages.
+
+This module does no disk or network I/O, so an invalid command line fails immediately.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import math
+from collections.abc import Mapping
+from dataclasses import fields, replace
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+from tercet.net.common.compatibility import behavior_of
+from tercet.net.config import MemberConfig, ProxyMode
+from tercet.net.telemetry.log import LEVELS
+from tercet.net.telemetry.log_rotation import Rotation, read_rotation
+from tercet.net.tls.settings import ClientTls, TlsError, TlsSettings, check_settings
+
+from .feature_gates import gate_flags, gate_states
+from .flag_table import FLAGS, TABLE, Effect, Kind
+from .flag_values import check_url, read_value
+from .goflags.go_format import parse_duration
+from .goflags.parser import FlagError, Value
+
+__all__ = ["resolve"]
+
+ELECTION_MS_MAX: Final = 50_000
+#: A request must fit into one peer frame (``core.wire.peer.FRAME_BYTES_MAX``).
+REQUEST_BYTES_MAX: Final = 64 << 20
+#: Lower bound for ``--proxy-refresh-interval``.
+REFRESH_SECONDS_MIN: Final = 0.1
+#: ``--max-learners`` is stored in log entries as a 32-bit number.
+LEARNERS_MAX: Final = (1 << 31) - 1
+_HOUR: Final = 3600.0
+#: Maps each ``MemberConfig`` field to the flag of the same name.
+_PLAIN: Final = {
+    one.name: flag for one in fields(MemberConfig) if (flag := one.name.replace("_", "-")) in FLAGS
+}
+_TIMES: Final = frozenset(
+    flag.name for flag in TABLE if flag.kind is Kind.DURATION or flag.name == "auth-token-ttl"
+)
+#: An empty value, or a number <= 0, selects the default of these flags and of all URL flags.
+_DEFAULT_IF_EMPTY: Final = frozenset({
+    "auth-token-ttl", "auto-compaction-mode", "auto-compaction-retention", "compaction-batch-limit",
+    "compaction-sleep-interval", "downgrade-check-time", "log-format", "log-level", "log-outputs",
+    "machine-call-timeout", "self-signed-cert-validity", "snapshot-catchup-entries", "snapshot-count",
+    "warning-unary-request-duration", "watch-progress-notify-interval",
+})  # fmt: skip
+_LISTEN: Final = ("listen-peer-urls", "listen-client-urls", "listen-metrics-urls", "listen-client-http-urls")
+_ADVERTISE: Final = ("initial-advertise-peer-urls", "advertise-client-urls")
+
+
+class _Values:
+    """Typed access to flag values, with defaults filled in."""
+
+    def __init__(self, given: Mapping[str, Value]) -> None:
+        gates = given.get("feature-gates", ())
+        assert isinstance(gates, tuple)
+        #: The explicit values. A gate overrides its flag, which overrides its experimental- form.
+        self.given = {name.removeprefix("experimental-"): value for name, value in given.items()}
+        self.given.update({**given, **gate_flags(gates)})
+        self._values: dict[str, Value] = {flag.name: read_value(flag, flag.default) for flag in TABLE}
+        for name, value in self.given.items():
+            empty = value <= 0 if isinstance(value, (int, float)) else not value
+            if not (empty and (name in _DEFAULT_IF_EMPTY or FLAGS[name].kind is Kind.URLS)):
+                self._values[name] = value
+
+    def advertise(self, host: str) -> None:
+        """Advertise ``host`` instead of the default ``localhost`` when listening on 0.0.0.0, as etcd does."""
+        for listen, advertise in zip(_LISTEN, _ADVERTISE, strict=False):
+            url = urlsplit(self.texts(listen)[0])
+            default = read_value(FLAGS[advertise], FLAGS[advertise].default)
+            if url.hostname == "0.0.0.0" and self._values[advertise] == default:
+                self._values[advertise] = (f"http://{host}:{url.port}",)
+
+    def plain(self, name: str) -> Any:
+        """Return the value in the form that ``MemberConfig`` uses (durations in seconds)."""
+        found = self._values[name]
+        return float(found) if name in _TIMES and isinstance(found, int) else found
+
+    def text(self, name: str) -> str:
+        return str(self._values[name])
+
+    def flag(self, name: str) -> bool:
+        return bool(self._values[name])
+
+    def number(self, name: str) -> int:
+        found = self._values[name]
+        assert isinstance(found, int), name
+        return found
+
+    def seconds(self, name: str) -> float:
+        found = self._values[name]
+        assert isinstance(found, (int, float)), name
+        return float(found)
+
+    def texts(self, name: str) -> tuple[str, ...]:
+        found = self._values[name]
+        assert isinstance(found, tuple), name
+        return found
+
+
+def resolve(given: Mapping[str, Value], warnings: list[str], default_host: str = "") -> MemberConfig:
+    """Apply defaults, validate and build the configuration. Raises ``FlagError`` with etcd's wording.
+
+    Args:
+        given: The explicitly set values, by flag name.
+        warnings: Startup warnings are appended to this list.
+        default_host: This host's externally reachable address, or "" if unknown.
+    """
+    values = _Values(given)
+    if default_host:
+        values.advertise(default_host)
+    _check_effects(given, warnings)
+    _check_deprecated(values, warnings)
+    _check_log(values)
+    _check_addresses(values)
+    _check_discovery(values)
+    _check_timing(values.number("heartbeat-interval"), values.number("election-timeout"))
+    _check_features(values)
+    if "listen-client-urls" in given and "advertise-client-urls" not in given and not _may_be_proxy(values):
+        raise FlagError("--advertise-client-urls is required when --listen-client-urls is set explicitly")
+    if values.text("auto-compaction-mode") not in ("periodic", "revision"):
+        raise FlagError(f'unknown auto-compaction-mode "{values.text("auto-compaction-mode")}"')
+    client_tls, peer_tls = _client_tls(values), _peer_tls(values)
+    _check_tls(values, client_tls, peer_tls, warnings)
+    return _configure(values, client_tls, peer_tls, warnings)
+
+
+def _check_effects(given: Mapping[str, Value], warnings: list[str]) -> None:
+    for flag in TABLE:
+        changed = flag.name in given and given[flag.name] != read_value(flag, flag.default)
+        if changed and flag.effect is Effect.WARNED:
+            warnings.append(f"--{flag.name} has no effect in this version of Tercet")
+
+
+def _check_deprecated(values: _Values, warnings: list[str]) -> None:
+    if values.flag("debug"):
+        warnings.append("[WARNING] Deprecated '--debug' flag is set to true (use '--log-level=debug' instead")
+    packages = values.text("log-package-levels")
+    if packages:
+        warnings.append(
+            f"[WARNING] Deprecated '--log-package-levels={packages}' flag is set;"
+            " use '--logger=zap' flag instead"
+        )
+    if values.text("logger") == "capnslog":
+        warnings.append(
+            "[WARNING] Deprecated '--logger=capnslog' flag is set; use '--logger=zap' flag instead"
+        )
+
+
+def _check_log(values: _Values) -> None:
+    logger = values.text("logger")
+    if logger not in ("zap", "capnslog"):
+        raise FlagError(f'unknown logger option "{logger}"')
+    if values.text("log-format") not in ("json", "console"):
+        raise FlagError(f"unknown log format: {values.text('log-format')}, supported values json, console")
+    outputs = set(values.texts("log-outputs"))
+    if len(outputs) > 1 and "default" in outputs:
+        raise FlagError('multi logoutput for "default" is not supported yet')
+
+
+def _log_level(values: _Values) -> str:
+    level = values.text("log-level").lower().replace("warning", "warn")
+    if level not in LEVELS:
+        raise FlagError(f'unknown level "{values.text("log-level")}"')
+    return "debug" if values.flag("debug") else level
+
+
+def _log_rotation(values: _Values) -> Rotation | None:
+    if not values.flag("enable-log-rotation"):
+        return None
+    files = set(values.texts("log-outputs")) - {"default", "stderr", "stdout"}
+    if len(files) != 1:
+        raise FlagError("--log-outputs requires a single file path when --log-rotate-config-json is defined")
+    try:
+        return read_rotation(values.text("log-rotation-config-json"))
+    except ValueError as problem:
+        raise FlagError(str(problem)) from None
+
+
+def _check_addresses(values: _Values) -> None:
+    for name in _LISTEN:
+        for url in values.texts(name):
+            parts = urlsplit(url)
+            host = parts.netloc.rpartition(":")[0].strip("[]")
+            if parts.scheme in ("http", "https") and host not in ("", "localhost") and not _is_address(host):
+                raise FlagError(f"expected IP in URL for binding ({url})")
+    for name in _ADVERTISE:
+        for url in values.texts(name):
+            parts = urlsplit(url)
+            if parts.scheme in ("http", "https") and not parts.netloc.rpartition(":")[0]:
+                raise FlagError(f"unexpected empty host ({url})")
+
+
+def _is_address(host: str) -> bool:
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
+def _check_discovery(values: _Values) -> None:
+    if bool(values.text("discovery-token")) != bool(values.texts("discovery-endpoints")):
+        raise FlagError("--discovery-token and --discovery-endpoints need each other")
+    methods = ("initial-cluster", "discovery", "discovery-srv", "discovery-token")
+    if sum(bool(values.text(name)) for name in methods) > 1:
+        raise FlagError(
+            'multiple discovery or bootstrap flags are set. Choose one of "initial-cluster", "discovery" or'
+            ' "discovery-srv"'
+        )
+
+
+def _check_timing(heartbeat: int, election: int) -> None:
+    if heartbeat <= 0:
+        raise FlagError(f"--heartbeat-interval must be >0 (set to {heartbeat}ms)")
+    if election <= 0:
+        raise FlagError(f"--election-timeout must be >0 (set to {election}ms)")
+    if 5 * heartbeat > election:
+        raise FlagError(
+            f"--election-timeout[{election}ms] should be at least as 5 times as"
+            f" --heartbeat-interval[{heartbeat}ms]"
+        )
+    if election > ELECTION_MS_MAX:
+        raise FlagError(
+            f"--election-timeout[{election}ms] is too long, and should be set less than {ELECTION_MS_MAX}ms"
+        )
+
+
+def _request_bytes(size: int, warnings: list[str]) -> int:
+    if size == 0:
+        raise FlagError("--max-request-bytes must be >0: 0 would reject every write")
+    if size > REQUEST_BYTES_MAX:
+        warnings.append(f"--max-request-bytes={size} is reduced to Tercet's maximum of {REQUEST_BYTES_MAX}")
+    return min(size, REQUEST_BYTES_MAX)
+
+
+def _check_features(values: _Values) -> None:
+    try:
+        behavior_of(values.text("reported-version"))
+    except ValueError as problem:
+        raise FlagError(f"--reported-version: {problem}") from None
+    if (learners := values.number("max-learners")) < 0:
+        raise FlagError(f"--max-learners must be >=0, got {learners}")
+    if values.text("enable-v2v3") and values.flag("enable-v2"):  # clients would see other keys than with etcd
+        raise FlagError("--enable-v2v3 is not supported by this version of Tercet")
+    interval = values.seconds("compact-hash-check-time")
+    if interval <= 0:
+        raise FlagError(f"--experimental-compact-hash-check-time must be >0 (set to {interval:g}s)")
+    if values.flag("enable-lease-checkpoint-persist") and not values.flag("enable-lease-checkpoint"):
+        raise FlagError(
+            "setting experimental-enable-lease-checkpoint-persist requires"
+            " experimental-enable-lease-checkpoint"
+        )
+
+
+# TLS.
+
+
+def _client_tls(values: _Values) -> TlsSettings:
+    return TlsSettings(
+        cert_file=values.text("cert-file"),
+        key_file=values.text("key-file"),
+        client_cert_file=values.text("client-cert-file"),
+        client_key_file=values.text("client-key-file"),
+        trusted_ca_file=values.text("trusted-ca-file"),
+        client_cert_auth=values.flag("client-cert-auth"),
+        crl_file=values.text("client-crl-file"),
+        allowed_cn=values.texts("client-cert-allowed-cn"),
+        allowed_hostname=values.texts("client-cert-allowed-hostname"),
+        auto=values.flag("auto-tls"),
+        cipher_suites=values.texts("cipher-suites"),
+        min_version=values.text("tls-min-version"),
+        max_version=values.text("tls-max-version"),
+        skip_san_check=True,  # only peer certificates are tied to their source address
+        self_signed_years=values.number("self-signed-cert-validity"),
+    )
+
+
+def _peer_tls(values: _Values) -> TlsSettings:
+    return TlsSettings(
+        cert_file=values.text("peer-cert-file"),
+        key_file=values.text("peer-key-file"),
+        client_cert_file=values.text("peer-client-cert-file"),
+        client_key_file=values.text("peer-client-key-file"),
+        trusted_ca_file=values.text("peer-trusted-ca-file"),
+        client_cert_auth=values.flag("peer-client-cert-auth"),
+        crl_file=values.text("peer-crl-file"),
+        allowed_cn=values.texts("peer-cert-allowed-cn"),
+        allowed_hostname=values.texts("peer-cert-allowed-hostname"),
+        auto=values.flag("peer-auto-tls"),
+        cipher_suites=values.texts("cipher-suites"),
+        min_version=values.text("tls-min-version"),
+        max_version=values.text("tls-max-version"),
+        skip_san_check=values.flag("peer-skip-client-san-verification"),
+        self_signed_years=values.number("self-signed-cert-validity"),
+        server_name="" if values.text("peer-trusted-ca-file") else values.text("discovery-srv"),  # as in etcd
+    )
+
+
+def _check_tls(values: _Values, client: TlsSettings, peer: TlsSettings, warnings: list[str]) -> None:
+    """Require certificates for TLS URLs, and warn about TLS settings that have no effect."""
+    client_urls = [url for name in _LISTEN[1:] for url in values.texts(name)]
+    peer_urls = values.texts("listen-peer-urls")
+    try:
+        check_settings(client, in_use=any(map(_is_secure, client_urls)))
+        check_settings(peer, in_use=not peer.empty or any(map(_is_secure, peer_urls)))  # it also dials
+    except TlsError as problem:
+        raise FlagError(str(problem)) from None
+    for url in client_urls:
+        if _is_secure(url) and not client.usable:
+            missing = "TLS key/cert (--cert-file, --key-file) must be provided for"
+            if url in values.texts("listen-metrics-urls"):
+                raise FlagError(f"client {missing} metrics secure url {url}")
+            raise FlagError(f"{missing} client url {url} with HTTPS scheme")
+    for url in peer_urls:
+        if _is_secure(url) and not peer.usable:
+            address = url.partition("://")[2]
+            raise FlagError(f"cannot listen on TLS for {address}: KeyFile and CertFile are not presented")
+    for urls, settings, option in (
+        (values.texts("listen-client-urls"), client, "client-cert-auth"),
+        (peer_urls, peer, "peer-client-cert-auth"),
+    ):
+        if all(_is_secure(url) for url in urls):
+            continue
+        if not settings.empty:
+            warnings.append(
+                "scheme is HTTP while key and cert files are present; ignoring key and cert files"
+            )
+        if settings.client_cert_auth:
+            warnings.append(
+                f"scheme is HTTP while --{option} is enabled; ignoring client cert auth for this URL"
+            )
+
+
+def _is_secure(url: str) -> bool:
+    return url.startswith(("https://", "unixs://"))
+
+
+# Other settings.
+
+
+def _initial_cluster(text: str, name: str) -> tuple[dict[str, tuple[str, ...]], str]:
+    """Parse ``n1=url,n2=url`` (names may repeat) and return the members and an error message or "".
+
+    The error is not raised because it only matters if the member has no WAL, which is not known yet.
+    """
+    members: dict[str, list[str]] = {}
+    for part in filter(None, map(str.strip, text.split(","))):
+        member, _, url = part.partition("=")
+        try:
+            members.setdefault(member, []).append(check_url(url.strip()))
+        except ValueError as problem:
+            return {}, f"error setting up initial cluster: {problem} (--initial-cluster={text})"
+    found = {member: tuple(sorted(urls)) for member, urls in members.items()}
+    if name not in members:
+        return found, f'couldn\'t find local name "{name}" in the initial cluster configuration'
+    every = [url for urls in members.values() for url in urls]
+    if len(set(every)) != len(every):
+        return found, f"initial cluster {text} has duplicate url"
+    return found, ""
+
+
+def _retention(text: str, mode: str) -> float:
+    """Return the retention in seconds (periodic mode) or revisions (revision mode).
+
+    A bare number means hours or revisions. As in etcd, a duration in revision mode counts one revision per
+    nanosecond.
+    """
+    if text.lstrip("+").isdecimal():
+        return float(int(text)) if mode == "revision" else int(text) * _HOUR
+    try:
+        seconds = parse_duration(text)
+    except ValueError as problem:
+        raise FlagError(f"error parsing CompactionRetention: {problem}") from None
+    return seconds * 1e9 if mode == "revision" else seconds
+
+
+def _discovery_tls(values: _Values) -> ClientTls | None:
+    """Return the TLS settings for ``--discovery-endpoints``, or None for plaintext."""
+    authorities, cert, key = (values.text(f"discovery-{name}") for name in ("cacert", "cert", "key"))
+    if not (authorities or cert or key) and values.flag("discovery-insecure-transport"):
+        return None
+    skip_verify = values.flag("discovery-insecure-skip-tls-verify")
+    return ClientTls(ca_file=authorities, cert_file=cert, key_file=key, insecure_skip_verify=skip_verify)
+
+
+def _discovery_login(values: _Values) -> tuple[str, str] | None:
+    name, _, password = values.text("discovery-user").partition(":")
+    return (name, values.text("discovery-password") or password) if name else None
+
+
+def _local_address(peer_urls: tuple[str, ...], warnings: list[str]) -> str:
+    """Return the first advertised IP address that is neither loopback nor a wildcard, or ""."""
+    for host in filter(_is_address, (urlsplit(url).hostname or "" for url in peer_urls)):
+        address = ipaddress.ip_address(host)
+        if not (address.is_loopback or address.is_unspecified or "%" in host):  # a zone selects the link
+            return str(address)
+    warnings.append(
+        "SetMemberLocalAddr has no effect: --initial-advertise-peer-urls has no routable IP address"
+    )
+    return ""
+
+
+def _may_be_proxy(values: _Values) -> bool:
+    """Return whether the process may run as a proxy, which needs no advertised client URLs."""
+    falls_back = bool(values.text("discovery")) and values.text("discovery-fallback") == "proxy"
+    return falls_back or values.text("proxy") != "off"
+
+
+def _proxy_mode(values: _Values) -> ProxyMode:
+    def seconds(name: str) -> float:
+        return values.number(f"proxy-{name}") / 1000
+
+    return ProxyMode(
+        mode=values.text("proxy"),
+        failure_wait=seconds("failure-wait"),
+        refresh_interval=max(seconds("refresh-interval"), REFRESH_SECONDS_MIN),
+        dial_timeout=seconds("dial-timeout") or math.inf,
+        write_timeout=seconds("write-timeout") or math.inf,
+        read_timeout=seconds("read-timeout"),
+    )
+
+
+def _configure(
+    values: _Values, client_tls: TlsSettings, peer_tls: TlsSettings, warnings: list[str]
+) -> MemberConfig:
+    """Build the configuration. Fields not listed here come from the flag of the same name."""
+    name, domain = values.text("name"), values.text("discovery-srv")
+    own_urls = values.texts("initial-advertise-peer-urls")
+    discovery_token = values.text("discovery") or values.text("discovery-token")
+    text = values.text("initial-cluster") or ",".join(f"{name}={url}" for url in own_urls)
+    members, problem = ({}, "") if domain else _initial_cluster(text, name)
+    mode = values.text("auto-compaction-mode")
+    plain = MemberConfig(**{field: values.plain(flag) for field, flag in _PLAIN.items()})
+    return replace(
+        plain,
+        data_dir=values.text("data-dir") or f"{name}.etcd",
+        initial_cluster=members,
+        initial_cluster_problem=problem,
+        initial_cluster_token=discovery_token or values.text("initial-cluster-token"),
+        proxy=_proxy_mode(values),
+        discovery_tls=_discovery_tls(values),
+        discovery_login=_discovery_login(values),
+        heartbeat_interval_ms=values.number("heartbeat-interval"),
+        election_timeout_ms=values.number("election-timeout"),
+        max_request_bytes=_request_bytes(values.number("max-request-bytes"), warnings),
+        corrupt_check_time=plain.corrupt_check_time if "corrupt-check-time" in values.given else None,
+        feature_gates=gate_states(values.texts("feature-gates"), values.flag),
+        local_address=_local_address(own_urls, warnings) if values.flag("set-member-localaddr") else "",
+        cors=tuple(origin.strip() for origin in plain.cors),
+        auto_compaction_retention=_retention(values.text("auto-compaction-retention"), mode),
+        client_tls=client_tls,
+        peer_tls=peer_tls,
+        max_learners=min(plain.max_learners, LEARNERS_MAX),
+        log_outputs=tuple(dict.fromkeys(plain.log_outputs)),
+        log_level=_log_level(values),
+        log_rotation=_log_rotation(values),
+        trace_file=values.text("trace"),
+    )

@@ -1,0 +1,1 @@
+"""Serve user state machines on a member."""

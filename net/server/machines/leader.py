@@ -1,0 +1,313 @@
+"""The leader's side of state machine calls: authorize, evaluate, propose, and respond after the commit.
+
+One task evaluates the queued requests into an entry, and goes on with the next one while up to
+``ENTRIES_IN_FLIGHT`` are being replicated. Every outcome, also a rejection, reaches its caller only after its
+entry has taken effect: until then it may rest on writes or permissions that never commit.
+
+If an entry has no effect, the later ones have none either (``core.machine_rows``). The leader drops its
+pending writes, and evaluates the requests again.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+from functools import partial
+from math import inf
+from typing import Final
+
+import msgspec
+import trio
+
+from tercet.core import rpc_errors
+from tercet.core.auth.authorize import check_admin, check_call
+from tercet.core.auth.values import READ, WRITE
+from tercet.core.command import ApplyResult, Command
+from tercet.core.rpc_errors import RpcError, RpcRejected, Status
+from tercet.core.wire.proto import rpc_pb2 as rpc
+
+from ...common.wakeup import Waker
+from ...parts import MemberParts
+from ...statemachine.call_log import unknown_method
+from ...statemachine.definition import Definition
+from ...statemachine.evaluator import Batch, Evaluator, Progress
+from ...statemachine.layout import TIME, stored_time
+from ...statemachine.requests import QUEUED_BYTES_MAX, Action, Done, Request, Response
+from ...storage.quota import Quota
+from ...world import World
+from .rollout import Rollout
+
+__all__ = ["Leader"]
+
+ENTRIES_IN_FLIGHT: Final = 4
+#: How long a request waits for its state machine to become active here.
+WAIT_SECONDS: Final = 2.0
+_REQUESTS_PER_ENTRY: Final = 256
+_POLL_SECONDS: Final = 0.05  # while requests are waiting
+_TIMER_SECONDS_MIN: Final = 0.001  # bounds the rate of entries if a timer keeps setting itself
+_TIMER_SECONDS_MAX: Final = 1.0
+
+
+class _Pending(Progress):
+    """A request that the leader has accepted. ``done`` is None once it has been called."""
+
+    __slots__ = ("arrived", "deadline", "done", "entries", "error", "evaluator")
+
+    def __init__(self, request: Request, arrived: float, deadline: float, done: Done) -> None:
+        super().__init__(request)
+        self.arrived = arrived  # monotonic seconds
+        self.deadline = deadline
+        self.done: Done | None = done
+        self.entries = 0  # that hold some of its calls
+        self.evaluator: Evaluator | None = None  # of those entries
+        self.error: RpcError | None = None  # a missing permission
+
+
+class Leader:
+    """Runs the commands, timers and upgrades of all state machines while this member leads.
+
+    Args:
+        call_seconds: The time limit of one call.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        parts: MemberParts,
+        definitions: Mapping[str, Definition],
+        quota: Quota,
+        call_seconds: float,
+    ) -> None:
+        self._world = world
+        self._node = node = parts.node
+        self._definitions = definitions
+        self._quota = quota
+        self._call_seconds = call_seconds
+        self._waker = Waker()
+        self.rollout = Rollout(world, parts, definitions, self._waker.wake)
+        self._evaluator: Evaluator | None = None
+        self._in_flight = 0  # entries of the evaluator
+        self._number = 0  # of the last entry; it is never used again, even if that entry has failed
+        self._queue: deque[_Pending] = deque()
+        self._held: list[_Pending] = []  # waiting for a state machine to become active
+        self._held_until = 0.0
+        self._queued_bytes = 0
+        self._time_row: bytes | None = None
+        node.on_applied.append(self._on_applied)
+        node.on_soft_state.append(self._on_new_state)
+
+    def submit(self, request: Request, deadline: float, done: Done) -> None:
+        """Queue a request, and call ``done`` once. NOT_LEADER means that it had no effect."""
+        if self._queued_bytes + request.size > QUEUED_BYTES_MAX:
+            done(rpc_errors.TOO_MANY_REQUESTS)
+            return
+        self._queued_bytes += request.size
+        self._queue.append(_Pending(request, self._world.clock.monotonic(), deadline, done))
+        if self._in_flight < ENTRIES_IN_FLIGHT:
+            self._waker.wake()
+
+    def _finish(self, pending: _Pending, outcome: Response | RpcError) -> None:
+        done, pending.done = pending.done, None
+        if done is not None:
+            self._queued_bytes -= pending.request.size
+            done(outcome)
+
+    def _reject(self, pending: _Pending, error: RpcError) -> None:
+        """Fail a request with a definite error, unless some of its calls are in an entry already."""
+        self._finish(pending, rpc_errors.TIMEOUT if pending.entries else error)
+
+    def _on_new_state(self, _: object) -> None:
+        self._evaluator, self._in_flight = None, 0
+        self.rollout.reset()
+        self._waker.wake()
+
+    def _on_applied(self) -> None:
+        groups = self._node.machine.custom.groups
+        if TIME in groups and groups[TIME][b""] is not self._time_row:
+            self._time_row = groups[TIME][b""]
+            self.rollout.clock.observe(stored_time(groups).elapsed, self._world.clock.monotonic())
+            self.rollout.wake()
+        if self._evaluator is None and self.rollout.clock.offset is not None:
+            self._waker.wake()
+
+    async def run(self) -> None:
+        """Evaluate until cancelled."""
+        clock = self._world.clock
+        try:
+            while True:
+                evaluator = self._current_evaluator()
+                if evaluator is not None and self._has_work(evaluator):
+                    await self._evaluate(evaluator)
+                    if evaluator is not self._evaluator or self._has_work(evaluator):
+                        await trio.lowlevel.checkpoint()
+                        continue
+                self._reject_waiting()
+                seconds = self._seconds_to_wait(evaluator)
+                if seconds is None:
+                    await self._waker.sleep()
+                else:
+                    with clock.timeout(seconds):
+                        await self._waker.sleep()
+        finally:
+            for pending in (*self._queue, *self._held):
+                self._finish(pending, rpc_errors.STOPPED)
+
+    def _current_evaluator(self) -> Evaluator | None:
+        """Return the evaluator if this member may evaluate now."""
+        node = self._node
+        # Only an entry of its own term shows a new leader that it has applied all entries of earlier terms.
+        if not node.is_leader or node.machine.applied_term != node.term or self.rollout.clock.offset is None:
+            return None
+        if self._in_flight >= ENTRIES_IN_FLIGHT or (node.alarms and self._has_alarm(rpc.CORRUPT)):
+            return None
+        if self._evaluator is None:
+            limit, clock = node.limits.max_request_bytes, self._world.clock.monotonic
+            self._evaluator = Evaluator(self._definitions, node.machine.custom, limit, clock)
+        return self._evaluator
+
+    def _has_alarm(self, kind: int) -> bool:
+        return any(alarm.kind == kind for alarm in self._node.alarms)
+
+    def _has_work(self, evaluator: Evaluator) -> bool:
+        if self._held and self._world.clock.monotonic() >= self._held_until:
+            self._queue.extend(self._held)
+            self._held = []
+        return bool(self._queue or self.rollout.activations) or self._seconds_to_timer(evaluator) <= 0
+
+    def _seconds_to_timer(self, evaluator: Evaluator) -> float:
+        if evaluator.next_timer is None:
+            return inf
+        now = self.rollout.clock.after(evaluator.time, self._world.clock.monotonic()).elapsed
+        return max(evaluator.next_timer, evaluator.time.elapsed + _TIMER_SECONDS_MIN) - now
+
+    def _seconds_to_wait(self, evaluator: Evaluator | None) -> float | None:
+        """Return how long to sleep; None: until an event."""
+        if self._held or (self._queue and self._in_flight < ENTRIES_IN_FLIGHT):
+            self.rollout.wake(urgent=True)
+            return _POLL_SECONDS
+        if evaluator is None:
+            return _TIMER_SECONDS_MAX if self._node.alarms and self._definitions else None
+        seconds = self._seconds_to_timer(evaluator)
+        return None if seconds == inf else min(max(seconds, _TIMER_SECONDS_MIN), _TIMER_SECONDS_MAX)
+
+    def _reject_waiting(self) -> None:
+        """Fail the requests that cannot be evaluated here."""
+        if not self._node.is_leader or (self._node.alarms and self._has_alarm(rpc.CORRUPT)):
+            waiting, self._queue, self._held = (*self._held, *self._queue), deque(), []
+            for pending in waiting:
+                self._reject(pending, rpc_errors.CORRUPT if self._node.is_leader else rpc_errors.NOT_LEADER)
+        while self._queue and self._queue[0].deadline <= self._world.clock.monotonic():
+            self._reject(self._queue.popleft(), rpc_errors.NOT_PROPOSED)
+
+    async def _evaluate(self, evaluator: Evaluator) -> None:
+        """Evaluate and propose one entry."""
+        node, rollout, now = self._node, self.rollout, self._world.clock.monotonic()
+        term, auth_revision = node.term, node.machine.auth.active_revision
+        taken = [self._queue.popleft() for _ in range(min(len(self._queue), _REQUESTS_PER_ENTRY))]
+        admitted = [one for one in taken if self._admit(one, evaluator, now)]
+        denied = [one for one in admitted if one.error is not None]
+        requests = [one for one in admitted if one.error is None] if denied else admitted
+        schemas, ready, rollout.activations = evaluator.schemas, rollout.activations, []
+        batch = Batch(
+            time=rollout.clock.after(evaluator.time, now),
+            wall=(rollout.clock.offset or 0.0) + now,
+            room=0 if node.alarms and self._has_alarm(rpc.NOSPACE) else self._quota.room(),
+            requests=requests,
+            activations=[
+                one for one in ready if one.schema.can_replace(schemas.get(one.name), one.has_upgrade)
+            ],
+        )
+        try:
+            await self._world.user_code.run(evaluator.evaluate(batch), self._call_seconds, batch.close)
+        finally:
+            self._queue.extendleft(reversed(requests))  # so that they get a response if the member stops
+        started = [self._queue.popleft() for _ in range(batch.started)]
+        self._queue.extend(one for one in started if not one.is_complete)  # last, so that others get a turn
+        self._report(batch)
+        if started or denied or evaluator.has_writes:
+            self._number = max(self._number, evaluator.last[1]) + 1
+            payload = msgspec.msgpack.encode(evaluator.take_entry(term, self._number, auth_revision))
+            for pending in started:
+                pending.entries, pending.evaluator = pending.entries + 1, evaluator
+            parts = [(one, one.is_complete or one.error is not None) for one in (*started, *denied)]
+            self._in_flight += evaluator is self._evaluator
+            self._quota.count(len(payload))
+            node.propose_internal(Command.MACHINE_WRITES, payload, partial(self._on_result, evaluator, parts))
+
+    def _admit(self, pending: _Pending, evaluator: Evaluator, now: float) -> bool:
+        """Authorize a request and return True if it goes into the next entry. Otherwise fail or hold it."""
+        request = pending.request
+        # The first calls of a request may be in an entry that was lost with an earlier term of this member.
+        if pending.done is None or pending.deadline <= now or pending.evaluator not in (None, evaluator):
+            self._reject(pending, rpc_errors.NOT_PROPOSED)
+            return False
+        pending.error = self._authorize(request) if self._node.machine.auth.enabled else None
+        for calls in () if pending.error else request.groups:
+            if not evaluator.serves(calls.machine):
+                error = self.rollout.rejection(calls.machine, evaluator.schemas.get(calls.machine))
+                if error.code == Status.NOT_FOUND or now >= pending.arrived + WAIT_SECONDS:
+                    self._reject(pending, error)
+                else:
+                    self._held.append(pending)
+                    self._held_until = now + _POLL_SECONDS
+                return False
+            if (
+                request.action == Action.OPEN_SESSION
+                and calls.method not in self._definitions[calls.machine].methods
+            ):
+                text = unknown_method(self._definitions[calls.machine], calls.method).message
+                self._reject(pending, RpcRejected(Status.NOT_FOUND, text))
+                return False
+        return True
+
+    def _authorize(self, request: Request) -> RpcError | None:
+        """Require WRITE for a command and READ for a query. Either will do for a method that is not known."""
+        auth, user = self._node.machine.auth, request.user
+        if request.action == Action.RESET_TIME:
+            return check_admin(auth, user)
+        for calls in request.groups:
+            definition = self._definitions.get(calls.machine)
+            function = definition.methods.get(calls.method) if definition else None
+            kinds = (READ, WRITE) if function is None else (READ,) if function.is_query else (WRITE,)
+            errors = [check_call(auth, user, calls.machine, calls.method, kind) for kind in kinds]
+            if all(errors):
+                return errors[0]
+        return None
+
+    def _report(self, batch: Batch) -> None:
+        batch.log.publish(self._world.probe)
+        for one in batch.activations:
+            if one.name in batch.problems:
+                self.rollout.record_problem(one.name, batch.problems[one.name])
+            else:
+                self._world.probe.log(
+                    "info", "activating a state machine", machine=one.name, version=one.schema.version
+                )
+        if batch.exceeds_quota and not self._has_alarm(rpc.NOSPACE):
+            self._quota.raise_alarm(lambda: None)
+
+    def _on_result(
+        self, evaluator: Evaluator, parts: list[tuple[_Pending, bool]], outcome: ApplyResult | RpcError
+    ) -> None:
+        """Respond to the requests whose last call is in an entry, or recover from its failure."""
+        error = outcome if isinstance(outcome, RpcError) else outcome.error
+        if evaluator is self._evaluator:
+            self._evaluator, self._in_flight = (None, 0) if error else (evaluator, self._in_flight - 1)
+        for pending, is_last in parts:
+            if error is None and isinstance(outcome, ApplyResult):
+                if pending.error is not None:
+                    self._reject(pending, pending.error)
+                elif is_last:
+                    self._finish(pending, Response(outcome.revision, pending.outcomes))
+            elif pending.entries > (pending.error is None) or not is_last:
+                self._finish(pending, rpc_errors.TIMEOUT)  # its calls in other entries may take effect
+            else:
+                # NOT_LEADER makes the member that has received the request send it again.
+                self._finish(
+                    pending,
+                    rpc_errors.NOT_LEADER
+                    if error == rpc_errors.STALE_WRITES
+                    else error or rpc_errors.TIMEOUT,
+                )
+        if self._queue or error or evaluator.next_timer is not None or self.rollout.activations:
+            self._waker.wake()

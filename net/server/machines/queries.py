@@ -1,0 +1,201 @@
+"""Run queries on a snapshot of the applied rows, so that a slow one delays no entry.
+
+Clients take turns. Large responses stay in memory until the client reads them, so the queries of a client
+wait while it has a backlog. If the member has no memory for a result (``net.response_memory``), the result is
+discarded, and the query runs again once that much is reserved.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Final
+
+import msgspec
+import trio
+
+from tercet.core import rpc_errors
+from tercet.core.auth.authorize import check_call
+from tercet.core.auth.values import READ
+from tercet.core.rpc_errors import RpcError
+
+from ...call import Client, UnaryCall
+from ...common.wakeup import Waker
+from ...parts import MemberParts
+from ...response_memory import SMALL_BYTES, account_of
+from ...statemachine.call_log import CallLog, Job
+from ...statemachine.definition import Definition
+from ...statemachine.errors import Failure
+from ...statemachine.layout import SCHEMAS, Rows, Time
+from ...statemachine.requests import QUEUED_BYTES_MAX, Done, Request, Response
+from ...statemachine.schema import Schema
+from ...statemachine.transaction import Scope, Transaction
+from ...world import World
+
+__all__ = ["Queries"]
+
+_QUERIES_PER_JOB: Final = 64
+_RESULT_BYTES_PER_JOB: Final = 1 << 20
+_POLL_SECONDS: Final = 0.02  # while all waiting clients have a backlog
+
+
+class _Query(msgspec.Struct):
+    call: UnaryCall
+    request: Request
+    done: Done
+    outcome: bytes | Failure | None = None
+    reserved: int = 0  # bytes of its connection's account
+
+    def release(self) -> None:
+        if self.reserved:
+            account_of(self.call.client).add(-self.reserved)
+            self.reserved = 0
+
+
+class Queries:
+    """The queries of one member.
+
+    Args:
+        forward: Receives a query that this member's class cannot serve, with its deadline and callback.
+        call_seconds: The time limit of one query.
+    """
+
+    def __init__(
+        self, world: World, parts: MemberParts, definitions: Mapping[str, Definition],
+        forward: Callable[[Request, float | None, Done], None], call_seconds: float,
+    ) -> None:  # fmt: skip
+        self._world = world
+        self._node = parts.node
+        self._flush = parts.flush
+        self._definitions = definitions
+        self._forward = forward
+        self._call_seconds = call_seconds
+        self._queues: dict[Client, deque[_Query]] = {}
+        self._queued_bytes = 0
+        self._is_active: dict[str, tuple[bytes | None, bool]] = {}  # by state machine, with its schema row
+        self._is_closed = False  # the current job takes no further query
+        self._waker = Waker()
+
+    def submit(self, call: UnaryCall, request: Request, done: Done) -> None:
+        """Queue a request with one query of a class that this member has, and call ``done`` at most once."""
+        if self._queued_bytes + request.size > QUEUED_BYTES_MAX:
+            done(rpc_errors.TOO_MANY_REQUESTS)
+            return
+        self._queued_bytes += request.size
+        self._enqueue(_Query(call, request, done))
+
+    def _enqueue(self, query: _Query) -> None:
+        self._queues.setdefault(query.call.client, deque()).append(query)
+        self._waker.wake()
+
+    def _retry(self, query: _Query, size: int) -> None:
+        """Queue a query again, once ``size`` bytes are reserved for its result."""
+        account = account_of(query.call.client)
+        if query.call.responded or account.is_closed:
+            self._queued_bytes -= query.request.size
+            query.done(rpc_errors.TOO_MANY_REQUESTS)
+        elif account.try_add(size):
+            query.reserved = size
+            self._enqueue(query)
+        else:
+            account.when_room(size, partial(self._retry, query, size))
+
+    async def run(self) -> None:
+        """Run the queries until cancelled."""
+        while True:
+            if not self._queues:
+                await self._waker.sleep()
+            elif queries := self._take():
+                await self._run([one for one in queries if self._admit(one)])
+                self._flush()
+                if self._queues:
+                    await trio.lowlevel.checkpoint()
+            else:
+                with self._world.clock.timeout(_POLL_SECONDS):
+                    await self._waker.sleep()
+
+    def _take(self) -> list[_Query]:
+        queries: list[_Query] = []
+        share = max(1, _QUERIES_PER_JOB // len(self._queues))
+        for client, queue in list(self._queues.items()):
+            if len(queries) < _QUERIES_PER_JOB and (not client.is_behind or queue[0].call.responded):
+                queries += [queue.popleft() for _ in range(min(len(queue), share))]
+                del self._queues[client]
+                if queue:
+                    self._queues[client] = queue
+        self._queued_bytes -= sum(one.request.size for one in queries)
+        return queries
+
+    def _admit(self, query: _Query) -> bool:
+        """Authorize a query in the step that takes its snapshot. Return whether it runs here."""
+        calls = query.request.groups[0]
+        error: RpcError | None = check_call(
+            self._node.machine.auth, query.request.user, calls.machine, calls.method, READ
+        )
+        if error is not None:
+            query.done(error)
+        elif not self._has_active_class(calls.machine):
+            self._forward(query.request, query.call.deadline, query.done)
+        elif not query.call.responded:
+            return True
+        query.release()
+        return False
+
+    def _has_active_class(self, machine: str) -> bool:
+        row = self._node.machine.custom.groups.get(SCHEMAS, {}).get(machine.encode())
+        known, is_active = self._is_active.get(machine, (None, False))
+        if row is not known:
+            is_active = (
+                row is not None
+                and msgspec.msgpack.decode(row, type=Schema) == self._definitions[machine].schema
+            )
+            self._is_active[machine] = row, is_active
+        return is_active
+
+    async def _run(self, queries: list[_Query]) -> None:
+        revision, log, self._is_closed = self._node.machine.revision, CallLog(), False
+        with self._node.machine.custom.snapshot() as groups:
+            job = self._evaluate(queries, defaultdict(dict, groups), log)
+            await self._world.user_code.run(job, self._call_seconds, self._close)
+        log.publish(self._world.probe)
+        for query in queries:
+            if query.outcome is None:
+                self._queued_bytes += query.request.size
+                self._enqueue(query)
+            else:
+                self._respond(query, revision, query.outcome)
+
+    def _respond(self, query: _Query, revision: int, outcome: bytes | Failure) -> None:
+        size = len(outcome) if isinstance(outcome, bytes) else 0
+        if size > SMALL_BYTES and size > query.reserved:
+            if not account_of(query.call.client).try_add(size - query.reserved):
+                query.release()
+                query.outcome = None
+                self._queued_bytes += query.request.size
+                self._retry(query, size)
+                return
+            query.reserved = size
+        query.done(Response(revision, [[outcome]]))
+        if query.reserved:
+            self._flush()  # the transport takes over the memory
+            query.release()
+
+    def _close(self) -> None:
+        self._is_closed = True
+
+    def _evaluate(self, queries: list[_Query], rows: Rows, log: CallLog) -> Job:
+        clock, size = self._world.clock.monotonic, 0
+        for query in queries:
+            calls = query.request.groups[0]
+            definition = self._definitions[calls.machine]
+            scope, function = Scope(definition, rows, Time()), definition.methods[calls.method]
+            call = Transaction(scope, function, calls.arguments[0], query.request.is_retry)
+            began = clock()
+            outcome = yield call
+            failure = log.failure_in(call, outcome)
+            query.outcome = found = failure or outcome.result  # type: ignore[union-attr]
+            log.count(calls.machine, calls.method, 1, failure is not None, clock() - began)
+            size += len(found) if isinstance(found, bytes) else 0
+            if self._is_closed or size >= _RESULT_BYTES_PER_JOB:
+                return

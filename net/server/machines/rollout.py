@@ -1,0 +1,271 @@
+"""Compare the members' classes and clocks, and keep leadership on a member that has the active classes.
+
+The leader polls every member for its wall clock and the schema of each class. A schema becomes active when a
+majority of the voters has it. A leader that lacks a schema which is active, or should be, transfers
+leadership to a member that has it. Every quorum contains such a member, unless its code was rolled back.
+
+Announcements are not stored, because a member may come back with other code. They decide only where calls run
+and when ``upgrade`` runs. Safety does not depend on them: see ``core.machine_rows``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from math import inf
+from typing import Final
+
+import msgspec
+import trio
+
+from tercet.core.rpc_errors import RpcError, RpcRejected, Status
+
+from ...common.wakeup import Waker
+from ...parts import MemberParts
+from ...statemachine.clock import TOLERANCE_SECONDS, LeaderClock, agreed_offset
+from ...statemachine.definition import Definition
+from ...statemachine.errors import NOT_ANNOUNCED
+from ...statemachine.layout import SCHEMAS, stored_time
+from ...statemachine.schema import Schema, stored_schemas
+from ...world import World
+
+__all__ = ["Rollout"]
+
+_METHOD: Final = "machines"
+#: Seconds between polls, normally and while a call or the time is waiting for one.
+POLL_SECONDS: Final = 1.0
+_URGENT_SECONDS: Final = 0.1
+_RESPONSE_SECONDS: Final = 0.5
+#: A leader runs an ``upgrade`` that has failed again after this many seconds.
+RETRY_SECONDS: Final = 10.0
+_TRANSFER_SECONDS: Final = 2.0  # between transfers, each of which pauses all writes
+_LAG_MAX: Final = 1000  # entries by which the target of a transfer may lag
+
+
+class _Class(msgspec.Struct, frozen=True, array_like=True):
+    """A class that a member has."""
+
+    schema: Schema
+    has_upgrade: bool
+    problem: str  # why this member could not activate it; "": it has not failed
+
+
+class _Announcement(msgspec.Struct, frozen=True, array_like=True):
+    """A member's response to a poll."""
+
+    wall: float
+    classes: dict[str, _Class]
+
+
+class Rollout:
+    """Responds to polls, and polls while this member leads a cluster that uses state machines.
+
+    Args:
+        on_change: Called when a response may have made calls or an activation possible.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        parts: MemberParts,
+        definitions: Mapping[str, Definition],
+        on_change: Callable[[], None],
+    ) -> None:
+        self.clock = LeaderClock()
+        #: The classes that this member should activate now.
+        self.activations: list[Definition] = []
+        self._world = world
+        self._node = parts.node
+        self._peer_calls = parts.peer_calls
+        self._definitions = definitions
+        self._on_change = on_change
+        self._problems: dict[str, tuple[str, float]] = {}  # of failed activations, with their times
+        self._classes: dict[int, dict[str, _Class]] = {}  # of the members that have responded last time
+        self._offsets: dict[int, float] = {}  # their wall clocks minus this member's monotonic clock
+        self._has_polled = False  # in this term
+        self._is_urgent = False
+        self._transferred_at = -inf
+        self._warnings: set[str] = set()  # those that still apply
+        self._waker = Waker()
+        parts.peer_calls.register(_METHOD, self._announce)
+
+    def reset(self) -> None:
+        """Forget the responses, because the role or the term has changed."""
+        self._classes, self._offsets, self.activations = {}, {}, []
+        self.clock.offset, self._has_polled = None, False
+        self.wake()
+
+    def wake(self, *, urgent: bool = False) -> None:
+        """Start polling if it has become necessary. ``urgent``: a call is waiting for the next poll."""
+        self._is_urgent |= urgent
+        if self._waker.task is not None and self._should_poll():
+            self._waker.wake()
+
+    def _should_poll(self) -> bool:
+        node = self._node
+        return (
+            bool(self._definitions or self._is_urgent or SCHEMAS in node.machine.custom.groups)
+            and node.is_leader
+        )
+
+    def record_problem(self, machine: str, text: str) -> None:
+        """Record that the activation of a class has failed. Other members then stop counting it."""
+        self._problems[machine] = text, self._world.clock.monotonic()
+        self._world.probe.log("error", "failed to activate a state machine", machine=machine, error=text)
+
+    def problem(self, machine: str) -> str:
+        """Return why a class could not be activated, as far as this member knows; else ""."""
+        known = (classes[machine].problem for classes in self._classes.values() if machine in classes)
+        return self._problems[machine][0] if machine in self._problems else next(filter(None, known), "")
+
+    def rejection(self, machine: str, active: Schema | None) -> RpcRejected:
+        """Return why the leader cannot run a call. Unless it is NOT_FOUND, waiting may help."""
+        known = sorted({name for classes in self._classes.values() for name in classes})
+        remedy = "with --machine FILE.py:CLASS"
+        if active is None and machine not in known and self._has_polled:
+            text = (
+                f"available: {', '.join(known)}" if known else f"there are none: start the members {remedy}"
+            )
+            return RpcRejected(Status.NOT_FOUND, f"unknown state machine {machine[:100]!r}; {text}")
+        if problem := self.problem(machine):
+            text = f"cannot be activated: {problem}"
+        elif active is None:
+            text = f"{NOT_ANNOUNCED}: check that the members are running, {remedy}"
+        else:
+            text = f"{NOT_ANNOUNCED}: start the members with the class of version {active.version}"
+        return RpcRejected(Status.FAILED_PRECONDITION, f"{machine[:100]} {text}")
+
+    # ---- polling
+
+    def _announcement(self) -> _Announcement:
+        classes = {
+            name: _Class(one.schema, one.has_upgrade, self._problems.get(name, ("",))[0])
+            for name, one in self._definitions.items()
+        }
+        return _Announcement(self._world.clock.wall(), classes)
+
+    async def _announce(self, payload: bytes) -> bytes:
+        return msgspec.msgpack.encode(self._announcement())
+
+    async def run(self) -> None:
+        """Poll until cancelled."""
+        clock, node = self._world.clock, self._node
+        while True:
+            if not self._should_poll():
+                self.reset()
+                await self._waker.sleep()
+                continue
+            self._is_urgent, term = False, node.term
+            self._record(node.member_id, self._announcement())
+            async with trio.open_nursery() as nursery:
+                for member in node.members():
+                    if member.id != node.member_id:
+                        nursery.start_soon(self._poll, member.id, term)
+            if node.is_leader and node.term == term:
+                self._has_polled = True
+                self._decide(is_complete=True)
+                due = clock.monotonic() + POLL_SECONDS
+                while node.term == term and clock.monotonic() < due:
+                    await clock.sleep(_URGENT_SECONDS)
+                    if self._is_urgent or self.clock.offset is None:
+                        break
+
+    async def _poll(self, member_id: int, term: int) -> None:
+        try:
+            response = await self._peer_calls.call_member(member_id, _METHOD, b"", _RESPONSE_SECONDS)
+            announcement = msgspec.msgpack.decode(response, type=_Announcement)
+        except (RpcError, msgspec.MsgspecError):
+            self._classes.pop(member_id, None)
+            self._offsets.pop(member_id, None)
+        else:
+            if self._node.is_leader and self._node.term == term:
+                self._record(member_id, announcement)
+                if not self._has_polled:  # do not wait for the previous leader, which may never respond
+                    self._decide(is_complete=False)
+
+    def _record(self, member_id: int, announcement: _Announcement) -> None:
+        self._classes[member_id] = announcement.classes
+        # The member read its clock earlier, so a delay makes the time late and fires no timer early.
+        self._offsets[member_id] = announcement.wall - self._world.clock.monotonic()
+
+    # ---- decisions
+
+    def _decide(self, *, is_complete: bool) -> None:
+        voters = [one.id for one in self._node.machine.members.voters()]
+        self._agree_on_time(voters, is_complete)
+        active = stored_schemas(self._node.machine.custom.groups)
+        targets = active | self._successors(voters, active)
+        self.activations = [
+            one
+            for name, one in self._definitions.items()
+            if targets.get(name) == one.schema != active.get(name) and self._may_retry(name)
+        ]
+        for name, one in self._definitions.items():
+            if one.schema == active.get(name):
+                self._problems.pop(name, None)
+        if is_complete:
+            self._transfer_leadership(voters, targets)
+        self._on_change()
+
+    def _successors(self, voters: list[int], active: dict[str, Schema]) -> dict[str, Schema]:
+        """Return the schemas that a majority of the voters has, and that can replace the active ones."""
+        votes = [
+            (name, one.schema)
+            for voter in voters
+            for name, one in self._classes.get(voter, {}).items()
+            if one.schema.can_replace(active.get(name), one.has_upgrade)
+            and (self._may_retry(name) if voter == self._node.member_id else not one.problem)
+        ]
+        return {name: schema for name, schema in votes if 2 * votes.count((name, schema)) > len(voters)}
+
+    def _may_retry(self, machine: str) -> bool:
+        _, failed_at = self._problems.get(machine, ("", -inf))
+        return self._world.clock.monotonic() >= failed_at + RETRY_SECONDS
+
+    def _schema_of(self, member_id: int, machine: str) -> Schema | None:
+        found = self._classes.get(member_id, {}).get(machine)
+        return None if found is None else found.schema
+
+    def _transfer_leadership(self, voters: list[int], targets: dict[str, Schema]) -> None:
+        node, now = self._node, self._world.clock.monotonic()
+
+        def served(member_id: int) -> int:
+            return sum(self._schema_of(member_id, name) == schema for name, schema in targets.items())
+
+        current = [one for one in voters if (node.match_index(one) or 0) + _LAG_MAX >= node.commit_index]
+        best = max(current, key=served, default=node.member_id)
+        if served(best) > served(node.member_id) and now >= self._transferred_at + _TRANSFER_SECONDS:
+            self._transferred_at = now
+            self._world.probe.log(
+                "info",
+                "transferring leadership to a member with the active state machines",
+                member=f"{best:x}",
+            )
+            node.transfer_leadership(best)
+
+    def _agree_on_time(self, voters: list[int], is_complete: bool) -> None:
+        offsets = {one: self._offsets[one] for one in voters if one in self._offsets}
+        quorum, own = len(voters) // 2 + 1, self._offsets.get(self._node.member_id)
+        if own is None or len(offsets) < quorum:
+            return
+        if not is_complete and max(offsets.values()) - min(offsets.values()) > TOLERANCE_SECONDS:
+            return  # the remaining members decide which clock is right
+        self.clock.offset = offset = agreed_offset(own, offsets.values(), quorum)
+        for member_id, other in offsets.items():
+            self._warn(
+                abs(other - offset), "a member's clock differs from the majority's, which state machines use",
+                member=f"{member_id:x}", offset_seconds=round(other - offset, 1),
+            )  # fmt: skip
+        time = stored_time(self._node.machine.custom.groups)
+        ahead = time.elapsed - time.shift - offset - self._world.clock.monotonic()
+        self._warn(
+            ahead, "the replicated time is ahead of the clocks; to reset it: tercetctl machine reset-time",
+            member="", offset_seconds=round(ahead, 1),
+        )  # fmt: skip
+
+    def _warn(self, seconds: float, message: str, *, member: str, offset_seconds: float) -> None:
+        """Log once when a difference of clocks exceeds the tolerance."""
+        if seconds <= TOLERANCE_SECONDS:
+            self._warnings.discard(member)
+        elif member not in self._warnings:
+            self._warnings.add(member)
+            self._world.probe.log("warn", message, member=member, offset_seconds=offset_seconds)

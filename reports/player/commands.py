@@ -1,0 +1,183 @@
+"""``tercet trace``: verify, show, play and export recorded traces.
+
+Each member of a real cluster writes one file; multiple files are merged by time into one trace. Exit codes
+follow the verdict: 0 valid, 1 invalid, 2 unknown or not run.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+
+import click
+
+from tercet.core.suggest import unknown_name_message
+from tercet.core.trace import BadTrace, Trace, Verification, merge, verify
+from tercet.jepsen_like.file_hints import file_hint
+from tercet.sim.output_files import OutputFile
+
+from ..trace.cbor import load_trace, pack_trace
+from ..trace.svg import render_still
+from ..trace.text import lines_of
+from .export import core_option, export_page
+from .page import play_of
+from .server import PlayerServer, serve
+
+__all__ = ["trace"]
+
+_EXIT_CODES = {"valid": 0, "invalid": 1, "unknown": 2}
+_files = click.argument("files", nargs=-1, required=True, type=click.Path(path_type=Path), metavar="FILE...")
+
+
+@click.group("trace")
+def trace() -> None:
+    """Verify, show and play recorded traces.
+
+    Traces are written by tercet sim run --trace FILE (one file for all members), by explored or stored runs
+    (also with --trace), and by a real member started with tercet --trace FILE. Pass the files of several
+    members together to merge them.
+    """
+
+
+def _read(files: tuple[Path, ...]) -> Trace:
+    """Merge the files into one trace. Print an error and exit with code 2 if one cannot be read."""
+    traces = []
+    for file in files:
+        try:
+            traces.append(load_trace(file.read_bytes()))
+        except (OSError, BadTrace) as problem:
+            text = problem.strerror if isinstance(problem, OSError) else str(problem)
+            click.echo(f"tercet trace: {file}: {text}{file_hint(file)}", err=True)
+            sys.exit(2)
+    return merge(traces)
+
+
+@trace.command("verify", short_help="Replay a trace and verify every step.")
+@_files
+@click.option("--json", "as_json", is_flag=True, help="Print the result as a JSON object.")
+def verify_command(files: tuple[Path, ...], as_json: bool) -> None:
+    """Replay a trace through the core and compare every effect and digest."""
+    merged = _read(files)
+    result = verify(merged.records, truncated=merged.truncated)
+    click.echo(json.dumps(_row(merged, result)) if as_json else _report(merged, result))
+    sys.exit(_EXIT_CODES[result.verdict])
+
+
+def _row(merged: Trace, result: Verification) -> dict[str, object]:
+    return {
+        "verdict": result.verdict,
+        "records": len(merged.records),
+        "steps": result.steps,
+        "skipped": result.skipped,
+        "nodes": sorted(merged.name_of(node) for node in result.nodes),
+        "seed": merged.header.seed,
+        "truncated": result.truncated,
+        "mismatches": [
+            {
+                "record": found.position, "node": merged.name_of(found.node), "sequence": found.sequence,
+                "what": found.what, "text": found.text,
+            }
+            for found in result.mismatches
+        ],
+    }  # fmt: skip
+
+
+def _report(merged: Trace, result: Verification) -> str:
+    names = ", ".join(sorted(merged.name_of(node) for node in result.nodes))
+    lines = [
+        f"{result.verdict}: {len(merged.records)} records of {len(result.nodes)} nodes ({names}), "
+        f"{result.steps} steps replayed with identical effects and digests"
+    ]
+    if result.skipped:
+        lines.append(
+            f"{result.skipped} steps skipped: their node had no start record or had already diverged"
+        )
+    if result.truncated:
+        lines.append("the last record is truncated, which is expected if the member was killed")
+    for found in result.mismatches:
+        lines.append(
+            f"mismatch at record {found.position}, {merged.name_of(found.node)} step {found.sequence}: "
+            f"{found.what}: {found.text}"
+        )
+    return "\n".join(lines)
+
+
+@trace.command("show", short_help="Print a trace as text.")
+@_files
+@click.option("--node", "names", multiple=True, help="Show only this member. May be repeated.")
+@click.option("--all", "everything", is_flag=True, help="Also show ticks and heartbeats.")
+@click.option(
+    "--from", "first", type=click.IntRange(min=0), default=0, help="Start at this record (0-based)."
+)
+@click.option("--count", type=click.IntRange(min=1), help="Print at most this many lines.")
+def show(
+    files: tuple[Path, ...], names: tuple[str, ...], everything: bool, first: int, count: int | None
+) -> None:
+    """Print a trace as text, one step per line."""
+    merged = _read(files)
+    known = sorted(merged.name_of(node) for node in merged.nodes)
+    for name in names:
+        if name not in known:
+            raise click.UsageError(unknown_name_message("member", name, known))
+    for number, line in enumerate(lines_of(merged, names=names, everything=everything, first=first)):
+        if number == count:
+            break
+        click.echo(line)
+
+
+@trace.command("export", short_help="Export a trace as HTML, SVG or CBOR.")
+@_files
+@click.option(
+    "-o",
+    "--output",
+    type=OutputFile(),
+    help="Output file. Default: the trace's name with the format's extension.",
+)
+@click.option("--title", default="", help="Page heading.")
+@click.option(
+    "--format",
+    "form",
+    type=click.Choice(("html", "svg", "cbor")),
+    default="html",
+    show_default=True,
+    help="Output format: the interactive player, a static diagram, or a CBOR sequence (RFC 8742).",
+)
+@click.option("--svg", "form", flag_value="svg", help="Short for --format svg.")
+@click.option("--at", type=click.IntRange(min=0), help="With --format svg: the record to center on.")
+@core_option("none")
+def export(
+    files: tuple[Path, ...], output: Path | None, title: str, form: str, at: int | None, core: str
+) -> None:
+    """Export a trace as a self-contained HTML player, a static SVG diagram, or CBOR records."""
+    merged = _read(files)
+    target = output or files[0].with_suffix(f".{form}")
+    written = str(target)
+    try:
+        if form == "html":
+            written = export_page([play_of(merged, title=title)], target, core)
+        else:
+            data = pack_trace(merged) if form == "cbor" else render_still(merged, at, title=title).encode()
+            target.write_bytes(data)
+    except OSError as problem:
+        click.echo(f"tercet trace: {target}: {problem.strerror}", err=True)
+        sys.exit(2)
+    click.echo(written)
+
+
+@trace.command("play", short_help="Open the player in the browser.")
+@_files
+@click.option(
+    "--port", type=click.IntRange(0, 65535), default=0, help="Port to listen on. Default: a free port."
+)
+@click.option("--no-browser", is_flag=True, help="Print the URL without opening a browser.")
+def play(files: tuple[Path, ...], port: int, no_browser: bool) -> None:
+    """Open the player in the browser. Click a member, a message or a link to explore a what-if branch."""
+    merged = _read(files)
+    shown = play_of(merged)
+    try:
+        server = PlayerServer([shown], {shown.name: merged}, port)
+    except OSError as problem:
+        click.echo(f"tercet trace: port {port}: {problem.strerror}; choose another with --port", err=True)
+        sys.exit(2)
+    serve(server, browser=not no_browser)

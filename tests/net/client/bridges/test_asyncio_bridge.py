@@ -1,0 +1,261 @@
+"""Cancellation in the asyncio bridge.
+
+Each race is forced: the test blocks the asyncio loop until the Trio thread has reached a given point.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from typing import Any
+
+import pytest
+import trio
+
+from tercet.net.client.bridges.asyncio_bridge import AsyncioScope
+
+TIMEOUT = 20.0  # seconds; only a failing test waits so long
+
+
+class Lost(Exception):
+    """The scope was cancelled from the Trio side, like one that lost its lease."""
+
+
+class Service:
+    """A Trio object with an iterator and a scope, which reports its progress to other threads."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.produced = threading.Event()
+        self.entered = threading.Event()
+        self.exiting = threading.Event()
+        self.exited = threading.Event()
+        self._body = trio.CancelScope()
+
+    async def __aenter__(self) -> Service:
+        self._token = trio.lowlevel.current_trio_token()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        pass
+
+    async def __anext__(self) -> int:
+        await trio.lowlevel.checkpoint()
+        self.count += 1
+        self.produced.set()
+        return self.count
+
+    async def call(self, function: Callable[[], Awaitable[int]]) -> int:
+        return await function()
+
+    async def hang(self) -> None:
+        await trio.sleep_forever()
+
+    @asynccontextmanager
+    async def scope(self, *, exit_hangs: bool = False) -> AsyncIterator[None]:
+        try:
+            with self._body:
+                self.entered.set()
+                yield
+                self.exiting.set()
+                if exit_hangs:
+                    await trio.sleep_forever()
+            if self._body.cancel_called:
+                raise Lost
+        finally:
+            self.exited.set()
+
+    def lose(self) -> None:
+        """Cancel the scope and block until it has exited."""
+        self._token.run_sync_soon(self._body.cancel)
+        block_until(self.exited)
+
+
+def block_until(event: threading.Event) -> None:
+    assert event.wait(TIMEOUT)
+
+
+def bridged(test: Callable[[Service, Any], Awaitable[None]]) -> Callable[[], None]:
+    """Turn a function of the service and its proxy into a test on asyncio."""
+
+    async def main() -> None:
+        service = Service()
+        async with asyncio.timeout(TIMEOUT), AsyncioScope(service) as proxy:
+            await test(service, proxy)
+
+    return lambda: asyncio.run(main())
+
+
+@pytest.mark.parametrize("cancellations", [1, 2, 3])
+def test_cancelled_anext_keeps_the_item_that_was_produced(cancellations: int) -> None:
+    async def test(service: Service, proxy: Any) -> None:
+        task = asyncio.ensure_future(anext(proxy))
+        await asyncio.sleep(0)
+        block_until(service.produced)
+        for _ in range(cancellations):
+            task.cancel()
+            await asyncio.sleep(0)
+        assert [await anext(proxy), await anext(proxy)] == [1, 2]
+        assert task.cancelled()
+
+    bridged(test)()
+
+
+@bridged
+async def test_timeout_around_anext_keeps_the_item(service: Service, proxy: Any) -> None:
+    asyncio.get_running_loop().call_soon(block_until, service.produced)
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0):
+            await anext(proxy)
+    assert await anext(proxy) == 1
+
+
+@bridged
+async def test_wait_for_around_anext_loses_no_item(service: Service, proxy: Any) -> None:
+    items: list[int] = []
+    for _ in range(200):
+        with suppress(TimeoutError):
+            items.append(await asyncio.wait_for(anext(proxy), 1e-9))
+    items.append(await anext(proxy))
+    assert items == list(range(1, service.count + 1))
+
+
+@bridged
+async def test_timeout_as_a_scope_is_entered_exits_the_scope(service: Service, proxy: Any) -> None:
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(None) as timeout:
+
+            def expire() -> None:
+                block_until(service.entered)
+                timeout.reschedule(0)
+
+            asyncio.get_running_loop().call_soon(expire)
+            async with proxy.scope():
+                await asyncio.Event().wait()
+    assert service.exited.is_set()
+
+
+@bridged
+async def test_cancellation_as_a_scope_is_entered_is_delivered_once(service: Service, proxy: Any) -> None:
+    async def enter() -> None:
+        async with proxy.scope():
+            raise AssertionError("the body of a cancelled task ran")
+
+    task = asyncio.create_task(enter())
+    await asyncio.sleep(0)
+    asyncio.get_running_loop().call_soon(lambda: (block_until(service.entered), task.cancel()))
+    await asyncio.wait([task])
+    assert task.cancelled() and task.cancelling() == 1
+    assert service.exited.is_set()
+
+
+@bridged
+async def test_cancellation_interrupts_the_exit_of_a_scope(service: Service, proxy: Any) -> None:
+    """The exit of a barrier waits for the other parties, and renews its lease meanwhile."""
+
+    async def use() -> None:
+        async with proxy.scope(exit_hangs=True):
+            pass
+
+    task = asyncio.create_task(use())
+    await asyncio.to_thread(block_until, service.exiting)
+    task.cancel()
+    await asyncio.wait([task])
+    assert task.cancelled() and service.exited.is_set()
+
+
+@bridged
+async def test_scope_lost_before_its_body_raises_its_error(service: Service, proxy: Any) -> None:
+    async def enter() -> None:
+        async with proxy.scope():
+            raise AssertionError("the body of a lost scope ran")
+
+    task = asyncio.create_task(enter())
+    await asyncio.sleep(0)
+    asyncio.get_running_loop().call_soon(lambda: (block_until(service.entered), service.lose()))
+    with pytest.raises(Lost):
+        await task
+    assert task.cancelling() == 0
+
+
+@bridged
+async def test_scope_lost_under_a_blocking_body_raises_its_error(service: Service, proxy: Any) -> None:
+    with pytest.raises(Lost):
+        async with proxy.scope():
+            service.lose()
+    assert await anext(proxy) == 1  # no cancellation is left over
+
+
+@bridged
+async def test_lost_scope_does_not_swallow_another_cancellation(service: Service, proxy: Any) -> None:
+    async def use() -> None:
+        async with proxy.scope():
+            service.lose()
+            asyncio.get_running_loop().call_soon(task.cancel)
+            await asyncio.Event().wait()
+
+    task = asyncio.create_task(use())
+    await asyncio.wait([task])
+    assert task.cancelled()
+
+
+@bridged
+async def test_cancelled_callback_does_not_end_the_trio_thread(service: Service, proxy: Any) -> None:
+    async def cancelled() -> int:
+        raise asyncio.CancelledError
+
+    with pytest.raises(asyncio.CancelledError):
+        await proxy.call(cancelled)
+    assert await anext(proxy) == 1
+
+
+def test_closing_fails_pending_and_later_calls_with_a_clear_error() -> None:
+    async def main() -> None:
+        async with AsyncioScope(Service()) as proxy:
+            pending = asyncio.create_task(proxy.hang())
+            await anext(proxy)
+        for call in (pending, proxy.hang()):
+            with pytest.raises(RuntimeError, match="the client is closed"):
+                await call
+
+    asyncio.run(main())
+
+
+def test_closing_with_a_scope_in_an_abandoned_generator_cancels_no_task() -> None:
+    async def items(proxy: Any) -> AsyncIterator[int]:
+        async with proxy.scope():
+            yield 1
+
+    async def main() -> None:
+        async with AsyncioScope(Service()) as proxy:
+            generator = items(proxy)
+            assert await anext(generator) == 1
+
+    asyncio.run(main())
+
+
+def test_cancelled_connect_leaves_no_thread() -> None:
+    async def main() -> None:
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0), AsyncioScope(Service()):
+                await asyncio.Event().wait()
+
+    before = set(threading.enumerate())
+    asyncio.run(main())
+    assert not [thread for thread in set(threading.enumerate()) - before if thread.name == "tercet"]
+
+
+@bridged
+async def test_scope_that_is_lost_during_a_cancellation_does_not_swallow_it(
+    service: Service, proxy: Any
+) -> None:
+    """The cancellation may be that of an enclosing lock, which cancels its body only once."""
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(None) as timeout, proxy.scope():
+            timeout.reschedule(0)
+            try:
+                await asyncio.Event().wait()
+            finally:
+                service.lose()
