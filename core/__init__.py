@@ -1,4 +1,23 @@
-"""The pure core: state transitions with no clock, randomness or I/O."""
+"""The pure core: state transitions with no clock, randomness or I/O.
+
+Everything that decides replicated state belongs here, and so do the wire and file formats. Code that waits,
+logs or touches the host belongs in ``net``.
+
+Layers (``pyproject.toml`` enforces them). A row imports only from the rows below it::
+
+    etcd
+    backend_schema
+    machine
+    state_hash
+    serialize
+    auth  apply_version  alarms  machine_rows  versions  v2  force_new_cluster
+    lease  members
+    command
+    mvcc
+    wire  wal  trace
+    raft  rpc_errors  data_format
+    errors  row_key  suggest
+"""
 
 __all__ = ["__version__"]
 

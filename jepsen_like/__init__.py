@@ -1,1 +1,17 @@
-"""Histories, workloads, faults, checkers and campaigns."""
+"""Testing from the outside, as in Jepsen: workloads, histories, checkers and campaigns.
+
+This package decides which runs to make, checks what their clients observed, and shrinks failures. The
+simulated hosts and their faults belong in ``sim``, and HTML reports in ``reports``.
+
+Layers (``pyproject.toml`` enforces them). A row imports only from the rows below it::
+
+    campaign_command  check_command  sim_commands
+    zoo  fuzz
+    bench
+    testing
+    real
+    campaign
+    checkers  shrink
+    workloads
+    history  mutations  file_hints
+"""

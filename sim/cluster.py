@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from types import MappingProxyType
+from typing import Any, Final
 
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Role
@@ -23,12 +24,22 @@ from tercet.net.server.services import Services
 from tercet.net.startup.bootstrap import BootstrapError
 from tercet.net.world import World
 
-from .checkers.durability import PEER_PORTS
 from .engine.seeds import stream
-from .faults.knobs import MEMBER_KNOBS
 from .world.world import Program, SimWorld, StepRecorder
 
-__all__ = ["SIGNED_TOKENS", "Cluster", "StepListener", "member_names"]
+__all__ = ["MEMBER_KNOBS", "PEER_PORTS", "SIGNED_TOKENS", "Cluster", "StepListener", "member_names"]
+
+#: Peer ports: the initial one, and the one used after a peer URL update.
+PEER_PORTS: Final = (2380, 2381)
+#: Knobs set in every run, so that it compacts its log, sends snapshots and reads values from disk.
+MEMBER_KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
+    "wal_segment_bytes": (16_384, 65_536, 262_144, 1_048_576),
+    "snapshot_count": (20, 50, 100, 300, 10_000),
+    "snapshot_catchup_entries": (3, 20, 50),
+    "value_cache_bytes": (4_096,),
+    "compaction_batch_limit": (2, 20, 1_000),
+})  # fmt: skip
+
 
 #: Called after every step of every member with (host, event, effects, new state).
 StepListener = Callable[[str, object, object, RaftState], None]

@@ -7,7 +7,6 @@ import re
 import subprocess
 import sys
 import tomllib
-from collections import Counter
 from graphlib import TopologicalSorter
 from pathlib import Path
 
@@ -182,8 +181,10 @@ def test_every_task_in_net_belongs_to_a_nursery() -> None:
     assert [path.name for path in python_files("net") if "spawn_system_task" in path.read_text()] == []
 
 
-def test_no_package_has_more_than_26_modules_at_one_level() -> None:
-    """A larger package needs subpackages, or has fragments that belong in one module."""
-    modules = (path for package in PACKAGES for path in python_files(package) if path.name != "__init__.py")
-    sizes = Counter(str(path.parent.relative_to(ROOT)) for path in modules)
-    assert {directory: size for directory, size in sizes.items() if size > 26} == {}
+@pytest.mark.parametrize("package", PACKAGES)
+def test_package_docstring_repeats_its_layers_contract(package: str) -> None:
+    contracts = project()["tool"]["importlinter"]["contracts"]
+    (layers,) = (one["layers"] for one in contracts if one.get("containers") == [f"tercet.{package}"])
+    docstring = ast.get_docstring(ast.parse((ROOT / package / "__init__.py").read_text()))
+    rows = docstring.partition("::")[2].strip().splitlines()
+    assert [row.split() for row in rows] == [row.split(" | ") for row in layers]

@@ -1,4 +1,8 @@
-"""Raft as a pure function: ``step(state, event) -> Transition(state, effects)``."""
+"""Raft as a pure function: ``step(state, event) -> Transition(state, effects)``.
+
+Entries are opaque bytes here. Their meaning belongs in ``core.machine``, and the loop that performs the
+effects in ``net.node``.
+"""
 
 from .initial_state import restart
 from .log import Log

@@ -1,1 +1,4 @@
-"""etcd's v2 store: a replicated tree of directories and values."""
+"""etcd's v2 store: a replicated tree of directories and values.
+
+Its HTTP API belongs in ``net.server.v2``.
+"""

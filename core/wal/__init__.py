@@ -1,4 +1,7 @@
-"""The write-ahead log's format and recovery logic, without I/O."""
+"""The write-ahead log's format and recovery logic, without I/O.
+
+Writing and syncing the files belongs in ``net.storage.wal``.
+"""
 
 from .format import (
     HEADER_BYTES,

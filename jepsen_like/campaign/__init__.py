@@ -1,1 +1,4 @@
-"""Fault-injection campaigns: plans, scenarios, parallel execution, shrinking and stored runs."""
+"""Fault-injection campaigns: plans, scenarios, parallel execution, shrinking and stored runs.
+
+Managing real processes belongs in ``real``, and the command line in ``campaign_command``.
+"""

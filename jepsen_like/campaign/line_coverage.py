@@ -13,7 +13,7 @@ from pathlib import Path
 from types import CodeType, TracebackType
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
-import tercet
+from tercet import core
 
 if TYPE_CHECKING:
     import coverage
@@ -30,7 +30,7 @@ _OPTIMIZED: Final = 1  # ``co_flags`` bit that is set for functions, not for cla
 
 def _root() -> Path:
     """Return the directory that contains ``core`` and ``net``, with symbolic links resolved."""
-    return (Path(tercet.__file__).parent / "core").resolve().parent
+    return Path(core.__file__).resolve().parent.parent
 
 
 class LineTracer:

@@ -30,7 +30,6 @@ from ..checkers.quorum_rounds import find_unconfirmed_response
 from ..checkers.verdict import Limits, Status, Verdict
 from ..checkers.watch import without_progress
 from ..history.format import History
-from ..mutations import resolve_mutation
 from ..workloads.recorder import Activity, Idle
 from ..workloads.registry import (
     WORKLOADS,
@@ -158,6 +157,9 @@ def mutation_named(name: str) -> Callable[[], AbstractContextManager[object]]:
     """
     if not name:
         return nullcontext
+    # Planted bugs refer to private names of the product, so a run without one does not import them.
+    from ..mutations import resolve_mutation
+
     return resolve_mutation(name).apply
 
 

@@ -17,11 +17,12 @@ import msgspec
 
 from tercet.sim.violation import Checker, Violation
 
+from ..shrink import Shrunk
 from .dask_pool import DaskPool
 from .guided import GuidedSearch
 from .plan import Plan, Record, RunResult, run_plan
 from .pool import NoWorkers, Pool
-from .shrink import Reproduction, Shrunk, shrink_plan
+from .shrink import Reproduction, shrink_plan
 from .store import write_files
 from .worker import Job, JobResult
 
@@ -218,7 +219,7 @@ def shrink_run(
     runs: int = 200,
     seconds: float = inf,
     progress: Callable[[int, RunResult], None] = lambda runs, smallest: None,
-) -> tuple[Shrunk[Plan], RunResult]:
+) -> tuple[Shrunk[Plan, Reproduction], RunResult]:
     """Shrink a failing plan to one that has the same first violation and stops there. Also return its result.
 
     The first violation is closest to the cause. It may be of an invariant, although a client later observed

@@ -17,8 +17,8 @@ from tercet.core.suggest import unknown_name_message
 from tercet.sim.faults.catalog import KINDS
 from tercet.sim.faults.knobs import KNOBS
 
-from ..real.flags import FLAGS
 from ..workloads.registry import require_workloads
+from .member_flags import FLAGS
 from .plan import Plan, mutation_named
 
 __all__ = ["NODES_MAX", "require_trusted", "trust_options"]

@@ -19,7 +19,7 @@ from typing import Final
 
 import msgspec
 
-import tercet
+from tercet import core
 from tercet.net.common import portable
 from tercet.sim.violation import Checker, Violation
 
@@ -54,7 +54,7 @@ class JobResult(msgspec.Struct, frozen=True):
 def sources_digest() -> str:
     """Return a digest of all Python files of the package that this process runs."""
     digest = blake2b(digest_size=8)
-    for root in tercet.__path__:
+    for root in sys.modules["tercet"].__path__:
         for path in sorted(_python_files(Path(root))):
             digest.update(path.relative_to(root).as_posix().encode() + b"\0" + path.read_bytes() + b"\0")
     return digest.hexdigest()
@@ -77,7 +77,7 @@ def _tracer() -> LineTracer:
 def run_job(job: Job) -> JobResult:
     """Run one job. A harness error becomes an invalid result that contains the traceback."""
     if job.sources not in ("", sources_digest()):
-        version = f"Tercet {tercet.__version__} with sources {sources_digest()}"
+        version = f"Tercet {core.__version__} with sources {sources_digest()}"
         return JobResult(
             refused=f"has {version}, but the campaign uses {job.sources}: install the same version on both "
             "hosts"

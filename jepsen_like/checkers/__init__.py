@@ -1,1 +1,4 @@
-"""Pure functions from a history to a verdict."""
+"""Pure functions from a history to a verdict.
+
+Checkers that look inside a simulated member belong in ``sim.checkers``.
+"""

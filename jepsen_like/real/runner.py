@@ -26,11 +26,11 @@ from tercet.sim.faults.operator import Operator
 from tercet.sim.run import Result
 from tercet.sim.violation import Checker, Violation
 
+from ..campaign.member_flags import entries_retained, flags_of_fields, format_flags, generate_flags
 from ..campaign.plan import Clients, Plan, Record, RunResult, check_run, resolve_plan, workload_for
 from ..campaign.store import save_run
 from ..workloads.registry import WORKLOADS, faults_for, is_limited, with_main
 from .fault_atlas import ProcessFaultAtlas
-from .flags import entries_retained, flags_of_fields, format_flags, generate_flags
 from .load import RealClientContext, longest_write_gap_ms
 from .logs import parse_log
 from .processes import ClusterFailed, Diverged, NeverStarted, ProcessCluster, require_whole_api

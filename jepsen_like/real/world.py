@@ -20,8 +20,8 @@ from tercet.net.real.world import real_world
 from tercet.net.world import World
 from tercet.sim.violation import Checker, Violation
 
+from ..campaign.member_flags import flags_of_fields
 from .disk import ProcessDisk
-from .flags import flags_of_fields
 from .network import ProxyNetwork, RealHost, RunClock
 from .port_reservation import HOST
 from .processes import ClusterFailed, NeverStarted, ProcessCluster

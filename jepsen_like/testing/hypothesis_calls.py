@@ -7,17 +7,18 @@ that uses Hypothesis's build context, which is internal.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 
+from hypothesis import target
 from hypothesis.control import BuildContext, _current_build_context, currently_in_test_context
-from hypothesis.errors import StopTest, UnsatisfiedAssumption
+from hypothesis.errors import InvalidArgument, StopTest, UnsatisfiedAssumption
 from hypothesis.internal.conjecture.data import ConjectureData
 from hypothesis.reporting import current_reporter, with_reporter
 
-__all__ = ["Calls", "context_for_thread", "draw_integer", "is_rejection", "observe_calls"]
+__all__ = ["Calls", "context_for_thread", "draw_integer", "is_rejection", "observe_calls", "target_coverage"]
 
 
 @dataclass
@@ -85,3 +86,10 @@ def context_for_thread() -> Callable[[], AbstractContextManager[None]]:
 def _adopt(context: BuildContext | None, reporter: Callable[[object], None]) -> Iterator[None]:
     with _current_build_context.with_value(context), with_reporter(reporter):
         yield
+
+
+def target_coverage(marks: Iterable[str]) -> None:
+    """Steer Hypothesis toward runs that reach more coverage marks. Only an example's first run counts."""
+    if currently_in_test_context():
+        with suppress(InvalidArgument):  # the label has been used
+            target(len(set(marks)), label="coverage marks")

@@ -16,19 +16,18 @@ from __future__ import annotations
 
 import random
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from msgspec.structs import asdict, replace
 
-from tercet.sim.faults.catalog import KINDS, Fault, Schedule, Trait, generate_fault
+from tercet.sim.faults.catalog import KINDS, Fault, Schedule, Trait, generate_fault, parse_kinds
 from tercet.sim.testbed.nemesis import HostIo, TriggeredFault
 
 from .plan import in_order
 from .runs import SimulationResult
-from .strategies import weighted_kinds
 
-__all__ = ["FaultPlacer"]
+__all__ = ["DrawnRandom", "FaultPlacer", "faults_for", "weighted_kinds"]
 
 #: Each theme lists kinds of fault with their places (see ``_places``) and their weights.
 _THEMES: Final = {
@@ -63,6 +62,43 @@ _MARGIN: Final = 1.5  # faults make a test run longer than its baseline
 _SHORTEST_MS: Final = 20
 _BROADCAST_MS: Final = 10  # the largest gap between two sends of a broadcast
 _COUNT_MAX: Final = 8  # a trigger with a start time waits for at most this many operations
+#: The weights of fault families other than 1. Most consistency bugs need a crash, a pause or a partition.
+_WEIGHTS: Final = {"crash": 6, "partition": 2, "pause": 3, "step": 8}
+_DIGIT_RANGE: Final = 32
+
+
+class DrawnRandom(random.Random):
+    """A ``Random`` whose choices are small integers from Hypothesis.
+
+    ``st.randoms`` draws floats, which are far from uniform and take many more runs to shrink. In a large
+    range, Hypothesis prefers small integers. That suits counts, but would start most faults early, so times
+    are drawn in digits.
+    """
+
+    def __init__(self, draw_integer: Callable[[int, int], int]) -> None:
+        self._draw_integer = draw_integer
+
+    def _randbelow(self, n: int) -> int:
+        if n <= _DIGIT_RANGE**2 // 2:
+            return self._draw_integer(0, n - 1)
+        unit = n // _DIGIT_RANGE + 1
+        return min(n - 1, self._randbelow(_DIGIT_RANGE) * unit + self._randbelow(unit))
+
+    def random(self) -> float:
+        return self._randbelow(20) / 20
+
+
+def faults_for(faults: str, members: int) -> tuple[str, ...]:
+    """Return the fault kinds that ``faults`` selects. "all" means the spontaneous host and network faults."""
+    if faults != "all":
+        return parse_kinds(faults)
+    excluded = Trait.DESTRUCTIVE | Trait.ON_REQUEST | (Trait.NONE if members else Trait.MEMBER_ONLY)
+    return tuple(name for name, kind in KINDS.items() if not kind.traits & excluded)
+
+
+def weighted_kinds(names: Sequence[str]) -> list[str]:
+    """Return the kinds, each repeated as often as it should be picked."""
+    return [name for name in names for _ in range(_WEIGHTS.get(KINDS[name].family, 1))]
 
 
 class _Site(NamedTuple):

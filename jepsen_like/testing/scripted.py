@@ -7,12 +7,10 @@ function of the configuration, the workload and the schedule, which are plain va
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Final, TypeAlias
 
-import hypothesis
 from msgspec.structs import replace
 
 from tercet.sim.cluster import member_names
@@ -25,10 +23,11 @@ from ..campaign.plan import Plan, Record, RunResult, run_plan, timeline_of
 from ..history.format import Operation
 from ..workloads.scripted import Script, Step
 from .history import PropertyViolation, require_decided
+from .hypothesis_calls import target_coverage
 
 __tracebackhide__ = True  # pytest shows only the test's frames
 
-__all__ = ["ClusterConfig", "Run", "Step", "Workload", "target_coverage"]
+__all__ = ["ClusterConfig", "Run", "Step", "Workload"]
 
 _BASE_KNOBS: Final = MappingProxyType({"wal_segment_bytes": 65_536})  # the durability checker reads segments
 _TAIL_MS: Final = 200  # time for the last steps before all faults are healed
@@ -80,13 +79,6 @@ class ClusterConfig:
         outcome, record = run_plan(plan)
         target_coverage(outcome.points)
         return Run(outcome, record)
-
-
-def target_coverage(marks: Iterable[str]) -> None:
-    """Steer Hypothesis toward runs that reach more coverage marks. Only an example's first run counts."""
-    if hypothesis.currently_in_test_context():
-        with suppress(hypothesis.errors.InvalidArgument):  # the label has been used
-            hypothesis.target(len(set(marks)), label="coverage marks")
 
 
 class Run:

@@ -35,13 +35,11 @@ from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import Schedule
 from tercet.sim.testbed.nemesis import TriggeredFault
 
-from ..campaign.shrink import shrink_schedule
-from .hypothesis_calls import draw_integer
-from .placement import FaultPlacer
+from ..shrink import shrink_schedule
+from .hypothesis_calls import draw_integer, target_coverage
+from .placement import DrawnRandom, FaultPlacer
 from .plan import TestPlan, in_order
 from .runs import SimulationResult
-from .scripted import target_coverage
-from .strategies import DrawnRandom
 
 __all__ = ["for_simulations", "search_seeds", "search_with_hypothesis", "shrink"]
 

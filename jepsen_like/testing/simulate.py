@@ -26,10 +26,10 @@ from tercet.sim.faults.catalog import LEADER
 from tercet.sim.testbed.nemesis import TriggeredFault
 
 from .failure_report import format_failure
+from .placement import faults_for
 from .plan import TestPlan, read_plan
 from .runs import Setup, SimulationResult, run_test
 from .search import for_simulations, search_seeds, search_with_hypothesis
-from .strategies import faults_for
 
 __tracebackhide__ = True  # pytest shows only the test's frames
 

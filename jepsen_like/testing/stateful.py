@@ -33,8 +33,7 @@ from tercet.sim.testbed.world import SimulatedWorld
 from . import strategies
 from .failure_report import format_timeline
 from .history import History
-from .hypothesis_calls import context_for_thread
-from .scripted import target_coverage
+from .hypothesis_calls import context_for_thread, target_coverage
 
 __tracebackhide__ = True  # pytest shows only the test's frames
 

@@ -8,8 +8,7 @@ others.
 
 from __future__ import annotations
 
-import random
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import chain
 from typing import Final
 
@@ -17,61 +16,17 @@ from hypothesis import strategies as st
 
 from tercet.core.suggest import unknown_name_message
 from tercet.sim.cluster import member_names
-from tercet.sim.faults.catalog import KINDS, Fault, Schedule, Trait, generate_fault, parse_kinds
+from tercet.sim.faults.catalog import KINDS, Fault, Schedule, Trait, generate_fault
 
 from ..workloads.generator import GENERATORS
+from .placement import DrawnRandom, faults_for, weighted_kinds
 from .scripted import ClusterConfig, Step, Workload
 
-__all__ = [
-    "DrawnRandom",
-    "clusters",
-    "fault_schedules",
-    "faults",
-    "faults_for",
-    "weighted_kinds",
-    "workloads",
-]
+__all__ = ["clusters", "fault_schedules", "faults", "workloads"]
 
-#: The weights of fault families other than 1. Most consistency bugs need a crash, a pause or a partition.
-_WEIGHTS: Final = {"crash": 6, "partition": 2, "pause": 3, "step": 8}
 _OPERATIONS: Final = ("get", "put", "cas", "delete", "list", "swap", "stale-get", "range", "txn")
 _SLOT_MS: Final = 100  # steps start at multiples of this, so that clients often run concurrently
 _BURST_MAX: Final = 3
-_DIGIT_RANGE: Final = 32
-
-
-class DrawnRandom(random.Random):
-    """A ``Random`` whose choices are small integers from Hypothesis.
-
-    ``st.randoms`` draws floats, which are far from uniform and take many more runs to shrink. In a large
-    range, Hypothesis prefers small integers. That suits counts, but would start most faults early, so times
-    are drawn in digits.
-    """
-
-    def __init__(self, draw_integer: Callable[[int, int], int]) -> None:
-        self._draw_integer = draw_integer
-
-    def _randbelow(self, n: int) -> int:
-        if n <= _DIGIT_RANGE**2 // 2:
-            return self._draw_integer(0, n - 1)
-        unit = n // _DIGIT_RANGE + 1
-        return min(n - 1, self._randbelow(_DIGIT_RANGE) * unit + self._randbelow(unit))
-
-    def random(self) -> float:
-        return self._randbelow(20) / 20
-
-
-def faults_for(faults: str, members: int) -> tuple[str, ...]:
-    """Return the fault kinds that ``faults`` selects. "all" means the spontaneous host and network faults."""
-    if faults != "all":
-        return parse_kinds(faults)
-    excluded = Trait.DESTRUCTIVE | Trait.ON_REQUEST | (Trait.NONE if members else Trait.MEMBER_ONLY)
-    return tuple(name for name, kind in KINDS.items() if not kind.traits & excluded)
-
-
-def weighted_kinds(names: Sequence[str]) -> list[str]:
-    """Return the kinds, each repeated as often as it should be picked."""
-    return [name for name in names for _ in range(_WEIGHTS.get(KINDS[name].family, 1))]
 
 
 def clusters(members: Sequence[int] = (1, 3, 5)) -> st.SearchStrategy[ClusterConfig]:

@@ -1,1 +1,4 @@
-"""Command-line programs: the server flags, ``tercetctl``, ``tercetutl`` and ``tercet cluster``."""
+"""Command-line programs: ``tercetctl``, ``tercetutl`` and ``tercet cluster``.
+
+No other package imports these programs. The server's flags belong in ``flags``.
+"""

@@ -1,1 +1,5 @@
-"""A member inside the user's process, and its client."""
+"""A member inside the user's process, and its client.
+
+This is the only package that joins the public client to the server. Code that a remote client also needs
+belongs in ``client``.
+"""

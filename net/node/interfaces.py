@@ -1,17 +1,13 @@
-"""Driver interfaces that the Raft loop depends on, and the header of commands in the log."""
+"""Driver interfaces that the Raft loop depends on."""
 
 from __future__ import annotations
 
-import struct
-from typing import Final, Protocol
+from typing import Protocol
 
 from tercet.core.machine import Machine
 from tercet.core.raft.types import HardState, Message, SnapshotMeta, SnapshotRequest
 
-__all__ = ["COMMAND_HEADER", "Outbox", "Snapshots"]
-
-#: Prefix of each entry's data: command kind, proposing member ID, sequence number.
-COMMAND_HEADER: Final = struct.Struct(">BQQ")
+__all__ = ["Outbox", "Snapshots"]
 
 
 class Outbox(Protocol):

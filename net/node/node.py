@@ -26,6 +26,7 @@ import trio
 
 from tercet.core import raft, rpc_errors
 from tercet.core.apply_version import INTRODUCED_IN
+from tercet.core.command import HEADER
 from tercet.core.machine import Alarm, ApplyResult, Machine
 from tercet.core.members import MemberCommand, MemberView, conf_change
 from tercet.core.raft.quorum import reached
@@ -58,7 +59,7 @@ from ..world import World, stall
 from .apply import Applier, Done, Subscriber, V2Subscriber
 from .commit_notify import CommitNotifier
 from .future import wait_applied
-from .interfaces import COMMAND_HEADER, Outbox, Snapshots
+from .interfaces import Outbox, Snapshots
 from .observer import ApplyObserver
 from .persist import DiskMonitor, LogStorage, Persister, SnapshotInstaller, WalBatch
 from .proposal_queue import ProposalQueue
@@ -253,7 +254,7 @@ class Node:
             deadline = self._default_deadline
         applier.waiters[sequence] = (done, deadline, size)
         applier.waiting_bytes += size
-        self._proposals.entries.append(COMMAND_HEADER.pack(kind, self.member_id, sequence) + payload)
+        self._proposals.entries.append(HEADER.pack(kind, self.member_id, sequence) + payload)
         if self._waker.task is not None:
             self._waker.wake()
 
@@ -288,7 +289,7 @@ class Node:
             deadline = self._default_deadline
         self._applier.waiters[sequence] = (done, deadline, size)
         self._applier.waiting_bytes += size
-        return COMMAND_HEADER.pack(kind, self.member_id, sequence)
+        return HEADER.pack(kind, self.member_id, sequence)
 
     def transfer_leadership(self, target: int) -> None:
         """Request a leadership transfer to ``target`` (0: the most up-to-date voter). Best effort."""

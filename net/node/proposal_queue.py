@@ -12,11 +12,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
+from tercet.core.command import HEADER
 from tercet.core.raft.types import ConfChange, Event, Propose, ProposeConfChange
 from tercet.core.rpc_errors import RpcError
 
 from .apply import Applier
-from .interfaces import COMMAND_HEADER
 
 __all__ = ["ProposalQueue"]
 
@@ -125,9 +125,9 @@ PROPOSALS_MAX: Final = 10_000
 
 def proposer_of(data: bytes) -> tuple[int, int]:
     """Return a command's member ID and sequence; (0, 0) if it has no header (Raft's own changes)."""
-    if len(data) < COMMAND_HEADER.size:
+    if len(data) < HEADER.size:
         return 0, 0
-    _, member, sequence = COMMAND_HEADER.unpack_from(data)
+    _, member, sequence = HEADER.unpack_from(data)
     return int(member), int(sequence)
 
 

@@ -5,5 +5,8 @@
                                transaction: the only place where user code runs
 
 ``base``, ``declare`` and ``definition`` describe a class; ``codec``, ``table`` and ``layout`` turn its state
-into rows. ``rollout`` decides which version is active, and ``queries`` serves reads on any member.
+into rows.
+
+This package needs no node. The router, the leader, the rollout of versions and queries belong in
+``server.machines``.
 """

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
-from tercet.core.command import Command
+from tercet.core.command import HEADER, Command
 from tercet.core.raft import NO_EFFECTS
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import (
@@ -39,7 +39,6 @@ from tercet.core.raft.types import (
 from tercet.core.trace import Step
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
-from ..node.interfaces import COMMAND_HEADER
 from ..world import World
 from .trace_writer import with_step_hook
 
@@ -208,8 +207,8 @@ def _short_data(data: bytes) -> bytes:
     """Truncate a large command: keep a prefix of a put's key and value, or else only the header."""
     if len(data) <= DATA_BYTES_MAX:
         return data
-    head = data[: COMMAND_HEADER.size]
+    head = data[: HEADER.size]
     if head[0] != Command.PUT or len(data) > _PARSED_BYTES_MAX:
         return head
-    put = rpc.PutRequest.FromString(data[COMMAND_HEADER.size :])
+    put = rpc.PutRequest.FromString(data[HEADER.size :])
     return head + rpc.PutRequest(key=put.key[:SHOWN_BYTES], value=put.value[:SHOWN_BYTES]).SerializeToString()

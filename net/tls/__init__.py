@@ -1,1 +1,4 @@
-"""Certificates and encrypted connections."""
+"""Certificates and encrypted connections.
+
+Mapping a certificate to a user belongs in ``auth``.
+"""

@@ -1,1 +1,4 @@
-"""The Raft lab: test a student's Raft implementation and explain its failures."""
+"""The Raft lab: test a student's Raft implementation and explain its failures.
+
+The rules and scenarios that test a server belong in ``sim.model.lab``.
+"""

@@ -1,1 +1,4 @@
-"""Raft lessons that run on the production core. ``course/`` has one YAML file per lesson."""
+"""Raft lessons that run on the production core. ``course/`` has one YAML file per lesson.
+
+Drawing a trace belongs in ``trace`` and ``player``.
+"""

@@ -22,12 +22,11 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
-from tercet.core.command import Command
+from tercet.core.command import HEADER, Command
 from tercet.core.machine_rows import Position, decode_writes
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Effects, EntryKind, ReadIndex
 from tercet.core.rpc_errors import RpcError
-from tercet.net.node.interfaces import COMMAND_HEADER
 from tercet.net.node.node import Node
 from tercet.net.node.read_index import Done
 
@@ -120,13 +119,13 @@ class DriverChecker:
 
     def _check_proposals(self, name: str, effects: Effects) -> None:
         for entry in effects.committed:
-            if entry.kind == EntryKind.NORMAL and len(entry.data) >= COMMAND_HEADER.size:
-                first = self._indexes.setdefault(entry.data[1 : COMMAND_HEADER.size], entry.index)
+            if entry.kind == EntryKind.NORMAL and len(entry.data) >= HEADER.size:
+                first = self._indexes.setdefault(entry.data[1 : HEADER.size], entry.index)
                 if first != entry.index:
                     detail = f"entries {first} and {entry.index} have the same request ID"
                     self._report(name, "propose at most once", detail)
                 if entry.data[0] == Command.MACHINE_WRITES:
-                    writes = decode_writes(entry.data[COMMAND_HEADER.size :])
+                    writes = decode_writes(entry.data[HEADER.size :])
                     self._writes[writes.position] = writes.previous, entry.term
 
     def _check_writes(self, name: str, before: Position | None, last: Position) -> None:

@@ -24,6 +24,7 @@ from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import AppendReply, Effects, Message, Persisted, ReadIndex, VoteReply, VoteRequest
 from tercet.core.wire.peer import FRAME_BYTES_MAX, MAGIC, Batch, FrameDecoder, PeerProtocolError
 
+from ..cluster import PEER_PORTS
 from ..engine.seeds import stream
 from ..violation import Checker, Violation
 from ..world.host import Process
@@ -31,10 +32,8 @@ from ..world.world import SimWorld
 from .crash_image import CrashImage, simulate_crash_recovery
 from .durable_state import DurableMember
 
-__all__ = ["PEER_PORTS", "DurabilityChecker"]
+__all__ = ["DurabilityChecker"]
 
-#: Peer ports: the initial one, and the one used after a peer URL update.
-PEER_PORTS: Final = (2380, 2381)
 _CRASH_IMAGE_RATE: Final = 0.01  # fraction of fsyncs at which a crash image is checked
 
 

@@ -1,1 +1,4 @@
-"""The discrete-event engine: virtual time, seeded task scheduling and the escape guard."""
+"""The discrete-event engine: virtual time, seeded task scheduling and the escape guard.
+
+The engine knows nothing of hosts, networks or Raft; those belong in ``world``.
+"""

@@ -22,12 +22,12 @@ from typing import Any, Final, TypeAlias
 from tercet.core.suggest import unknown_name_message
 from tercet.net.config import MemberConfig
 
+from ..cluster import MEMBER_KNOBS
 from ..engine.seeds import stream
 
 __all__ = [
     "KNOBS",
     "LIMIT",
-    "MEMBER_KNOBS",
     "Knobs",
     "binding_modules",
     "generate_knobs",
@@ -40,15 +40,6 @@ Knobs: TypeAlias = Mapping[str, int]
 
 #: Prefix of the knobs in ``MemberConfig.limits``.
 LIMIT: Final = "limits."
-
-#: Knobs set in every run, so that it compacts its log, sends snapshots and reads values from disk.
-MEMBER_KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
-    "wal_segment_bytes": (16_384, 65_536, 262_144, 1_048_576),
-    "snapshot_count": (20, 50, 100, 300, 10_000),
-    "snapshot_catchup_entries": (3, 20, 50),
-    "value_cache_bytes": (4_096,),
-    "compaction_batch_limit": (2, 20, 1_000),
-})  # fmt: skip
 
 #: Candidate values by knob name.
 KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({

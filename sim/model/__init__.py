@@ -1,1 +1,4 @@
-"""Model checking of the bare Raft core, without drivers: random and exhaustive search, transcripts."""
+"""Model checking of the bare Raft core, without drivers: random and exhaustive search, transcripts.
+
+Simulations that run the drivers belong in ``run`` and ``testbed``.
+"""

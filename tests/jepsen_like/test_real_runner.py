@@ -18,11 +18,11 @@ from click.testing import CliRunner
 
 import tercet
 from tercet.core.rpc_errors import RpcRejected, Status
+from tercet.jepsen_like.campaign.member_flags import flags_of_fields, generate_flags
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.jepsen_like.campaign.store import load_outcomes, load_run
 from tercet.jepsen_like.campaign_command import campaign
 from tercet.jepsen_like.real import runner
-from tercet.jepsen_like.real.flags import flags_of_fields, generate_flags
 from tercet.jepsen_like.real.processes import NeverStarted
 from tercet.jepsen_like.real.runner import RealRun, require_supported, run_against
 from tercet.jepsen_like.real.shrink import shrink_on_processes

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from tercet.core.command import HEADER
 from tercet.core.machine import Command, Machine
 from tercet.core.raft.types import Change, ChangeKind, ConfChange, Event, Propose, ProposeConfChange
 from tercet.net.node.apply import Applier
-from tercet.net.node.interfaces import COMMAND_HEADER
 from tercet.net.node.proposal_queue import ProposalQueue
 from tercet.net.work_budget import WorkBudget
 
@@ -13,7 +13,7 @@ ME, OTHER = 7, 8
 
 
 def data_of(sequence: int, *, member: int = ME, size: int = 0) -> bytes:
-    return COMMAND_HEADER.pack(Command.PUT, member, sequence) + bytes(size)
+    return HEADER.pack(Command.PUT, member, sequence) + bytes(size)
 
 
 def change_of(sequence: int, *, member: int = ME) -> ConfChange:
