@@ -1,4 +1,4 @@
-"""Stand-ins for ``open`` and the file functions of ``os``, on the host's ``SimDisk``.
+"""Stand-ins for the file functions of ``os``, on the host's ``SimDisk``.
 
 A host sees its simulated disk on top of the real file system, which is read-only. So a program can read its
 templates and certificates, and can create files in any directory. Opening a real file for writing copies it
@@ -12,23 +12,20 @@ owners are accepted, but not stored. All timestamps of a file are the time of it
 from __future__ import annotations
 
 import errno
-import io
 import os
 import posixpath
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from os import stat as _real_stat
 from typing import Any, Final
 
 from ..engine.engine import SECOND
-from ..engine.escape_guard import harness, is_guarded_thread, refuse
+from ..engine.escape_guard import harness, refuse
 from ..world.disk import SimDisk
 from ..world.inode import Inode
 from . import descriptors
-from .buffering import add_layers
 from .kernel import (
-    FIRST_DESCRIPTOR,
     HOME,
     Description,
     block,
@@ -42,9 +39,28 @@ from .kernel import (
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
-    "OpenFile", "access", "chdir", "find_file", "flock", "fsync", "ignore_metadata", "link", "listdir",
-    "mkdir", "open_descriptor", "open_file", "readlink", "remove", "rename", "rmdir", "scandir", "set_times",
-    "space", "status", "sync_all", "truncate",
+    "OpenFile",
+    "access",
+    "chdir",
+    "find_file",
+    "flock",
+    "fsync",
+    "ignore_metadata",
+    "link",
+    "listdir",
+    "mkdir",
+    "open_descriptor",
+    "readlink",
+    "real_file",
+    "remove",
+    "rename",
+    "rmdir",
+    "scandir",
+    "set_times",
+    "space",
+    "status",
+    "sync_all",
+    "truncate",
 ]  # fmt: skip
 
 _HIDDEN: Final = tuple(f"/{name}/" for name in (HOME[1:], "dev", "proc", "sys"))
@@ -52,9 +68,6 @@ _NULL: Final = "/dev/null"
 _ACCESS_MODE: Final = os.O_WRONLY | os.O_RDWR
 _O_DIRECTORY: Final = getattr(os, "O_DIRECTORY", 0)
 _O_SYNC: Final = getattr(os, "O_SYNC", 0) | getattr(os, "O_DSYNC", 0)
-_MODE_FLAGS: Final = {
-    "r": 0, "w": os.O_CREAT | os.O_TRUNC, "a": os.O_CREAT | os.O_APPEND, "x": os.O_CREAT | os.O_EXCL,
-}  # fmt: skip
 _EARLIEST_NS: Final = 1_700_000_000 * SECOND  # the timestamp of directories
 _REPORTED_CAPACITY: Final = 1 << 40  # in bytes, of a disk that has no limit
 _LOCK_EXCLUSIVE, _LOCK_NONBLOCKING, _UNLOCK = 2, 4, 8
@@ -466,8 +479,11 @@ def truncate(path: Any, length: int) -> None:
     if isinstance(path, int):
         find_file(path).truncate(length)
     else:
-        with open_file(path, "r+b", 0) as file:
-            file.truncate(length)
+        descriptor = open_descriptor(path, os.O_WRONLY)
+        try:
+            find_file(descriptor).truncate(length)
+        finally:
+            current_kernel().close(descriptor)
 
 
 def flock(descriptor: Any, operation: int) -> None:
@@ -490,99 +506,6 @@ def flock(descriptor: Any, operation: int) -> None:
     file.lock = operation
 
 
-class _RawFile(io.RawIOBase):
-    """Stands in for ``io.FileIO``, under the standard library's buffering and text layers."""
-
-    def __init__(self, name: Any, descriptor: int, mode: str, closefd: bool) -> None:
-        self.name, self.mode, self.closefd = name, mode, False
-        self._kernel, self._description = current_kernel(), descriptors.find(descriptor)
-        self._descriptor, self.closefd = descriptor, closefd
-
-    def fileno(self) -> int:
-        if self.closed:
-            raise ValueError("I/O operation on closed file")
-        return self._descriptor
-
-    def readable(self) -> bool:
-        return "r" in self.mode or "+" in self.mode
-
-    def writable(self) -> bool:
-        return "r" not in self.mode or "+" in self.mode
-
-    def seekable(self) -> bool:
-        return isinstance(self._description, OpenFile)
-
-    def _file(self) -> OpenFile:
-        self.fileno()
-        if not isinstance(self._description, OpenFile):
-            raise os_error(errno.ESPIPE)
-        return self._description
-
-    def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:
-        return self._file().seek(offset, whence)
-
-    def truncate(self, size: int | None = None, /) -> int:
-        size = self._file().offset if size is None else size
-        find_file(self.fileno()).truncate(size)
-        return size
-
-    def readinto(self, buffer: Any, /) -> int | None:
-        if not is_guarded_thread() or self._kernel is not current_kernel():
-            raise os_error(errno.EBADF)
-        with memoryview(buffer).cast("B") as view, suppress(BlockingIOError):
-            data = descriptors.read(self.fileno(), len(view))
-            view[: len(data)] = data
-            return len(data)
-        return None
-
-    def write(self, data: Any, /) -> int | None:
-        if not (self._description.process.alive and is_guarded_thread()):
-            if is_guarded_thread():
-                system_call()
-            return memoryview(data).nbytes  # the file has outlived its process, as that of a log handler can
-        with suppress(BlockingIOError):
-            return descriptors.write(self.fileno(), data)
-        return None
-
-    def close(self) -> None:
-        if not self.closed and self.closefd:
-            self._kernel.close(self._descriptor)
-        super().close()
-
-
-def open_file(
-    file: Any,
-    mode: str = "r",
-    buffering: int = -1,
-    encoding: str | None = None,
-    errors: str | None = None,
-    newline: str | None = None,
-    closefd: bool = True,
-    opener: Callable[[Any, int], int] | None = None,
-) -> Any:
-    """Stand in for ``open``."""
-    kinds, is_updated = [letter for letter in mode if letter in _MODE_FLAGS], "+" in mode
-    if len(kinds) != 1 or set(mode) - set("rwaxbt+") or {"b", "t"} <= set(mode):
-        raise ValueError(f"invalid mode: {mode!r}")
-    if "b" in mode and (encoding, errors, newline) != (None, None, None):
-        raise ValueError("binary mode doesn't take an encoding, errors or newline argument")
-    if buffering == 0 and "b" not in mode:
-        raise ValueError("can't have unbuffered text I/O")
-    flags = _MODE_FLAGS[kinds[0]] | (os.O_RDWR if is_updated else os.O_RDONLY if "r" in mode else os.O_WRONLY)
-    if isinstance(file, int):
-        is_real = file < FIRST_DESCRIPTOR
-    else:  # such a read is no disk operation, because libraries cache it and so make it only in the first run
-        file = os.fspath(file)
-        is_real = flags == os.O_RDONLY and opener is None and _is_real_file(_absolute(file))
-    if is_real:
-        target = file if isinstance(file, int) else _absolute(file)
-        with harness():
-            return _real_open(target, mode, buffering, encoding, errors, newline, closefd)
-    descriptor = file if isinstance(file, int) else (opener or open_descriptor)(file, flags)
-    raw = _RawFile(file, descriptor, f"{kinds[0]}b{'+' * is_updated}", closefd)
-    if raw.seekable() and find_file(descriptor).inode is None:
-        raw.close()
-        raise os_error(errno.EISDIR, file)
-    if "a" in mode and raw.seekable():
-        raw.seek(0, os.SEEK_END)
-    return add_layers(raw, mode, buffering, encoding=encoding, errors=errors, newline=newline)
+def real_file(path: Any) -> str | None:
+    """Return the absolute path if ``path`` names a real file that the simulated disk does not hide."""
+    return name if _is_real_file(name := _absolute(path)) else None

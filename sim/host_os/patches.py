@@ -27,7 +27,18 @@ import trio
 
 from ..engine.escape_guard import harness, is_guarded_thread, is_importing, refuse
 from ..world.host import ProcessDied
-from . import descriptors, environment, files, hashes, native_files, sockets, threads, trio_api
+from . import (
+    descriptors,
+    environment,
+    file_objects,
+    files,
+    hashes,
+    memory_map,
+    sockets,
+    sqlite,
+    threads,
+    trio_api,
+)
 from .kernel import FIRST_DESCRIPTOR, Kernel, current_kernel, current_process
 from .rebinding import References
 from .watchdog import watch
@@ -200,7 +211,7 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "os.get_inheritable": _by_descriptor(_returns(False)),
     "fcntl.fcntl": _by_descriptor(descriptors.control),
     # Files
-    "builtins.open io.open": _by_path(files.open_file),
+    "builtins.open io.open": _by_path(file_objects.open_file),
     "os.open": _by_path(files.open_descriptor),
     "os.fsync os.fdatasync": _by_descriptor(files.fsync),
     "os.lseek": _by_descriptor(lambda fd, *where: files.find_file(fd).seek(*where)),
@@ -235,9 +246,9 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "tempfile.tempdir": _Fresh(lambda: "/tmp"),
     "dbm._defaultmod": _Fresh(lambda: dbm.dumb),  # for ``shelve``; the other kinds are written in C
     "dbm._modules": _Fresh(lambda: {"dbm.dumb": dbm.dumb}),
-    "mmap.mmap": _Class(native_files.MemoryMap),
-    "sqlite3.Connection": _Fresh(lambda: native_files.Connection),
-    "sqlite3.connect": native_files.connect,
+    "mmap.mmap": _Class(memory_map.MemoryMap),
+    "sqlite3.Connection": _Fresh(lambda: sqlite.Connection),
+    "sqlite3.connect": sqlite.connect,
     # Trio
     "trio.run": trio_api.run,
     "trio.to_thread.run_sync": trio_api.to_thread,
