@@ -47,11 +47,33 @@ plugins:
 
 nav:
   - Overview: index.md
-  - Tutorials:
-      - Build and test a replicated service: tutorial.md
-      - Find a bug in your own system: find-a-bug.md
-      - Test your code in the simulator: testing.md
+  - For operators:
+      - Deploy on three hosts: deploy.md
+      - Deploy with systemd or containers: packaging/README.md
+      - Run a cluster: operations.md
+      - Runbooks: runbooks.md
+      - Run Kubernetes on Tercet: kubernetes.md
+      - Authentication: auth.md
+      - Back up, restore and migrate: snapshots.md
+      - Web console: console.md
       - Balance a service with HAProxy: discovery-tutorial.md
+      - Performance: performance.md
+      - Reference:
+          - Command line: reference/cli.md
+          - Differences from etcd: reference/etcd-differences.md
+          - Supported platforms: reference/platforms.md
+          - Service discovery: reference/service-discovery.md
+          - Limits: reference/limits.md
+          - Security: SECURITY.md
+          - Changelog: CHANGELOG.md
+  - For application developers:
+      - Build and test a replicated service: tutorial.md
+      - Python client: client.md
+      - Synchronous client: sync-client.md
+      - Replicated state machines: state-machines.md
+      - Sessions, timers and events: state-machine-features.md
+      - Inspection, metrics and backups: state-machine-operations.md
+      - Embed a member: embed.md
       - Examples:
           - Overview: examples/README.md
           - Exclusive backup: examples/backup.md
@@ -64,8 +86,21 @@ nav:
           - Flask application: examples/webapp.md
           - Job scheduler as a state machine: examples/cron.md
           - Bank transfers: examples/bank.md
-  - Raft course:
-      - Overview: course/index.md
+      - Reference:
+          - Python API: reference/api.md
+          - v2 API: v2-api.md
+  - For test engineers:
+      - Choose a way to test: ways-to-test.md
+      - Find a bug in your own system: find-a-bug.md
+      - Test your code in the simulator: testing.md
+      - Run fault-injection campaigns: campaigns.md
+      - Check recorded histories: histories.md
+      - Bugs found: found.md
+      - Reference:
+          - Faults and workloads: faults.md
+          - Simulated hosts: reference/simulated-hosts.md
+  - For teachers and students:
+      - Raft course: course/index.md
       - Lessons: lessons.html
       - How the lab works: lab.md
       - Handouts:
@@ -91,43 +126,13 @@ nav:
           - zh/course/7-snapshots.md
           - zh/course/8-membership.md
           - 教师指南: zh/teaching.md
-  - How-to guides:
-      - Deploy on three hosts: deploy.md
-      - Run a cluster: operations.md
-      - Runbooks: runbooks.md
-      - Deploy with systemd or containers: packaging/README.md
-      - Run Kubernetes on Tercet: kubernetes.md
-      - Authentication: auth.md
-      - Back up, restore and migrate: snapshots.md
-      - Web console: console.md
-      - Python client: client.md
-      - Synchronous client: sync-client.md
-      - Replicated state machines: state-machines.md
-      - Sessions, timers and events: state-machine-features.md
-      - Inspection, metrics and backups: state-machine-operations.md
-      - Embed a member: embed.md
-      - Run fault-injection campaigns: campaigns.md
-      - Check recorded histories: histories.md
-  - Reference:
-      - Python API: reference/api.md
-      - Command line: reference/cli.md
-      - Differences from etcd: reference/etcd-differences.md
-      - Supported platforms: reference/platforms.md
-      - Service discovery: reference/service-discovery.md
-      - v2 API: v2-api.md
-      - Faults and workloads: faults.md
-      - Simulated hosts: reference/simulated-hosts.md
-      - Limits: reference/limits.md
-      - WAL format: log-format.md
-      - Names in Raft, etcd and Tercet: reference/names.md
-      - Glossary: reference/glossary.md
-      - Security: SECURITY.md
-      - Changelog: CHANGELOG.md
-  - Explanation:
+  - For contributors:
+      - Contributing: CONTRIBUTING.md
       - Architecture: architecture.md
       - Raft: raft.md
       - Structured concurrency: structured-concurrency.md
       - Storage: storage.md
-      - Performance: performance.md
-      - Bugs found: found.md
-  - Contributing: CONTRIBUTING.md
+      - Reference:
+          - WAL format: log-format.md
+          - Names in Raft, etcd and Tercet: reference/names.md
+          - Glossary: reference/glossary.md

@@ -294,7 +294,11 @@ def test_core_documents_exist() -> None:
     assert {"architecture.md", "faults.md", "log-format.md", "names.md"} <= {path.name for path in DOCS}
 
 
-@pytest.mark.parametrize("path", DOCS, ids=lambda path: str(path.relative_to(ROOT)))
+@pytest.mark.parametrize(
+    "path",
+    [*DOCS, ROOT / "README.md", ROOT / "CONTRIBUTING.md"],
+    ids=lambda path: str(path.relative_to(ROOT)),
+)
 def test_documented_names_exist(path: Path) -> None:
     assert unknown_references(path.read_text(), only_ours=path == NAMES) == []
 

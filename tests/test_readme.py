@@ -22,8 +22,8 @@ import pytest
 from .e2e.processes import CTL_TIMEOUT_ENV
 
 ROOT = Path(__file__).parent.parent
-#: The first is run by the fixture below, the others by continuous integration.
-SPECIAL = ("make cluster", "make test", "make test-ecosystem")
+#: The first is run by the fixture below, the second by continuous integration.
+SPECIAL = ("make cluster", "make test")
 
 
 @dataclass(frozen=True)
@@ -66,10 +66,8 @@ def _stable_output(command: Command) -> list[str]:
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Create a working directory in which the README's relative paths exist."""
-    made = tmp_path_factory.mktemp("readme")
-    (made / "tests").symlink_to(ROOT / "tests")
-    return made
+    """Create the working directory of the commands."""
+    return tmp_path_factory.mktemp("readme")
 
 
 def _environment() -> dict[str, str]:
@@ -120,7 +118,34 @@ ORDINARY = [
 
 def test_readme_shows_the_make_targets_and_ci_runs_both_test_targets() -> None:
     assert [c.line for c in commands() if c.line in SPECIAL] == list(SPECIAL)
-    assert set(SPECIAL[1:]) <= set((ROOT / ".ci" / "run").read_text().splitlines())
+    assert {"make test", "make test-ecosystem"} <= set((ROOT / ".ci" / "run").read_text().splitlines())
+
+
+@pytest.mark.parametrize("name", ["README.md", "README.zh.md"])
+def test_readme_has_at_most_150_lines(name: str) -> None:
+    assert len((ROOT / name).read_text().splitlines()) <= 150
+
+
+def test_readme_evidence_matches_the_pages_that_it_links_to() -> None:
+    def row(page: str, label: str) -> list[str]:
+        [line] = [line for line in (ROOT / page).read_text().splitlines() if line.startswith(f"| {label}")]
+        return [cell.strip() for cell in line.split("|")[2:-1]]
+
+    common, e2e, robustness, kubernetes = (
+        [int(cell) for cell in row("docs/reference/etcd-differences.md", label)]
+        for label in ("etcd 3.7.4 `common`", "etcd 3.7.4 `e2e`", "etcd 3.7.4 `robustness`", "Kubernetes 1.37")
+    )
+    _, listed, skipped, failed = map(sum, zip(common, e2e, robustness, strict=True))
+    assert (failed, kubernetes[1:]) == (0, [0, 0, 0])
+    claims = [
+        f"All {kubernetes[0]} storage tests",
+        f"{common[0] + e2e[0]} end-to-end tests and {robustness[0]} robustness scenarios",
+        f"{listed} cannot pass, and {skipped} skip themselves",
+        f"three members use {row('docs/performance.md', 'CPU time per request')[1]} times",
+        f"only {row('docs/performance.md', 'put, one client')[1]} times",
+    ]
+    readme = " ".join((ROOT / "README.md").read_text().split())
+    assert [claim for claim in claims if claim not in readme] == []
 
 
 def test_links_and_images_resolve() -> None:

@@ -1,28 +1,41 @@
-"""Check that the Chinese README shows the same commands and output as the English one."""
+"""Check that the Chinese README has the structure, code, links and figures of the English one."""
 
 from __future__ import annotations
 
 import re
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parent.parent
-_BLOCK = re.compile(r"```console\n.*?```", re.DOTALL)
+_LINK = r"\]\(([^)#]+)"
+#: The parts that a translation leaves unchanged.
+_PARTS = {
+    "outline": r"^(?:#+|-|\|)(?= )",
+    "code blocks": r"(?s)^```\w+\n.*?^```",
+    "code spans": r"`[^`\n]+`",
+    "links": _LINK,
+    "numbers": r"\d+(?:\.\d+)*",
+}
 
 
-def sections(file: str, heading: str) -> dict[str, list[str]]:
-    """Map each English heading to the console blocks in its section."""
-    parts = re.split(heading, (ROOT / file).read_text(), flags=re.MULTILINE)
-    return dict(zip(parts[1::2], map(_BLOCK.findall, parts[2::2]), strict=True))
+def comparable_text(name: str) -> str:
+    """Return a README without its code comments, with each link pointing to the English page."""
+    text = re.sub(r"  # .*", "", (ROOT / name).read_text())
+    return text.replace("docs/zh/", "docs/").replace("README.zh.md", "README.md")
 
 
-def test_chinese_readme_has_the_same_commands_as_the_english_one() -> None:
-    english = sections("README.md", r"^## (.*)$")
-    chinese = sections("README.zh.md", r"^## .*\n<!-- (.*) -->$")
-    assert len(chinese) >= 2
-    for heading, blocks in chinese.items():
-        assert blocks == english[heading], heading
+@pytest.mark.parametrize("part", _PARTS)
+def test_chinese_readme_matches_the_english_one_in_each_section(part: str) -> None:
+    def by_section(name: str) -> list[list[str]]:
+        sections = comparable_text(name).split("\n## ")
+        return [sorted(re.findall(_PARTS[part], section, re.MULTILINE)) for section in sections]
+
+    english = by_section("README.md")
+    assert any(english)
+    assert by_section("README.zh.md") == english
 
 
 def test_chinese_readme_links_resolve() -> None:
-    targets = re.findall(r"\]\(([^)#]+)\)", (ROOT / "README.zh.md").read_text())
+    targets = re.findall(_LINK, (ROOT / "README.zh.md").read_text())
     assert [target for target in targets if not (ROOT / target).exists()] == []
