@@ -128,18 +128,21 @@ def _api_reference() -> str:
 
 
 def _cli_reference() -> str:
-    sections = [_program_help("tercet")]
+    sections = [
+        ("tercet", _output("tercet", "--help")),
+        ("Flags of a member", _output("tercet", "--help-flags")),
+    ]
     for prefix, commands in (("tercet", COMMANDS), ("tercet sim", SIM_COMMANDS)):
         for name, (module, attribute) in commands.items():
             sections += _click_help(f"{prefix} {name}", getattr(import_module(module), attribute))
-    sections += map(_program_help, ("tercetctl", "tercetutl"))
+    sections += [(program, _output(program, "--help")) for program in ("tercetctl", "tercetutl")]
     body = "\n\n".join(f"## {title}\n\n```text\n{text.strip()}\n```" for title, text in sections)
     return f"# Command line\n\nThis page is generated from the output of `--help`.\n\n{body}\n"
 
 
-def _program_help(program: str) -> tuple[str, str]:
+def _output(program: str, option: str) -> str:
     path = Path(sys.executable).with_name(program)
-    return program, subprocess.check_output([path, "--help"], stderr=subprocess.STDOUT, text=True)
+    return subprocess.check_output([path, option], stderr=subprocess.STDOUT, text=True)
 
 
 def _click_help(title: str, command: click.Command) -> Iterator[tuple[str, str]]:

@@ -34,7 +34,7 @@ from .common.portable import UnsupportedPlatform, lock_memory, raise_open_files_
 from .config import MemberConfig
 from .connection_limits import ConnectionLimiter
 from .dial import listen
-from .flags.command_line import FlagError, Startup, UsageError, help_text, parse, usage_text
+from .flags.command_line import HELP, USAGE, FlagError, Startup, UsageError, flags_text, parse
 from .member import RunningMember, run_member
 from .proxies.v2.server import run_proxy, starts_as_proxy
 from .real.member_world import member_world
@@ -80,14 +80,14 @@ def run_command_line(
     try:
         startup = parse(arguments, environment, default_host())
     except UsageError as problem:
-        sys.stderr.write(f"{problem}\n{usage_text()}")
+        sys.stderr.write(f"{problem}\n{USAGE}")
         return 2
     except FlagError as problem:
-        sys.stderr.write(f"error verifying flags, {problem}. See 'tercet --help'.\n")
+        sys.stderr.write(f"error verifying flags, {problem}. See 'tercet --help-flags'.\n")
         return 1
     if startup.show:
         version = version_text(startup.config.reported_version)
-        sys.stdout.write(help_text() if startup.show == "help" else version)
+        sys.stdout.write({"help": HELP, "flags": flags_text(), "version": version}[startup.show])
         return 0
     return _run(startup, environment, arguments, player)
 
@@ -114,7 +114,7 @@ def _run(
         sys.stderr.write(f"tercet: {problem}\n")
         return 1
     except OSError as problem:
-        sys.stderr.write(f"error verifying flags, {describe(problem)}. See 'tercet --help'.\n")
+        sys.stderr.write(f"error verifying flags, {describe(problem)}. See 'tercet --help-flags'.\n")
         return 1
     metrics = getattr(world.probe, "metrics", None)
     if isinstance(metrics, Metrics):

@@ -1,7 +1,7 @@
 """Randomized flags for real members, so that a short run reaches rarely used code paths.
 
 They are the counterpart of ``sim.faults.knobs``: the seed picks small values, the plan records them, and
-every member receives them. A program's ``--help`` output determines which flags it supports.
+every member receives them. A program's help determines which flags it supports.
 """
 
 from __future__ import annotations
@@ -77,9 +77,15 @@ def format_flags(flags: Mapping[str, int]) -> tuple[str, ...]:
 
 @cache
 def _flags_of(program: tuple[str, ...]) -> frozenset[str]:
-    """Return the flags listed by ``--help``; empty if the program fails to start or times out."""
+    """Return the flags that the program's help lists; empty if the program fails to start or times out."""
+    listed = _flags_printed(program, "--help")
+    # etcd lists its flags in --help. Tercet's --help refers to a second page.
+    return _flags_printed(program, "--help-flags") if "help-flags" in listed else listed
+
+
+def _flags_printed(program: tuple[str, ...], option: str) -> frozenset[str]:
     try:
-        result = subprocess.run([*program, "--help"], capture_output=True, text=True, timeout=_HELP_SECONDS)
+        result = subprocess.run([*program, option], capture_output=True, text=True, timeout=_HELP_SECONDS)
     except (OSError, subprocess.TimeoutExpired):
         return frozenset()
     return frozenset(re.findall(r"--([a-z][a-z0-9-]+)", result.stdout + result.stderr))

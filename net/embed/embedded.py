@@ -93,7 +93,7 @@ def member(
         timeout: The timeout of each request in seconds, > 0.
         user: The user name, if the cluster has authentication enabled.
         password: The user's password.
-        flags: etcd's flags, as listed by ``tercet --help``, for example ``data_dir="n1.data"``. A flag with
+        flags: etcd's flags, as in ``tercet --help-flags``, for example ``data_dir="n1.data"``. A flag with
             several values accepts a list. The peer URLs default to this member's entry in
             ``initial_cluster``, and ``log_level`` defaults to ``"warn"``.
 

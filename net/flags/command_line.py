@@ -14,12 +14,12 @@ from typing import Final
 
 from tercet.net.config import MemberConfig
 
-from .flag_table import FLAGS, TABLE, Effect, suggestion
+from .flag_table import FLAGS, PRINT_AND_EXIT, TABLE, Effect, suggestion
 from .flag_values import parser_flag, read_value
 from .goflags.parser import Dialect, FlagError, UndefinedFlag, Value, by_name, parse_flags
 from .resolve import resolve
 
-__all__ = ["FlagError", "Startup", "UsageError", "help_text", "parse", "settings_of", "usage_text"]
+__all__ = ["HELP", "USAGE", "FlagError", "Startup", "UsageError", "flags_text", "parse", "settings_of"]
 
 
 class UsageError(FlagError):
@@ -30,7 +30,7 @@ class UsageError(FlagError):
 class Startup:
     """The parsed command line: run ``config``, or only print the version or the help."""
 
-    show: str = ""  # "", "version" or "help"
+    show: str = ""  # "", "version", "help" or "flags"
     config: MemberConfig = field(default_factory=MemberConfig)
     warnings: tuple[str, ...] = ()
     machines: tuple[str, ...] = ()  # user state machines; see ``net.startup.state_machine_loader``
@@ -51,6 +51,8 @@ def parse(arguments: Sequence[str], environment: Mapping[str, str], default_host
     given = _read_arguments(arguments)
     if given.get("help") or given.get("h"):
         return Startup("help")
+    if given.get("help-flags"):
+        return Startup("flags")
     if given.get("version"):
         reported = str(given.get("reported-version", MemberConfig().reported_version))
         return Startup("version", MemberConfig(reported_version=reported))
@@ -150,7 +152,7 @@ def _variable(name: str) -> str:
 def _read_environment(
     given: Mapping[str, Value], environment: Mapping[str, str], warnings: list[str]
 ) -> dict[str, Value]:
-    known = {_variable(flag.name): flag for flag in TABLE if flag.name not in ("h", "help", "version")}
+    known = {_variable(flag.name): flag for flag in TABLE if flag.name not in PRINT_AND_EXIT}
     found: dict[str, Value] = {}
     for variable in sorted(environment):
         text = environment[variable]
@@ -172,53 +174,46 @@ def _read_environment(
     return found
 
 
-_MEMBER_USAGE: Final = """\
+#: The text of ``tercet --help``. It fits on a terminal of 24 lines and 80 columns.
+HELP: Final = """\
+Usage: tercet [FLAGS]   run one member, with etcd's flags or --config-file FILE
+       tercet COMMAND   run a tool; each one has its own --help
+
+Run a cluster (read and write keys with tercetctl or any etcd client):
+  cluster               run a local 3-member cluster; start here
+  top                   monitor the leader, replication lag and fault tolerance
+  certs                 generate TLS certificates for members and clients
+  dns                   serve the service registry over DNS
+  gateway, grpc-proxy   run a TCP or gRPC proxy
+  openapi               print the OpenAPI description of the JSON gateway
+Test under faults (for your own Python code, use @tercet.simulate in pytest):
+  campaign              run workloads under faults against Tercet or etcd
+  check                 check a recorded history for linearizability
+Learn Raft:
+  lesson                play interactive lessons
+  lab                   implement Raft yourself and test it under faults
+  trace                 replay and branch a recorded run in the browser
+Develop Tercet:
+  sim                   simulate a cluster, or model-check the Raft core
+  bench                 benchmark against etcd
+  fuzz, fuzz-cost       search for requests that stop or stall a member
+
+'tercet --help-flags' lists a member's flags. --version prints the version.
+"""
+#: The usage shown after an error. It is short so that the error stays visible.
+USAGE: Final = """\
 Usage:
 
   tercet [flags]              run one member; accepts etcd's flags
   tercet --config-file FILE   run one member from a YAML file; ignores other flags and variables
+
+'tercet --help-flags' lists the flags, and 'tercet --help' the commands.
 """
-_USAGE: Final = f"""\
-{_MEMBER_USAGE}\
-  tercet cluster              run a local 3-member cluster; start here
-  tercet --version            print the version
-
-Read and write keys with tercetctl or any etcd client. Each command has its own --help.
-
-Operate a cluster:
-  tercet top                  monitor the leader, replication lag and fault tolerance
-  tercet certs                generate TLS certificates for members and clients
-  tercet dns                  serve the service registry over DNS (see tercetctl register --help)
-  tercet gateway start        run a TCP proxy to the reachable members
-  tercet grpc-proxy start     run a gRPC proxy, optionally with a key namespace
-  tercet openapi              print the OpenAPI description of the JSON gateway
-
-Test your own system:
-  tercet campaign run         run a workload under faults, check it and shrink failures
-  tercet check FILE           check a recorded history for linearizability
-
-Learn Raft:
-  tercet lesson play          play interactive Raft lessons
-  tercet lab new              implement Raft yourself and test it under faults
-  tercet trace play FILE      replay and branch a recorded run in the browser
-
-Develop Tercet:
-  tercet sim run --seed 7     simulate a cluster with faults (sim explore: the core only)
-  tercet bench                benchmark against etcd
-  tercet fuzz                 fuzz the client and peer ports
-  tercet fuzz-cost            search for requests that stall a member
-
-The flags of a member follow. Write each as -f v, -f=v, --f v or --f=v, or set the variable ETCD_F."""
 
 
-def usage_text() -> str:
-    """Return the usage shown after an error; it is short so that the error stays visible."""
-    return f"{_MEMBER_USAGE}\n'tercet --help' lists all flags and commands.\n"
-
-
-def help_text() -> str:
-    """Return the text of ``tercet --help``."""
-    lines = [_USAGE]
+def flags_text() -> str:
+    """Return the text of ``tercet --help-flags``."""
+    lines = ["The flags of a member. Write each as -f v, -f=v, --f v or --f=v, or set the variable ETCD_F."]
     for group in dict.fromkeys(flag.group for flag in TABLE if flag.group):
         lines.append(f"\n{group}:")
         for flag in TABLE:

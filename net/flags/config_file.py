@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import yaml
 
-from .flag_table import FLAGS, Flag, Kind, suggestion
+from .flag_table import FLAGS, PRINT_AND_EXIT, Flag, Kind, suggestion
 from .flag_values import read_value
 from .goflags.go_format import parse_int
 from .goflags.parser import FlagError, Value
@@ -84,7 +84,7 @@ def read_config_file(path: str, warnings: list[str]) -> dict[str, Value]:
     found: dict[str, Value] = {}
     for key, value in _settings(document, ""):
         flag = FLAGS.get(_NESTED.get(key, key))
-        if flag is None or flag.name in ("h", "help", "version"):
+        if flag is None or flag.name in PRINT_AND_EXIT:
             hint = "" if flag else suggestion(key)
             warnings.append(f"unrecognized setting {key} in {path} is ignored{hint}")
         elif value not in (None, "", []):

@@ -1,6 +1,6 @@
 """The table of server flags: name, type, default and effect.
 
-``net.flags`` derives parsing, validation, ``ETCD_*`` variables, ``--config-file`` keys and ``--help``
+``net.flags`` derives parsing, validation, ``ETCD_*`` variables, ``--config-file`` keys and ``--help-flags``
 from this table. It covers the flags of etcd 3.4 to 3.7, so that startup scripts written for etcd keep
 working. The effects are:
 
@@ -19,7 +19,7 @@ from typing import Final
 from tercet.core.suggest import closest_match
 from tercet.net.common.compatibility import ETCD_VERSION
 
-__all__ = ["FLAGS", "TABLE", "Effect", "Flag", "Kind", "suggestion"]
+__all__ = ["FLAGS", "PRINT_AND_EXIT", "TABLE", "Effect", "Flag", "Kind", "suggestion"]
 
 
 class Kind(Enum):
@@ -451,9 +451,12 @@ _OTHER = (
     ),
     Flag("value-cache-bytes", _U, "16777216", "Tercet", _USED, "Memory for values that are also on disk."),
     Flag("version", _B, "false", "Tercet", _USED, "Print the version and exit."),
-    Flag("help", _B, "false", "Tercet", _USED, "Print this help and exit."),
+    Flag("help", _B, "false", "Tercet", _USED, "Print the commands and exit."),
+    Flag("help-flags", _B, "false", "Tercet", _USED, "Print this list and exit."),
     Flag("h", _B, "false", "", _USED, ""),
 )
+#: These flags start no member. They have no variable and no key in the configuration file.
+PRINT_AND_EXIT: Final = ("h", "help", "help-flags", "version")
 
 #: etcd 3.4 and 3.5 prefix these flags with "experimental-"; 3.6 does not. Both forms are accepted.
 _EXPERIMENTAL: Final = frozenset(flag.name for flag in _OTHER if flag.group == "Features") | {
@@ -482,7 +485,7 @@ _OBSOLETE: Final = tuple(
     )
 )  # fmt: skip
 _PLAIN: Final = _MEMBER + _CLUSTERING + _SECURITY + _MONITORING + _OTHER
-#: All flags, in ``--help`` order.
+#: All flags, in the order of ``--help-flags``.
 TABLE: Final[tuple[Flag, ...]] = _PLAIN + _with_prefix(_PLAIN) + _OBSOLETE
 #: All flags, by name.
 FLAGS: Final[Mapping[str, Flag]] = MappingProxyType({flag.name: flag for flag in TABLE})

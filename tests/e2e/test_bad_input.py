@@ -57,7 +57,7 @@ def test_invalid_configuration_prints_one_line_and_exits_with_1(tmp_path: Path) 
     assert (done.returncode, done.stdout) == (1, "")
     assert done.stderr == (
         "error verifying flags, --election-timeout[100ms] should be at least as 5 times as"
-        " --heartbeat-interval[100ms]. See 'tercet --help'.\n"
+        " --heartbeat-interval[100ms]. See 'tercet --help-flags'.\n"
     )
 
 

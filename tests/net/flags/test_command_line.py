@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tercet.__main__ import COMMANDS
-from tercet.net.flags.command_line import FlagError, UsageError, help_text, parse
-from tercet.net.flags.flag_table import FLAGS, TABLE, Kind
+from tercet.net.flags.command_line import HELP, FlagError, UsageError, flags_text, parse
+from tercet.net.flags.flag_table import FLAGS, PRINT_AND_EXIT, TABLE, Kind
 from tercet.net.flags.flag_values import read_value
 from tercet.net.telemetry.log_rotation import Rotation
 
@@ -356,8 +356,9 @@ def test_invalid_duration_is_rejected(text: str) -> None:
         read_value(FLAGS["grpc-keepalive-interval"], text)
 
 
-def test_every_visible_flag_appears_in_help() -> None:
-    text = help_text()
+def test_every_visible_flag_appears_in_help_flags() -> None:
+    assert parse(["--help-flags"], {}).show == "flags"
+    text = flags_text()
     for flag in TABLE:
         if flag.group:
             assert f"--{flag.name} " in text
@@ -365,16 +366,27 @@ def test_every_visible_flag_appears_in_help() -> None:
     assert len(FLAGS) == len(TABLE)
 
 
-def test_help_lists_every_command_and_has_each_heading_once() -> None:
-    text = help_text()
-    assert [name for name in (*COMMANDS, "sim") if f"\n  tercet {name} " not in text] == []
+def test_help_lists_every_command_and_refers_to_the_flags_and_simulate() -> None:
+    rows = [line.split("  ")[1] for line in HELP.splitlines() if line.startswith("  ")]
+    assert {name for row in rows if row for name in row.split(", ")} == {*COMMANDS, "sim"}
+    assert "tercet --help-flags" in HELP
+    assert "tercet.simulate" in HELP
+
+
+def test_help_and_the_next_prompt_fit_on_one_screen() -> None:
+    assert len(HELP.splitlines()) < 24
+    assert max(map(len, HELP.splitlines())) < 80
+
+
+def test_help_flags_has_each_heading_once() -> None:
+    text = flags_text()
     headings = [line for line in text.splitlines() if line.endswith(":")]
     assert len(headings) == len(set(headings))
 
 
 def test_every_flag_is_accepted_with_its_default() -> None:
     for flag in TABLE:
-        if flag.name not in ("h", "help", "version"):
+        if flag.name not in PRINT_AND_EXIT:
             words = [f"--{flag.name}={flag.default}", "--advertise-client-urls=http://localhost:2379"]
             assert parse(words, {}).warnings == ()
 
