@@ -34,6 +34,7 @@ from .engine.escape_guard import Escape
 from .faults.catalog import Schedule, Trait, generate_schedule, has_trait
 from .faults.client_faults import client_names
 from .faults.divergence import alarm_drill
+from .faults.fault_atlas import SimFaultAtlas
 from .faults.knobs import Knobs, generate_knobs, member_options, override_knobs
 from .faults.nemesis import FaultInterval, Nemesis
 from .faults.operator import Operator
@@ -53,14 +54,51 @@ _MEMBER_ID = re.compile(r"\d{12,}")  # longer than any index or term
 _UNUSED_KEY = b"\0probe"
 
 
-class ClientContext:
+class ClientContext(Protocol):
     """The environment of one workload client.
 
     ``stop`` is set after healing, when the client should finish. ``number`` counts clients from 0. A client
     that is killed and restarted counts as a new client, and its number increases by ``count``.
     """
 
+    number: int
+    count: int
+    host: str
+    stop: trio.Event
     #: Factor by which a client scales its timeouts and liveness bounds.
+    timeout_factor: float
+
+    @property
+    def world(self) -> World:
+        """The world of the client's host."""
+
+    @property
+    def endpoints(self) -> tuple[str, ...]:
+        """The client URLs of the current members."""
+
+    def is_paused(self, number: int) -> bool:
+        """Return whether the host of client ``number`` is paused and so cannot observe anything."""
+
+    def should_retry(self) -> bool:
+        """Return whether the client should retry a call whose outcome is indeterminate."""
+
+    def now(self) -> int:
+        """Return the run's true time in ns, for the history. The members' clocks may differ from it."""
+
+    def client(
+        self, endpoint: int | None = None, request_timeout: float = 5.0, login: tuple[str, str] | None = None
+    ) -> RpcClient:
+        """Return a client for ``async with``.
+
+        Args:
+            endpoint: Index of the only member to use. None uses all, in a different rotation for each client.
+            login: Credentials, for clusters that may enable authentication.
+        """
+
+
+class _SimClientContext:
+    """The ``ClientContext`` of a simulated client."""
+
     timeout_factor = 1.0
 
     def __init__(self, sim: SimWorld, cluster: Cluster, number: int, count: int) -> None:
@@ -73,32 +111,27 @@ class ClientContext:
 
     @property
     def world(self) -> World:
-        """The world of the client's host."""
         return self._sim.world_for(self.host)
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """The client URLs of the current members."""
         return self._cluster.endpoints
 
-    def next_incarnation(self) -> ClientContext:
+    def next_incarnation(self) -> _SimClientContext:
         """Return the context for the client's next incarnation."""
-        found = ClientContext(self._sim, self._cluster, self.number + self.count, self.count)
+        found = _SimClientContext(self._sim, self._cluster, self.number + self.count, self.count)
         found.stop = self.stop
         return found
 
     def is_paused(self, number: int) -> bool:
-        """Return whether the host of client ``number`` is paused and so cannot observe anything."""
         return self._sim.host(client_names(self.count)[number % self.count]).paused
 
     def should_retry(self) -> bool:
-        """Return whether the client should retry a call whose outcome is indeterminate."""
         if self._sim.clients_retry:
             self._sim.host(self.host).count("tried again")
         return self._sim.clients_retry
 
     def now(self) -> int:
-        """Return true virtual time in ns, for the history. The members' clocks may differ from it."""
         return self._sim.engine.now
 
     def client(
@@ -107,12 +140,6 @@ class ClientContext:
         request_timeout: float = 5.0,
         login: tuple[str, str] | None = None,
     ) -> RpcClient:
-        """Return a client for ``async with``.
-
-        Args:
-            endpoint: Index of the only member to use. None uses all, in a different rotation for each client.
-            login: Credentials, for clusters that may enable authentication.
-        """
         urls = self._cluster.endpoints
         first = (self.number if endpoint is None else endpoint) % len(urls)
         chosen = (urls[first:] + urls[:first]) if endpoint is None else (urls[first],)
@@ -248,9 +275,9 @@ class _Run:
         self.seconds = seconds
         self.violations: list[Violation] = []
         self._began = 0
-        self.operator = Operator(sim, cluster)
+        self.operator = Operator(sim, cluster, SimFaultAtlas(sim, cluster))
         self.nemesis = Nemesis(sim, cluster.names, cluster.leader, self.operator, cluster.needs_snapshot)
-        self._contexts = [ClientContext(sim, cluster, number, clients) for number in range(clients)]
+        self._contexts = [_SimClientContext(sim, cluster, number, clients) for number in range(clients)]
         self._may_lose = any(has_trait(fault, Trait.DESTRUCTIVE) for fault in plan)
         # when the last fsync started before healing completes; a slow disk lasts until then
         self._disks_done = 0.0
@@ -322,7 +349,7 @@ class _Run:
             self.violations.append(violation)
             self._logs_before_drill = {}
 
-    def _client_program(self, first: ClientContext) -> Program:
+    def _client_program(self, first: _SimClientContext) -> Program:
         incarnations = [first]
 
         async def program(_: World) -> None:

@@ -11,7 +11,7 @@ import time
 from collections.abc import Generator, Iterable
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, cast
+from typing import Final
 
 import msgspec
 import trio
@@ -113,7 +113,7 @@ async def _observe(plan: Plan) -> tuple[RunResult, Record]:
             async with trio.open_nursery() as clients:
                 for number in range(plan.clients):
                     setting = RealClientContext(lambda: tuple(urls), number, plan.clients, stop, began)
-                    clients.start_soon(workload.client, cast(Any, setting))
+                    clients.start_soon(workload.client, setting)
                 await trio.sleep(plan.seconds)
                 stop.set()
                 clients.cancel_scope.deadline = trio.current_time() + _FINISH_SECONDS

@@ -6,7 +6,7 @@ therefore started in isolation, so that it cannot affect the others, and is then
 
 from __future__ import annotations
 
-from typing import Any, Final, cast
+from typing import Final
 
 import trio
 
@@ -25,7 +25,7 @@ class ProcessFaultAtlas(FaultAtlas):
     """Tracks the members of one ``ProcessCluster`` whose disks may be corrupted."""
 
     def __init__(self, world: Processes, members: Members) -> None:
-        super().__init__(cast(Any, world), cast(Any, members))
+        super().__init__(world)
         self._world, self._members = world, members
 
     async def detects_corruption(self, name: str, kind: str) -> bool:

@@ -20,7 +20,7 @@ _WRITES = ("put", "delete", "txn")
 
 
 class RealClientContext:
-    """The counterpart of ``sim.run.ClientContext`` for real clients. Time is relative to ``began_ns``."""
+    """The ``sim.run.ClientContext`` of a real client. Time is relative to ``began_ns``."""
 
     timeout_factor = 5.0  # the host may be busy with other work
 

@@ -10,14 +10,15 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable, Iterable
-from typing import Any, Final, cast
+from typing import Final
 from urllib.parse import urlsplit
 
 import trio
 
 from tercet.core.wire.peer import MAGIC, FrameDecoder, Hello
-from tercet.sim.world.link import Link
+from tercet.sim.world.link import Link, LinkEnd
 
+from .disk import ProcessDisk
 from .tcp_relay import Relay, RelayConnection
 
 __all__ = ["CLIENTS", "ProxyNetwork", "RealHost", "RunClock"]
@@ -49,10 +50,13 @@ class RunClock:
 
 
 class RealHost:
-    """A host, with the interface that the fault injectors use."""
+    """A real host. It implements ``sim.faults.hosts.TargetHost``."""
 
     stalled_until = 0  # for ``Link``
+    on_io: Callable[[str, str, str], None] | None = None  # for ``Link``
     process = None  # for ``Nemesis``, which inspects only simulated processes
+
+    disk: ProcessDisk  # set by ``Members``; the clients' host has none
 
     def __init__(self, name: str, clock: RunClock) -> None:
         self.name = name
@@ -62,7 +66,6 @@ class RealHost:
         self.refuses = False
         self.in_service = True  # False: only the operator may start its member
         self.isolated = False  # all traffic to and from the host is blocked
-        self.disk: Any = None  # a ``ProcessDisk``; clients have none
 
     def is_armed(self, operation: str) -> bool:
         """Return False: a real fault takes effect at once instead of waiting for an operation."""
@@ -102,7 +105,7 @@ class ProxyNetwork:
         found = self._links.get((source, target))
         if found is None:
             ends = self.host(source), self.host(target)
-            found = self._links[source, target] = Link(cast(Any, self.clock), *cast(Any, ends))
+            found = self._links[source, target] = Link(self.clock, *ends)
             found.latency = found.jitter = 0  # loopback already has real latency
         return found
 
@@ -129,14 +132,14 @@ class ProxyNetwork:
 
     # Connections.
 
-    def reset_between(self, one: RealHost, other: RealHost) -> int:
+    def reset_between(self, one: LinkEnd, other: LinkEnd) -> int:
         """Reset every connection between two hosts at both ends, and return their number."""
         found = self._between(one, other)
         for _, connection in found:
             connection.reset()
         return len(found)
 
-    def half_open_between(self, one: RealHost, other: RealHost) -> int:
+    def half_open_between(self, one: LinkEnd, other: LinkEnd) -> int:
         """Make the connections between two hosts half-open by resetting ``one``'s end; return their
         number.
         """
@@ -145,7 +148,7 @@ class ProxyNetwork:
             connection.make_half_open(client=link_filter.source == one.name)
         return len(found)
 
-    def _between(self, one: RealHost, other: RealHost) -> list[tuple[_LinkFilter, RelayConnection]]:
+    def _between(self, one: LinkEnd, other: LinkEnd) -> list[tuple[_LinkFilter, RelayConnection]]:
         connections = [connection for relay in self._relays for connection in relay.lines]
         filtered = [
             (connection.chunk_filter, connection)

@@ -13,7 +13,7 @@ import tempfile
 import time
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, NamedTuple, cast
+from typing import Final, NamedTuple
 
 import msgspec
 import trio
@@ -221,7 +221,7 @@ class _Run:
     """One run, with the phases of ``sim.run`` in real time."""
 
     nemesis: Nemesis
-    operator: Operator
+    operator: Operator[Processes, Members]
     world: Processes
     members: Members
 
@@ -236,12 +236,8 @@ class _Run:
         async with trio.open_nursery() as nursery:
             self.world = world = Processes(cluster, nursery, self.plan.seed)
             self.members = members = Members(world, nursery, entries_retained(self.plan.knobs or {}))
-            # For SUPPORTED_FAULTS, the operator and the nemesis use only what these classes provide.
-            self.operator = Operator(cast(Any, world), cast(Any, members))
-            self.operator.atlas = ProcessFaultAtlas(world, members)
-            self.nemesis = Nemesis(
-                cast(Any, world), members.names, members.leader, self.operator, members.left_behind
-            )
+            self.operator = Operator(world, members, ProcessFaultAtlas(world, members))
+            self.nemesis = Nemesis(world, members.names, members.leader, self.operator, members.left_behind)
             try:
                 self.progress(f"starting {self.plan.nodes} members")
                 await members.start()
@@ -270,7 +266,7 @@ class _Run:
         self.began = time.time_ns()
         async with trio.open_nursery() as clients:
             for number in range(self.plan.clients):
-                clients.start_soon(self.workload.client, cast(Any, self._client_context(number, stop, began)))
+                clients.start_soon(self.workload.client, self._client_context(number, stop, began))
             self.progress(f"{len(self.plan.schedule or ())} faults in {self.plan.seconds:g} s")
             self.nemesis.play(self.plan.schedule or ())
             await trio.sleep(self.plan.seconds)

@@ -1,7 +1,7 @@
 """The counterparts of ``sim.world.world.SimWorld`` and ``sim.cluster.Cluster`` for real processes.
 
-They let ``sim.faults.nemesis.Nemesis`` play the same schedules with the same injectors, as far as those act
-only on links and processes. ``sim.faults.operator.Operator`` runs its jobs through the same calls.
+``Processes`` implements ``sim.faults.hosts.Hosts``, and ``Members`` implements
+``sim.faults.operator.OperatedCluster``. The nemesis, the injectors and the operator run on them.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class Processes:
         self.engine = Scheduler(seed, nursery)
         self.network = ProxyNetwork(self.engine)
         #: Reports to the nemesis that a fault has taken effect: the member's name and the operation.
-        self.on_crash_point: Callable[[str, str], None] = lambda name, operation: None
+        self.on_crash_point: Callable[[str, str], None] | None = None
         self.processes = processes
         self._nursery = nursery
         self.retired: dict[str, None] = {}  # removed members, which are not restarted
@@ -147,6 +147,11 @@ class Processes:
         last = self.processes.tail(name).rpartition("\n")[2]
         self.failures.append(Violation(Checker.CRASH, "unexpected exit", last[:500], name, self.now))
 
+    def report_full_disk(self, name: str) -> None:
+        """Tell the nemesis that a member's disk has become full."""
+        if self.on_crash_point is not None:
+            self.on_crash_point(name, "disk-full")
+
     def pause(self, name: str) -> None:
         self.host(name).paused = True
         self.processes.kill(name, signal.SIGSTOP)
@@ -218,7 +223,7 @@ class Members:
         self._peer_ports[name] = current.port, alternate.port
         self._processes.advertised[name], self._client_ports[name] = current.port, clients.port
         self._world.host(name).disk = ProcessDisk(
-            self._processes, name, lambda: self._world.on_crash_point(name, "disk-full")
+            self._processes, name, lambda: self._world.report_full_disk(name)
         )
         for function in (current.run, alternate.run, clients.run, lambda: self._poll_status(name)):
             self._nursery.start_soon(function)

@@ -3,24 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol, TypeAlias
+from typing import Protocol, TypeAlias, TypeVar
 
 from ..world.link import Link
 from ..world.overrides import Overrides
-from ..world.world import SimWorld
+from .hosts import Hosts
 from .kind import Fault
 from .operator import Job
 
 __all__ = ["FaultContext", "Heal", "cut", "others"]
 
 Heal: TypeAlias = Callable[[], None]
+HostsT_co = TypeVar("HostsT_co", bound=Hosts, covariant=True)
 
 
-class FaultContext(Protocol):
-    """The environment in which a fault injector runs."""
+class FaultContext(Protocol[HostsT_co]):
+    """The environment in which a fault injector runs.
+
+    An injector that also works on real processes (``Trait.REAL``) takes a ``FaultContext[Hosts]``. One that
+    needs the simulator takes a ``FaultContext[SimWorld]``.
+    """
 
     @property
-    def sim(self) -> SimWorld: ...
+    def sim(self) -> HostsT_co: ...
 
     @property
     def nodes(self) -> tuple[str, ...]:
@@ -47,7 +52,7 @@ class FaultContext(Protocol):
         """Have the operator run a job. Return None if there is no operator or nothing to do."""
 
 
-def others(context: FaultContext, names: tuple[str, ...]) -> list[str]:
+def others(context: FaultContext[Hosts], names: tuple[str, ...]) -> list[str]:
     """Return the hosts that faults may target, excluding ``names``."""
     return [name for name in context.nodes if name not in names]
 

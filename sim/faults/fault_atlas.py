@@ -8,40 +8,42 @@ before the next one is corrupted. Exiting with a corruption error is the expecte
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
+
 from tercet.core.errors import Corruption
 
 from ..cluster import Cluster
 from ..engine.seeds import stream
 from ..violation import Checker, Violation
 from ..world.world import SimWorld
+from .hosts import Hosts
 from .wal_corruption import CORRUPTIONS
 
-__all__ = ["FaultAtlas", "all_errors_are"]
+__all__ = ["FaultAtlas", "SimFaultAtlas", "all_errors_are"]
 
 _POLL_SECONDS = 0.05
 
 
-class FaultAtlas:
+class FaultAtlas(ABC):
     """Quarantines members of one cluster. The caller must quarantine at most one at a time."""
 
-    def __init__(self, sim: SimWorld, cluster: Cluster) -> None:
-        self._sim = sim
-        self._cluster = cluster
+    def __init__(self, hosts: Hosts) -> None:
+        self._hosts = hosts
         self._quarantines: list[tuple[str, int, int | None]] = []  # (host, start, end) in virtual ns
         self.violations: list[Violation] = []  # corruption that a member failed to detect
 
     def quarantine(self, name: str) -> None:
         """Cut a member's power and take it out of service, so that other faults do not restart it."""
-        host = self._sim.host(name)
-        self._sim.crash(name, "keep")
+        host = self._hosts.host(name)
+        self._hosts.crash(name, "keep")
         host.in_service = False
-        self._quarantines.append((name, self._sim.engine.now, None))
+        self._quarantines.append((name, self._hosts.engine.now, None))
 
     def release(self) -> None:
         """Return the most recently quarantined member to service."""
         name, since, _ = self._quarantines.pop()
-        self._quarantines.append((name, since, self._sim.engine.now))
-        self._sim.host(name).in_service = True
+        self._quarantines.append((name, since, self._hosts.engine.now))
+        self._hosts.host(name).in_service = True
 
     def expects(self, when: int, name: str, error: BaseException) -> bool:
         """Return whether injected corruption explains a program's failure at ``when`` (virtual ns)."""
@@ -49,6 +51,19 @@ class FaultAtlas:
             name == quarantined and since <= when and (until is None or when <= until)
             for quarantined, since, until in self._quarantines
         )
+
+    @abstractmethod
+    async def detects_corruption(self, name: str, kind: str) -> bool:
+        """Corrupt a quarantined member's disk and start it. Return True if it must not keep its data."""
+
+
+class SimFaultAtlas(FaultAtlas):
+    """The fault atlas of a simulated cluster, whose members must refuse to run with a corrupt WAL."""
+
+    def __init__(self, sim: SimWorld, cluster: Cluster) -> None:
+        super().__init__(sim)
+        self._sim = sim
+        self._cluster = cluster
 
     async def detects_corruption(self, name: str, kind: str) -> bool:
         """Corrupt a quarantined member's disk and start it. Return True once it has refused to run."""

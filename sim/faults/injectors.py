@@ -1,7 +1,8 @@
 """Every kind of fault: its properties, its description and its injector, in one record each.
 
 An injector takes the fault context, the fault and the target hosts. It injects the fault and returns a
-function that heals exactly that fault, or None if the fault did not apply.
+function that heals exactly that fault, or None if the fault did not apply. The context is a
+``FaultContext[Hosts]`` if the kind has ``Trait.REAL``, and a ``FaultContext[SimWorld]`` otherwise.
 
 To add a kind, add a function here and run ``docs/update_tables.py``. The order of the functions determines
 which faults a seed generates, and Hypothesis shrinks toward the first ones.
@@ -11,7 +12,9 @@ from __future__ import annotations
 
 from ..engine.engine import SECOND
 from ..world.link import Link, MessageFault
+from ..world.world import SimWorld
 from .context import FaultContext, Heal, cut, others
+from .hosts import Hosts
 from .kind import INSTANT, REGISTERED, Fault, Trait, failpoint_of, fault_kind
 from .message_faults import install_proxies, isolate_until_snapshot_needed, withhold
 from .operator import Job, Operator
@@ -25,7 +28,7 @@ _MS = 1_000_000
 
 
 @fault_kind("partition", "partition", "some", Trait.REAL)
-def _partition(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _partition(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Partition a group of members from the rest, in both directions. Clients reach all members."""
     peers = others(context, targets)
     network = context.sim.network
@@ -34,40 +37,40 @@ def _partition(context: FaultContext, fault: Fault, targets: tuple[str, ...]) ->
 
 
 @fault_kind("isolate", "partition", "one", Trait.REAL, client_weight=3)
-def _isolate(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _isolate(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Partition one member from the rest."""
     return _partition(context, fault, targets)
 
 
 @fault_kind("isolate-leader", "partition", "leader", Trait.REAL | Trait.MEMBER_ONLY)
-def _isolate_leader(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _isolate_leader(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Isolate the current leader. No effect without a leader."""
     return _partition(context, fault, targets)
 
 
 @fault_kind("one-way", "partition", "pair", Trait.REAL)
-def _one_way(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _one_way(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Drop traffic from one member to another."""
     links = context.sim.network.links(targets[:1], targets[1:])
     return cut(links) if links else None
 
 
 @fault_kind("deaf", "partition", "one", Trait.REAL)
-def _deaf(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _deaf(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Drop traffic from all members to the target."""
     links = context.sim.network.links(others(context, targets), targets)
     return cut(links) if links else None
 
 
 @fault_kind("mute", "partition", "one", Trait.REAL)
-def _mute(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _mute(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Drop traffic from the target to all members."""
     links = context.sim.network.links(targets, others(context, targets))
     return cut(links) if links else None
 
 
 @fault_kind("bridge", "partition", "one", Trait.REAL)
-def _bridge(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _bridge(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Split the cluster into two halves that both reach the target."""
     peers = others(context, targets)
     half = len(peers) // 2
@@ -77,7 +80,7 @@ def _bridge(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> He
 
 
 @fault_kind("ring", "partition", "all", Trait.REAL)
-def _ring(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _ring(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Let each member receive only from the successors that form a majority with it."""
     nodes = context.nodes
     count = len(nodes)
@@ -90,32 +93,32 @@ def _ring(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal
 
 
 @fault_kind("latency", "delay", "one", Trait.REAL, unit="ms", amounts=(1, 100), client_weight=2)
-def _latency(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+def _latency(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Add latency, and half as much jitter, to all links of the host, including client links."""
     return _add_latency(_links_of(context, targets[0]), fault)
 
 
 @fault_kind("wan-latency", "delay", "all", Trait.REAL, unit="ms", amounts=(5, 100), durations=(1000, 8000))
-def _wan_latency(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+def _wan_latency(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Add latency, and half as much jitter, between members but not to clients."""
     return _add_latency(context.sim.network.links(context.nodes, context.nodes), fault)
 
 
 @fault_kind("loss", "loss", "one", Trait.REAL, unit="%", amounts=(1, 30))
-def _loss(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+def _loss(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Delay segments on the host's links by TCP retransmission (200 ms, doubling)."""
     return _set_on_links(context, _links_of(context, targets[0]), "loss", fault.amount / 100)
 
 
 @fault_kind("bandwidth", "delay", "one", Trait.REAL, unit="kB/s", amounts=(10, 500))
-def _bandwidth(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+def _bandwidth(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Limit the bandwidth of the host's links."""
     rate = max(1, fault.amount) * 1000
     return _set_on_links(context, _links_of(context, targets[0]), "bytes_per_second", rate)
 
 
 @fault_kind("clog", "clog", "one", Trait.REAL)
-def _clog(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+def _clog(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Hold traffic to the host, then deliver it in a burst."""
     links = context.sim.network.links(list(context.sim.hosts), targets)
     for link in links:
@@ -129,49 +132,49 @@ def _clog(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal
 
 
 @fault_kind("duplicate", "repeat", "one", Trait.MEMBER_ONLY, unit="%", amounts=(1, 50))
-def _duplicate(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _duplicate(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Deliver peer messages again, including old ones, up to 4 s later."""
     return install_proxies(context, targets[0], "duplicate_rate", fault.amount / 100, 0.0)
 
 
 @fault_kind("reorder", "repeat", "one", Trait.MEMBER_ONLY, unit="%", amounts=(1, 50))
-def _reorder(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _reorder(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Hold peer messages for up to 4 s while others pass."""
     return install_proxies(context, targets[0], "delay_rate", fault.amount / 100, 0.0)
 
 
 @fault_kind("corrupt", "damage", "one", Trait.MEMBER_ONLY, unit="%", amounts=(1, 20))
-def _corrupt(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _corrupt(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Flip a bit in a peer frame. The checksum detects it and the peers reconnect."""
     return install_proxies(context, targets[0], "corrupt_rate", fault.amount / 100, 0.0)
 
 
 @fault_kind("no-appends", "filter", "one", Trait.MEMBER_ONLY)
-def _no_appends(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _no_appends(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Withhold AppendEntries requests to and from the member."""
     return withhold(context, targets[0], "AppendRequest")
 
 
 @fault_kind("no-responses", "filter", "one", Trait.MEMBER_ONLY)
-def _no_responses(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _no_responses(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Withhold AppendEntries responses."""
     return withhold(context, targets[0], "AppendReply")
 
 
 @fault_kind("no-heartbeats", "filter", "one", Trait.MEMBER_ONLY)
-def _no_heartbeats(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _no_heartbeats(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Withhold heartbeats and their responses."""
     return withhold(context, targets[0], "HeartbeatReply", "HeartbeatRequest")
 
 
 @fault_kind("no-votes", "filter", "one", Trait.MEMBER_ONLY)
-def _no_votes(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _no_votes(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Withhold vote requests, votes and TimeoutNow messages."""
     return withhold(context, targets[0], "TimeoutNow", "VoteReply", "VoteRequest")
 
 
 @fault_kind("no-reads", "filter", "one", Trait.MEMBER_ONLY)
-def _no_reads(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _no_reads(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Withhold ReadIndex requests and responses."""
     return withhold(context, targets[0], "ReadIndexReply", "ReadIndexRequest")
 
@@ -180,7 +183,7 @@ def _no_reads(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> 
     "black-hole", "snapshot", "one", Trait.REAL | Trait.MEMBER_ONLY | Trait.SHORT_LOG,
     durations=(2000, 10000),
 )  # fmt: skip
-def _black_hole(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _black_hole(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Isolate a member until it needs a snapshot to catch up."""
     return isolate_until_snapshot_needed(context, targets[0], context.end_early)
 
@@ -189,7 +192,7 @@ def _black_hole(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -
     "cut-snapshot", "snapshot", "one", Trait.REAL | Trait.MEMBER_ONLY | Trait.SHORT_LOG, unit="frames",
     amounts=(1, 4), durations=(3000, 10000),
 )  # fmt: skip
-def _cut_snapshot(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _cut_snapshot(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Like ``black-hole``, then break each snapshot transfer after k frames."""
     allow_snapshots = install_proxies(context, targets[0], "snapshot_frames", fault.amount, 0)
     reconnect = isolate_until_snapshot_needed(context, targets[0], lambda heal: heal())
@@ -197,7 +200,7 @@ def _cut_snapshot(context: FaultContext, fault: Fault, targets: tuple[str, ...])
 
 
 @fault_kind("tcp-split", "tcp-split", "all", Trait.GENTLE, unit="%", amounts=(1, 80))
-def _tcp_split(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+def _tcp_split(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Split deliveries into two parts, 50 us apart."""
     hosts = list(context.sim.hosts)
     links = context.sim.network.links(hosts, hosts)
@@ -205,7 +208,7 @@ def _tcp_split(context: FaultContext, fault: Fault, targets: tuple[str, ...]) ->
 
 
 @fault_kind("reset", "reset", "one", Trait.REAL | Trait.LOCAL, durations=INSTANT)
-def _reset(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _reset(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Reset all connections of the host."""
     sim = context.sim
     host = sim.host(targets[0])
@@ -214,7 +217,7 @@ def _reset(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Hea
 
 
 @fault_kind("half-open", "reset", "one", Trait.REAL | Trait.LOCAL, durations=INSTANT)
-def _half_open(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _half_open(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Drop the host's connections without notifying the other ends."""
     sim = context.sim
     host = sim.host(targets[0])
@@ -223,27 +226,27 @@ def _half_open(context: FaultContext, fault: Fault, targets: tuple[str, ...]) ->
 
 
 @fault_kind("refuse", "reset", "one", Trait.REAL | Trait.LOCAL)
-def _refuse(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _refuse(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Reject new connections."""
     return _on_host(context, targets[0], "refuses", True, False)
 
 
 @fault_kind("kill", "crash", "one", Trait.REAL | Trait.LOCAL, client_weight=6)
-def _kill(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _kill(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Kill the process with SIGKILL. The page cache survives and the kernel closes the connections."""
     name = targets[0]
     return (lambda: _restart(context, name)) if context.sim.kill(name) else None
 
 
 @fault_kind("power-cut", "crash", "one", Trait.LOCAL)
-def _power_cut(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _power_cut(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Cut the power. Unsynced writes survive fully, not at all, as a torn prefix or as random sectors."""
     name = targets[0]
     return (lambda: _restart(context, name)) if context.sim.crash(name) else None
 
 
 @fault_kind("power-cut-all", "crash", "all", Trait.LOCAL)
-def _power_cut_all(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _power_cut_all(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Cut the power of all members simultaneously."""
     down = [name for name in context.nodes if context.sim.crash(name)]
 
@@ -258,7 +261,7 @@ def _power_cut_all(context: FaultContext, fault: Fault, targets: tuple[str, ...]
     "crash-at-disk", "crash", "one", Trait.ARMED | Trait.LOCAL, unit="k",
     amounts=(1, 200),
 )  # fmt: skip
-def _crash_at_disk(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _crash_at_disk(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Cut the power at the k-th disk operation from now."""
     return context.arm(targets[0], "disk", fault.amount)
 
@@ -266,7 +269,7 @@ def _crash_at_disk(context: FaultContext, fault: Fault, targets: tuple[str, ...]
 @fault_kind(
     "crash-in-sync", "crash", "one", Trait.ARMED | Trait.LOCAL, unit="k", amounts=(1, 20),
 )  # fmt: skip
-def _crash_in_sync(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _crash_in_sync(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Cut the power just before the k-th fsync completes."""
     return context.arm(targets[0], "sync", fault.amount)
 
@@ -274,7 +277,7 @@ def _crash_in_sync(context: FaultContext, fault: Fault, targets: tuple[str, ...]
 @fault_kind(
     "torn-write", "crash", "one", Trait.ARMED | Trait.LOCAL, unit="k", amounts=(1, 20),
 )  # fmt: skip
-def _torn_write(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _torn_write(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Cut the power during the k-th fsync, keeping only some sectors of the last write."""
     armed = context.arm(targets[0], "sync", fault.amount)
     disk = context.sim.host(targets[0]).disk
@@ -285,7 +288,7 @@ def _torn_write(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -
     "crash-at-point", "crash", "one", Trait.ARMED | Trait.LOCAL | Trait.MEMBER_ONLY, unit="k",
     amounts=(1, 100), at_points=12,
 )  # fmt: skip
-def _crash_at_point(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _crash_at_point(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Cut the power at the k-th failpoint hit."""
     return context.arm(targets[0], failpoint_of(fault.kind) or "point", fault.amount)
 
@@ -294,7 +297,9 @@ def _crash_at_point(context: FaultContext, fault: Fault, targets: tuple[str, ...
     "crash-at-rare-point", "crash", "one", Trait.ARMED | Trait.LOCAL | Trait.MEMBER_ONLY, unit="k",
     amounts=(1, 8),
 )  # fmt: skip
-def _crash_at_rare_point(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _crash_at_rare_point(
+    context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]
+) -> Heal | None:
     """Cut the power at the k-th hit of a rare failpoint.
 
     These are in WAL rotation and release, recovery, snapshot installation and defragmentation.
@@ -303,13 +308,13 @@ def _crash_at_rare_point(context: FaultContext, fault: Fault, targets: tuple[str
 
 
 @fault_kind("crash-at-network", "crash", "one", Trait.ARMED | Trait.LOCAL, unit="k", amounts=(1, 400))
-def _crash_at_network(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _crash_at_network(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Cut the power at the k-th network operation."""
     return context.arm(targets[0], "network", fault.amount)
 
 
 @fault_kind("pause", "pause", "one", Trait.REAL | Trait.LOCAL, client_weight=6)
-def _pause(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _pause(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Pause the process with SIGSTOP. The kernel continues to receive."""
     name = targets[0]
     if context.sim.host(name).paused or not context.sim.running(name):
@@ -322,57 +327,61 @@ def _pause(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Hea
     "pause-at-step", "step", "one", Trait.ARMED | Trait.TESTBED, unit="k", amounts=(1, 50),
     durations=(200, 8000),
 )  # fmt: skip
-def _pause_at_step(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _pause_at_step(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Pause the process just before the k-th task step from now."""
     return context.arm(targets[0], "step", fault.amount)
 
 
 @fault_kind("slow-cpu", "pause", "one", Trait.LOCAL, unit="us", amounts=(50, 5000))
-def _slow_cpu(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+def _slow_cpu(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Add a cost to every task wake-up."""
     host = context.sim.host(targets[0])
     return context.overrides.put(host, "step_ns", max(1, fault.amount) * 1000, 0)
 
 
 @fault_kind("stall-after-fsync", "stall", "one", Trait.LOCAL | Trait.MEMBER_ONLY, unit="ms", amounts=(1, 400))
-def _stall_after_fsync(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _stall_after_fsync(
+    context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]
+) -> Heal | None:
     """Stall after each WAL write, before sending or applying anything; at most 2.4 s in a row."""
     return _stall(context, targets[0], "wal.append.after", fault.amount)
 
 
 @fault_kind("stall-after-apply", "stall", "one", Trait.LOCAL | Trait.MEMBER_ONLY, unit="ms", amounts=(1, 400))
-def _stall_after_apply(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _stall_after_apply(
+    context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]
+) -> Heal | None:
     """Stall after applying entries, before responding to clients."""
     return _stall(context, targets[0], "loop.applied", fault.amount)
 
 
 @fault_kind("slow-apply", "stall", "one", _WORK, unit="ms", amounts=(20, 3000), durations=(1000, 5000))
-def _slow_apply(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _slow_apply(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Make applying each batch of entries take time, while the event loop keeps running."""
     return context.operate(Job(apply_slowly), fault, targets)
 
 
 @fault_kind("slow-reads", "stall", "all", _WORK, unit="ms", amounts=(5, 300), durations=(1000, 5000))
-def _slow_reads(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _slow_reads(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Queue every read, and make each of its first 2 steps take time, while the event loop keeps running."""
     return context.operate(Job(read_slowly), fault, targets)
 
 
 @fault_kind("stalled-readers", "stall", "one", _WORK, durations=(1000, 5000))
-def _stalled_readers(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _stalled_readers(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Open 144 watches and reads on 8 connections and read no response. The run gets small memory limits."""
     return context.operate(Job(stop_reading), fault, targets)
 
 
 @fault_kind("clock-rate", "clock", "one", Trait.LOCAL, unit="ppm", amounts=(-50000, 50000), client_weight=3)
-def _clock_rate(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+def _clock_rate(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Make the host's clocks run fast or slow."""
     clock = context.sim.host(targets[0]).clock
     return context.overrides.put(clock, "rate_ppm", 1_000_000 + fault.amount, 1_000_000)
 
 
 @fault_kind("clock-skew", "clock", "one", Trait.LOCAL | Trait.WALL_CLOCK, unit="ms", amounts=(-60000, 60000))
-def _clock_skew(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+def _clock_skew(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Offset the wall clock."""
     clock = context.sim.host(targets[0]).clock
     clock.jump(fault.amount * _MS)
@@ -383,7 +392,7 @@ def _clock_skew(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -
     "clock-jump", "clock", "one", Trait.LOCAL | Trait.WALL_CLOCK, unit="ms", amounts=(4, 262000),
     client_weight=1,
 )  # fmt: skip
-def _clock_jump(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _clock_jump(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Step the wall clock, and step it back at the end."""
     return _clock_skew(context, fault, targets)
 
@@ -392,14 +401,14 @@ def _clock_jump(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -
     "clock-leap", "clock", "one", Trait.LOCAL | Trait.CLOCK_LEAP, unit="ms", amounts=(100, 5000),
     durations=INSTANT, client_weight=2,
 )  # fmt: skip
-def _clock_leap(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+def _clock_leap(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Advance the wall and monotonic clocks permanently, as after a suspend."""
     context.sim.host(targets[0]).clock.advance(fault.amount * _MS)
     return _noop
 
 
 @fault_kind("clock-strobe", "clock", "one", Trait.LOCAL | Trait.WALL_CLOCK, unit="ms", amounts=(10, 5000))
-def _clock_strobe(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+def _clock_strobe(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Step the wall clock back and forth every 20 ms."""
     clock = context.sim.host(targets[0]).clock
     state = {"on": True, "ahead": False}
@@ -420,7 +429,7 @@ def _clock_strobe(context: FaultContext, fault: Fault, targets: tuple[str, ...])
 
 
 @fault_kind("slow-disk", "disk", "one", Trait.LOCAL, unit="times", amounts=(2, 200))
-def _slow_disk(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+def _slow_disk(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Multiply the duration of fsync."""
     disk = context.sim.host(targets[0]).disk
     return context.overrides.put(disk, "slow_factor", max(1, fault.amount), 1)
@@ -430,7 +439,9 @@ def _slow_disk(context: FaultContext, fault: Fault, targets: tuple[str, ...]) ->
     "fault-at-rare-point", "disk", "all", Trait.LOCAL | Trait.MEMBER_ONLY, unit="ms", amounts=(1, 300),
     durations=(2000, 10000),
 )  # fmt: skip
-def _fault_at_rare_point(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _fault_at_rare_point(
+    context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]
+) -> Heal | None:
     """Slow a member's disk and break its peer connections at a rare failpoint.
 
     At the first hit of each, fsyncs are 1,000 times slower for 1 s, and the amount is the delay before the
@@ -443,7 +454,7 @@ def _fault_at_rare_point(context: FaultContext, fault: Fault, targets: tuple[str
     "compact", "compaction", "one", Trait.REAL | Trait.LOCAL | Trait.ON_REQUEST | Trait.GENTLE,
     unit="revisions", amounts=(0, 40),
 )  # fmt: skip
-def _compact(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _compact(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Compact every 100 ms, keeping k revisions. Every second compaction is physical."""
     return context.operate(Job(Operator.compact), fault, targets)
 
@@ -452,13 +463,13 @@ def _compact(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> H
     "defragment", "compaction", "one", Trait.REAL | Trait.LOCAL | Trait.ON_REQUEST | Trait.GENTLE,
     durations=INSTANT,
 )  # fmt: skip
-def _defragment(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _defragment(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Defragment a member."""
     return context.operate(Job(Operator.defragment), fault, targets)
 
 
 @fault_kind("move-leader", "transfer", "one", Trait.REAL | Trait.ON_REQUEST | Trait.GENTLE, durations=INSTANT)
-def _move_leader(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _move_leader(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Transfer leadership to the member."""
     return context.operate(Job(Operator.move_leader), fault, targets)
 
@@ -467,13 +478,13 @@ def _move_leader(context: FaultContext, fault: Fault, targets: tuple[str, ...]) 
     "grow", "members", "all", Trait.REAL | Trait.ON_REQUEST, unit="learner", amounts=(0, 1),
     durations=(1000, 6000),
 )  # fmt: skip
-def _grow(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _grow(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Add a voter, or add and promote a learner. Remove it at the end."""
     return context.operate(Job(Operator.grow, reconfigures=True), fault, targets)
 
 
 @fault_kind("replace", "members", "one", Trait.REAL | Trait.ON_REQUEST, durations=INSTANT)
-def _replace(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _replace(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Replace a member with a new one on a new host."""
     return context.operate(Job(Operator.replace, reconfigures=True), fault, targets)
 
@@ -482,7 +493,7 @@ def _replace(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> H
     "rolling-restart", "members", "all", Trait.REAL | Trait.ON_REQUEST, unit="k", amounts=(1, 4),
     durations=INSTANT,
 )  # fmt: skip
-def _rolling_restart(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _rolling_restart(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Restart each member with a new peer URL and other flags (``sim.faults.operator.CONFIGURATIONS``).
 
     k selects the configuration; 1 is a version upgrade.
@@ -491,55 +502,55 @@ def _rolling_restart(context: FaultContext, fault: Fault, targets: tuple[str, ..
 
 
 @fault_kind("wipe", "disk-corruption", "one", Trait.REAL | Trait.ON_REQUEST, durations=INSTANT)
-def _wipe(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _wipe(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Erase a member's disk, remove the member and add it again."""
     return context.operate(Job(Operator.wipe, corrupts=True), fault, targets)
 
 
 @fault_kind("rot", "disk-corruption", "one", Trait.REAL | Trait.ON_REQUEST, durations=INSTANT)
-def _rot(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _rot(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Flip a bit in a stopped member's WAL. It must fail to start, and is replaced."""
     return context.operate(Job(Operator.corrupt_wal, corrupts=True), fault, targets)
 
 
 @fault_kind("misread", "disk-corruption", "one", Trait.ON_REQUEST, durations=INSTANT)
-def _misread(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _misread(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Return a wrong bit from the WAL at startup. The member stops and restarts."""
     return context.operate(Job(Operator.corrupt_wal, corrupts=True), fault, targets)
 
 
 @fault_kind("old-sector", "disk-corruption", "one", Trait.ON_REQUEST, durations=INSTANT)
-def _old_sector(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _old_sector(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Revert a WAL sector, as after a lost or misdirected write. Handled like ``rot``."""
     return context.operate(Job(Operator.corrupt_wal, corrupts=True), fault, targets)
 
 
 @fault_kind("cut-tail", "disk-corruption", "one", Trait.REAL | Trait.ON_REQUEST, durations=INSTANT)
-def _cut_tail(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _cut_tail(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Truncate a WAL file. Handled like ``rot``."""
     return context.operate(Job(Operator.corrupt_wal, corrupts=True), fault, targets)
 
 
 @fault_kind("forgetful-disk", "disk-corruption", "one", Trait.ON_REQUEST)
-def _forgetful_disk(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _forgetful_disk(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Ignore a member's fsyncs, then cut its power and replace it."""
     return context.operate(Job(Operator.lose_syncs, corrupts=True), fault, targets)
 
 
 @fault_kind("auth", "auth", "all", Trait.REAL | Trait.ON_REQUEST)
-def _auth(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _auth(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Enable authentication, and disable it at the end. Clients log in."""
     return context.operate(Job(Operator.authenticate), fault, targets)
 
 
 @fault_kind("long-pause", "client", "client", Trait.ON_REQUEST, durations=(3000, 9000))
-def _long_pause(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _long_pause(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Pause a client for longer than the TTL of its leases."""
     return _pause(context, fault, targets)
 
 
 @fault_kind("lost-keep-alives", "client", "client", Trait.ON_REQUEST, durations=(1000, 8000))
-def _lost_keep_alives(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _lost_keep_alives(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Drop traffic from a client to the members, but not the reverse."""
     return cut(context.sim.network.links(targets, others(context, targets)))
 
@@ -548,7 +559,7 @@ def _lost_keep_alives(context: FaultContext, fault: Fault, targets: tuple[str, .
     "slow-watcher", "client", "client", Trait.ON_REQUEST, unit="kB/s", amounts=(1, 20),
     durations=(1000, 8000),
 )  # fmt: skip
-def _slow_watcher(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _slow_watcher(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Throttle traffic to a client. At the end, break its connections so that it resumes its watches."""
     links = context.sim.network.links(others(context, targets), targets)
     unthrottle = _set_on_links(context, links, "bytes_per_second", max(1, fault.amount) * 1000)
@@ -561,7 +572,7 @@ def _slow_watcher(context: FaultContext, fault: Fault, targets: tuple[str, ...])
 
 
 @fault_kind("client-retry", "client", "all", Trait.ON_REQUEST, durations=(1000, 8000))
-def _client_retry(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _client_retry(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Make clients retry indeterminate calls. Each retry is a separate operation in the history."""
     return context.overrides.put(context.sim, "clients_retry", True, False)
 
@@ -570,7 +581,7 @@ def _client_retry(context: FaultContext, fault: Fault, targets: tuple[str, ...])
     "disk-full", "full", "one", Trait.ARMED | Trait.REAL | Trait.LOCAL | Trait.ON_REQUEST | Trait.SHORT_LOG,
     unit="kB", amounts=(0, 2),
 )  # fmt: skip
-def _disk_full(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _disk_full(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Leave almost no free space. The member stops, and restarts at the end."""
     armed, disk = context.arm(targets[0], "disk-full", 0), context.sim.host(targets[0]).disk
     capacity = disk.used() + fault.amount * 1000
@@ -581,7 +592,7 @@ def _disk_full(context: FaultContext, fault: Fault, targets: tuple[str, ...]) ->
     "disk-errors", "errors", "one", Trait.ARMED | Trait.LOCAL | Trait.ON_REQUEST, unit="k", amounts=(1, 20),
     at_points=6,
 )  # fmt: skip
-def _disk_errors(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _disk_errors(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Fail the k-th disk operation with EIO or ENOSPC.
 
     A failed write may stay readable without being durable. The member stops, and restarts at the end.
@@ -595,40 +606,40 @@ def _disk_errors(context: FaultContext, fault: Fault, targets: tuple[str, ...]) 
 
 
 @fault_kind("lying-disk", "lies", "one", Trait.DESTRUCTIVE)
-def _lying_disk(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+def _lying_disk(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Ignore fsync of files and directories, including in atomic replacements."""
     disk = context.sim.host(targets[0]).disk
     return context.overrides.put(disk, "lying", True, False)
 
 
 @fault_kind("overload", "full", "leader", Trait.FOR_WORKLOADS | Trait.ON_REQUEST)
-def _overload(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _overload(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Make the leader reject its own proposals as too many, including the expiry of leases."""
     return context.operate(Job(Operator.overload), fault, targets)
 
 
 @fault_kind("cut-link", "link", "pair", Trait.TESTBED)
-def _cut_link(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _cut_link(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Drop traffic between two hosts, in both directions."""
     links = context.sim.network.links(targets, targets)
     return cut(links) if links else None
 
 
 @fault_kind("slow-link", "link", "pair", Trait.TESTBED | Trait.ON_SEND, unit="ms", amounts=(1, 4000))
-def _slow_link(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _slow_link(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Delay what one host sends to another."""
     links = context.sim.network.links(targets[:1], targets[1:])
     return _add_latency(links, fault) if links else None
 
 
 @fault_kind("slow-sender", "link", "one", Trait.TESTBED | Trait.ON_SEND, unit="ms", amounts=(1, 4000))
-def _slow_sender(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+def _slow_sender(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Delay everything that the host sends. If this starts within a broadcast, only some copies are late."""
     return _add_latency(context.sim.network.links(targets, context.sim.hosts), fault)
 
 
 @fault_kind("loss-all", "link", "all", Trait.TESTBED, unit="%", amounts=(10, 40))
-def _loss_all(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+def _loss_all(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Like ``loss``, on all links. A datagram is dropped."""
     hosts = context.sim.hosts
     return _set_on_links(context, context.sim.network.links(hosts, hosts), "loss", fault.amount / 100)
@@ -638,13 +649,13 @@ def _loss_all(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> 
     "delay-message", "message", "pair", Trait.TESTBED | Trait.ON_SEND, unit="ms", amounts=(1, 4000),
     durations=INSTANT,
 )  # fmt: skip
-def _delay_message(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _delay_message(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Delay the next message from one host to another. Datagrams and other connections overtake it."""
     return _on_next_message(context, targets, MessageFault("delay", fault.amount * _MS))
 
 
 @fault_kind("drop-message", "message", "pair", Trait.TESTBED | Trait.ON_SEND, durations=INSTANT)
-def _drop_message(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _drop_message(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Lose the next message from one host to another. With TCP, this resets its connection."""
     return _on_next_message(context, targets, MessageFault("drop"))
 
@@ -653,7 +664,9 @@ def _drop_message(context: FaultContext, fault: Fault, targets: tuple[str, ...])
     "duplicate-message", "message", "pair", Trait.TESTBED | Trait.ON_SEND, unit="ms", amounts=(1, 4000),
     durations=INSTANT,
 )  # fmt: skip
-def _duplicate_message(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+def _duplicate_message(
+    context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]
+) -> Heal | None:
     """Deliver the next message from one host to another again later, if it is a datagram."""
     return _on_next_message(context, targets, MessageFault("duplicate", fault.amount * _MS))
 
@@ -661,14 +674,16 @@ def _duplicate_message(context: FaultContext, fault: Fault, targets: tuple[str, 
 # -- helpers ----------------------------------------------------------------------------------------
 
 
-def _links_of(context: FaultContext, name: str) -> list[Link]:
+def _links_of(context: FaultContext[Hosts], name: str) -> list[Link]:
     """Return all links to and from a host, including those of clients."""
     hosts = list(context.sim.hosts)
     network = context.sim.network
     return network.links([name], hosts) + network.links(hosts, [name])
 
 
-def _on_next_message(context: FaultContext, targets: tuple[str, ...], fault: MessageFault) -> Heal | None:
+def _on_next_message(
+    context: FaultContext[Hosts], targets: tuple[str, ...], fault: MessageFault
+) -> Heal | None:
     links = context.sim.network.links(targets[:1], targets[1:])
     for link in links:
         link.message_faults.append(fault)
@@ -690,7 +705,7 @@ def _add_latency(links: list[Link], fault: Fault) -> Heal:
     return heal
 
 
-def _set_on_links(context: FaultContext, links: list[Link], field: str, value: float) -> Heal:
+def _set_on_links(context: FaultContext[Hosts], links: list[Link], field: str, value: float) -> Heal:
     """Override a link field whose default is 0."""
     heals = [context.overrides.put(link, field, value, 0) for link in links]
 
@@ -701,7 +716,7 @@ def _set_on_links(context: FaultContext, links: list[Link], field: str, value: f
     return heal
 
 
-def _on_host(context: FaultContext, name: str, field: str, value: bool, after: bool) -> Heal | None:
+def _on_host(context: FaultContext[Hosts], name: str, field: str, value: bool, after: bool) -> Heal | None:
     host = context.sim.host(name)
     if getattr(host, field) == value:
         return None
@@ -709,7 +724,7 @@ def _on_host(context: FaultContext, name: str, field: str, value: bool, after: b
     return lambda: setattr(host, field, after)
 
 
-def _restart(context: FaultContext, name: str) -> None:
+def _restart(context: FaultContext[Hosts], name: str) -> None:
     context.sim.restart(name)
 
 
@@ -725,6 +740,6 @@ def _noop() -> None:
     pass
 
 
-def _stall(context: FaultContext, name: str, point: str, milliseconds: int) -> Heal:
+def _stall(context: FaultContext[SimWorld], name: str, point: str, milliseconds: int) -> Heal:
     """Stall a host's program whenever it hits a failpoint."""
     return context.overrides.put(context.sim.host(name), "stalls", {point: max(1, milliseconds) * _MS}, {})

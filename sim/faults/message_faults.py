@@ -8,6 +8,7 @@ from typing import Final
 from ..engine.engine import SECOND
 from ..world.message_proxy import Proxy
 from .context import FaultContext, Heal, cut, others
+from .hosts import Hosts
 
 __all__ = ["install_proxies", "isolate_until_snapshot_needed", "withhold"]
 
@@ -15,7 +16,7 @@ _POLL_INTERVAL: Final = SECOND // 10  # polling interval for an isolated member
 
 
 def install_proxies(
-    context: FaultContext, name: str, field: str, value: object, default: object
+    context: FaultContext[Hosts], name: str, field: str, value: object, default: object
 ) -> Heal | None:
     """Install faulty proxies between a member and its peers, and reset their connections to use them."""
     sim, peers = context.sim, others(context, (name,))
@@ -34,18 +35,18 @@ def install_proxies(
     return heal if heals else None
 
 
-def _reset(context: FaultContext, name: str, peers: list[str]) -> None:
+def _reset(context: FaultContext[Hosts], name: str, peers: list[str]) -> None:
     for other in peers:
         context.sim.network.reset_between(context.sim.host(name), context.sim.host(other))
 
 
-def withhold(context: FaultContext, name: str, *message_types: str) -> Heal | None:
+def withhold(context: FaultContext[Hosts], name: str, *message_types: str) -> Heal | None:
     """Drop the messages of these types to and from a member."""
     return install_proxies(context, name, "withheld", frozenset(message_types), frozenset())
 
 
 def isolate_until_snapshot_needed(
-    context: FaultContext, name: str, then: Callable[[Heal], None]
+    context: FaultContext[Hosts], name: str, then: Callable[[Heal], None]
 ) -> Heal | None:
     """Isolate a member and call ``then`` once it needs a snapshot. Healing resets connections, losing their
     data.

@@ -1,4 +1,4 @@
-"""The nemesis: executes a fault schedule in a simulated world and heals every fault.
+"""The nemesis: executes a fault schedule on simulated or real hosts and heals every fault.
 
 ``sim.faults.injectors`` implements each kind. ``Nemesis`` puts the schedule on the engine's event heap,
 resolves the target "leader" when a fault starts, and records the interval and targets of every fault that
@@ -16,10 +16,10 @@ from tercet.core.errors import Corruption
 
 from ..world.host import DISK_FAILURES, Process
 from ..world.overrides import Overrides
-from ..world.world import SimWorld
 from .catalog import KINDS, LEADER, Fault, Schedule, Trait, failpoint_of
 from .context import Heal
 from .fault_atlas import all_errors_are
+from .hosts import Hosts
 from .operator import Job
 
 __all__ = ["FaultInterval", "Nemesis"]
@@ -55,7 +55,7 @@ class Nemesis:
 
     def __init__(
         self,
-        sim: SimWorld,
+        sim: Hosts,
         nodes: Sequence[str],
         leader: Callable[[], str | None],
         operator: OperatorInjector | None = None,
@@ -180,7 +180,7 @@ class Nemesis:
         """Return the target host names, or None if there is no leader or a target does not exist yet."""
         leader = self._leader() if LEADER in fault.targets else None
         names = [leader if name == LEADER else name for name in fault.targets]
-        existing = tuple(name for name in names if name in self.sim.hosts)
+        existing = tuple(name for name in names if name is not None and name in self.sim.hosts)
         return existing if len(existing) == len(names) else None
 
     def arm(self, name: str, operation: str, count: int) -> Heal | None:

@@ -8,9 +8,9 @@ unfinished jobs.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.rpc_errors import RpcError
@@ -22,9 +22,21 @@ from tercet.net.world import World
 from ..cluster import Cluster
 from ..world.world import SimWorld
 from .fault_atlas import FaultAtlas
+from .hosts import Hosts
 from .kind import Fault
 
-__all__ = ["CONFIGURATIONS", "LOGIN", "USER", "Job", "Operator", "Task", "call_unary", "with_login"]
+__all__ = [
+    "CONFIGURATIONS",
+    "LOGIN",
+    "USER",
+    "Job",
+    "OperatedCluster",
+    "Operator",
+    "SimOperator",
+    "Task",
+    "call_unary",
+    "with_login",
+]
 
 #: Credentials of root, and of a user who may read and write ``k/``.
 LOGIN: Final = ("root", "root's")
@@ -51,7 +63,7 @@ Heal: TypeAlias = Callable[[], None]
 class Job(NamedTuple):
     """The operator's work for one fault. Only one job that reconfigures or corrupts runs at a time."""
 
-    run: Callable[[Operator, RpcClient, Task], Awaitable[None]]
+    run: Callable[[Operator[Any, Any], RpcClient, Task], Awaitable[None]]
     reconfigures: bool = False  # changes the membership
     corrupts: bool = False  # damages a disk, and then replaces its member
 
@@ -65,10 +77,56 @@ class Task:
         self.ending = False
 
 
-class Operator:
-    """Runs administrative jobs against one cluster."""
+class _MemberState(Protocol):
+    @property
+    def persisted_index(self) -> int: ...
 
-    def __init__(self, sim: SimWorld, cluster: Cluster) -> None:
+
+class OperatedCluster(Protocol):
+    """What the operator needs from a simulated or real cluster. See ``sim.cluster.Cluster``."""
+
+    upgrading: bool
+
+    @property
+    def names(self) -> tuple[str, ...]: ...
+
+    @property
+    def endpoints(self) -> tuple[str, ...]: ...
+
+    @property
+    def nodes(self) -> Mapping[str, object]:
+        """An object for each member that has started. A restart replaces the object."""
+
+    @property
+    def states(self) -> Mapping[str, _MemberState]: ...
+
+    def leader(self) -> str | None: ...
+
+    def client_url(self, name: str) -> str: ...
+
+    def peer_url(self, name: str, *, moved: bool = False) -> str: ...
+
+    def host_at(self, url: str) -> str: ...
+
+    def start_one(self, name: str) -> object: ...
+
+    def reconfigure(self, name: str, **fields: Any) -> None: ...
+
+    def join(self, name: str, peers: Sequence[str]) -> None: ...
+
+    def leave(self, name: str) -> None: ...
+
+    def move(self, name: str) -> None: ...
+
+
+HostsT = TypeVar("HostsT", bound=Hosts)
+ClusterT = TypeVar("ClusterT", bound=OperatedCluster)
+
+
+class Operator(Generic[HostsT, ClusterT]):
+    """Runs administrative jobs against one cluster. Simulator-only jobs take a ``SimOperator``."""
+
+    def __init__(self, sim: HostsT, cluster: ClusterT, atlas: FaultAtlas) -> None:
         self.sim = sim
         self.cluster = cluster
         self.compactions: list[tuple[int, int]] = []  # requested compactions: (virtual ns, revision)
@@ -76,7 +134,7 @@ class Operator:
         self._member_count = len(cluster.names)  # number of member names used so far
         self._indeterminate_adds: set[str] = set()  # members for which a MemberAdd got no response
         self._reconfiguring_host: str | None = None  # host of the job that is changing membership
-        self.atlas = FaultAtlas(sim, cluster)
+        self.atlas = atlas
 
     @property
     def busy(self) -> tuple[str, ...]:
@@ -121,7 +179,7 @@ class Operator:
 
     # -- jobs -------------------------------------------------------------------------------------
 
-    async def overload(self, client: RpcClient, task: Task) -> None:
+    async def overload(self: SimOperator, client: RpcClient, task: Task) -> None:
         """Leave the target no room for proposals, until the fault ends or the member restarts."""
         node = self.cluster.nodes.get(task.target)
         if node is None or node.limits.waiting_bytes < 0:
@@ -228,7 +286,7 @@ class Operator:
             self.atlas.release()
             self.sim.restart(task.target)
 
-    async def lose_syncs(self, client: RpcClient, task: Task) -> None:
+    async def lose_syncs(self: SimOperator, client: RpcClient, task: Task) -> None:
         """Make a member's disk ignore fsyncs for a while, then cut the power and re-add the member."""
         host = self.sim.host(task.target)
         host.in_service = False  # after a crash it must not restart without its acknowledged writes
@@ -356,6 +414,9 @@ class Operator:
                 return list(await self._ids(client))
             except TercetError:
                 await client.world.clock.sleep(_RETRY_SECONDS)
+
+
+SimOperator: TypeAlias = Operator[SimWorld, Cluster]
 
 
 async def call_unary(client: RpcClient, method: str, request: Any) -> Any:

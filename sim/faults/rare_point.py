@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from ..engine.engine import SECOND
+from ..world.world import SimWorld
 from .context import FaultContext, Heal, others
 from .kind import Fault
 
@@ -20,7 +21,7 @@ _SLOW_FACTOR: Final = 1000  # fsync latency factor, which gives up to 1.5 s
 _MS: Final = 1_000_000
 
 
-def fault_at_rare_point(context: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Heal:
+def fault_at_rare_point(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Inject the fault. ``fault.amount`` is the delay in ms between the failpoint and the reset."""
     heals: list[Heal] = []
     for name in context.nodes:
@@ -37,7 +38,7 @@ def fault_at_rare_point(context: FaultContext, fault: Fault, targets: tuple[str,
 class _RarePointFault:
     """The state of the fault on one member."""
 
-    def __init__(self, context: FaultContext, name: str, delay: int) -> None:
+    def __init__(self, context: FaultContext[SimWorld], name: str, delay: int) -> None:
         self._context, self._name, self._delay = context, name, delay
         self._seen: set[str] = set()
         self._restore_speed: Heal | None = None

@@ -25,7 +25,7 @@ from tercet.net.node.apply import Applier
 from tercet.net.server.read_scheduler import ReadScheduler
 from tercet.net.world import Connection, World
 
-from .operator import Operator, Task, with_login
+from .operator import SimOperator, Task, with_login
 
 if TYPE_CHECKING:
     from tercet.net.client.rpc import RpcClient
@@ -67,7 +67,7 @@ class _SlowApplier(Applier):
         return super().has_work and self.is_due()
 
 
-async def apply_slowly(operator: Operator, client: RpcClient, task: Task) -> None:
+async def apply_slowly(operator: SimOperator, client: RpcClient, task: Task) -> None:
     """Make the target wait ``amount`` ms before it applies the entries that have been committed."""
     node = operator.cluster.nodes.get(task.target)
     applier: Any = None if node is None else node._applier
@@ -120,7 +120,7 @@ class _SlowReads:
         self.release()
 
 
-async def read_slowly(operator: Operator, client: RpcClient, task: Task) -> None:
+async def read_slowly(operator: SimOperator, client: RpcClient, task: Task) -> None:
     """Make each of the first two steps of a read take up to ``amount`` ms, on every member."""
     slow: dict[ReadScheduler, _SlowReads] = {}
     with ExitStack() as healing:
@@ -150,7 +150,7 @@ def grpc_without_window(calls: Iterable[tuple[str, bytes]], metadata: tuple[tupl
     return opening + framing.take_output()
 
 
-async def stop_reading(operator: Operator, client: RpcClient, task: Task) -> None:
+async def stop_reading(operator: SimOperator, client: RpcClient, task: Task) -> None:
     """Watch and read all keys on several connections to the target, and read no response."""
     world = client.world
     rng = world.rng.stream("stalled readers")

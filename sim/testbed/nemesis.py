@@ -68,6 +68,7 @@ class TestbedNemesis(Nemesis):
     """Executes the schedules of a test, and describes each fault in the timeline. See ``Nemesis``."""
 
     __test__ = False  # keeps pytest from collecting this class
+    sim: SimWorld
 
     def __init__(
         self,

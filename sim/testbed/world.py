@@ -26,6 +26,7 @@ from ..engine.engine import seconds_to_ns
 from ..engine.escape_guard import Escape
 from ..engine.seeds import stream
 from ..faults.catalog import KINDS, Fault, Schedule
+from ..faults.fault_atlas import SimFaultAtlas
 from ..faults.operator import Operator
 from ..host_os import patches
 from ..host_os.kernel import Kernel
@@ -108,7 +109,9 @@ class SimulatedWorld:
         self._marks = Marks()
         self._cluster = self._make_cluster(members) if members else None
         names = () if self._cluster is None else self._cluster.names
-        operator = None if self._cluster is None else Operator(self._sim, self._cluster)
+        operator = None
+        if self._cluster is not None:
+            operator = Operator(self._sim, self._cluster, SimFaultAtlas(self._sim, self._cluster))
         self._timeline = Timeline(lambda: self.now, self._add_to_trace)
         self._nemesis = TestbedNemesis(self._sim, names, self._leader, operator, self._timeline)
         self._nemesis.on_change = self._add_to_trace

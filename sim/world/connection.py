@@ -238,7 +238,7 @@ class Pipe:
             if data:
                 self.buffer.append(data)
                 self.buffered += len(data)
-                self.engine.note(_NOTE_DELIVERY, self.link.target.index, crc32(data))
+                self.engine.note(_NOTE_DELIVERY, receiver.process.host.index, crc32(data))
             if segment.fin and not cut:
                 self.eof = True
         if self.buffer or self.eof:

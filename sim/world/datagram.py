@@ -77,10 +77,11 @@ class SimDatagramSocket:
         with suppress(OSError):
             targets = targets or [network.resolve(address[0], host)]
         for target in () if self._closed else targets:
-            self._transmit(network.link(host, target), data, address)
+            self._transmit(target, data, address)
 
-    def _transmit(self, link: Link, data: bytes, address: tuple[Any, ...]) -> None:
+    def _transmit(self, target: Host, data: bytes, address: tuple[Any, ...]) -> None:
         engine, process, sender = self._network.engine, self._process, (self.source(address), self.port)
+        link = self._network.link(process.host, target)
         sent = max(engine.now, process.host.stalled_until)
 
         def arrive(_: object) -> bool:
@@ -99,14 +100,14 @@ class SimDatagramSocket:
                 return False
             receiver.queue.append((data, sender))
             link.announce_receipt()
-            engine.note(_NOTE_DATAGRAM, link.target.index, crc32(data))
+            engine.note(_NOTE_DATAGRAM, target.index, crc32(data))
             return receiver.waiter.fire()
 
         def refuse(_: object) -> bool:
             self.refused |= not back.dead
             return self.waiter.fire()
 
-        back = self._network.link(link.target, link.source)
+        back = self._network.link(target, process.host)
         fault = link.announce("datagram")
         if fault is not None:
             if fault.action != "drop":

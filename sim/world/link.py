@@ -8,13 +8,13 @@ FoundationDB) buffers data and delivers it in a burst when released.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Literal, NamedTuple, Protocol
 
 from ..engine.engine import SECOND, Engine
 from ..engine.seeds import stream
-from .host import Host
 
-__all__ = ["RTO_MAX", "RTO_MIN", "Link", "MessageFault"]
+__all__ = ["RTO_MAX", "RTO_MIN", "Link", "LinkClock", "LinkEnd", "MessageFault"]
 
 RTO_MIN = SECOND // 5
 RTO_MAX = 3 * SECOND
@@ -22,7 +22,28 @@ _LOOPBACK = 20_000
 _QUEUE = SECOND  # maximum queueing delay of a bandwidth-limited link
 
 
+class LinkClock(Protocol):
+    """The time of a run in ns, and its seed. The run is simulated or real."""
+
+    @property
+    def now(self) -> int: ...
+
+    @property
+    def seed(self) -> int: ...
+
+
+class LinkEnd(Protocol):
+    """A simulated or real host at one end of a link. ``sim.world.host.Host`` describes the members."""
+
+    name: str
+    up: bool
+    stalled_until: int
+    on_io: Callable[[str, str, str], None] | None
+
+
 class _Waiting(Protocol):
+    engine: Engine
+
     def released(self, _: object) -> bool: ...
 
 
@@ -56,7 +77,7 @@ class Link:
         "target",
     )  # fmt: skip
 
-    def __init__(self, engine: Engine, source: Host, target: Host) -> None:
+    def __init__(self, engine: LinkClock, source: LinkEnd, target: LinkEnd) -> None:
         self._engine = engine
         self.source = source
         self.target = target
@@ -75,6 +96,11 @@ class Link:
         self.proxy: Any = None  # a ``sim.world.message_proxy.Proxy`` that intercepts new connections
         self.message_faults: list[MessageFault] = []  # for the next messages, one each
         self._waiting: list[_Waiting] = []
+
+    @property
+    def seed(self) -> int:
+        """The seed of the run."""
+        return self._engine.seed
 
     @property
     def dead(self) -> bool:
@@ -140,4 +166,4 @@ class Link:
         if self.clogged == 0:
             waiting, self._waiting = self._waiting, []
             for one in waiting:
-                self._engine.after(0, one.released)
+                one.engine.after(0, one.released)

@@ -45,7 +45,7 @@ class Proxy:
         self.sent: deque[Message] = deque(
             maxlen=_REPLAY_BUFFER
         )  # sent messages, for replay on any connection
-        self.rng = stream(link.source.engine.seed, "wire", f"{link.source.name}>{link.target.name}")
+        self.rng = stream(link.seed, "wire", f"{link.source.name}>{link.target.name}")
 
     @property
     def inactive(self) -> bool:
@@ -62,10 +62,6 @@ class Proxy:
     def random_delay(self) -> int:
         """Return a random delay in ns."""
         return 1 + self.rng.randrange(self.rng.choice(_MAX_DELAYS))
-
-    def count(self, what: str) -> None:
-        """Count a fault injected into a message."""
-        self.link.source.count(f"wire.{what}")
 
 
 class _ProxiedPipe(Pipe):
@@ -89,6 +85,10 @@ class _ProxiedPipe(Pipe):
         if data or fin:
             super().send(data, fin)
         self.update_window()  # buffered or dropped data does not occupy the window
+
+    def _count(self, what: str) -> None:
+        """Count a fault injected into a message."""
+        self.sender.process.host.count(f"wire.{what}")
 
     def _forward(self, data: bytes) -> bytes:
         """Return the bytes to forward now, and buffer any incomplete frame."""
@@ -123,7 +123,7 @@ class _ProxiedPipe(Pipe):
             damaged = bytearray(frame)
             damaged[bit // 8] ^= 1 << bit % 8
             frame = bytes(damaged)
-            proxy.count("damaged")
+            self._count("damaged")
         return frame
 
     def _filter_snapshot_frame(self, frame: bytes) -> bytes:
@@ -133,7 +133,7 @@ class _ProxiedPipe(Pipe):
         if not limit or self._snapshot <= limit:
             return frame
         if self._snapshot == limit + 1:
-            self._proxy.count("cut-snapshot")
+            self._count("cut-snapshot")
             self.engine.after(SECOND // 20, self._break)  # let the forwarded frames arrive first
         return b""
 
@@ -145,7 +145,7 @@ class _ProxiedPipe(Pipe):
         """Return whether to forward a message now. May also schedule a delayed or duplicate delivery."""
         proxy, rng = self._proxy, self._proxy.rng
         if type(message).__name__ in proxy.withheld:
-            proxy.count("withheld")
+            self._count("withheld")
             return False
         if not isinstance(message, ProposeRequest):
             proxy.sent.append(message)
@@ -160,6 +160,6 @@ class _ProxiedPipe(Pipe):
 
     def _deliver_late(self, message: Message, what: str, _: object) -> bool:
         if not (self.dead or self.orphaned or self.sender.gone):
-            self._proxy.count(what)
+            self._count(what)
             super().send(encode(Batch((message,))))
         return False

@@ -20,7 +20,7 @@ from ..engine.engine import SECOND, Engine
 from .connection import TCP_TIMEOUT, Endpoint, connected_pair
 from .datagram import SimDatagramSocket
 from .host import DeferredWakeup, Host, Process, Waiter
-from .link import Link
+from .link import Link, LinkEnd
 
 __all__ = ["ANY", "LOOPBACK", "ConnectionAttempt", "NetworkPort", "SimListener", "SimNetwork", "unix_port"]
 
@@ -117,24 +117,26 @@ class SimNetwork:
             if key not in self._listeners and key not in self.udp_sockets:
                 return host.next_port
 
-    def reset_between(self, one: Host, other: Host) -> int:
+    def reset_between(self, one: LinkEnd, other: LinkEnd) -> int:
         """Reset both ends of every connection between two hosts, and return the number of connections."""
-        if one.process is None:
+        process = self.hosts[one.name].process
+        if process is None:
             return 0
         count = 0
-        for socket in list(one.process.sockets.values()):
+        for socket in list(process.sockets.values()):
             if isinstance(socket, Endpoint) and socket._out.receiver.process.host is other:
                 socket._out.receiver.fail(errno.ECONNRESET)
                 socket.fail(errno.ECONNRESET)
                 count += 1
         return count
 
-    def half_open_between(self, one: Host, other: Host) -> int:
+    def half_open_between(self, one: LinkEnd, other: LinkEnd) -> int:
         """Drop ``one``'s end of its connections to ``other``, leaving them half-open. Return their number."""
-        if one.process is None:
+        process = self.hosts[one.name].process
+        if process is None:
             return 0
         count = 0
-        for socket in list(one.process.sockets.values()):
+        for socket in list(process.sockets.values()):
             if isinstance(socket, Endpoint) and socket._out.receiver.process.host is other:
                 socket.fail(errno.ECONNRESET)
                 count += 1

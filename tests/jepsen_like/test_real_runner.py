@@ -32,7 +32,7 @@ from tercet.jepsen_like.workloads.registry import WORKLOADS
 from tercet.net.client.rpc import RpcClient
 from tercet.net.flags.command_line import parse
 from tercet.reports.run.report import write_report
-from tercet.sim.faults.catalog import LEADER, Fault, generate_fault
+from tercet.sim.faults.catalog import KINDS, LEADER, Fault, generate_fault
 from tercet.sim.faults.nemesis import Nemesis
 from tercet.sim.faults.operator import CONFIGURATIONS
 from tercet.sim.violation import Checker, Violation
@@ -57,15 +57,20 @@ async def check(db):
 
 @pytest.mark.parametrize("kind", runner.SUPPORTED_FAULTS[: runner.SUPPORTED_FAULTS.index("kill")])
 async def test_network_fault_is_injected_into_the_relays_and_healed(kind: str, nursery: trio.Nursery) -> None:
-    """The injectors are typed for the simulator, so mypy cannot check that the relays have their methods."""
     world, names = Processes(cast(Any, None), nursery, seed=1), ("n1", "n2", "n3", "n4", "n5")
     for name in names:
         world.host(name)
-    nemesis = Nemesis(cast(Any, world), names, lambda: "n1")
+    nemesis = Nemesis(world, names, lambda: "n1")
     number = nemesis.begin(generate_fault(random.Random(1), kind, names, 1000))
     if kind not in ("reset", "half-open"):  # these apply only if there is a connection
         assert number is not None and nemesis.end(number) and nemesis.fired == {kind: 1}
     assert not nemesis.overrides
+
+
+def test_injector_of_every_real_fault_is_typed_for_real_hosts() -> None:
+    """mypy checks an injector against its annotation, but cannot relate that to ``Trait.REAL``."""
+    contexts = {kind: KINDS[kind].inject.__annotations__["context"] for kind in runner.SUPPORTED_FAULTS}
+    assert contexts == dict.fromkeys(runner.SUPPORTED_FAULTS, "FaultContext[Hosts]")
 
 
 def test_member_recovers_from_a_full_disk(tmp_path: Path) -> None:
