@@ -3,7 +3,7 @@
 ``7`` is a seed without faults. ``7,pause@120+400:c1,latency@0+900:n1=50`` pauses c1 at 120 ms for 400 ms, and
 adds 50 ms of latency to n1. Several hosts are joined with ``/``. ``7,pct`` schedules tasks by priority
 (probabilistic concurrency testing, PCT). ``kill@0+400:a~send3:a/b`` kills a after its third send to b,
-and with ``~send3+5`` it does so 5 ms later.
+and with ``~send3+5`` it does so 5 ms later. ``kill@0+400:a^write3:a`` kills a right before its third write.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from tercet.sim.testbed.nemesis import EVENTS, TriggeredFault
 __all__ = ["TestPlan", "in_order", "read_plan"]
 
 _FAULT = re.compile(
-    r"(?P<kind>[\w-]+)@(?P<at>\d+)(\+(?P<duration>\d+))?(:(?P<targets>[^=~]+))?(=(?P<amount>-?\d+))?"
-    rf"(~(?P<event>{'|'.join(EVENTS)})(?P<count>[1-9]\d*)(\+(?P<lag>\d+))?"
+    r"(?P<kind>[\w-]+)@(?P<at>\d+)(\+(?P<duration>\d+))?(:(?P<targets>[^=~^]+))?(=(?P<amount>-?\d+))?"
+    rf"((?P<when>[~^])(?P<event>{'|'.join(EVENTS)})(?P<count>[1-9]\d*)(\+(?P<lag>\d+))?"
     r":(?P<host>[^/]+)(/(?P<peer>.+))?)?"
 )
 
@@ -46,7 +46,8 @@ def _format_fault(fault: Fault) -> str:
     trigger = ""
     if isinstance(fault, TriggeredFault):
         lag = f"+{fault.lag}" if fault.lag else ""
-        trigger = f"~{fault.event}{fault.count}{lag}:{fault.host}{'/' * bool(fault.peer)}{fault.peer}"
+        when = "^" if fault.is_before else "~"
+        trigger = f"{when}{fault.event}{fault.count}{lag}:{fault.host}{'/' * bool(fault.peer)}{fault.peer}"
     return f"{fault.kind}@{fault.at}{duration}{targets}{amount}{trigger}"
 
 
@@ -82,5 +83,10 @@ def _parse_fault(text: str) -> Fault:
     fields = (int(found["at"]), found["kind"], duration, targets, amount)
     if found["event"]:
         count, lag = int(found["count"]), int(found["lag"] or 0)
-        return TriggeredFault(*fields, found["event"], found["host"], found["peer"] or "", count, lag)
+        is_before = found["when"] == "^"
+        if is_before and (lag or found["event"] not in ("write", "sync")):
+            raise ValueError(f"a fault can start only right before a write or a sync, got {text!r}")
+        return TriggeredFault(
+            *fields, found["event"], found["host"], found["peer"] or "", count, lag, is_before
+        )
     return Fault(*fields)

@@ -42,7 +42,8 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
     "FIRST_DESCRIPTOR", "HOME", "Description", "HostThread", "Kernel", "ProcessState", "WaitQueue", "block",
-    "current_kernel", "current_process", "machine_of", "os_error", "system_call", "until",
+    "current_kernel", "current_process", "machine_of", "os_error", "report_io", "start_due_faults",
+    "system_call", "until",
 ]  # fmt: skip
 
 T = TypeVar("T")
@@ -139,6 +140,12 @@ class Kernel:
         self.instances: dict[str, int] = {}  # how many objects of each class ``hashes`` has numbered
         #: Returns a context manager that gives a thread the test runner's thread-local state.
         self.inherit: Callable[[], AbstractContextManager[object]] = nullcontext
+        #: What the run has used but could not simulate, such as "SQLite". The summary of a search lists it.
+        self.trusted: set[str] = set()
+        #: By host, the functions that start the faults which are due at the host's next call.
+        self.due_faults: dict[str, list[Callable[[], object]]] = {}
+        #: Called with the host and the arguments of ``report_io``.
+        self.on_file_io: Callable[[str, str, str, str], None] = lambda host, event, call, path: None
         self._last_descriptor = FIRST_DESCRIPTOR
         self._states: dict[Process, ProcessState] = {}
 
@@ -193,13 +200,43 @@ def machine_of(process: Process) -> SimMachine:
 
 def system_call() -> Process:
     """Begin a system call and return the caller's process. Raise ``ProcessDied`` if that is dead."""
-    thread = current_kernel().thread
+    kernel = current_kernel()
+    if kernel.due_faults:
+        start_due_faults()
+    thread = kernel.thread
     if thread is not None:
         thread.charge()
         return thread.process
     process = current_process()
     process.check()
     return process
+
+
+def report_io(event: str, call: str, path: str) -> None:
+    """Announce a change ("write") or a "sync" of the disk that is about to happen. It is a crash point.
+
+    Args:
+        call: The name of the system call, such as "rename".
+        path: What it acts on, for people: "/data/log", or "/data/a to /data/b".
+
+    Raises:
+        ProcessDied: A fault has killed the caller, so the call must not take effect.
+    """
+    process = current_process()
+    current_kernel().on_file_io(process.host.name, event, call, path)
+    process.check()
+
+
+def start_due_faults() -> None:
+    """Start the faults that the previous call of the caller's host has triggered."""
+    kernel, process = current_kernel(), current_process()
+    if not process.alive:
+        return
+    for start in kernel.due_faults.pop(process.host.name, ()):
+        start()
+    # A Trio task cannot wait here. The scheduler stops it at its next ``await``.
+    if process.alive and process.host.paused and kernel.thread is not None and not _may_hold_real_lock():
+        kernel.thread.call(trio.lowlevel.checkpoint)
 
 
 async def until(ready: Callable[[], object], seconds: float | None, queues: Iterable[WaitQueue]) -> bool:

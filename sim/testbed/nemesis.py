@@ -16,7 +16,9 @@ import trio
 from ..engine.engine import SECOND
 from ..faults.catalog import KINDS, Fault, Schedule, Trait, has_trait
 from ..faults.nemesis import FaultInterval, Nemesis, OperatorInjector
+from ..host_os.kernel import Kernel
 from ..world.world import SimWorld
+from .call_site import call_site, describe_call_site
 from .timeline import Timeline, TimelineEvent
 
 __all__ = ["EVENTS", "HostIo", "TestbedNemesis", "TriggeredFault"]
@@ -38,8 +40,9 @@ class TriggeredFault(Fault, frozen=True, order=True):
     """A fault that starts at the ``count``-th (from 1) ``event`` of ``host`` after the time ``at``.
 
     If ``peer`` is not "", only messages to or from that host count. The fault starts ``lag`` ms later. With a
-    lag of 0, a fault that acts on messages applies to the triggering send, and any other starts when the
-    program next waits, which may be in the triggering sync.
+    lag of 0, a fault that acts on messages applies to the triggering send. Any other fault starts at the
+    host's next call, or when the program next waits, which may be in the triggering sync. With ``is_before``,
+    it starts before a program's write or sync takes effect.
     """
 
     event: str = "send"
@@ -47,6 +50,7 @@ class TriggeredFault(Fault, frozen=True, order=True):
     peer: str = ""
     count: int = 1
     lag: int = 0
+    is_before: bool = False
 
 
 class HostIo(NamedTuple):
@@ -57,6 +61,8 @@ class HostIo(NamedTuple):
     event: str
     peer: str  # the other end of a message, or ""
     is_datagram: bool
+    #: For a program's write or sync, the name of the call and a hash of the source lines that made it.
+    site: tuple[str, int] | None = None
 
 
 class _Trigger:
@@ -77,13 +83,15 @@ class TestbedNemesis(Nemesis):
         leader: Callable[[], str | None],
         operator: OperatorInjector | None,
         timeline: Timeline,
+        kernel: Kernel,
     ) -> None:
         super().__init__(sim, nodes, leader, operator)
         #: The programs' operations since ``play`` was first called.
         self.activity: list[HostIo] = []
         #: When the test first waited for healing, in seconds since it started; None if it has not.
         self.waited_at: float | None = None
-        self._timeline = timeline
+        self._timeline, self._kernel = timeline, kernel
+        kernel.on_file_io = self._on_file_io
         self._is_recording = False
         self._triggers: list[_Trigger] = []
         self._busy_until = -1  # when the last scheduled fault ends, in virtual ns
@@ -129,21 +137,38 @@ class TestbedNemesis(Nemesis):
         self._busy_until = max(self._busy_until, begin + (fault.duration + delay) * _MS)
 
     def on_io(self, host: str, event: str, peer: str) -> None:
-        """Record an operation that is about to happen, and start the faults that it triggers."""
+        """Record a message, or a member's disk operation, and start the faults that it triggers."""
         is_datagram = event == "datagram"
         event = "send" if is_datagram else event
+        for fault in self._record(HostIo(self._timeline.now(), host, event, peer, is_datagram)):
+            where = describe_call_site() if event == "send" else ""
+            self._fire(fault, peer, f"{host} {_ACTIONS[event]}{peer}{where}")
+        if event == "send" and self._active:
+            self._note_delay(host, peer)
+
+    def _on_file_io(self, host: str, event: str, call: str, path: str) -> None:
+        io = HostIo(self._timeline.now(), host, event, "", False, (call, call_site()))
+        for fault in self._record(io):
+            action = f"{host} calls {call} on {path}{describe_call_site()}"
+            if fault.is_before:
+                self._extend(fault, self.sim.engine.now)
+                self._begin_with_cause(fault, f"right before {action}")
+            else:
+                self._fire(fault, "", action)
+
+    def _record(self, io: HostIo) -> list[TriggeredFault]:
+        """Record an operation that is about to happen, and return the faults that it triggers."""
         if self._is_recording and len(self.activity) < _ACTIVITY_MAX:
-            self.activity.append(HostIo(self._timeline.now(), host, event, peer, is_datagram))
-        now = self.sim.engine.now
+            self.activity.append(io)
+        now, triggered = self.sim.engine.now, []
         for trigger in tuple(self._triggers):
             fault = trigger.fault
-            if fault.host == host and fault.event == event and fault.peer in ("", peer):
+            if fault.host == io.host and fault.event == io.event and fault.peer in ("", io.peer):
                 trigger.left -= trigger.armed_at <= now
                 if trigger.left <= 0:
                     self._triggers.remove(trigger)
-                    self._fire(fault, peer)
-        if event == "send" and self._active:
-            self._note_delay(host, peer)
+                    triggered.append(fault)
+        return triggered
 
     def _note_delay(self, host: str, peer: str) -> None:
         """Show the first messages that a slow link or sender delays."""
@@ -155,22 +180,34 @@ class TestbedNemesis(Nemesis):
                         host, f"sends to {peer}, which will receive it {interval.amount} ms late"
                     )
 
-    def _fire(self, fault: TriggeredFault, peer: str) -> None:
-        def begin(cause: str) -> bool:
-            self._cause = cause
-            try:
-                return self._begin(fault)
-            finally:
-                self._cause = ""
-
+    def _fire(self, fault: TriggeredFault, peer: str, action: str) -> None:
         when = self.sim.host(fault.host).disk.program_now()  # ahead of the engine after a blocking sync
         when += fault.lag * _MS
         self._extend(fault, when)
         if has_trait(fault, Trait.ON_SEND) and fault.event == "send" and not fault.lag:
-            begin(f"as {fault.host} sends to {peer}" if len(fault.targets) == 1 else "")
-        else:
+            cause = f"as {fault.host} sends to {peer}" if len(fault.targets) == 1 else ""
+            self._begin_with_cause(fault, cause)
+            return
+        is_started = False
+
+        def start(_: object = None) -> bool:
+            nonlocal is_started
+            was_started, is_started = is_started, True
             lag = f"{fault.lag} ms" if fault.lag else "right"
-            self.sim.engine.at(when, begin, f"{lag} after {fault.host} {_ACTIONS[fault.event]}{peer}")
+            return not was_started and self._begin_with_cause(fault, f"{lag} after {action}")
+
+        # The event runs only when the program waits. A program that makes two renames in a row does not wait
+        # between them, so its next call also starts the fault.
+        self.sim.engine.at(when, start)
+        if when == self.sim.engine.now and fault.event != "receive":
+            self._kernel.due_faults.setdefault(fault.host, []).append(start)
+
+    def _begin_with_cause(self, fault: Fault, cause: str) -> bool:
+        self._cause = cause
+        try:
+            return self._begin(fault)
+        finally:
+            self._cause = ""
 
     def begin(self, fault: Fault) -> int | None:
         """Inject a fault now. See ``Nemesis.begin``."""

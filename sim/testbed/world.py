@@ -113,7 +113,7 @@ class SimulatedWorld:
         if self._cluster is not None:
             operator = Operator(self._sim, self._cluster, SimFaultAtlas(self._sim, self._cluster))
         self._timeline = Timeline(lambda: self.now, self._add_to_trace)
-        self._nemesis = TestbedNemesis(self._sim, names, self._leader, operator, self._timeline)
+        self._nemesis = TestbedNemesis(self._sim, names, self._leader, operator, self._timeline, self._kernel)
         self._nemesis.on_change = self._add_to_trace
         if not members and seed % 3:
             self._sim.network.jitter_ns = _JITTER_NS

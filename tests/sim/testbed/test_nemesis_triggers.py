@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import socket
 import time
 from contextlib import suppress
@@ -120,12 +121,13 @@ def test_power_cut_before_the_end_of_a_sync_reports_the_lost_write(trigger: str,
 
 
 def test_timeline_gives_the_trigger_the_cut_links_and_the_crash_after_its_fault() -> None:
-    assert received("isolate@100+100:a,one-way@150+100:b/a,kill@0+9000:a~send2:a")[1] == [
+    timeline = received("isolate@100+100:a,one-way@150+100:b/a,kill@0+9000:a~send2:a")[1]
+    assert [re.sub(r":\d+", ":LINE", line) for line in timeline] == [
         "fault: isolate a, cuts a<->b",
         "fault: one-way b a, cuts b->a",
         "heal: isolate a",
         "heal: one-way b a",
-        "fault: kill a, right after a sends to b",
+        "fault: kill a, right after a sends to b in send at test_nemesis_triggers.py:LINE",
         "a is killed",
     ]
 

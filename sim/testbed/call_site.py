@@ -1,0 +1,48 @@
+"""Find the source lines of the code under test that made the current system call."""
+
+from __future__ import annotations
+
+import sys
+from functools import cache
+from pathlib import PurePath
+from types import FrameType
+from typing import Final
+
+__all__ = ["call_site", "describe_call_site"]
+
+_LIBRARIES: Final = frozenset({*sys.stdlib_module_names, "tercet", "trio", "outcome"})
+#: The frames below these belong to the simulator and the test runner.
+_ENTRY_POINTS: Final = ("unrolled_run", "_bootstrap_inner")
+_CALLERS_MAX: Final = 4
+
+
+@cache
+def _is_library(module: str) -> bool:
+    return module.partition(".")[0] in _LIBRARIES
+
+
+def _callers() -> list[FrameType]:
+    """Return the innermost frames outside the standard library, Trio and Tercet."""
+    found: list[FrameType] = []
+    frame: FrameType | None = sys._getframe(2)
+    while frame is not None and len(found) < _CALLERS_MAX:
+        if not _is_library(str(frame.f_globals.get("__name__"))):
+            found.append(frame)
+        elif frame.f_code.co_name in _ENTRY_POINTS:
+            break
+        frame = frame.f_back
+    return found
+
+
+def call_site() -> int:
+    """Return a number that is equal for calls from the same lines, in every process."""
+    return hash(tuple((frame.f_code.co_firstlineno, frame.f_lineno or 0) for frame in _callers()))
+
+
+def describe_call_site() -> str:
+    """Return text such as " in save at store.py:31, called from main at app.py:7", or "" for a library."""
+    lines = [
+        f"{frame.f_code.co_name} at {PurePath(frame.f_code.co_filename).name}:{frame.f_lineno}"
+        for frame in _callers()[:2]
+    ]
+    return f" in {', called from '.join(lines)}" if lines else ""
