@@ -21,7 +21,7 @@ class MemberParts:
     node: Node
     peer_calls: PeerCalls
     gate: StartupGate
-    committer: Committer | None  # None if the state is in memory only
+    committer: Committer
     recorder: FlightRecorder
     #: Returns the database's size on disk and its size in use, in bytes.
     database_size: Callable[[], tuple[int, int]]

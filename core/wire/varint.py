@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-__all__ = ["decode_varint", "encode_varint", "varint_size"]
+__all__ = ["encode_varint"]
 
 _LAST = [bytes((n,)) for n in range(128)]  # final bytes
 _MORE = [bytes((n | 128,)) for n in range(128)]  # bytes with the continuation bit
@@ -30,31 +30,3 @@ def encode_varint(number: int) -> bytes:
         raise ValueError(f"need -2**63 <= number < 2**64, got {number}")
     number &= _U64
     return _LOW[number & 16383] + encode_varint(number >> 14)
-
-
-def decode_varint(data: bytes, position: int = 0) -> tuple[int, int]:
-    """Decode one unsigned varint.
-
-    Returns:
-        The number (0 .. 2**64 - 1; higher bits are discarded, as in protobuf) and the position after it.
-
-    Raises:
-        ValueError: the varint is truncated or longer than 10 bytes.
-    """
-    number = shift = 0
-    while True:
-        if position >= len(data):
-            raise ValueError("truncated varint")
-        byte = data[position]
-        position += 1
-        number |= (byte & 127) << shift
-        if byte < 128:
-            return number & _U64, position
-        shift += 7
-        if shift >= 70:
-            raise ValueError("varint is longer than 10 bytes")
-
-
-def varint_size(number: int) -> int:
-    """Return the length of ``encode_varint(number)`` for 0 <= number < 2**64."""
-    return (number.bit_length() + 6) // 7 or 1

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-import msgspec
 import trio
 
 from tercet.core.errors import TercetError
@@ -64,10 +63,6 @@ async def require_whole_api(client: RpcClient, workload: str, prefix: bytes = b"
                 f"the server implements only part of etcd's API ({error}); use --workload kubernetes, "
                 "which needs only the subset that Kubernetes uses"
             ) from error
-
-
-class _LogLine(msgspec.Struct):
-    msg: str = ""
 
 
 class ProcessCluster:
@@ -270,11 +265,6 @@ class ProcessCluster:
         """Return the file that receives a member's output."""
         return self.directory / f"{name}.log"
 
-    def count_logged(self, name: str, message: str) -> int:
-        """Return how many times a member has logged ``message``."""
-        lines = self.log_path(name).read_bytes().splitlines()
-        return sum(_message(line) == message for line in lines)
-
     def log(self, name: str) -> bytes:
         """Return the last megabyte of a member's log; empty if the member never started."""
         path = self.log_path(name)
@@ -284,10 +274,3 @@ class ProcessCluster:
         """Return the last lines of a member's log."""
         lines = self.log(name).decode(errors="replace").splitlines()
         return "\n".join(lines[-8:])
-
-
-def _message(line: bytes) -> str:
-    try:
-        return msgspec.json.decode(line, type=_LogLine).msg
-    except msgspec.MsgspecError:
-        return ""

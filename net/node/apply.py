@@ -10,30 +10,24 @@ member uses new sequence numbers, so an old entry can never complete a new propo
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeAlias
 
 from tercet.core.machine import ApplyResult, Command, Machine
 from tercet.core.mvcc.incremental import Steps
 from tercet.core.raft.types import Entry, EntryKind
-from tercet.core.rpc_errors import RpcError
 from tercet.core.v2.store import UNPUBLISHED_MAX
 from tercet.core.v2.values import Event as V2Event
 
 from ..work_budget import WorkBudget
 from .observer import ApplyObserver
+from .pending import PendingProposals
 
-__all__ = ["Applier", "Done", "Subscriber", "V2Subscriber", "Waiter"]
+__all__ = ["Applier", "Subscriber", "V2Subscriber"]
 
-#: Receives the result of a proposal. An ``ApplyResult`` means that the entry is committed and durable here.
-Done: TypeAlias = Callable[[ApplyResult | RpcError], None]
 Subscriber: TypeAlias = Callable[[Sequence[Any], int], None]
 #: Receives v2 events and a flag that is true if they are replayed from the log at startup.
 V2Subscriber: TypeAlias = Callable[[Sequence[V2Event], bool], None]
-
-
-#: A pending proposal: callback, deadline (monotonic seconds) and size in bytes.
-Waiter: TypeAlias = tuple[Done, float, int]
 
 _PUT: Final = bytes([Command.PUT])
 _NORMAL: Final = EntryKind.NORMAL
@@ -48,17 +42,16 @@ class Applier:
     """
 
     def __init__(
-        self, machine: Machine, member_id: int, budget: WorkBudget, replayed: int = 0,
-        observer: ApplyObserver | None = None,
+        self, machine: Machine, member_id: int, pending: PendingProposals, budget: WorkBudget,
+        replayed: int = 0, observer: ApplyObserver | None = None,
     ) -> None:  # fmt: skip
         self.machine = machine
         self.applied_index = machine.applied_index
-        self.waiters: dict[int, Waiter] = {}  # by sequence
-        self.waiting_bytes = 0
         self.subscribers: list[Subscriber] = []
         self.v2_subscribers: list[V2Subscriber] = []
         self.rejected: list[int] = []  # indexes of rejected configuration changes
         self._member_id = member_id
+        self._pending = pending
         self._budget = budget
         self._observer = observer
         self._entry_started = 0.0  # when the first queued entry began to be applied
@@ -104,7 +97,7 @@ class Applier:
             count = min(count, self._replayed - self.applied_index)
         if self._remaining_steps is not None:
             count = 1  # end between two entries, so that requests that wait for that moment can run
-        begin, waiters, member_id = self.machine.begin, self.waiters, self._member_id
+        begin, pending, member_id = self.machine.begin, self._pending, self._member_id
         events: list[Any] = []
         unpublished = self.machine.v2.unpublished
         observer = self._observer
@@ -140,10 +133,7 @@ class Applier:
             if outcome.error is not None and entry.kind == EntryKind.CONF_CHANGE:
                 self.rejected.append(entry.index)
             if outcome.member == member_id:
-                waiter = waiters.pop(outcome.sequence, None)
-                if waiter is not None:
-                    self.waiting_bytes -= waiter[2]
-                    waiter[0](outcome)
+                pending.complete(outcome.sequence, outcome)
             if not (is_small_put and outcome.error is None):
                 budget.end_step()
         if puts:
@@ -181,32 +171,3 @@ class Applier:
             return outcome
         self._remaining_steps = steps
         return None
-
-    def sweep(self, now: float, error: RpcError) -> int:
-        """Fail timed-out proposals, which may still commit, and return the count. Called every tick."""
-        expired = [sequence for sequence, waiter in self.waiters.items() if waiter[1] <= now]
-        for sequence in expired:
-            done, _, size = self.waiters.pop(sequence)
-            self.waiting_bytes -= size
-            done(error)
-        return len(expired)
-
-    def expire_unproposed(self, sequences: Iterable[int], now: float, error: RpcError) -> int:
-        """Fail the timed-out ones among these never-appended proposals and return the count."""
-        waiters = self.waiters
-        expired = [number for number in sequences if number in waiters and waiters[number][1] <= now]
-        return self.reject(expired, error)
-
-    def reject(self, sequences: Iterable[int], error: RpcError) -> int:
-        """Fail proposals that will never commit and return how many were still pending."""
-        found = [self.waiters.pop(sequence) for sequence in sequences if sequence in self.waiters]
-        for done, _, size in found:
-            self.waiting_bytes -= size
-            done(error)
-        return len(found)
-
-    def fail_all(self, error: RpcError) -> None:
-        """Fail all pending proposals with ``error``, at shutdown."""
-        waiters, self.waiters, self.waiting_bytes = self.waiters, {}, 0
-        for done, _, _ in waiters.values():
-            done(error)

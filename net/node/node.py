@@ -56,11 +56,12 @@ from ..common.wakeup import Waker
 from ..telemetry.metrics import histogram_of
 from ..work_budget import WorkBudget
 from ..world import World, stall
-from .apply import Applier, Done, Subscriber, V2Subscriber
+from .apply import Applier, Subscriber, V2Subscriber
 from .commit_notify import CommitNotifier
 from .future import wait_applied
 from .interfaces import Outbox, Snapshots
 from .observer import ApplyObserver
+from .pending import Done, PendingProposals
 from .persist import DiskMonitor, LogStorage, Persister, SnapshotInstaller, WalBatch
 from .proposal_queue import ProposalQueue
 from .read_index import Done as ReadDone
@@ -143,13 +144,13 @@ class Node:
         self._tick_seconds = tick_seconds
         self._fast_start = True  # at startup, a sole voter skips the election timeout
         self._members_version = -1
+        self._pending = PendingProposals(incarnation << 40)
         self._applier = Applier(
-            machine, member_id, WorkBudget(world.clock.monotonic), state.log.last_index,
+            machine, member_id, self._pending, WorkBudget(world.clock.monotonic), state.log.last_index,
             ApplyObserver(world, machine),
         )  # fmt: skip
         self._reads = ReadIndexQueue(incarnation << 40)
-        self._sequence = incarnation << 40
-        self._proposals = ProposalQueue(member_id, self._applier, limits.propose_bytes)
+        self._proposals = ProposalQueue(member_id, self._pending, limits.propose_bytes)
         self._persister = Persister(storage, self._on_durable)
         self.disk_monitor = DiskMonitor(world.probe, self._persister, tick_seconds)
         self._installer = SnapshotInstaller(world.clock, self._persister)
@@ -198,7 +199,7 @@ class Node:
     @property
     def pending_proposals(self) -> int:
         """The number of local proposals that have no result yet."""
-        return len(self._applier.waiters)
+        return len(self._pending)
 
     @property
     def slow_reads(self) -> int:
@@ -242,18 +243,16 @@ class Node:
                 timeout, the outcome is unknown.
         """
         size = len(payload)
-        applier = self._applier
+        pending = self._pending
         if kind in INTRODUCED_IN and (error := self.machine.apply_version.rejection(kind)):
             done(error)
             return
-        if size > self._proposal_limit or applier.waiting_bytes + size > self.limits.waiting_bytes:
+        if size > self._proposal_limit or pending.total_bytes + size > self.limits.waiting_bytes:
             done(self._rejection(size))
             return
-        self._sequence = sequence = self._sequence + 1
         if deadline is None or deadline > self._default_deadline:
             deadline = self._default_deadline
-        applier.waiters[sequence] = (done, deadline, size)
-        applier.waiting_bytes += size
+        sequence = pending.add(done, deadline, size)
         self._proposals.entries.append(HEADER.pack(kind, self.member_id, sequence) + payload)
         if self._waker.task is not None:
             self._waker.wake()
@@ -284,11 +283,9 @@ class Node:
 
     def _register(self, kind: int, size: int, done: Done, deadline: float | None) -> bytes:
         """Register a pending proposal and return the header for its entry."""
-        self._sequence = sequence = self._sequence + 1
         if deadline is None or deadline > self._default_deadline:
             deadline = self._default_deadline
-        self._applier.waiters[sequence] = (done, deadline, size)
-        self._applier.waiting_bytes += size
+        sequence = self._pending.add(done, deadline, size)
         return HEADER.pack(kind, self.member_id, sequence)
 
     def transfer_leadership(self, target: int) -> None:
@@ -398,7 +395,7 @@ class Node:
                 await self._loop()
         finally:
             self._stopped, self._proposal_limit = True, -1
-            self._applier.fail_all(rpc_errors.STOPPED)
+            self._pending.fail_all(rpc_errors.STOPPED)
             self._reads.fail_all(rpc_errors.STOPPED)
             self._flush()
 
@@ -661,14 +658,14 @@ class Node:
     def _sweep(self) -> None:
         self._now = now = self._world.clock.monotonic()
         self._default_deadline = now + self.limits.request_timeout
-        has_waiters = bool(self._applier.waiters) or self._reads.readers > 0
+        has_waiters = bool(self._pending) or self._reads.readers > 0
         error = self._timeout_error(now - self.limits.request_timeout) if has_waiters else rpc_errors.TIMEOUT
         proposals = self._proposals
         if proposals.entries and not self.leader_id:
-            self.failed_proposals += self._applier.expire_unproposed(
-                proposals.sequences(), now, rpc_errors.NOT_PROPOSED
+            self.failed_proposals += self._pending.expire(
+                now, rpc_errors.NOT_PROPOSED, among=proposals.sequences()
             )
-        self.failed_proposals += self._applier.sweep(now, error)
+        self.failed_proposals += self._pending.expire(now, error)
         self._reads.sweep(now, error)
         proposals.sweep(now)
 

@@ -16,24 +16,24 @@ from tercet.core.command import HEADER
 from tercet.core.raft.types import ConfChange, Event, Propose, ProposeConfChange
 from tercet.core.rpc_errors import RpcError
 
-from .apply import Applier
+from .pending import PendingProposals
 
 __all__ = ["ProposalQueue"]
 
 
 class ProposalQueue:
-    """The queued proposals of member ``member_id``; their callbacks are registered in ``applier``.
+    """The queued proposals of member ``member_id``; their callbacks are registered in ``pending``.
 
     Args:
         batch_bytes: Size limit of one ``Propose`` event. A single proposal may exceed it.
     """
 
-    def __init__(self, member_id: int, applier: Applier, batch_bytes: int) -> None:
+    def __init__(self, member_id: int, pending: PendingProposals, batch_bytes: int) -> None:
         self.entries: list[bytes] = []  # entry data, in arrival order
         self.changes: list[ConfChange] = []
         self.held = False  # after a drop: wait for the next tick or leader change
         self._member_id = member_id
-        self._applier = applier
+        self._pending = pending
         self._batch_bytes: Final = batch_bytes
         self._forwarded = ForwardedProposals(member_id)
 
@@ -86,7 +86,7 @@ class ProposalQueue:
 
         Other members are not notified about their proposals, so their clients time out.
         """
-        return self._applier.reject(map(self.sequence_of, entries), error)
+        return self._pending.fail(map(self.sequence_of, entries), error)
 
     def drop_completed(self) -> None:
         """Remove the queued proposals whose clients already have a response."""
@@ -106,7 +106,7 @@ class ProposalQueue:
         return map(self.sequence_of, self.entries)
 
     def _awaited(self, data: bytes) -> bool:
-        return self.sequence_of(data) in self._applier.waiters
+        return self.sequence_of(data) in self._pending
 
     def sequence_of(self, data: bytes) -> int:
         """Return the sequence number of a local proposal, or 0 for another member's."""

@@ -53,11 +53,6 @@ class ReadIndexQueue:
         return bool(self._waiting) and len(self._rounds) < ROUNDS_IN_FLIGHT and not self._held
 
     @property
-    def has_confirmed(self) -> bool:
-        """Whether a confirmed round is waiting for the state machine."""
-        return bool(self._confirmed)
-
-    @property
     def readers(self) -> int:
         """The number of pending reads."""
         rounds = [len(found.readers) for found in self._rounds.values()]

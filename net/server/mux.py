@@ -30,7 +30,7 @@ from .grpc.metrics import duration_samples, grpc_samples
 from .limits import ServerLimits
 from .state import ServerState
 
-__all__ = ["ClientServer", "serve_client_connection"]
+__all__ = ["ClientServer"]
 
 _MAGIC = PREFACE[:14]  # "PRI * HTTP/2.0", never the start of an HTTP/1.1 request
 _FIRST_BYTES = 64 * 1024
@@ -72,11 +72,6 @@ class ClientServer(ServerState):
         self._draining = False
         self._awaiting_bytes: dict[Connection, float] = {}  # first-bytes deadlines, oldest first
         self._awaiting_wake = trio.lowlevel.ParkingLot()
-
-    @property
-    def open_connections(self) -> int:
-        """The number of open HTTP/2 connections."""
-        return len(self._connections)
 
     def calls_in_flight(self) -> dict[Route, int]:
         """Return the number of in-flight gRPC calls per route."""
@@ -229,19 +224,3 @@ class ClientServer(ServerState):
                 elif idle > interval:
                     connection.protocol.ping()
             self.flusher.flush()
-
-
-async def serve_client_connection(
-    world: World,
-    transport: Connection,
-    methods: Methods,
-    http1_handler: Http1Handler | None = None,
-    *,
-    limits: ServerLimits | None = None,
-) -> None:
-    """Serve a single connection with a dedicated ``ClientServer`` until it ends."""
-    server = ClientServer(world, methods, http1_handler, limits=limits)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(server.run)
-        await server.serve(transport)
-        nursery.cancel_scope.cancel()

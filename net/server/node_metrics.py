@@ -53,8 +53,7 @@ def node_samples(parts: MemberParts, config: MemberConfig) -> Iterator[Sample | 
     yield Sample("etcd_mvcc_db_total_size_in_bytes", size)
     yield Sample("etcd_mvcc_db_total_size_in_use_in_bytes", in_use)
     yield Sample("etcd_debugging_mvcc_db_total_size_in_bytes", size)
-    if parts.committer is not None:
-        yield Sample("etcd_mvcc_db_open_read_transactions", float(parts.committer.backend.readers()))
+    yield Sample("etcd_mvcc_db_open_read_transactions", float(parts.committer.backend.readers()))
     counters = machine.counters
     for name, count in (
         ("put", counters.puts),

@@ -38,7 +38,6 @@ __all__ = [
     "packed",
     "play_of",
     "render_page",
-    "render_player",
 ]
 
 #: A plain string, or a mapping from language to string: ``{"en": ..., "zh": ...}``.
@@ -130,16 +129,6 @@ def play_of(trace: Trace, *, name: str = "trace", title: str = "") -> Play:
 def packed(trace: Trace) -> str:
     """Return the trace file, deflated and base64-encoded."""
     return base64.b64encode(zlib.compress(write_trace(trace), 9)).decode()
-
-
-def render_player(trace: Trace, *, title: str = "") -> str:
-    """Render ``trace`` as a page.
-
-    Args:
-        trace: The trace to show. 100,000 steps are supported.
-        title: The page heading; "" derives it from the trace header.
-    """
-    return render_page([play_of(trace, title=title)])
 
 
 def render_page(

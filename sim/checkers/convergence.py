@@ -58,7 +58,7 @@ class ConvergenceChecker:
 
 def _unwritten(parts: MemberParts) -> bool:
     committer, machine = parts.committer, parts.node.machine
-    return committer is not None and committer.meta.index != machine.applied_index
+    return committer.meta.index != machine.applied_index
 
 
 def _difference(machines: dict[str, Machine]) -> str:
@@ -74,7 +74,6 @@ def _difference(machines: dict[str, Machine]) -> str:
 
 def _on_disk(parts: MemberParts) -> Machine:
     """Return the state that a restart would load from the backend."""
-    assert parts.committer is not None
     machine = load_machine(parts.committer.backend).machine
     found, live = machine.store.value_cache, parts.node.machine.store.value_cache
     found.fetch, found.fetch_all = live.fetch, live.fetch_all

@@ -64,7 +64,7 @@ class RestartChecker:
         parts = self._parts_of(name)
         if parts is None:
             return
-        if parts is not self._known.get(name) and parts.committer is not None:
+        if parts is not self._known.get(name):
             self._known[name] = parts
             parts.committer.on_commit.append(partial(self._compare_with_disk, name, parts))
         auth = parts.node.machine.auth
@@ -75,7 +75,7 @@ class RestartChecker:
     def _compare_with_disk(self, name: str, parts: MemberParts) -> None:
         """Compare memory with disk after a backend commit."""
         committer, node, machine = parts.committer, parts.node, parts.node.machine
-        if self.violation or committer is None or self._now() < self._due.get(name, 0.0):
+        if self.violation or self._now() < self._due.get(name, 0.0):
             return
         if committer.meta.index != machine.applied_index or machine.purging or node.applies_in_steps:
             return

@@ -7,6 +7,7 @@ import subprocess
 import time
 from pathlib import Path
 
+import msgspec
 import trio
 
 from tercet.core.errors import TercetError
@@ -170,17 +171,18 @@ async def catch_up(directory: Path, *, megabytes: int = 100, cut: bool = True) -
                 await trio.sleep(1)
             await fleet.wait_converged()
             leader = next(
-                name for name in fleet.running() if fleet.count_logged(name, "sent database snapshot")
+                name for name in fleet.running() if count_logged(fleet, name, "sent database snapshot")
             )
             other = next(name for name in fleet.names if name not in (leader, lagging))
             numbers = {
                 "snapshot_megabytes": megabytes,
                 "caught_up_seconds": round(took, 2),
                 "cuts": cutter.cuts,
-                "snapshots_begun": fleet.count_logged(lagging, "receiving database snapshot"),
-                "snapshots_received": fleet.count_logged(lagging, "received and saved database snapshot"),
+                "snapshots_begun": count_logged(fleet, lagging, "receiving database snapshot"),
+                "snapshots_received": count_logged(fleet, lagging, "received and saved database snapshot"),
                 "interruptions": sum(
-                    fleet.count_logged(name, "sending a snapshot was interrupted") for name in (leader, other)
+                    count_logged(fleet, name, "sending a snapshot was interrupted")
+                    for name in (leader, other)
                 ),
                 "leader_memory_grew_megabytes": _megabytes(peaks[leader] - before[leader]),
                 "other_follower_memory_grew_megabytes": _megabytes(peaks[other] - before[other]),
@@ -300,3 +302,20 @@ class _Cutter:
             return True
 
         return passes
+
+
+class _LogLine(msgspec.Struct):
+    msg: str = ""
+
+
+def count_logged(cluster: ProcessCluster, name: str, message: str) -> int:
+    """Return how many times a member has logged ``message``."""
+    lines = cluster.log_path(name).read_bytes().splitlines()
+    return sum(_message(line) == message for line in lines)
+
+
+def _message(line: bytes) -> str:
+    try:
+        return msgspec.json.decode(line, type=_LogLine).msg
+    except msgspec.MsgspecError:
+        return ""

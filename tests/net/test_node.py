@@ -80,7 +80,7 @@ def test_internal_proposal_is_not_limited_like_a_client_request() -> None:
         outcomes: list[Any] = []
         bench.node.propose_internal(Command.PUT, put(b"a", bytes(1000)), outcomes.append)
         await bench.settle()
-        assert [one.revision for one in outcomes] == [2] and bench.node._applier.waiting_bytes == 0
+        assert [one.revision for one in outcomes] == [2] and bench.node._pending.total_bytes == 0
 
     on_bench(test)
 

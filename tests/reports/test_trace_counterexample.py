@@ -16,13 +16,13 @@ import pytest
 
 from tercet.core.trace import Trace, read_trace, verify
 from tercet.jepsen_like.mutations import MUTATIONS
-from tercet.reports.player.page import render_player
 from tercet.reports.trace.view import view_of
 from tercet.sim.model.exhaustive.counterexample import Replayed, replay_moves
 from tercet.sim.model.exhaustive.report import command_of
 from tercet.sim.model.exhaustive.scope import Move
 
 from .browser import Browser, needs_browser
+from .player_page import render_player
 
 RUN = (  # the moves as msgpack, found by ``COMMAND``
     "npYBAcAAAMKWAAKaq1ZvdGVSZXF1ZXN0AQIBAADCwgAAAADClgABmalWb3RlUmVwbHkCAQHDwqAAAAAAwpYAApmtQXBwZW5kUmVxdWVz"

@@ -11,12 +11,12 @@ import pytest
 from tercet.core.raft import RULES
 from tercet.core.trace import Trace, read_trace, verify
 from tercet.reports.i18n import render_phrase
-from tercet.reports.player.page import render_player
 from tercet.reports.trace.svg import render_still
 from tercet.reports.trace.view import LEARNER, NON_MEMBER, VOTER, StepView, View, view_of
 
 from ..core.traced_members import member_history
 from .browser import Browser, needs_browser
+from .player_page import render_player
 
 
 @pytest.fixture(scope="module")

@@ -13,11 +13,11 @@ from msgspec.structs import replace
 
 from tercet.core.trace import Note, Step, Trace
 from tercet.reports.i18n import render_phrase
-from tercet.reports.player.page import render_player
 from tercet.reports.trace.svg import render_still
 from tercet.reports.trace.view import view_of
 
 from .browser import Browser, needs_browser
+from .player_page import render_player
 
 SHIFT = 8
 

@@ -7,20 +7,11 @@ which may run in one iteration, call ``request`` instead, so that a single flush
 
 from __future__ import annotations
 
-from typing import Protocol
-
 import trio
 
 from tercet.core.wire.http2.connection import ServerConnection
 
-__all__ = ["Flusher", "OutputOwner"]
-
-
-class OutputOwner(Protocol):
-    """The writer of a connection's output (``ServerConnection.owner``)."""
-
-    def flush(self) -> None:
-        """Write the buffered output without blocking. Never raises for a broken connection."""
+__all__ = ["Flusher"]
 
 
 class Flusher:

@@ -129,7 +129,7 @@ class KvService:
     async def compact(self, request: rpc.CompactionRequest, caller: Caller) -> Reply:
         """Respond once the compaction is applied or, if ``physical`` is set, once the rows are deleted."""
         reply = await caller.propose_as_user(Command.COMPACTION, caller.call.message)
-        if request.physical and self._committer is not None:
+        if request.physical:
             await wait_for(self._committer.when_compacted)
         return reply
 

@@ -20,7 +20,6 @@ from tercet.net.node.future import Future
 from tercet.net.parts import MemberParts
 
 from ...config import MemberConfig
-from ...storage.committer import Committer
 from ...storage.quota import DEFAULT_QUOTA_BYTES
 from ...world import World
 from .caller import Caller, Reply
@@ -93,10 +92,9 @@ class MaintenanceService:
     @unary(_SERVICE + "Defragment", access=Access.ADMIN_PLAIN_ERRORS, on_learner=True, may_block=True)
     async def defragment(self, request: rpc.DefragmentRequest, caller: Caller) -> Reply:
         """Reclaim free space in this member's database without blocking reads or writes."""
-        if self._parts.committer is not None:
-            self._defragmented = finished = self._defragmented or Future()
-            self._waker.wake()
-            await finished.wait()
+        self._defragmented = finished = self._defragmented or Future()
+        self._waker.wake()
+        await finished.wait()
         return Reply(None)
 
     async def run(self) -> None:
@@ -105,17 +103,17 @@ class MaintenanceService:
             if self._defragmented is None:
                 await self._waker.sleep()
             finished, self._defragmented = self._defragmented, None
-            assert finished is not None and self._parts.committer is not None
-            finished.set(await self._defragment(self._parts.committer))
+            assert finished is not None
+            finished.set(await self._defragment())
 
-    async def _defragment(self, committer: Committer) -> RpcError | None:
+    async def _defragment(self) -> RpcError | None:
         clock, probe = self._world.clock, self._world.probe
         started = clock.monotonic()
         probe.log("info", "starting defragment", db_size_bytes=self._parts.database_size()[0])
         self._on_defragment(True)
         probe.gauge("etcd_disk_defrag_inflight", 1.0)
         try:
-            await committer.defragment()
+            await self._parts.committer.defragment()
         except OSError as error:
             probe.log("warn", "failed to defragment", error=str(error))
             code = Status.RESOURCE_EXHAUSTED if error.errno in _EXHAUSTED else Status.UNKNOWN

@@ -11,13 +11,11 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Final, TypeAlias
 
 import trio
-from msgspec.structs import replace
 
 from tercet.core.backend_schema import META_BUCKET, META_KEY, decode_meta
-from tercet.core.etcd.convert import StoredKeys, state_in, state_of
-from tercet.core.etcd.schema import Entries, encode_state, key_entries
+from tercet.core.etcd.convert import StoredKeys, state_in
+from tercet.core.etcd.schema import Entries, encode_state
 from tercet.core.etcd.snapshot import DatabaseHash, Export
-from tercet.core.machine import Machine
 from tercet.core.rpc_errors import TOO_MANY_REQUESTS
 from tercet.core.versions import storage_version
 from tercet.core.wire.proto import rpc_pb2 as rpc
@@ -38,29 +36,11 @@ _COMMIT_POLL_SECONDS: Final = 0.01
 
 
 class SnapshotView(AbstractContextManager["SnapshotView"]):
-    """A consistent view of the state. Exiting the context releases it."""
+    """A consistent view of one backend commit. Exiting the context releases it."""
 
     buckets: Sequence[tuple[bytes, Entries]]  # etcd's buckets, by name
     revision: int  # the newest revision in the view
     cluster_version: str
-
-
-class MachineView(SnapshotView):
-    """A view of the in-memory state, for a member without a backend."""
-
-    def __init__(self, machine: Machine) -> None:
-        store = machine.store
-        records = [replace(record, data=store.data_of(record, keep=False)) for record in store.records()]
-        records.sort(key=lambda record: (record.mod_revision, record.sub))
-        self.buckets = encode_state(state_of(machine), lambda: key_entries(records))
-        self.revision, self.cluster_version = machine.revision, machine.cluster_version
-
-    def __exit__(self, *_: object) -> None:
-        self.buckets = ()
-
-
-class StoredView(SnapshotView):
-    """A view of one backend commit."""
 
     def __init__(self, view: BackendView, node: Node) -> None:
         self._view = view
@@ -84,12 +64,10 @@ class StoredView(SnapshotView):
 async def open_view(world: World, parts: MemberParts) -> SnapshotView:
     """Return a view that includes every entry applied so far, and possibly later ones."""
     node, committer = parts.node, parts.committer
-    if committer is None:
-        return MachineView(node.machine)
     wanted = node.machine.applied_index
     while committer.meta.index < wanted:
         await world.clock.sleep(_COMMIT_POLL_SECONDS)
-    return StoredView(committer.view()[1], node)
+    return SnapshotView(committer.view()[1], node)
 
 
 OpenView: TypeAlias = Callable[[], Awaitable[SnapshotView]]

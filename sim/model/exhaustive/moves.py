@@ -16,7 +16,7 @@ from tercet.core.raft.types import (
 from .node_model import NodeModel, StepResult, Steps, apply_events, crashed, resume, sync
 from .scope import IoMode, Kind, Move, Scope
 
-__all__ = ["budget_name", "enabled_events", "execute_move"]
+__all__ = ["enabled_events", "execute_move"]
 
 
 def enabled_events(scope: Scope, local: NodeModel) -> tuple[Kind, ...]:
@@ -34,18 +34,6 @@ def enabled_events(scope: Scope, local: NodeModel) -> tuple[Kind, ...]:
         kinds.append(Kind.APPLY)
     kinds.append(Kind.CRASH)
     return tuple(kinds)
-
-
-def budget_name(kind: Kind) -> str:
-    """Return the name of the budget that this kind of event consumes, or ""."""
-    return {
-        Kind.PROPOSE: "entries",
-        Kind.BEAT: "beats",
-        Kind.CRASH: "crashes",
-        Kind.READ: "reads",
-        Kind.CHANGE: "changes",
-        Kind.TRANSFER: "transfers",
-    }.get(kind, "")
 
 
 def execute_move(

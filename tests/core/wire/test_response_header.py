@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.response_header import HeaderPrefix, response_header
-from tercet.core.wire.varint import decode_varint, encode_varint, varint_size
+from tercet.core.wire.varint import encode_varint
 
 _U64 = st.integers(0, 2**64 - 1)
 _I64 = st.integers(-(2**63), 2**63 - 1)
@@ -16,23 +16,15 @@ _EDGES = [power + step for power in (2**7, 2**14, 2**21, 2**28) for step in (-1,
 _REVISIONS = st.sampled_from(_EDGES) | st.integers(0, 2**29) | _I64
 
 
-@given(_U64, st.binary(max_size=5), st.binary(max_size=5))
-def test_varint_round_trips_at_any_offset(number: int, before: bytes, after: bytes) -> None:
-    encoded = encode_varint(number)
-    assert len(encoded) == varint_size(number)
-    assert decode_varint(before + encoded + after, len(before)) == (number, len(before) + len(encoded))
+@given(st.sampled_from(_EDGES) | _U64.filter(bool))
+def test_encode_varint_matches_protobuf(number: int) -> None:
+    assert b"\x08" + encode_varint(number) == rpc.ResponseHeader(cluster_id=number).SerializeToString()
 
 
 @pytest.mark.parametrize("number", [2**64, -(2**63) - 1])
 def test_encode_varint_rejects_more_than_64_bits(number: int) -> None:
     with pytest.raises(ValueError, match="got"):
         encode_varint(number)
-
-
-@pytest.mark.parametrize("data", [b"", b"\x80", b"\xff" * 9, b"\xff" * 10 + b"\x01"])
-def test_decode_varint_rejects_truncated_or_overlong_input(data: bytes) -> None:
-    with pytest.raises(ValueError, match="varint"):
-        decode_varint(data)
 
 
 @given(_U64, _U64, _I64, _U64)

@@ -145,6 +145,7 @@ def test_observer_gets_no_value_from_the_batch_of_its_revocation() -> None:
 def test_snapshot_ends_when_its_user_loses_the_root_role() -> None:
     async def test(harness: AuthHarness, nursery: trio.Nursery) -> None:
         await _make_alice_root(harness)
+        nursery.start_soon(harness.committer.run)
         stream = harness.open(nursery, "Maintenance/Snapshot", window=0, token=harness.tokens["alice"])
         stream.request(rpc.SnapshotRequest())
         await stream.response()

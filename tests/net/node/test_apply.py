@@ -12,6 +12,7 @@ from tercet.core.machine_rows import GroupWrites, Writes
 from tercet.core.mvcc.incremental import PAGE_KEYS
 from tercet.core.raft.types import Entry
 from tercet.net.node.apply import Applier
+from tercet.net.node.pending import PendingProposals
 from tercet.net.work_budget import SLICE_SECONDS, WorkBudget
 
 STEPS_PER_CHUNK = 8
@@ -22,7 +23,7 @@ STEP = PAGE_KEYS + 1
 def with_writes(machine: Machine, *sizes: int) -> Applier:
     """Return an applier with a queued entry that writes each number of rows, and a clock that runs fast."""
     clock = count(step=SLICE_SECONDS / STEPS_PER_CHUNK)
-    applier = Applier(machine, 1, WorkBudget(clock.__next__))
+    applier = Applier(machine, 1, PendingProposals(), WorkBudget(clock.__next__))
     for index, size in enumerate(sizes, 1):
         rows = GroupWrites(put={b"%d" % number: b"written by %d" % index for number in range(size)})
         writes = Writes((1, index), (1, index - 1) if index > 1 else (0, 0), 0, {"bank.accounts": rows})

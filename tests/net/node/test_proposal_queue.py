@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from tercet.core.command import HEADER
-from tercet.core.machine import Command, Machine
+from tercet.core.machine import Command
 from tercet.core.raft.types import Change, ChangeKind, ConfChange, Event, Propose, ProposeConfChange
-from tercet.net.node.apply import Applier
+from tercet.core.rpc_errors import TIMEOUT
+from tercet.net.node.pending import PendingProposals
 from tercet.net.node.proposal_queue import ProposalQueue
-from tercet.net.work_budget import WorkBudget
 
 ME, OTHER = 7, 8
 
@@ -20,11 +20,12 @@ def change_of(sequence: int, *, member: int = ME) -> ConfChange:
     return ConfChange((Change(ChangeKind.ADD_VOTER, 9),), context=data_of(sequence, member=member))
 
 
-def waiting_for(*sequences: int, batch_bytes: int = 1000) -> tuple[ProposalQueue, Applier]:
-    """Return an empty queue and an applier with pending proposals for these sequence numbers."""
-    applier = Applier(Machine(), ME, WorkBudget(lambda: 0.0))
-    applier.waiters = {sequence: (lambda _: None, 10.0, 0) for sequence in sequences}
-    return ProposalQueue(ME, applier, batch_bytes), applier
+def waiting_for(*sequences: int, batch_bytes: int = 1000) -> tuple[ProposalQueue, PendingProposals]:
+    """Return an empty queue and pending proposals for these sequence numbers."""
+    pending = PendingProposals()
+    added = [pending.add(lambda _: None, 10.0, 0) for _ in range(max(sequences, default=0))]
+    pending.fail(set(added) - set(sequences), TIMEOUT)
+    return ProposalQueue(ME, pending, batch_bytes), pending
 
 
 def proposed(events: list[Event]) -> list[bytes]:
@@ -56,10 +57,10 @@ def test_dropped_proposals_are_retried_first_at_the_next_tick() -> None:
 
 
 def test_completed_proposals_are_removed_from_the_queue() -> None:
-    queue, applier = waiting_for(1, 2, 3, 4)
+    queue, pending = waiting_for(1, 2, 3, 4)
     queue.entries = [data_of(1), data_of(2)]
     queue.changes = [change_of(3), change_of(4)]
-    del applier.waiters[1], applier.waiters[3]
+    pending.fail((1, 3), TIMEOUT)
     queue.sweep(0.1)
     assert queue.take() == [Propose((data_of(2),)), ProposeConfChange(change_of(4))]
     queue.requeue((data_of(1),), (change_of(3),), 0.2)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
+from functools import cached_property, partial
+from itertools import count
 from typing import Any
 
 import pytest
@@ -12,11 +13,12 @@ import trio
 from google.protobuf.message import Message
 
 from tercet.core import rpc_errors
+from tercet.core.backend_schema import META_BUCKET, META_KEY, Meta, encode_meta, load_machine
 from tercet.core.machine import Alarm, ApplyResult, Command, Machine, encode_command
 from tercet.core.members import MemberCommand, MemberView, conf_change
 from tercet.core.mvcc.chunks import missing_value
 from tercet.core.mvcc.store import Store
-from tercet.core.raft.types import Entry, EntryKind, Role, SoftState, encode_conf_change
+from tercet.core.raft.types import Entry, EntryKind, Role, SnapshotMeta, SoftState, encode_conf_change
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
@@ -25,9 +27,10 @@ from tercet.net.config import MemberConfig
 from tercet.net.parts import MemberParts
 from tercet.net.server.loopback_call import CallbackCall, call_unary
 from tercet.net.server.services import Services
-from tercet.net.world import World
+from tercet.net.storage.record_chunks import ChunkCommit
+from tercet.net.world import Backend, BackendView, World
 
-__all__ = ["FakeCall", "FakeMember", "FakeStream", "FakeValueBackend", "ServiceHarness"]
+__all__ = ["FakeCall", "FakeCommitter", "FakeMember", "FakeStream", "FakeValueBackend", "ServiceHarness"]
 
 
 class FakeMember:
@@ -160,6 +163,50 @@ class FakeMember:
             listener(SoftState(role, leader_id, self.term))
 
 
+class FakeCommitter:
+    """Writes a ``FakeMember``'s state to a backend in the production format, but only while ``run`` runs.
+
+    There is no log to truncate. Compaction and defragmentation finish immediately.
+    """
+
+    def __init__(self, world: World, member: FakeMember) -> None:
+        self._world, self._member = world, member
+        self.meta = Meta(0, 0, 1, -1, SnapshotMeta(0, 0, ()))
+        self.on_commit: list[Callable[[], None]] = []
+
+    @cached_property
+    def backend(self) -> Backend:
+        disk = self._world.disk
+        paths = (f"/backend-{number}" for number in count())  # a test may have several members
+        return disk.open_backend(next(path for path in paths if not disk.exists(path)))
+
+    async def run(self) -> None:
+        """Commit whenever the member has applied entries, until cancelled."""
+        chunks = load_machine(self.backend).chunks
+        while True:
+            machine = self._member.machine
+            index, term, store = machine.applied_index, machine.applied_term, machine.store
+            if index != self.meta.index:
+                meta = Meta(index, term, store.revision, store.compacted, SnapshotMeta(index, term, ()))
+                records = ChunkCommit(self.backend, chunks, store)
+                rows = [*records.rows(), *machine.take_rows(), (META_BUCKET, META_KEY, encode_meta(meta))]
+                await self.backend.commit(rows)
+                records.done()
+                self.meta = meta
+                for listener in self.on_commit:
+                    listener()
+            await self._world.clock.sleep(0.1)
+
+    def view(self) -> tuple[SnapshotMeta, BackendView]:
+        return self.meta.configuration, self.backend.view()
+
+    def when_compacted(self, done: Callable[[None], None]) -> None:
+        done(None)
+
+    async def defragment(self) -> None:
+        pass
+
+
 class FakeValueBackend:
     """A fake backend for values evicted from memory. Like a real one, it drops compacted values.
 
@@ -287,10 +334,11 @@ class ServiceHarness:
     def __init__(self, world: World, committer: Any = None, **options: Any) -> None:
         self.world = world
         self.member = FakeMember()
+        self.committer: Any = committer or FakeCommitter(world, self.member)
         self.config = MemberConfig(name="n1", **options)
         member: Any = self.member  # it also stands in for the parts that these tests do not vary
         parts = MemberParts(
-            member, member, member, committer, member, lambda: member.database_size(), lambda: None
+            member, member, member, self.committer, member, lambda: member.database_size(), lambda: None
         )
         self.services = Services(parts, world, self.config)
 

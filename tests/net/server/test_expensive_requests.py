@@ -16,12 +16,12 @@ from tercet.core.wire.grpc import frame_message
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.jepsen_like.fuzz.cost_inputs import grpc_session
-from tercet.net.call import StreamCall, UnaryCall
+from tercet.net.call import Methods, StreamCall, UnaryCall
 from tercet.net.server import read_scheduler
 from tercet.net.server.gateway.gateway import PARSE_INLINE_BYTES, Gateway
-from tercet.net.server.mux import serve_client_connection
+from tercet.net.server.mux import ClientServer
 from tercet.net.server.services.snapshots import VIEWS_MAX
-from tercet.net.world import InlineCompute, World
+from tercet.net.world import Connection, InlineCompute, World
 from tercet.sim.contract_runner import run_in_world
 from tercet.sim.faults.knobs import override_knobs
 
@@ -30,6 +30,15 @@ from .service_harness import ServiceHarness
 from .stub_server import Services
 
 CALLS, STEPS = 400, 20
+
+
+async def serve_client_connection(world: World, transport: Connection, methods: Methods) -> None:
+    """Serve a single connection with a dedicated ``ClientServer`` until it ends."""
+    server = ClientServer(world, methods)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(server.run)
+        await server.serve(transport)
+        nursery.cancel_scope.cancel()
 
 
 def status_of(error: rpc_errors.RpcError) -> tuple[int, str]:
@@ -210,6 +219,8 @@ def test_snapshot_beyond_the_limit_is_rejected_until_another_has_ended() -> None
     """Each holds one of the backend's readers, and a member stops if a commit finds none."""
 
     async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        harness.put(b"k")
+        nursery.start_soon(harness.committer.run)
         for _ in range(2):
             async with trio.open_nursery() as readers:
                 streams = [
@@ -217,7 +228,7 @@ def test_snapshot_beyond_the_limit_is_rejected_until_another_has_ended() -> None
                 ]
                 for stream in streams:
                     stream.request(rpc.SnapshotRequest())
-                await trio.testing.wait_all_tasks_blocked()
+                await harness.world.clock.sleep(1)  # until the views are open
                 assert [one.status for one in streams if one.status] == [
                     status_of(rpc_errors.TOO_MANY_REQUESTS)
                 ]

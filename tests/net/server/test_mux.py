@@ -245,7 +245,7 @@ async def test_expired_deadline_fails_unary_calls_and_streams() -> None:
         assert (await client.finish(partial))[0] == "4"
         with trio.fail_after(90):
             await ended.wait()
-        assert server.open_connections == 1
+        assert len(server._connections) == 1
 
 
 async def test_unary_sequence_serves_one_request_at_a_time_until_an_error() -> None:
@@ -353,7 +353,7 @@ async def test_disconnect_cancels_streams_and_discards_late_responses() -> None:
                     await trio.lowlevel.checkpoint()
         with trio.fail_after(90):
             await cancelled.wait()
-            while server.open_connections:
+            while server._connections:
                 await trio.lowlevel.checkpoint()
         pending[0].reply(b"nobody hears")
         server.flusher.flush()
@@ -491,7 +491,7 @@ async def test_drain_lets_accepted_calls_finish_and_then_closes() -> None:
         goaways = [int.from_bytes(f.payload[:4], "big") for f in frames if f.kind == GOAWAY]
         assert goaways == [2**31 - 1, 1]
         assert [f.payload for f in frames if f.kind == DATA] == [frame_message(b"done")]
-        assert server.open_connections == 0
+        assert len(server._connections) == 0
 
 
 @pytest.mark.parametrize("seconds", [0.0, 0.2])
@@ -601,7 +601,7 @@ async def test_client_that_does_not_read_is_paused_and_then_disconnected(reads_l
         received = 0
         with trio.fail_after(90), contextlib.suppress(OSError):
             if not reads_later:
-                while server.open_connections:
+                while server._connections:
                     await trio.lowlevel.checkpoint()
             while received < 60_000_000 and (data := await client.transport.receive(1 << 20)):
                 received += len(data)

@@ -27,6 +27,7 @@ def with_harness(test: Test) -> None:
     async def run(world: World) -> None:
         harness = ServiceHarness(world)
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(harness.committer.run)
             await test(harness, nursery)
             nursery.cancel_scope.cancel()
 
@@ -99,6 +100,7 @@ def test_hash_depends_only_on_the_state() -> None:
 
     async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
         other = ServiceHarness(harness.world)
+        nursery.start_soon(other.committer.run)
         for one in (harness, other):
             one.put(b"k", b"1")
         assert (

@@ -1,0 +1,76 @@
+"""The proposals of this member that await a result.
+
+Every callback is called exactly once: each method removes a proposal before it calls the callback, and no
+other class can reach the callbacks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import TypeAlias
+
+from tercet.core.machine import ApplyResult
+from tercet.core.rpc_errors import RpcError
+
+__all__ = ["Done", "PendingProposals"]
+
+#: Receives the result of a proposal. An ``ApplyResult`` means that the entry is committed and durable here.
+Done: TypeAlias = Callable[[ApplyResult | RpcError], None]
+
+
+class PendingProposals:
+    """Pending proposals by sequence number. The first one gets the number ``last_sequence + 1``.
+
+    ``total_bytes`` is the sum of their sizes; only this class writes it. Times are in monotonic seconds.
+    """
+
+    __slots__ = ("_last_sequence", "_proposals", "total_bytes")
+
+    def __init__(self, last_sequence: int = 0) -> None:
+        self.total_bytes = 0
+        self._last_sequence = last_sequence
+        self._proposals: dict[int, tuple[Done, float, int]] = {}  # callback, deadline and size
+
+    def __len__(self) -> int:
+        return len(self._proposals)
+
+    def __contains__(self, sequence: int) -> bool:
+        return sequence in self._proposals
+
+    def add(self, done: Done, deadline: float, size: int) -> int:
+        """Register a proposal of ``size`` bytes and return its sequence number."""
+        self._last_sequence = sequence = self._last_sequence + 1
+        self._proposals[sequence] = (done, deadline, size)
+        self.total_bytes += size
+        return sequence
+
+    def complete(self, sequence: int, result: ApplyResult | RpcError) -> bool:
+        """Pass ``result`` to a proposal's callback. Return False if the proposal is not pending."""
+        proposal = self._proposals.pop(sequence, None)
+        if proposal is None:
+            return False
+        self.total_bytes -= proposal[2]
+        proposal[0](result)
+        return True
+
+    def fail(self, sequences: Iterable[int], error: RpcError) -> int:
+        """Fail these proposals and return how many were still pending."""
+        # Copy first: ``sequences`` may iterate over a collection to which a callback adds a proposal.
+        return sum(self.complete(sequence, error) for sequence in list(sequences))
+
+    def expire(self, now: float, error: RpcError, among: Iterable[int] | None = None) -> int:
+        """Fail the proposals whose deadline has passed, and return the count.
+
+        Args:
+            among: The only sequence numbers to consider. None means all.
+        """
+        proposals = self._proposals
+        if among is None:
+            expired = [sequence for sequence, proposal in proposals.items() if proposal[1] <= now]
+        else:
+            expired = [one for one in among if one in proposals and proposals[one][1] <= now]
+        return self.fail(expired, error)
+
+    def fail_all(self, error: RpcError) -> None:
+        """Fail all pending proposals, at shutdown."""
+        self.fail(self._proposals, error)
