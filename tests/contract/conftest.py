@@ -12,11 +12,12 @@ import trio
 
 from tercet.net.real.world import real_world
 from tercet.net.world import World
-from tercet.sim.contract_runner import run_in_world
 from tercet.sim.host_os import patches
 from tercet.sim.host_os.kernel import Kernel
 from tercet.sim.host_os.threads import run_in_thread
 from tercet.sim.world.world import SimWorld
+
+from ..simulated_host import run_in_world
 
 Body = Callable[[World], Awaitable[None]]
 

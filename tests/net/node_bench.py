@@ -22,7 +22,8 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.node.node import Limits, Node
 from tercet.net.world import Clock, World
-from tercet.sim.contract_runner import run_in_world
+
+from ..simulated_host import run_in_world
 
 __all__ = ["TIMEOUT", "Bench", "HeldStorage", "on_bench", "put"]
 

@@ -10,7 +10,8 @@ from tercet.net import failpoints
 from tercet.net.failpoints import ETCD_FAILPOINTS, FailPoints
 from tercet.net.server.http.handlers import Request
 from tercet.net.world import World
-from tercet.sim.contract_runner import run_in_world
+
+from ..simulated_host import run_in_world
 
 
 @pytest.mark.parametrize(("terms", "naps"), [

@@ -25,8 +25,8 @@ from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.node.peer_calls import PeerCalls
 from tercet.net.world import World
-from tercet.sim.contract_runner import run_in_world
 
+from ..simulated_host import run_in_world
 from .node_bench import TIMEOUT, Bench, on_bench, put
 
 

@@ -18,8 +18,8 @@ from tercet.core.raft.types import (
 )
 from tercet.net.node.persist import Persister, WalBatch
 from tercet.net.world import World
-from tercet.sim.contract_runner import run_in_world
 
+from ..simulated_host import run_in_world
 from .node_bench import Bench, HeldStorage, on_bench
 
 

@@ -9,8 +9,8 @@ import trio
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.world import World
-from tercet.sim.contract_runner import run_in_world
 
+from ...simulated_host import run_in_world
 from ..server.service_harness import ServiceHarness
 
 __all__ = ["PASSWORDS", "AuthHarness", "with_auth_harness"]

@@ -16,8 +16,8 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.auth.jwt import JwtTokens
 from tercet.net.auth.tokens import parse_options
 from tercet.net.world import World
-from tercet.sim.contract_runner import run_in_world
 
+from ...simulated_host import run_in_world
 from .harness import PASSWORDS, AuthHarness, with_auth_harness
 
 Keys = tuple[bytes, bytes]  # public, private

@@ -10,7 +10,8 @@ import trio
 
 from tercet.net.auth.passwords import Passwords
 from tercet.net.world import World
-from tercet.sim.contract_runner import run_in_world
+
+from ...simulated_host import run_in_world
 
 T = TypeVar("T")
 

@@ -19,7 +19,8 @@ from tercet.net.member import RunningMember, run_member
 from tercet.net.real.world import real_world
 from tercet.net.telemetry.metrics import Metrics
 from tercet.net.world import World
-from tercet.sim.contract_runner import run_in_world
+
+from ...simulated_host import run_in_world
 
 _PASSWORD = "a password that nobody else uses"
 _WRONG = "another password, mistyped"

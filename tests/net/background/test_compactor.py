@@ -9,7 +9,8 @@ from tercet.core.machine import Command, Machine
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.background.compactor import Compactor
 from tercet.net.world import World
-from tercet.sim.contract_runner import run_in_world
+
+from ...simulated_host import run_in_world
 
 HOUR = 3600.0
 

@@ -14,7 +14,8 @@ from tercet.core.raft.types import Entry
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.background.corruption_check import CorruptionCheck
 from tercet.net.world import World
-from tercet.sim.contract_runner import run_in_world
+
+from ...simulated_host import run_in_world
 
 
 class Member:

@@ -13,7 +13,8 @@ from tercet.core.raft.types import Entry
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.net.background.version_monitor import VersionMonitor
 from tercet.net.world import World
-from tercet.sim.contract_runner import run_in_world
+
+from ...simulated_host import run_in_world
 
 
 class Member:

@@ -13,9 +13,9 @@ from tercet.core.mvcc.incremental import PAGE_KEYS, Steps
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.node.cooperative import restarting
 from tercet.net.world import World
-from tercet.sim.contract_runner import run_in_world
 from tercet.sim.faults.knobs import override_knobs
 
+from ...simulated_host import run_in_world
 from ..server.service_harness import FakeCall, ServiceHarness
 
 KEYS = 3 * PAGE_KEYS

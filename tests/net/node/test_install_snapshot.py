@@ -7,7 +7,8 @@ import trio
 from tercet.core.raft.types import Entry, HardState, SnapshotMeta
 from tercet.net.node.persist import Persister, SnapshotInstaller
 from tercet.net.world import Clock, World
-from tercet.sim.contract_runner import run_in_world
+
+from ...simulated_host import run_in_world
 
 
 class Log:

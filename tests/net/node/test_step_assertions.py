@@ -9,8 +9,8 @@ from tercet.core import raft
 from tercet.core.raft.state import Transition
 from tercet.core.raft.types import Tick
 from tercet.net.world import World
-from tercet.sim.contract_runner import run_in_world
 
+from ...simulated_host import run_in_world
 from ..node_bench import Bench
 
 

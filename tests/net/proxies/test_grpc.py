@@ -24,7 +24,8 @@ from tercet.net.proxies.grpc.namespace import Namespace
 from tercet.net.proxies.grpc.relay import Relay
 from tercet.net.proxies.grpc.server import ProxyConfig, run_proxy
 from tercet.net.world import World
-from tercet.sim.contract_runner import run_in_world
+
+from ...simulated_host import run_in_world
 
 SPACE = Namespace(b"ns/")
 KV = "/etcdserverpb.KV/"

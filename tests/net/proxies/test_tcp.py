@@ -8,8 +8,9 @@ import trio
 from tercet.net.dial import read_url
 from tercet.net.proxies.tcp import DIAL_SECONDS, TcpProxy
 from tercet.net.world import Connection, Listener, World
-from tercet.sim.contract_runner import run_in_world
 from tercet.sim.world.world import SimWorld
+
+from ...simulated_host import run_in_world
 
 RETRY_SECONDS = 60.0
 

@@ -20,8 +20,9 @@ from tercet.net.http_client import Response, http_request
 from tercet.net.proxies.v2.server import run_proxy, starts_as_proxy
 from tercet.net.world import Connection, World
 from tercet.sim.cluster import Cluster
-from tercet.sim.contract_runner import run_in_world
 from tercet.sim.world.world import SimWorld
+
+from ...simulated_host import run_in_world
 
 PROXY = "http://localhost:99"
 CONFIG = MemberConfig(

@@ -28,9 +28,9 @@ from tercet.net.server.services.key_waiters import KeyWaiters
 from tercet.net.server.v2 import keys as v2_keys
 from tercet.net.world import World
 from tercet.sim.cluster import Cluster
-from tercet.sim.contract_runner import run_in_world
 from tercet.sim.world.world import SimWorld
 
+from ...simulated_host import run_in_world
 from ..test_membership import in_cluster
 from .http_harness import Client
 from .service_harness import ServiceHarness

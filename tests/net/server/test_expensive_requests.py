@@ -22,9 +22,9 @@ from tercet.net.server.gateway.gateway import PARSE_INLINE_BYTES, Gateway
 from tercet.net.server.mux import ClientServer
 from tercet.net.server.services.snapshots import VIEWS_MAX
 from tercet.net.world import Connection, InlineCompute, World
-from tercet.sim.contract_runner import run_in_world
 from tercet.sim.faults.knobs import override_knobs
 
+from ...simulated_host import run_in_world
 from ..auth.harness import AuthHarness, with_auth_harness
 from .service_harness import ServiceHarness
 from .stub_server import Services

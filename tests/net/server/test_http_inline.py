@@ -14,8 +14,8 @@ from tercet.net.server.http.handlers import Handlers
 from tercet.net.server.http.parser import Head
 from tercet.net.server.http.protocol import HttpProtocol, InlineHandler, SendBody
 from tercet.net.world import Connection, World
-from tercet.sim.contract_runner import run_in_world
 
+from ...simulated_host import run_in_world
 from .http_harness import Methods, Node
 
 HEAD = b"Host: x\r\nUser-Agent: y\r\n"

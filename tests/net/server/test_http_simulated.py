@@ -11,8 +11,8 @@ from tercet.net.server.http.connection import make_http1_handler, make_router_ha
 from tercet.net.server.http.handlers import Handlers, Request, Response
 from tercet.net.server.http.protocol import IDLE_SECONDS
 from tercet.net.world import Connection, World
-from tercet.sim.contract_runner import run_in_world
 
+from ...simulated_host import run_in_world
 from .http_harness import Methods, Node
 
 

@@ -11,7 +11,8 @@ from tercet.net.client.rpc import Compacted
 from tercet.net.startup.discovery_base import DiscoveryState
 from tercet.net.startup.discovery_v3 import V3Discovery
 from tercet.net.world import World
-from tercet.sim.contract_runner import run_in_world
+
+from ...simulated_host import run_in_world
 
 
 def test_wait_returns_when_watch_revision_is_compacted() -> None:

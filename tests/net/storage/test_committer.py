@@ -23,8 +23,9 @@ from tercet.net.startup.recovery import match_log
 from tercet.net.storage.committer import LOADING_SECONDS, Committer, CommitterConfig
 from tercet.net.storage.wal import Recovered, Storage
 from tercet.net.world import World
-from tercet.sim.contract_runner import run_in_world
 from tercet.sim.world.world import SimWorld
+
+from ...simulated_host import run_in_world
 
 ME = Identity(cluster_id=0xC1, member_id=0xA1)
 TERM = 1

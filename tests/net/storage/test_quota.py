@@ -13,8 +13,8 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.storage.quota import DEFAULT_QUOTA_BYTES, Quota, put_cost, txn_cost
 from tercet.net.world import World
-from tercet.sim.contract_runner import run_in_world
 
+from ...simulated_host import run_in_world
 from ..server.service_harness import FakeMember, ServiceHarness
 
 

@@ -17,9 +17,10 @@ from tercet.core.wal import Identity, WrongDirectory
 from tercet.net.real.world import RealDisk, RealFile, real_world
 from tercet.net.storage.wal import DirectoryLocked, Storage, StorageFailed
 from tercet.net.world import World
-from tercet.sim.contract_runner import run_in_world
 from tercet.sim.world.disk_port import DiskPort
 from tercet.sim.world.world import SimWorld
+
+from ...simulated_host import run_in_world
 
 ME = Identity(cluster_id=0xC1, member_id=0xA1)
 SMALL = 16 << 10

@@ -31,8 +31,9 @@ from tercet.net.client.rpc.errors import rpc_error
 from tercet.net.client.rpc.framing import STREAM_WINDOW
 from tercet.net.world import World
 from tercet.sim.cluster import Cluster
-from tercet.sim.contract_runner import run_in_world
 from tercet.sim.world.world import SimWorld
+
+from ....simulated_host import run_in_world
 
 Test = Callable[[SimWorld, Cluster, RpcClient], Awaitable[None]]
 

@@ -11,8 +11,8 @@ from google.protobuf.message import Message
 from tercet.core.wire.proto import election_pb2 as electionpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.world import World
-from tercet.sim.contract_runner import run_in_world
 
+from ....simulated_host import run_in_world
 from ..service_harness import FakeStream, FakeValueBackend, ServiceHarness
 
 NOT_LEADER = (2, "election: not leader")

@@ -9,8 +9,8 @@ import trio
 from tercet.core.wire.proto import health_pb2 as healthpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.world import World
-from tercet.sim.contract_runner import run_in_world
 
+from ....simulated_host import run_in_world
 from ..service_harness import FakeCall, FakeStream, ServiceHarness
 
 CHECK, WATCH = "/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"

@@ -11,8 +11,8 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
 from tercet.net.common.tasks import in_background
 from tercet.net.world import World
-from tercet.sim.contract_runner import run_in_world
 
+from ....simulated_host import run_in_world
 from ..service_harness import ServiceHarness
 
 

@@ -13,8 +13,8 @@ from tercet.core.machine import Command
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.server.loopback_call import UnarySequence
 from tercet.net.world import World
-from tercet.sim.contract_runner import run_in_world
 
+from ....simulated_host import run_in_world
 from ..service_harness import FakeCall, ServiceHarness
 
 Test = Callable[[ServiceHarness, trio.Nursery], Awaitable[None]]

@@ -10,8 +10,8 @@ from tercet.core import rpc_errors
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.world import World
-from tercet.sim.contract_runner import run_in_world
 
+from ....simulated_host import run_in_world
 from ..service_harness import FakeStream, ServiceHarness
 
 Test = Callable[[ServiceHarness, trio.Nursery], Awaitable[None]]

@@ -13,8 +13,8 @@ from tercet.core.members import MemberCommand, MemberView
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.world import World
-from tercet.sim.contract_runner import run_in_world
 
+from ....simulated_host import run_in_world
 from ..service_harness import FakeCall, ServiceHarness
 
 OWN, N2, N3, LEARNER = 101, 102, 103, 104

@@ -12,8 +12,8 @@ from tercet.core.mvcc.incremental import finish
 from tercet.core.mvcc.pagination import serve_range_in_pages
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.world import World
-from tercet.sim.contract_runner import run_in_world
 
+from ....simulated_host import run_in_world
 from ..service_harness import FakeStream, ServiceHarness
 
 KEYS, VALUE = 60, 100_000

@@ -16,8 +16,8 @@ from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.server.services.snapshots import SNAPSHOT_CHUNK_BYTES
 from tercet.net.world import World
-from tercet.sim.contract_runner import run_in_world
 
+from ....simulated_host import run_in_world
 from ..service_harness import ServiceHarness
 
 Test = Callable[[ServiceHarness, trio.Nursery], Awaitable[None]]

@@ -20,8 +20,8 @@ from tercet.net.server.fanout import BATCH_SIZE
 from tercet.net.server.services import watch_hub
 from tercet.net.server.services.watcher import EventEncoder, Watcher, queued_size
 from tercet.net.world import World
-from tercet.sim.contract_runner import run_in_world
 
+from ....simulated_host import run_in_world
 from ..service_harness import FakeStream, FakeValueBackend, ServiceHarness
 
 Test = Callable[[ServiceHarness, trio.Nursery], Awaitable[None]]

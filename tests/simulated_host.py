@@ -1,4 +1,4 @@
-"""Run an async function in a simulated world. The contract tests use this to reach the simulated ports."""
+"""Run an async function as the program of a simulated host."""
 
 from __future__ import annotations
 
@@ -6,8 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from tercet.net.world import World
-
-from .world.world import SimWorld
+from tercet.sim.world.world import SimWorld
 
 __all__ = ["run_in_world"]
 
