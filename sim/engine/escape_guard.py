@@ -56,7 +56,6 @@ _NO_PROCESSES = "subprocesses are not available in a simulation"
 _HINTS = {
     "time.sleep": "it would block every task; use await trio.sleep instead",
     "open": "real files are not available in a simulation",
-    "os.symlink": "symbolic links are not simulated",
     **dict.fromkeys(("subprocess.Popen", "os.system", "os.fork", "os.exec", "os.posix_spawn"), _NO_PROCESSES),
 }
 

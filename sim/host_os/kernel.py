@@ -37,19 +37,19 @@ from ..engine.engine import seconds_to_ns
 from ..engine.seeds import current_run_loop, join_run_loop, stream
 from ..world.host import CURRENT_PROCESS, Process, ProcessDied, Waiter
 from ..world.world import SimMachine, SimWorld
+from .journal import Model
+from .nodes import Directory
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
-    "FIRST_DESCRIPTOR", "HOME", "Description", "HostThread", "Kernel", "ProcessState", "WaitQueue", "block",
+    "FIRST_DESCRIPTOR", "Description", "HostThread", "Kernel", "ProcessState", "WaitQueue", "block",
     "current_kernel", "current_process", "machine_of", "os_error", "report_io", "start_due_faults",
     "system_call", "until",
 ]  # fmt: skip
 
 T = TypeVar("T")
 
-#: The working directory in which each process starts.
-HOME: Final = "/data"
 #: Far above all real descriptors, so that C code that is given a simulated one fails with EBADF.
 FIRST_DESCRIPTOR: Final = 1 << 24
 #: A thread that makes this many system calls at one virtual time is charged time for them.
@@ -111,7 +111,8 @@ class ProcessState:
     """The state of a process in the operating system, apart from its descriptors."""
 
     def __init__(self) -> None:
-        self.directory = HOME
+        self.directory: Directory | None = None  # the working directory; None: the initial one
+        self.umask = 0o022
         self.signal_handlers: dict[int, object] = {}  # stored, but never called
         self.threads: dict[threading.Thread, None] = {}
 
@@ -134,7 +135,7 @@ class Kernel:
         self.threads: dict[int, HostThread] = {}  # unfinished ones, by the ``id`` of their ``Thread``
         self.turns = 0
         self.descriptors: dict[int, Description] = {}  # numbers are unique across hosts, and never reused
-        self.modified: dict[object, int] = {}  # the wall time of the last change of each inode, in ns
+        self.file_system: Model = "posix"  # what a power cut can lose
         self.cleanups: list[Callable[[], object]] = []  # called in reverse order after the run
         self.scratch: str | None = None  # a real temporary directory, for SQLite
         self.instances: dict[str, int] = {}  # how many objects of each class ``hashes`` has numbered

@@ -29,17 +29,19 @@ from ..engine.escape_guard import harness, is_guarded_thread, is_importing, refu
 from ..world.host import ProcessDied
 from . import (
     descriptors,
+    directories,
     environment,
     file_objects,
     files,
     hashes,
     memory_map,
+    metadata,
     sockets,
     sqlite,
     threads,
     trio_api,
 )
-from .kernel import FIRST_DESCRIPTOR, Kernel, current_kernel, current_process
+from .kernel import FIRST_DESCRIPTOR, Kernel, current_process
 from .rebinding import References
 from .watchdog import watch
 
@@ -49,6 +51,13 @@ __all__ = ["STAND_INS", "installed"]
 
 #: Code that uses the real disk on behalf of the test runner or of Tercet itself.
 _REAL_DISK_USERS: Final = ("_pytest.", "hypothesis.", "coverage.", "linecache", "tercet.net.tls.load_pem")
+#: The sets in ``os`` in which programs look up whether a function supports an argument.
+_CAPABILITIES: Final = (
+    "supports_dir_fd",
+    "supports_fd",
+    "supports_follow_symlinks",
+    "supports_effective_ids",
+)
 #: The keywords under which a call can pass its first argument.
 _SUBJECTS: Final = ("fd", "file", "path")
 _real_call_handlers, _real_asctime = logging.Logger.callHandlers, time.asctime
@@ -224,24 +233,37 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "os.posix_fallocate": _by_descriptor(lambda fd, *where: files.find_file(fd).allocate(*where)),
     "os.truncate os.ftruncate": _by_path(files.truncate),
     "fcntl.flock": _by_descriptor(files.flock),
-    "os.stat os.lstat os.fstat": _by_path(files.status),
-    "os.statvfs os.fstatvfs": _by_path(files.space),
-    "os.readlink": _by_path(files.readlink),
-    "os.access": _by_path(files.access),
-    "os.listdir": _by_path(files.listdir),
-    "os.scandir": _by_path(files.scandir),
-    "os.mkdir": _by_path(files.mkdir),
-    "os.rmdir": _by_path(files.rmdir),
-    "os.remove os.unlink": _by_path(files.remove),
-    "os.rename os.replace": _by_path(files.rename),
-    "os.link": _by_path(files.link),
-    "os.chmod os.fchmod os.chown os.fchown os.lchown os.listxattr": _by_path(files.ignore_metadata),
-    "os.utime": _by_path(files.set_times),
     "os.sync": files.sync_all,
-    "os.getcwd": _by_path(lambda: current_kernel().state().directory),
+    "os.stat": _by_path(metadata.status),
+    "os.lstat": _by_path(lambda path, **at: metadata.status(os.fspath(path), **at, follow_symlinks=False)),
+    "os.fstat": _by_descriptor(lambda fd: metadata.status(fd)),
+    "os.statvfs os.fstatvfs": _by_path(metadata.space),
+    "os.pathconf os.fpathconf": _by_path(metadata.limit),
+    "os.access": _by_path(metadata.access),
+    "os.chmod": _by_path(metadata.chmod),
+    "os.fchmod": _by_descriptor(lambda fd, mode: metadata.chmod(fd, mode)),
+    "os.chown": _by_path(metadata.chown),
+    "os.fchown": _by_descriptor(lambda fd, uid, gid: metadata.chown(fd, uid, gid)),
+    "os.lchown": _by_path(partial(metadata.chown, follow_symlinks=False)),
+    "os.utime": _by_path(metadata.set_times),
+    "os.getxattr": _by_path(metadata.getxattr),
+    "os.setxattr": _by_path(metadata.setxattr),
+    "os.listxattr": _by_path(metadata.listxattr),
+    "os.removexattr": _by_path(metadata.removexattr),
+    "os.umask": metadata.set_umask,
+    "os.listdir": _by_path(directories.listdir),
+    "os.scandir": _by_path(directories.scandir),
+    "os.mkdir": _by_path(directories.mkdir),
+    "os.rmdir": _by_path(directories.rmdir),
+    "os.remove os.unlink": _by_path(directories.remove),
+    "os.rename os.replace": _by_path(directories.rename),
+    "os.link": _by_path(directories.link),
+    "os.symlink": _by_path(directories.symlink),
+    "os.readlink": _by_path(directories.readlink),
+    "os.getcwd": _by_path(directories.getcwd),
     "os.getcwdb": lambda: os.fsencode(os.getcwd()),
-    "os.chdir os.fchdir": files.chdir,
-    "os.umask": _returns(0o022),
+    "os.chdir": directories.chdir,
+    "os.fchdir": lambda fd: directories.chdir(descriptors.number_of(fd)),
     "tempfile._name_sequence": _Fresh(lambda: None),  # has a random generator
     "tempfile.tempdir": _Fresh(lambda: "/tmp"),
     "dbm._defaultmod": _Fresh(lambda: dbm.dumb),  # for ``shelve``; the other kinds are written in C
@@ -353,6 +375,9 @@ class _Patches:
                 (kind, "__init__", hashes.numbering(vars(kind)["__init__"])),
             ]
         rows += [(owner, name, _value(replacement)) for owner, name, replacement in self.rows]
+        for name in _CAPABILITIES:
+            functions = getattr(os, name)
+            rows.append((os, name, functions | {self._replacements.get(id(one), one) for one in functions}))
         saved = [(owner, name, vars(owner).get(name, _INHERITED)) for owner, name, _ in rows]
         for owner, name, value in rows:
             setattr(owner, name, value)

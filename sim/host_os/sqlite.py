@@ -14,7 +14,7 @@ from urllib.parse import parse_qs, unquote, urlsplit
 
 from ..engine.escape_guard import harness, is_guarded_thread
 from .files import find_file, open_descriptor
-from .kernel import current_kernel, machine_of, system_call
+from .kernel import current_kernel, system_call
 from .threads import sleep
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
@@ -129,7 +129,7 @@ def _real_file(path: str) -> str:
     file = find_file(descriptor)
     kernel.close(descriptor)
     assert file.inode is not None
-    machine_of(file.process).disk.link_durably(file.path, file.inode)
+    file.system.persist_path(file.node)
     with harness():
         if kernel.scratch is None:
             kernel.scratch = tempfile.mkdtemp(prefix="tercet-sqlite-")

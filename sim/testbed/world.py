@@ -29,6 +29,7 @@ from ..faults.catalog import KINDS, Fault, Schedule
 from ..faults.fault_atlas import SimFaultAtlas
 from ..faults.operator import Operator
 from ..host_os import patches
+from ..host_os.journal import MODELS, Model
 from ..host_os.kernel import Kernel
 from ..host_os.watchdog import blocked_threads
 from ..trace_recorder import Recording
@@ -85,6 +86,8 @@ class SimulatedWorld:
         limit: Timeout for the test in virtual seconds, > 0.
         machines: User state machines to run on the members.
         trace: Incrementally receives an encoded trace of all members, including events on other hosts.
+        file_system: What a power cut can take from the files of programs. "common" loses only what ext4 or
+            XFS can lose, and "posix" everything that POSIX does not promise.
     """
 
     def __init__(
@@ -98,11 +101,15 @@ class SimulatedWorld:
         limit: float = 600.0,
         machines: Sequence[type[StateMachine]] = (),
         trace: Callable[[bytes], None] | None = None,
+        file_system: Model = "posix",
     ) -> None:
+        if file_system not in MODELS:
+            raise ValueError(unknown_name_message("file system", file_system, MODELS))
         scheduler_hook = HostScheduler(Priorities(stream(seed, "priorities")) if pct else None)
         scheduler_hook.on_stop = self._on_paused
         self._sim = SimWorld(seed, scheduler_hook=scheduler_hook)
         self._kernel = Kernel(self._sim, self._fail)
+        self._kernel.file_system = file_system
         self._sim.engine.describe = blocked_tasks
         self._recording = Recording(self._sim, trace) if trace and members else None
         self._machines = tuple(map(definition_of, machines))

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import errno
 import posixpath
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple, Protocol
 from zlib import crc32
@@ -57,6 +57,16 @@ class _PendingSync:
         self.begun, self.due, self.persist = begun, due, persist
 
 
+class Mounted(Protocol):
+    """A file system that shares the capacity and the power of a ``SimDisk``."""
+
+    def used(self) -> int:
+        """Return the total size of its files in bytes."""
+
+    def power_cut(self, mode: str) -> list[str]:
+        """Lose what is not durable, and describe each loss."""
+
+
 class SimDisk:
     """The disk of one host. Faults are fields that may be set at any time.
 
@@ -85,7 +95,9 @@ class SimDisk:
         self.on_namespace_change: Callable[[], None] | None = None
         #: Called when a file is about to be synced.
         self.on_sync: Callable[[], None] | None = None
-        #: Called with a description of each file that a power cut has changed.
+        #: The file system of the host's user programs, which is separate from ``files``. None: not used yet.
+        self.mounted: Mounted | None = None
+        #: Called with a description of each change that a power cut has made to ``mounted``.
         self.on_loss: Callable[[str], None] | None = None
         self._durable_files: dict[str, Inode] = {}
         self._changes: list[_Change] = []
@@ -96,7 +108,8 @@ class SimDisk:
 
     def used(self) -> int:
         """Return the total size of all files in bytes."""
-        return sum(inode.size for inode in self.files.values())
+        own = sum(inode.size for inode in self.files.values())
+        return own if self.mounted is None else own + self.mounted.used()
 
     def durable_file(self, path: str) -> Inode | None:
         """Return the inode that is durably linked at ``path``, or None. It may have unsynced writes."""
@@ -141,35 +154,12 @@ class SimDisk:
         """Make all earlier changes to a directory durable."""
         now = self.program_now()
         if now == self.engine.now:
-            self.commit_changes(directory, self._changed)
+            self._commit_changes(directory, self._changed)
         else:
-            self.schedule_durable(now, now, partial(self.commit_changes, directory, self._changed))
+            self.schedule_durable(now, now, partial(self._commit_changes, directory, self._changed))
 
-    @property
-    def namespace_changes(self) -> int:
-        """The number of namespace changes so far, for use as a ``commit_changes`` mark."""
-        return self._changed
-
-    def link_durably(self, path: str, inode: Inode) -> None:
-        """Give a file a name that no power cut removes."""
-        self._changes = [change for change in self._changes if change.path != path]
-        self.files[path] = self._durable_files[path] = inode
-
-    def move_directory(self, old: str, new: str) -> None:
-        """Rename a directory, durably. Its entries and files are as durable as they were."""
-
-        def moved(path: str) -> str:
-            return new + path[len(old) :] if f"{path}/".startswith(f"{old}/") else path
-
-        self.directories = dict.fromkeys(map(moved, self.directories))
-        self.files = {moved(path): inode for path, inode in self.files.items()}
-        self._durable_files = {moved(path): inode for path, inode in self._durable_files.items()}
-        self._changes = [
-            change._replace(path="\0".join(map(moved, change.path.split("\0")))) for change in self._changes
-        ]
-
-    def commit_changes(self, directory: str, mark: int) -> None:
-        """Make the changes to a directory durable, up to the ``namespace_changes`` mark."""
+    def _commit_changes(self, directory: str, mark: int) -> None:
+        """Make the changes to a directory durable, up to the one with the number ``mark``."""
         left = []
         for change in self._changes:
             if change.number <= mark and posixpath.dirname(change.path.rpartition("\0")[2]) == directory:
@@ -216,7 +206,6 @@ class SimDisk:
         four.
         """
         chosen = "tear" if self.torn else mode or CUT_MODES[self.rng.randrange(4)]
-        before = None if self.on_loss is None else self._contents()
         self._power += 1
         self._pending_syncs.clear()
         kept = len(self._changes)
@@ -231,13 +220,10 @@ class SimDisk:
         for path in sorted(self.files):
             if self.files[path].power_cut(chosen, self.rng) == "tear":
                 self.host.count("disk.torn")
-        if before is not None and self.on_loss is not None:
-            for text in _describe_losses(before, self._contents()):
+        for text in () if self.mounted is None else self.mounted.power_cut(chosen):
+            if self.on_loss is not None:
                 self.on_loss(text)
         return chosen
-
-    def _contents(self) -> dict[str, tuple[int, bytes]]:
-        return {path: (inode.number, inode.read(0, inode.size)) for path, inode in self.files.items()}
 
     def wipe(self) -> None:
         """Replace the disk with an empty one."""
@@ -266,10 +252,11 @@ class SimDisk:
         return bytes(wrong)
 
     def check_error(self) -> None:
-        if (problem := self._random_error()) is not None:
+        if (problem := self.random_error()) is not None:
             raise problem
 
-    def _random_error(self) -> OSError | None:
+    def random_error(self) -> OSError | None:
+        """Count an operation, and return the error with which a fault fails it, or None."""
         is_armed = self.host.is_due("disk-error")
         if not (is_armed or (self.error_rate and self.rng.random() < self.error_rate)):
             return None
@@ -280,8 +267,12 @@ class SimDisk:
         return OSError(errno.EIO, "Input/output error")
 
     def sync_delay(self) -> int:
-        """Start a sync and return its random latency in ns."""
+        """Announce and start a sync, and return its random latency in ns."""
         self._announce("sync")
+        return self.start_sync()
+
+    def start_sync(self) -> int:
+        """Start a sync that the caller has announced, and return its random latency in ns."""
         base = self.sync_latency_ns * self.slow_factor
         delay = base // 2 + self.rng.randrange(base + 1)
         self.busy_until = max(self.busy_until, self.program_now() + delay)
@@ -291,7 +282,7 @@ class SimDisk:
         """Wait for the sync latency, then make the writes that preceded the call durable."""
         if self.on_sync is not None:
             self.on_sync()
-        problem = self._random_error()
+        problem = self.random_error()
         job = _Sync(self, inode, process, fails=problem is not None)
         done = job.begun + self.sync_delay()
         # worst case: any message that did not wait for the sync has been delivered
@@ -323,14 +314,6 @@ class SimDisk:
             self.host.crash_at("sync")
             process.check()
         self.block(partial(self._complete, inode, inode.written))
-
-    def sync_now(self, inode: Inode, process: Process) -> None:
-        """Perform a sync that takes no time, for a caller that can neither wait nor run ahead."""
-        self.sync_delay()
-        self.check_error()
-        self.host.reached("sync")
-        process.check()
-        self._complete(inode, inode.written)
 
     def _fail_sync(self, inode: Inode, begun: int) -> None:
         """Handle the failure of a sync that started at ``begun``."""
@@ -421,24 +404,6 @@ class _Sync:
             self.disk._complete(self.inode, self.mark)
         self.finished = True
         return self.waiter.fire()
-
-
-def _describe_losses(
-    before: dict[str, tuple[int, bytes]], after: dict[str, tuple[int, bytes]]
-) -> Iterator[str]:
-    """Compare the inode numbers and the contents of all files before and after a power cut."""
-    for path in sorted(before.keys() | after.keys()):
-        if path not in after:
-            yield f"loses {path}: its directory entry was not synced"
-        elif path not in before:
-            yield f"has {path} again: its removal or renaming was not synced"
-        elif before[path][0] != after[path][0]:
-            yield f"has an older {path} again: its directory entry was not synced"
-        elif (old := before[path][1]) != (new := after[path][1]):
-            if old.startswith(new):
-                yield f"loses the last {len(old) - len(new)} of {len(old)} bytes of {path}: not synced"
-            else:
-                yield f"loses writes to {path}, which has {len(new)} bytes and had {len(old)}: not synced"
 
 
 def _rename_or_link(files: dict[str, Inode], change: _Change) -> None:

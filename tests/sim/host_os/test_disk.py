@@ -152,7 +152,7 @@ def test_hosts_read_real_files_and_change_only_their_own_copies(tmp_path: Path) 
         with real.open("a") as file:
             file.write(" and simulated")
         (tmp_path / "directory").mkdir()
-        return real.read_text(), os.listdir(tmp_path)
+        return real.read_text(), sorted(os.listdir(tmp_path))
 
     async def test(world: SimulatedWorld) -> object:
         return [await host.run(program) for host in world.clients]

@@ -35,7 +35,6 @@ REFUSED: dict[str, Callable[[], object]] = {
     "os.fork": lambda: os.fork(),
     "os.kill": lambda: os.kill(os.getpid(), 0),
     "os._exit": lambda: os._exit(0),
-    "os.symlink": lambda: os.symlink("a", "b"),
     "BaseProcess.start": lambda: multiprocessing.get_context("spawn").Process(target=print).start(),
     "ProcessPoolExecutor": lambda: ProcessPoolExecutor(),
     "wrap_socket": lambda: ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_socket(

@@ -63,7 +63,8 @@ def kill(program: Callable[[], Any]) -> list[str]:
         await trio.sleep(1)
         world.inflict("kill", "app")
         await trio.sleep(1)
-        return list(world._sim.hosts["app"].disk.files)
+        mounted: Any = world._sim.hosts["app"].disk.mounted
+        return [] if mounted is None else [node.path for node in mounted.home.entries.values()]
 
     return SimulatedWorld(1).run(test)
 

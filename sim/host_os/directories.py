@@ -1,0 +1,326 @@
+"""Stand-ins for the functions of ``os`` that list, create, rename and remove names.
+
+Each call makes its checks in the order of Linux, so that a call with several faults gets the same error.
+"""
+
+from __future__ import annotations
+
+import errno
+import operator
+import os
+import posixpath
+import stat
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any, Final, NoReturn
+
+from .file_system import FileSystem
+from .kernel import current_kernel, current_process, os_error, report_io, system_call
+from .metadata import look_up, status
+from .nodes import Directory, Node
+from .paths import (
+    PATH_MAX,
+    Place,
+    Resolver,
+    current_file_system,
+    find_node,
+    naming,
+    parse,
+    require,
+    working_directory,
+)
+
+__tracebackhide__ = True  # hide these frames in pytest tracebacks
+
+__all__ = [
+    "begin_disk_call", "chdir", "getcwd", "link", "listdir", "mkdir", "readlink", "remove", "rename",
+    "require_creatable", "rmdir", "scandir", "symlink", "use_disk",
+]  # fmt: skip
+
+_RealEntry: Final = os.DirEntry
+
+
+def use_disk(system: FileSystem) -> None:
+    """Count a disk operation for the faults that are armed. It can fail with an I/O error."""
+    current_process().disk_operation()
+    system.disk.check_error()
+
+
+def begin_disk_call() -> FileSystem:
+    """Begin a system call that uses the disk, and return the caller's file system."""
+    system_call()
+    use_disk(system := current_file_system())
+    return system
+
+
+def require_creatable(system: FileSystem, place: Place) -> None:
+    """Raise ``OSError`` unless the caller may add an entry to the directory of ``place``."""
+    if not place.directory.links:
+        raise os_error(errno.ENOENT)
+    require(system, place.directory, os.W_OK | os.X_OK)
+
+
+def _free_place(system: FileSystem, path: str, dir_fd: int | None, *, for_directory: bool = False) -> Place:
+    place = Resolver(system).place(path, dir_fd)
+    if place.get() is not None:
+        raise os_error(errno.EEXIST)
+    if place.has_slash and not for_directory:
+        raise os_error(errno.ENOENT)
+    require_creatable(system, place)
+    return place
+
+
+def _existing(place: Place) -> Node:
+    if (node := place.get()) is None:
+        raise os_error(errno.ENOENT)
+    return node
+
+
+def _require_removable(system: FileSystem, place: Place, node: Node, *, as_directory: bool) -> None:
+    require(system, place.directory, os.W_OK | os.X_OK)
+    mode, owner, _, _ = place.directory.attributes
+    if mode & stat.S_ISVTX and node.real is None and system.uid not in (0, owner, node.attributes.uid):
+        raise os_error(errno.EPERM)
+    if isinstance(node, Directory) != as_directory:
+        raise os_error(errno.ENOTDIR if as_directory else errno.EISDIR)
+
+
+def _require_own(node: Node) -> None:
+    if node.real is not None:
+        raise OSError(errno.EROFS, "Real files are read-only in a simulation")
+
+
+def _require_empty(node: Node) -> None:
+    if isinstance(node, Directory):
+        if node.entries or node.names():
+            raise os_error(errno.ENOTEMPTY)
+        _require_own(node)
+
+
+def mkdir(path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
+    """Stand in for ``os.mkdir``."""
+    text, mode = parse(path), operator.index(mode)
+    with naming(path):
+        system = begin_disk_call()
+        place = _free_place(system, text, dir_fd, for_directory=True)
+    report_io("write", "mkdir", place.path)
+    node = system.create(place.directory, stat.S_IFDIR | mode & 0o1777 & ~current_kernel().state().umask)
+    system.set_entries((place.directory, place.name, node))
+
+
+def symlink(src: Any, dst: Any, target_is_directory: bool = False, *, dir_fd: int | None = None) -> None:
+    """Stand in for ``os.symlink``."""
+    target, text = os.fsencode(parse(src)), parse(dst)
+    with naming(src, dst):
+        system = begin_disk_call()
+        if not 0 < len(target) < PATH_MAX:
+            raise os_error(errno.ENAMETOOLONG if target else errno.ENOENT)
+        place = _free_place(system, text, dir_fd)
+    report_io("write", "symlink", place.path)
+    node = system.create(place.directory, stat.S_IFLNK | 0o777)
+    node.fill(target)
+    system.set_entries((place.directory, place.name, node))
+
+
+def link(
+    src: Any,
+    dst: Any,
+    *,
+    src_dir_fd: int | None = None,
+    dst_dir_fd: int | None = None,
+    follow_symlinks: bool = True,
+) -> None:
+    """Stand in for ``os.link``."""
+    old, new = parse(src), parse(dst)
+    if sys.version_info < (3, 13) and src_dir_fd is None and dst_dir_fd is None:
+        follow_symlinks = False  # Python then calls link(2), which never follows
+    with naming(src, dst):
+        system = begin_disk_call()
+        node = find_node(old, src_dir_fd, follow_symlinks)
+        place = _free_place(system, new, dst_dir_fd)
+        if isinstance(node, Directory):
+            raise os_error(errno.EPERM)
+        if node.real is not None:
+            raise os_error(errno.EXDEV)
+    report_io("write", "link", f"{node.path} to {place.path}")
+    system.set_entries((place.directory, place.name, node))
+
+
+def remove(path: Any, *, dir_fd: int | None = None) -> None:
+    """Stand in for ``os.remove`` and ``os.unlink``."""
+    text = parse(path)
+    with naming(path):
+        system = begin_disk_call()
+        place = Resolver(system).place(text, dir_fd)
+        node = _existing(place)
+        if place.has_slash or not place.is_entry:
+            raise os_error(errno.EISDIR if isinstance(node, Directory) else errno.ENOTDIR)
+        _require_removable(system, place, node, as_directory=False)
+        _require_own(node)
+    report_io("write", "unlink", place.path)
+    system.set_entries((place.directory, place.name, None))
+
+
+def rmdir(path: Any, *, dir_fd: int | None = None) -> None:
+    """Stand in for ``os.rmdir``."""
+    text = parse(path)
+    with naming(path):
+        system = begin_disk_call()
+        place = Resolver(system).place(text, dir_fd)
+        if not place.is_entry:
+            raise os_error({"": errno.EBUSY, ".": errno.EINVAL, "..": errno.ENOTEMPTY}[place.name])
+        _require_removable(system, place, node := _existing(place), as_directory=True)
+        _require_empty(node)
+    report_io("write", "rmdir", place.path)
+    system.set_entries((place.directory, place.name, None))
+
+
+def rename(src: Any, dst: Any, *, src_dir_fd: int | None = None, dst_dir_fd: int | None = None) -> None:
+    """Stand in for ``os.rename`` and ``os.replace``."""
+    old_text, new_text = parse(src), parse(dst)
+    with naming(src, dst):
+        system = begin_disk_call()
+        old, new = Resolver(system).place(old_text, src_dir_fd), Resolver(system).place(new_text, dst_dir_fd)
+        if not (old.is_entry and new.is_entry):
+            raise os_error(errno.EBUSY)
+        node, replaced = _existing(old), new.get()
+        is_directory = isinstance(node, Directory)
+        if not new.directory.links:
+            raise os_error(errno.ENOENT)
+        if not is_directory and (old.has_slash or new.has_slash):
+            raise os_error(errno.ENOTDIR)
+        if new.directory.is_within(node):
+            raise os_error(errno.EINVAL)
+        if replaced is not None and old.directory.is_within(replaced):
+            raise os_error(errno.ENOTEMPTY)
+        if replaced is node:
+            return
+        _require_removable(system, old, node, as_directory=is_directory)
+        require_creatable(system, new)
+        if replaced is not None:
+            _require_removable(system, new, replaced, as_directory=is_directory)
+        if is_directory and old.directory is not new.directory:
+            require(system, node, os.W_OK)  # its entry ".." changes
+        if replaced is not None:
+            _require_empty(replaced)
+        _require_own(node)
+    report_io("write", "rename", f"{old.path} to {new.path}")
+    system.set_entries((old.directory, old.name, None), (new.directory, new.name, node))
+
+
+def readlink(path: Any, *, dir_fd: int | None = None) -> Any:
+    """Stand in for ``os.readlink``."""
+    with naming(path):
+        if (node := look_up(parse(path), dir_fd, False)).kind != stat.S_IFLNK:
+            raise os_error(errno.EINVAL)
+    return os.fsencode(node.target) if isinstance(os.fspath(path), bytes) else node.target
+
+
+def _directory(path: Any, wanted: int) -> Directory:
+    with naming(path):
+        if not isinstance(node := look_up(path), Directory):
+            raise os_error(errno.ENOTDIR)
+        require(current_file_system(), node, wanted)
+    return node
+
+
+def chdir(path: Any) -> None:
+    """Stand in for ``os.chdir`` and ``os.fchdir``."""
+    current_kernel().state().directory = _directory(path, os.X_OK)
+
+
+def getcwd() -> str:
+    """Stand in for ``os.getcwd``."""
+    if not (directory := working_directory()).links:
+        raise os_error(errno.ENOENT)
+    return directory.path
+
+
+def _list(path: Any) -> tuple[Directory, list[Any]]:
+    directory, system = _directory(path, os.F_OK if isinstance(path, int) else os.R_OK), current_file_system()
+    system.note_access(directory)
+    with naming(path):
+        names = system.listing(directory)
+    return directory, list(map(os.fsencode, names)) if isinstance(path, bytes) else names
+
+
+def _listed_path(path: Any) -> Any:
+    return "." if path is None else path if isinstance(path, int) else os.fspath(path)
+
+
+def listdir(path: Any = None) -> list[Any]:
+    """Stand in for ``os.listdir``. The seed chooses the order."""
+    return _list(_listed_path(path))[1]
+
+
+class _Entry:
+    """Stands in for ``os.DirEntry``. Like that, it knows the file type and caches the results of ``stat``."""
+
+    def __init__(self, directory: Any, name: Any, node: Node) -> None:
+        self._dir_fd = directory if isinstance(directory, int) else None
+        self.name = name
+        self.path = name if isinstance(directory, int) else posixpath.join(directory, name)
+        self._node = node
+        self._results: dict[bool, os.stat_result] = {}
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        """Satisfy ``isinstance(entry, os.DirEntry)``. That class cannot be subclassed."""
+        return _RealEntry
+
+    def __repr__(self) -> str:
+        return f"<DirEntry {self.name!r}>"
+
+    def __reduce_ex__(self, protocol: object) -> NoReturn:
+        raise TypeError("cannot pickle 'posix.DirEntry' object")
+
+    def __fspath__(self) -> Any:
+        return self.path
+
+    def stat(self, *, follow_symlinks: bool = True) -> os.stat_result:
+        follow = bool(follow_symlinks) and self.is_symlink()
+        if follow not in self._results:
+            self._results[follow] = status(self.path, dir_fd=self._dir_fd, follow_symlinks=follow)
+        return self._results[follow]
+
+    def inode(self) -> int:
+        return self._node.number
+
+    def _kind(self, follow: bool) -> int:
+        if follow and self.is_symlink():
+            with suppress(FileNotFoundError):
+                return stat.S_IFMT(self.stat().st_mode)
+        return self._node.kind
+
+    def is_dir(self, *, follow_symlinks: bool = True) -> bool:
+        return self._kind(follow_symlinks) == stat.S_IFDIR
+
+    def is_file(self, *, follow_symlinks: bool = True) -> bool:
+        return self._kind(follow_symlinks) == stat.S_IFREG
+
+    def is_symlink(self) -> bool:
+        return self._node.kind == stat.S_IFLNK
+
+    def is_junction(self) -> bool:
+        return False
+
+
+class scandir(Iterator[_Entry]):
+    """Stands in for ``os.scandir``. It reads the whole directory at once, as Linux does with a small one."""
+
+    def __init__(self, path: Any = None) -> None:
+        directory, names = _list(path := _listed_path(path))
+        nodes = [(name, directory.get(os.fsdecode(name))) for name in names]
+        self._entries = iter([_Entry(path, name, node) for name, node in nodes if node is not None])
+
+    def __next__(self) -> _Entry:
+        return next(self._entries)
+
+    def __enter__(self) -> scandir:
+        return self
+
+    def close(self, *_: object) -> None:
+        self._entries = iter(())
+
+    __exit__ = close

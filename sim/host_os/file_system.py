@@ -1,0 +1,274 @@
+"""The file system that the programs of one host share: a tree of nodes on the host's ``SimDisk``.
+
+The ``SimDisk`` supplies latency and faults. Its own flat table of files belongs to Tercet's members, and
+programs do not see it. The methods here change the tree without checks; the system calls make those first.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from hashlib import blake2b
+from typing import Final, NamedTuple
+
+from ..engine.engine import SECOND
+from ..engine.seeds import stream
+from ..world.world import SimMachine
+from .journal import Journal, Model
+from .nodes import Attributes, Directory, Node
+
+__all__ = ["HOME", "FileSystem"]
+
+#: The working directory in which each process starts.
+HOME: Final = "/data"
+_EARLIEST_NS: Final = 1_700_000_000 * SECOND  # the timestamps of what exists at the start
+_FIRST_NUMBER: Final = 1 << 40  # above the inode numbers of real files
+#: Linux takes timestamps from a clock that advances once per tick, or in some cases from the exact one.
+_TICKS_NS: Final = (1, 1_000_000, 4_000_000, 10_000_000)
+_DAY_NS: Final = 86_400 * SECOND
+
+
+class _Seen(NamedTuple):
+    """A node as programs saw it before or after a power cut."""
+
+    node: Node
+    attributes: Attributes
+    data: bytearray
+    size: int
+
+
+class FileSystem:
+    """The files of a host. Programs have the user and groups of the real process.
+
+    Args:
+        open_nodes: Returns the nodes that the host's processes have open.
+    """
+
+    def __init__(self, machine: SimMachine, model: Model, open_nodes: Callable[[], Iterable[Node]]) -> None:
+        self.machine, self.disk, self.journal = machine, machine.disk, Journal(model)
+        self.uid, self.gid, self.groups = os.geteuid(), os.getegid(), {os.getegid(), *os.getgroups()}
+        self.rng = stream(machine.engine.seed, "file system", machine.name)
+        self._tick = self.rng.choice(_TICKS_NS)
+        self._order, self._salt = self.rng.choice(("hash", "hash", "oldest", "newest")), self.rng.randbytes(8)
+        self._open_nodes = open_nodes
+        self._number = _FIRST_NUMBER
+        self._used = 0  # the bytes in the host's own files that have a name
+        self.root = Directory(2, 1, Attributes(stat.S_IFDIR | 0o755, 0, 0), _EARLIEST_NS)
+        self.root.real, self.root.links = "/", 2
+        self.home, self.devices, _, _ = (self._mount(name) for name in (HOME[1:], "dev", "proc", "sys"))
+        self.null = Node(3, 1, Attributes(stat.S_IFCHR | 0o666, 0, 0), _EARLIEST_NS)
+        self.devices.mount("null", self.null)
+        self.disk.mounted = self
+
+    def _mount(self, name: str) -> Directory:
+        self._number += 1
+        attributes = Attributes(stat.S_IFDIR | 0o755, self.uid, self.gid)
+        self.root.mount(name, directory := Directory(self._number, 1, attributes, _EARLIEST_NS))
+        return directory
+
+    def now(self) -> int:
+        """Return the time for a timestamp, in ns."""
+        return self.machine.clock.wall_ns() // self._tick * self._tick
+
+    def note_access(self, node: Node) -> None:
+        """Update the access time of a node that is being read, as the mount option ``relatime`` does."""
+        now = self.now()
+        if node.accessed <= max(node.modified, node.changed, now - _DAY_NS):
+            node.accessed = now
+
+    def listing(self, directory: Directory) -> list[str]:
+        """Return the names in a directory: by a hash as on ext4, or by age as on XFS and tmpfs."""
+        names = directory.names()
+        if self._order == "hash":
+            names.sort(key=lambda name: blake2b(self._salt + os.fsencode(name), digest_size=8).digest())
+        return names[::-1] if self._order == "newest" else names
+
+    def used(self) -> int:
+        """Return the total size of the host's own files in bytes. A removed file counts while it is open."""
+        return self._used + sum(node.contents.size for node in set(self._open_nodes()) if not node.links)
+
+    # -- changes ----------------------------------------------------------------------------------
+
+    def create(self, directory: Directory, mode: int) -> Node:
+        """Return a node without a name, for ``directory``. ``mode`` includes the file type."""
+        self._number += 1
+        gid = self.gid
+        if directory.attributes.mode & stat.S_ISGID:
+            gid, mode = directory.attributes.gid, mode | (stat.S_ISGID if stat.S_ISDIR(mode) else 0)
+        kind = Directory if stat.S_ISDIR(mode) else Node
+        node = kind(self._number, directory.device, Attributes(mode, self.uid, gid), self.now())
+        node.parent, node.name = directory, f"#{node.number}"
+        return node
+
+    def set_entries(self, *edits: tuple[Directory, str, Node | None]) -> None:
+        """Make one atomic change, in which each name gets a node or, with None, is removed."""
+        now, touched, emptied = self.now(), list[Node](), None
+        keys: list[object] = [(directory, name) for directory, name, _ in edits]
+        for directory, name, new in edits:
+            touched.append(directory)
+            directory.modified = now
+            if (old := directory.entries.pop(name, None)) is not None:
+                touched.append(old)
+                self._count(directory, old, -1)
+                if isinstance(old, Directory) and old is not edits[-1][2]:
+                    emptied = old
+            if new is not None:
+                touched.append(new)
+                if isinstance(new, Directory) and new.parent is not directory:
+                    keys.append("a directory moves")
+                directory.entries[name], new.parent, new.name = new, directory, name
+                self._count(directory, new, 1)
+        stamp = self.journal.record(partial(_persist, edits), [edit[0] for edit in edits], keys, emptied)
+        for node in touched:
+            node.changed, node.logged = now, stamp
+
+    def _count(self, directory: Directory, node: Node, step: int) -> None:
+        """Account for one more or one fewer name of ``node``."""
+        if isinstance(node, Directory):
+            directory.links += step
+            node.links += 2 * step
+            return
+        if node.real is None and min(node.links, node.links + step) == 0:
+            self._used += step * node.contents.size
+        node.links += step
+
+    def set_attributes(self, node: Node, attributes: Attributes) -> None:
+        """Change the mode, the owner or the extended attributes."""
+        node.attributes, node.changed = attributes, self.now()
+        persist = partial(setattr, node, "durable_attributes", attributes)
+        node.logged = self.journal.record(persist, [node], [node])
+
+    def copy_up(self, node: Node) -> None:
+        """Make a real file the host's own, so that it can be changed."""
+        if node.real is not None:
+            node.load()
+            node.real = None
+            self._used += node.contents.size
+
+    def write(self, node: Node, offset: int, data: bytes) -> None:
+        """Write to the page cache."""
+        size = node.contents.size
+        node.contents.write(offset, data, self.journal.next_stamp())
+        self._modified(node, size)
+
+    def resize(self, node: Node, new_size: int) -> None:
+        """Truncate or extend a file."""
+        contents, size = node.contents, node.contents.size
+        if new_size < size and self.journal.is_ordered:  # it frees blocks, which the journal records
+            stamp = self.journal.record(partial(contents.commit, contents.written + 1))
+        else:
+            stamp = self.journal.next_stamp()
+        if new_size != size:
+            contents.resize(new_size, stamp)
+            node.resized = contents.written
+        self._modified(node, size)
+
+    def _modified(self, node: Node, old_size: int) -> None:
+        node.modified = node.changed = self.now()
+        if node.contents.size != old_size:
+            node.logged = self.journal.stamp
+            self._used += node.contents.size - old_size if node.links else 0
+
+    # -- durability -------------------------------------------------------------------------------
+
+    def begin_sync(self, node: Node | None) -> Callable[[], None]:
+        """Return a function that persists what an fsync of ``node`` covers now. None stands for all nodes."""
+        nodes = [entry[3] for entry in self.root.walk()] if node is None else [node]
+        marks, stamps = [(one.contents, one.contents.written) for one in nodes], self.journal.needed_by(node)
+
+        def complete() -> None:
+            self.journal.commit(stamps)
+            for contents, mark in marks:
+                contents.commit(mark)
+
+        return complete
+
+    def persist_path(self, node: Node) -> None:
+        """Make the entries of all directories above ``node`` durable at once."""
+        while node.parent is not None:
+            node = node.parent
+            self.journal.commit(self.journal.needed_by(node))
+
+    def fail_sync(self, node: Node) -> None:
+        """Handle a failed fsync. Linux marks the pages as clean, so no later fsync writes what this one lost.
+
+        ext4 and XFS keep the lost data in the page cache, and Btrfs reverts it (Rebello et al., "Can
+        Applications Recover from fsync Failures?", ATC 2020).
+        """
+        contents, size = node.contents, node.contents.size
+        self.journal.commit(self.journal.needed_by(node) if self.journal.is_ordered else ())
+        contents.commit(max(node.resized, contents.written - self.rng.choice((1, 2, contents.written))))
+        contents.fail_sync(0, stays_cached=self.journal.is_ordered or self.rng.random() < 0.5)
+        self._used += contents.size - size if node.links else 0
+
+    def power_cut(self, mode: str) -> list[str]:
+        """Lose changes that are not durable, and describe them. ``mode`` is that of ``SimDisk.power_cut``."""
+        before, first_lost = self._snapshot(), self.journal.power_cut(mode, self.rng)
+        nodes: dict[Node, None] = {}
+        self.root.entries, self.root.attributes = dict(self.root.durable), self.root.durable_attributes
+        for _, directory, name, node in self.root.walk():
+            node.parent, node.name = directory, name
+            if isinstance(node, Directory):
+                node.entries, node.links = dict(node.durable), 2 if node.real is None else node.links
+                directory.links += directory.real is None
+            else:
+                node.links = node.links + 1 if node in nodes else 1
+            nodes[node] = None
+        self._used = 0
+        for node in nodes:
+            node.attributes = node.durable_attributes
+            if node.kind == stat.S_IFREG and node.real is None:
+                if self.journal.is_ordered and first_lost is not None and node.logged >= first_lost:
+                    node.contents.roll_back_after(first_lost - 1)  # its size is in a later transaction
+                if node.contents.power_cut(mode, self.rng) == "tear":
+                    self.machine.count("disk.torn")
+            self._used += node.contents.size if node.real is None else 0
+        return list(_describe_losses(before, self._snapshot()))
+
+    def _snapshot(self) -> dict[str, _Seen]:
+        """A power cut gives each file a new ``data``, so the bytes need no copy."""
+        return {
+            path: _Seen(node, node.attributes, node.contents.data, node.contents.size)
+            for path, _, _, node in self.root.walk()
+        }
+
+
+def _persist(edits: Iterable[tuple[Directory, str, Node | None]]) -> None:
+    for directory, name, node in edits:
+        directory.durable.pop(name, None)
+        if node is not None:
+            directory.durable[name] = node
+
+
+def _describe_losses(before: dict[str, _Seen], after: dict[str, _Seen]) -> Iterator[str]:
+    old_paths = {seen.node: path for path, seen in before.items()}
+    new_paths = {seen.node: path for path, seen in after.items()}
+    for path in sorted(before.keys() | after.keys()):
+        old, new, parent = before.get(path), after.get(path), path.rpartition("/")[0]
+        if not parent or (parent in before and parent in after):  # the line about a directory covers the rest
+            if new is None:
+                assert old is not None
+                if (earlier := new_paths.get(old.node)) is not None and earlier not in before:
+                    yield f"loses the renaming of {earlier} to {path}: the directory was not synced"
+                elif isinstance(old.node, Directory):
+                    yield f"loses the directory {path} with all its contents: its entry was not synced"
+                else:
+                    yield f"loses {path}: its directory entry was not synced"
+            elif old is None:
+                if old_paths.get(new.node, path) in after:
+                    yield f"has {path} again: its removal or renaming was not synced"
+            elif old.node is not new.node:
+                yield f"has an older {path} again: its directory entry was not synced"
+        if new is not None and new_paths[new.node] == path and new.node in old_paths:
+            yield from _describe_changes(path, before[old_paths[new.node]], new)
+
+
+def _describe_changes(path: str, old: _Seen, new: _Seen) -> Iterator[str]:
+    if old.attributes != new.attributes:
+        yield f"loses a change of the mode, owner or extended attributes of {path}: not synced"
+    if new.size < old.size and old.data[: new.size].rstrip(b"\0") == new.data.rstrip(b"\0"):
+        yield f"loses the last {old.size - new.size} of {old.size} bytes of {path}: not synced"
+    elif new.size != old.size or old.data.rstrip(b"\0") != new.data.rstrip(b"\0"):
+        yield f"loses writes to {path}, which has {new.size} bytes and had {old.size}: not synced"
