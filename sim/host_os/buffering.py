@@ -15,7 +15,6 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = ["add_layers"]
 
-_BUFFER_BYTES: Final = 8192
 _METHODS: Final = (
     "close", "flush", "peek", "read", "read1", "readinto", "readinto1", "readline", "seek", "truncate",
     "write",
@@ -25,7 +24,7 @@ _METHODS: Final = (
 def _locked(base: type) -> type:
     def wrap(inherited: Any) -> Any:
         def method(self: Any, *args: Any) -> Any:
-            with self.lock:
+            with self._lock:
                 return inherited(self, *args)
 
         return method
@@ -38,12 +37,14 @@ def _locked(base: type) -> type:
 _Reader, _Writer, _Random = map(_locked, (io.BufferedReader, io.BufferedWriter, io.BufferedRandom))
 
 
-def add_layers(raw: io.RawIOBase, mode: str, buffering: int, **text_options: Any) -> Any:
-    """Return ``raw`` under the layers that the arguments of ``open`` select. Text is UTF-8 by default."""
-    if buffering == 0:
-        return raw
-    size = buffering if buffering > 1 else _BUFFER_BYTES
-    if raw.readable() and raw.writable() and not raw.seekable():
+def add_layers(raw: Any, mode: str, size: int, *, is_duplex: bool = False, **text_options: Any) -> Any:
+    """Return ``raw`` under a buffer of ``size`` bytes and, unless ``mode`` has a "b", a text layer.
+
+    Args:
+        is_duplex: Reads and writes are separate streams, as those of a socket are.
+        text_options: For ``io.TextIOWrapper``. The default encoding is UTF-8.
+    """
+    if is_duplex and raw.readable() and raw.writable():
         buffered: Any = _Pair(_layer(_Reader, raw, size), _layer(_Writer, raw, size))
     else:
         buffered = _layer(
@@ -51,15 +52,17 @@ def add_layers(raw: io.RawIOBase, mode: str, buffering: int, **text_options: Any
         )
     if "b" in mode:
         return buffered
-    text_options["encoding"] = text_options.get("encoding") or "utf-8"
-    text = io.TextIOWrapper(buffered, line_buffering=buffering == 1, **text_options)
+    if text_options.get("encoding") is None:
+        text_options["encoding"] = "utf-8"
+    text = io.TextIOWrapper(buffered, **text_options)
     text.mode = mode  # type: ignore[misc]
     return text
 
 
-def _layer(kind: type, raw: io.RawIOBase, size: int) -> Any:
-    buffered = kind(raw, size)
-    buffered.lock = threading.RLock()
+def _layer(kind: Any, raw: io.RawIOBase, size: int) -> Any:
+    buffered = kind.__new__(kind)
+    buffered._lock = threading.RLock()  # first, because the finalizer needs it if ``__init__`` fails
+    buffered.__init__(raw, size)
     return buffered
 
 

@@ -1,43 +1,101 @@
-"""Stand-ins for the calls that take any descriptor: reads, writes, pipes, ``select``, ``poll`` and ``epoll``.
+"""Stand-ins for the calls that take any descriptor: reads, writes, copies, duplicates and flags.
 
-Readiness is level-triggered. An error or a hangup makes a descriptor readable and writable.
+A real descriptor is one that was open before the run, or that of a real file which a program reads. Programs
+can read from those, but can write only to the standard streams.
 """
 
 from __future__ import annotations
 
 import errno
 import os
-import selectors
-from collections.abc import Callable, Iterable
+import struct
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from operator import index
 from typing import Any, Final
 
-from ..engine.escape_guard import is_guarded_thread, refuse
-from .kernel import FIRST_DESCRIPTOR, Description, block, current_kernel, os_error, system_call
-from .transports import channel_pair
+from ..engine.escape_guard import harness, is_guarded_thread, refuse
+from ..world.host import CURRENT_PROCESS, Process
+from .kernel import FIRST_DESCRIPTOR, Description, Kernel, block, current_kernel, os_error, system_call
+from .pipes import Pipe, PipeEnd
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
-    "DefaultSelector", "Epoll", "Poll", "close", "control", "dup", "find", "number_of", "pipe", "read",
-    "select", "set_blocking", "write",
+    "close", "close_range", "control", "control_device", "copy_file_range", "dup", "dup2", "find",
+    "get_inheritable", "isatty", "no_terminal", "number_of", "pipe", "read", "read_into", "release",
+    "require_standard_stream", "scatter", "sendfile", "set_blocking", "set_inheritable", "writable_view",
+    "write", "write_parts",
 ]  # fmt: skip
 
-_IN, _OUT, _INVALID = 1, 4, 32  # POLLIN, POLLOUT and POLLNVAL; epoll has the same values
-_F_GETFL, _F_SETFL = 3, 4
-_O_NONBLOCK: Final = getattr(os, "O_NONBLOCK", 0)
-_RealSelector = selectors.DefaultSelector
+_F_DUPFD, _F_GETFD, _F_SETFD, _F_GETFL, _F_SETFL = range(5)
+_F_DUPFD_CLOEXEC, _F_SETPIPE_SZ, _F_GETPIPE_SZ = 1030, 1031, 1032
+_FIONREAD, _FIONBIO, _TCGETS, _TIOCGWINSZ = 0x541B, 0x5421, 0x5401, 0x5413
+_O_NONBLOCK, _O_CLOEXEC, _O_ASYNC, _O_DIRECT = (
+    getattr(os, name, 0) for name in ("O_NONBLOCK", "O_CLOEXEC", "O_ASYNC", "O_DIRECT")
+)
+#: The flags of ``open`` that F_GETFL does not return.
+_CREATION_FLAGS: Final = os.O_CREAT | os.O_EXCL | os.O_TRUNC | _O_CLOEXEC | _O_NONBLOCK
+_COPY_BYTES_MAX: Final = 1 << 20  # of one call of ``sendfile`` or ``copy_file_range``
 
 
 def number_of(file: Any) -> int:
     """Return a descriptor, given itself or an object with ``fileno``."""
-    number: int = file if isinstance(file, int) else file.fileno()
-    return number
+    if not isinstance(file, int):
+        if not hasattr(file, "fileno"):
+            raise TypeError("argument must be an int, or have a fileno() method.")
+        if not isinstance(file := file.fileno(), int):
+            raise TypeError("fileno() returned a non-integer")
+    if not -(1 << 31) <= file < 1 << 31:
+        raise OverflowError("Python int too large to convert to C int")
+    if file < 0:
+        raise ValueError(f"file descriptor cannot be a negative integer ({file})")
+    return int(file)
 
 
 def find(descriptor: Any) -> Description:
     """Begin a system call on a descriptor, and return what it refers to."""
     system_call()
     return current_kernel().find(descriptor)
+
+
+def require_standard_stream(call: str, descriptor: int) -> None:
+    """Refuse a change through a real descriptor, unless that refers to standard output or error.
+
+    Raises:
+        OSError: EBADF, if the descriptor is not open.
+    """
+    with harness():
+        found = os.fstat(descriptor)
+        for stream in (sys.stdout, sys.stderr, 1, 2):
+            with suppress(OSError, TypeError, ValueError):  # a stream can be closed or have no descriptor
+                if os.path.samestat(found, os.fstat(number_of(stream))):
+                    return
+    refuse(f"{call}({descriptor})", "the descriptor is real; open it inside the simulation")
+
+
+# -- data -----------------------------------------------------------------------------------------
+
+
+def writable_view(buffer: Any) -> memoryview:
+    """Return the bytes of a buffer that a call is to fill. Raise ``TypeError`` if it is read-only."""
+    with memoryview(buffer) as view:
+        if view.readonly or not view.c_contiguous:
+            raise TypeError(f"argument must be read-write bytes-like object, not {type(buffer).__name__}")
+        return view.cast("B") if view.nbytes else memoryview(bytearray())
+
+
+def scatter(buffers: Sequence[Any], source: Callable[[int], bytes]) -> int:
+    """Fill ``buffers`` in order with the result of ``source(total size)``, and return its length."""
+    with ExitStack() as stack:
+        views = [stack.enter_context(writable_view(buffer)) for buffer in buffers]
+        data, start = source(sum(map(len, views))), 0
+        for view in views:
+            part = data[start : start + len(view)]
+            view[: len(part)] = part
+            start += len(part)
+    return len(data)
 
 
 def _wait(call: str, description: Description, ready: Callable[[], bool]) -> None:
@@ -47,22 +105,127 @@ def _wait(call: str, description: Description, ready: Callable[[], bool]) -> Non
 
 def read(descriptor: int, size: int) -> bytes:
     """Stand in for ``os.read``."""
-    description = find(descriptor)
-    _wait("os.read", description, description.readable)
+    size, description = index(size), find(descriptor)
+    if size < 0:
+        raise os_error(errno.EINVAL)
+    if size:
+        _wait("os.read", description, description.readable)
+    elif description.file_type:
+        return b""
     return description.read(size)
+
+
+def read_into(descriptor: int, buffers: Sequence[Any]) -> int:
+    """Stand in for ``os.readv``."""
+    return scatter(buffers, lambda size: read(descriptor, size))
 
 
 def write(descriptor: int, data: Any) -> int:
     """Stand in for ``os.write``."""
-    description = find(descriptor)
-    _wait("os.write", description, description.writable)
-    return description.write(bytes(memoryview(data)))
+    if index(descriptor) < FIRST_DESCRIPTOR:
+        require_standard_stream("os.write", descriptor)
+        with harness():
+            return os.write(descriptor, data)
+    payload = bytes(memoryview(data))
+    return _write("os.write", find(descriptor), payload)
 
 
-def close(descriptor: int) -> None:
+def _write(call: str, description: Description, data: bytes) -> int:
+    """Write like the kernel: a blocking pipe or socket takes all data, but a file can take a part."""
+    written = 0
+    while True:
+        try:
+            _wait(call, description, lambda: description.accepts(len(data) - written))  # noqa: B023
+            written += description.write(data[written:])
+        except OSError:
+            if not written:
+                raise
+            return written
+        if written == len(data) or not (description.blocking and description.file_type):
+            return written
+
+
+def write_parts(descriptor: int, buffers: Sequence[Any]) -> int:
+    """Stand in for ``os.writev``."""
+    return write(descriptor, b"".join(buffers))
+
+
+def _copy(call: str, source: int, target: int, count: int, offsets: tuple[int | None, int | None]) -> int:
+    """Copy from a file, which may be real, and return the number of bytes. None selects a file's position."""
+    if target < FIRST_DESCRIPTOR:
+        os.fstat(target)
+        refuse(f"{call}({target})", "the descriptor is real; open it inside the simulation")
+    destination: Any = find(target)
+    file: Any = current_kernel().find(source) if source >= FIRST_DESCRIPTOR else None
+    if index(count) < 0 or any(index(offset) < 0 for offset in offsets if offset is not None):
+        raise os_error(errno.EINVAL)
+    is_range = call == "os.copy_file_range"
+    if destination.flags & os.O_APPEND:
+        raise os_error(errno.EBADF if is_range else errno.EINVAL)
+    if (file is not None and not hasattr(file, "read_at")) or (is_range and destination.file_type):
+        raise os_error(errno.EINVAL)
+    count, start = min(count, _COPY_BYTES_MAX), offsets[0]
+    if start is None:
+        start = os.lseek(source, 0, os.SEEK_CUR) if file is None else file.offset
+    data = os.pread(source, count, start) if file is None else file.read_at(count, start)
+    if not data:
+        return 0
+    copied: int = (
+        _write(call, destination, data) if offsets[1] is None else destination.write_at(data, offsets[1])
+    )
+    if offsets[0] is None:
+        os.lseek(source, start + copied, os.SEEK_SET) if file is None else file.seek(start + copied)
+    return copied
+
+
+def sendfile(out_fd: int, in_fd: int, offset: int | None, count: int) -> int:
+    """Stand in for ``os.sendfile``."""
+    return _copy("os.sendfile", in_fd, out_fd, count, (offset, None))
+
+
+def copy_file_range(
+    src: int, dst: int, count: int, offset_src: int | None = None, offset_dst: int | None = None
+) -> int:
+    """Stand in for ``os.copy_file_range``."""
+    return _copy("os.copy_file_range", src, dst, count, (offset_src, offset_dst))
+
+
+# -- the table ------------------------------------------------------------------------------------
+
+
+def close(fd: int) -> None:
     """Stand in for ``os.close``."""
-    find(descriptor)
-    current_kernel().close(descriptor)
+    if index(fd) < FIRST_DESCRIPTOR:
+        require_standard_stream("os.close", fd)
+        if fd <= 2:
+            refuse(f"os.close({fd})", "all hosts and the test share the standard streams")
+        with harness():
+            os.close(fd)
+        return
+    find(fd)
+    current_kernel().close(fd)
+
+
+def release(kernel: Kernel, owner: Process, descriptor: int) -> None:
+    """Close the descriptor of a file or socket object.
+
+    That is a system call if the live owner makes it. Finalizers also close objects on behalf of no process,
+    and after the run.
+    """
+    try:
+        if kernel is Kernel.current and is_guarded_thread() and owner.alive:
+            if owner is (CURRENT_PROCESS.get(None) if kernel.thread is None else kernel.thread.process):
+                find(descriptor)
+    finally:
+        kernel.close(descriptor)
+
+
+def close_range(low: int, high: int) -> None:
+    """Stand in for ``os.closerange``. It leaves real descriptors open, because they belong to the test."""
+    process, kernel = system_call(), current_kernel()
+    for number, description in list(kernel.descriptors.items()):
+        if low <= number < high and description.process is process:
+            kernel.close(number)
 
 
 def dup(descriptor: int) -> int:
@@ -70,130 +233,121 @@ def dup(descriptor: int) -> int:
     return current_kernel().add(find(descriptor))
 
 
-def pipe(flags: int = 0) -> tuple[int, int]:
+def dup2(fd: int, fd2: int, inheritable: bool = True) -> int:
+    """Stand in for ``os.dup2``."""
+    kernel = current_kernel()
+    if min(fd, fd2) < 0:
+        raise os_error(errno.EBADF)
+    if fd < FIRST_DESCRIPTOR:
+        os.fstat(fd)
+    description = find(fd) if fd >= FIRST_DESCRIPTOR else None
+    if description is None or not kernel.was_issued(fd2):
+        refuse(f"os.dup2({fd}, {fd2})", "both numbers must be of descriptors that the simulation has opened")
+    if fd == fd2:
+        if not inheritable:
+            raise os_error(errno.EINVAL)
+        return fd2
+    kernel.close(fd2)
+    kernel.descriptors[fd2] = description
+    description.references += 1
+    _mark_inheritable(fd2, inheritable)
+    return fd2
+
+
+def pipe(flags: int = _O_CLOEXEC) -> tuple[int, int]:
     """Stand in for ``os.pipe`` and ``os.pipe2``."""
+    if index(flags) & _O_DIRECT:
+        refuse("os.pipe2", "O_DIRECT is not simulated")
     system_call()
-    reader, writer = channel_pair()
-    reader.blocking = writer.blocking = not flags & _O_NONBLOCK
-    return current_kernel().add(reader), current_kernel().add(writer)
+    if flags & ~(_O_NONBLOCK | _O_CLOEXEC):
+        raise os_error(errno.EINVAL)
+    new = Pipe()
+    new.reader.blocking = new.writer.blocking = not flags & _O_NONBLOCK
+    numbers = current_kernel().add(new.reader), current_kernel().add(new.writer)
+    for number in numbers:
+        _mark_inheritable(number, not flags & _O_CLOEXEC)
+    return numbers
+
+
+# -- flags ----------------------------------------------------------------------------------------
 
 
 def set_blocking(descriptor: int, blocking: bool) -> None:
     """Stand in for ``os.set_blocking``."""
-    find(descriptor).blocking = blocking
+    find(descriptor).blocking = bool(blocking)
+
+
+def _mark_inheritable(descriptor: int, inheritable: object) -> None:
+    marked = current_kernel().inheritable
+    marked.add(descriptor) if inheritable else marked.discard(descriptor)
+
+
+def set_inheritable(descriptor: int, inheritable: bool) -> None:
+    """Stand in for ``os.set_inheritable``."""
+    find(descriptor)
+    _mark_inheritable(descriptor, inheritable)
+
+
+def get_inheritable(descriptor: int) -> bool:
+    """Stand in for ``os.get_inheritable``."""
+    find(descriptor)
+    return descriptor in current_kernel().inheritable
+
+
+def isatty(descriptor: int) -> bool:
+    """Stand in for ``os.isatty``."""
+    system_call()
+    return False
+
+
+def no_terminal(descriptor: int, *_: object) -> None:
+    """Stand in for the calls that need a terminal."""
+    find(descriptor)
+    raise os_error(errno.ENOTTY)
 
 
 def control(descriptor: Any, command: int, argument: Any = 0) -> Any:
-    """Stand in for ``fcntl.fcntl``. Only O_NONBLOCK has an effect."""
-    description = find(descriptor)
-    if command == _F_SETFL:
-        description.blocking = not argument & _O_NONBLOCK
+    """Stand in for ``fcntl.fcntl``."""
+    number, kernel = number_of(descriptor), current_kernel()
+    description = find(number)
+    if command in (_F_DUPFD, _F_DUPFD_CLOEXEC) and (
+        argument <= FIRST_DESCRIPTOR or kernel.was_issued(argument)
+    ):
+        _mark_inheritable(copy := kernel.add(description), command == _F_DUPFD)
+        return copy
+    if command == _F_GETFD:
+        return int(number not in kernel.inheritable)
+    if command == _F_SETFD:
+        _mark_inheritable(number, not argument & 1)
+        return 0
     if command == _F_GETFL:
-        return os.O_RDWR | (0 if description.blocking else _O_NONBLOCK)
-    return 0 if isinstance(argument, int) else argument
+        return description.flags & ~_CREATION_FLAGS | (0 if description.blocking else _O_NONBLOCK)
+    if command == _F_SETFL and not argument & (_O_ASYNC | _O_DIRECT) & ~description.flags:
+        description.blocking = not argument & _O_NONBLOCK
+        description.flags = description.flags & ~os.O_APPEND | argument & os.O_APPEND
+        return 0
+    if command in (_F_GETPIPE_SZ, _F_SETPIPE_SZ):
+        if not isinstance(description, PipeEnd):
+            raise os_error(errno.EBADF)
+        return description.pipe.capacity if command == _F_GETPIPE_SZ else description.pipe.resize(argument)
+    refuse(f"fcntl.fcntl({command}, {argument!r})", "this command or flag is not simulated")
 
 
-def _poll(wanted: dict[int, int], seconds: float | None) -> list[tuple[int, int]]:
-    """Wait for one of the ``wanted`` events, by descriptor. Return those that have occurred."""
-    system_call()
-    table = current_kernel().descriptors
-    if wanted and 0 <= min(wanted) < FIRST_DESCRIPTOR:
-        refuse(f"select({min(wanted)})", "the descriptor is real; open it inside the simulation")
-    found: list[tuple[int, int]] = []
-
-    def ready() -> bool:
-        for number, events in wanted.items():
-            if (one := table.get(number)) is None:
-                found.append((number, _INVALID))
-            elif mask := (events & _IN and one.readable() and _IN) | (
-                events & _OUT and one.writable() and _OUT
-            ):
-                found.append((number, mask))
-        return bool(found)
-
-    block("select", ready, seconds, *(table[number].changed for number in wanted if number in table))
-    return found
-
-
-def select(
-    readers: Iterable[Any], writers: Iterable[Any], _: Iterable[Any], timeout: float | None = None
-) -> tuple[list[Any], list[Any], list[Any]]:
-    """Stand in for ``select.select``."""
-    files = [(file, number_of(file), _IN) for file in readers]
-    files += [(file, number_of(file), _OUT) for file in writers]
-    wanted: dict[int, int] = {}
-    for _file, number, event in files:
-        if number < 0:
-            raise ValueError(f"file descriptor cannot be a negative integer ({number})")
-        wanted[number] = wanted.get(number, 0) | event
-    found = dict(_poll(wanted, timeout))
-    if _INVALID in found.values():
-        raise os_error(errno.EBADF)
-    ready = [(file, event) for file, number, event in files if found.get(number, 0) & event]
-    return (
-        [file for file, event in ready if event == _IN],
-        [file for file, event in ready if event == _OUT],
-        [],
-    )
-
-
-class Poll:
-    """Stands in for the result of ``select.poll``."""
-
-    def __init__(self) -> None:
-        self._wanted: dict[int, int] = {}
-
-    def register(self, fd: Any, eventmask: int = _IN | _OUT) -> None:
-        self._wanted[number_of(fd)] = eventmask
-
-    modify = register
-
-    def unregister(self, fd: Any) -> None:
-        del self._wanted[number_of(fd)]
-
-    def poll(self, timeout: float | None = None) -> list[tuple[int, int]]:
-        return _poll(self._wanted, None if timeout is None or timeout < 0 else timeout / 1000)
-
-
-class Epoll(Poll):
-    """Stands in for ``select.epoll``, which forgets a descriptor when it is closed."""
-
-    def __init__(self, sizehint: int = -1, flags: int = 0) -> None:
-        super().__init__()
-
-    def __enter__(self) -> Epoll:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def close(self) -> None:
-        self._wanted.clear()
-
-    def unregister(self, fd: Any) -> None:
-        if self._wanted.pop(number_of(fd), None) is None:
-            raise os_error(errno.ENOENT)
-
-    def poll(self, timeout: float | None = None, maxevents: int = -1) -> list[tuple[int, int]]:
-        table = current_kernel().descriptors
-        wanted = {fd: events for fd, events in self._wanted.items() if fd in table or fd < FIRST_DESCRIPTOR}
-        found = _poll(wanted, None if timeout is None or timeout < 0 else timeout)
-        return [one for one in found if one[1] != _INVALID][: maxevents if maxevents > 0 else None]
-
-
-class DefaultSelector(selectors._PollLikeSelector):
-    """Stands in for the platform's best selector. Unlike that, it does not round timeouts to milliseconds."""
-
-    _selector_cls, _EVENT_READ, _EVENT_WRITE = Epoll, _IN, _OUT
-    _selector: Epoll
-
-    def __new__(cls) -> Any:
-        return super().__new__(cls) if is_guarded_thread() else _RealSelector()
-
-    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        keys = self.get_map()
-        return [
-            (keys[fd], (mask & _IN and selectors.EVENT_READ) | (mask & _OUT and selectors.EVENT_WRITE))
-            for fd, mask in self._selector.poll(timeout and max(timeout, 0))
-            if fd in keys  # another thread may have unregistered it
-        ]
+def control_device(descriptor: Any, request: int, argument: Any = 0, mutate_flag: bool = True) -> Any:
+    """Stand in for ``fcntl.ioctl``."""
+    description = find(number_of(descriptor))
+    if request in (_TCGETS, _TIOCGWINSZ):
+        raise os_error(errno.ENOTTY)
+    if request not in (_FIONBIO, _FIONREAD) or not hasattr(description, "available"):
+        refuse(f"fcntl.ioctl({request:#x})", "only FIONREAD and FIONBIO of pipes and sockets are simulated")
+    if isinstance(argument, int):
+        raise os_error(errno.EFAULT)
+    result = bytes(argument.encode() if isinstance(argument, str) else argument)
+    if request == _FIONBIO:
+        description.blocking = not any(result[:4])
+    else:
+        result = (struct.pack("i", description.available()) + result[4:])[: len(result)]
+    if not mutate_flag or isinstance(argument, str) or memoryview(argument).readonly:
+        return result
+    scatter([argument], lambda _: result)
+    return 0

@@ -1,88 +1,310 @@
-"""Stand-ins for ``open`` and its file objects."""
+"""Stand-ins for ``open`` and ``io.FileIO``. The layers above the raw file are the standard library's."""
 
 from __future__ import annotations
 
 import errno
 import io
 import os
-from collections.abc import Callable
+import stat
+import sys
+import warnings
+from abc import ABCMeta
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import wraps
+from operator import index
 from typing import Any, Final
 
-from ..engine.escape_guard import harness, is_guarded_thread
+from ..engine.escape_guard import harness, is_guarded_thread, refuse
+from ..world.host import Process
 from . import descriptors
 from .buffering import add_layers
-from .files import OpenFile, find_file, open_descriptor, real_file
-from .kernel import FIRST_DESCRIPTOR, current_kernel, os_error, system_call
+from .files import OpenFile, find_file, open_descriptor, real_file, status
+from .kernel import (
+    FIRST_DESCRIPTOR,
+    Kernel,
+    current_kernel,
+    current_process,
+    os_error,
+    system_call,
+)
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["open_file"]
+__all__ = ["FileIO", "adopt_subclasses", "open_code", "open_file", "read_into_at"]
 
 _MODE_FLAGS: Final = {
     "r": 0, "w": os.O_CREAT | os.O_TRUNC, "a": os.O_CREAT | os.O_APPEND, "x": os.O_CREAT | os.O_EXCL,
 }  # fmt: skip
+_O_CLOEXEC: Final = getattr(os, "O_CLOEXEC", 0)
+_READ_ALL_BYTES: Final = 1 << 30
+#: The import system reads and writes its own files with ``_io.FileIO``.
+_IMPORTERS: Final = ("importlib._bootstrap", "_frozen_importlib", "zipimport")
+_RealFileIO: Any = io.FileIO
 _real_open = open
 
 
-class _RawFile(io.RawIOBase):
-    """Stands in for ``io.FileIO``, under the standard library's buffering and text layers."""
+class _FileIOType(ABCMeta):
+    """Makes real raw files, such as that of ``sys.stdout``, instances of the stand-in."""
 
-    def __init__(self, name: Any, descriptor: int, mode: str, closefd: bool) -> None:
-        self.name, self.mode, self.closefd = name, mode, False
-        self._kernel, self._description = current_kernel(), descriptors.find(descriptor)
-        self._descriptor, self.closefd = descriptor, closefd
+    def __instancecheck__(cls, instance: object) -> bool:
+        return cls.__subclasscheck__(type(instance))
 
-    def fileno(self) -> int:
-        if self.closed:
+    def __subclasscheck__(cls, subclass: type) -> bool:
+        return type.__subclasscheck__(_RealFileIO if cls is FileIO else cls, subclass)
+
+
+def _unless_real(method: Any) -> Any:
+    """Return a method that is ``method`` for a simulated file, and the inherited one for a real file."""
+    inherited = getattr(_RealFileIO, method.__name__)
+    real = inherited if callable(inherited) else inherited.__get__
+
+    @wraps(method)
+    def choose(self: FileIO, *args: Any, **options: Any) -> Any:
+        return (real if self._simulated is None else method)(self, *args, **options)
+
+    return choose
+
+
+class _State:
+    """The fields of a simulated ``FileIO``. They are kept apart from the attributes of its subclasses."""
+
+    def __init__(self, descriptor: int, mode: str, closefd: bool, block_size: int) -> None:
+        self.kernel: Kernel = current_kernel()
+        self.process: Process = current_process()
+        self.descriptor, self.closefd, self.block_size = descriptor, closefd, block_size
+        self.readable, self.writable = "r" in mode or "+" in mode, "r" not in mode or "+" in mode
+        self.mode = mode if mode != "wb+" else "rb+"
+        self.seekable = isinstance(self.kernel.find(descriptor), OpenFile)
+
+    def is_current(self) -> bool:
+        """Return whether the caller is in the run that opened the file."""
+        return is_guarded_thread() and self.kernel is Kernel.current
+
+
+class FileIO(_RealFileIO, metaclass=_FileIOType):  # type: ignore[misc]
+    """Stands in for ``io.FileIO``. An instance is real if it is opened outside a run or reads a real file."""
+
+    __slots__ = ()  # the layout of the base class, which ``adopt_subclasses`` needs
+    _simulated: Any = None
+
+    def __init__(self, file: Any, mode: str = "r", closefd: bool = True, opener: Any = None) -> None:
+        is_simulated = Kernel.current is not None and is_guarded_thread()
+        if not is_simulated or sys._getframe(1).f_globals.get("__name__", "").startswith(_IMPORTERS):
+            self._simulated = None
+            _RealFileIO.__init__(self, file, mode, closefd, opener)
+            return
+        if not self.closed:
+            FileIO.close(self)
+        if not isinstance(mode, str):
+            raise TypeError(f"FileIO() argument 'mode' must be str, not {type(mode).__name__}")
+        if set(mode) - set("rwaxb+"):
+            raise ValueError(f"invalid mode: {mode}")
+        kinds = [letter for letter in mode if letter in _MODE_FLAGS]
+        if len(kinds) != 1 or mode.count("+") > 1:
+            raise ValueError("Must have exactly one of create/read/write/append mode and at most one plus")
+        access = os.O_RDWR if "+" in mode else os.O_RDONLY if "r" in mode else os.O_WRONLY
+        is_descriptor = hasattr(file, "__index__")
+        target = _open_target(file, _MODE_FLAGS[kinds[0]] | access, closefd, opener)
+        if isinstance(target, str) or target < FIRST_DESCRIPTOR:
+            self._simulated = None
+            with harness():
+                _RealFileIO.__init__(self, target, mode, closefd)
+            self.name = file
+            return
+        found = status(target)
+        if stat.S_ISDIR(found.st_mode):
+            if not is_descriptor:
+                current_kernel().close(target)
+            raise os_error(errno.EISDIR, file)
+        self.name = file  # before the file is open, because a subclass can make the assignment fail
+        self._simulated = _State(target, f"{kinds[0]}b{'+' * ('+' in mode)}", bool(closefd), found.st_blksize)
+        if "a" in mode and self._simulated.seekable:
+            find_file(target).seek(0, os.SEEK_END)
+
+    def _open_state(self, needs: str | None = None) -> Any:
+        """Return the state. Raise if the file is closed, or not open for "reading" or "writing"."""
+        state = self._simulated
+        if state.descriptor < 0:
             raise ValueError("I/O operation on closed file")
-        return self._descriptor
+        if needs is not None and not (state.readable if needs == "reading" else state.writable):
+            raise io.UnsupportedOperation(f"File not open for {needs}")
+        return state
 
-    def readable(self) -> bool:
-        return "r" in self.mode or "+" in self.mode
+    def _live_descriptor(self, needs: str | None = None) -> int:
+        if not (state := self._open_state(needs)).is_current():
+            raise os_error(errno.EBADF)
+        descriptor: int = state.descriptor
+        return descriptor
 
-    def writable(self) -> bool:
-        return "r" not in self.mode or "+" in self.mode
+    @property
+    @_unless_real
+    def closed(self) -> bool:
+        return bool(self._simulated.descriptor < 0)
 
-    def seekable(self) -> bool:
-        return isinstance(self._description, OpenFile)
+    @property
+    @_unless_real
+    def closefd(self) -> Any:
+        return self._simulated.closefd
 
-    def _file(self) -> OpenFile:
-        self.fileno()
-        if not isinstance(self._description, OpenFile):
-            raise os_error(errno.ESPIPE)
-        return self._description
+    @property
+    @_unless_real
+    def mode(self) -> Any:
+        return self._simulated.mode
 
+    @property
+    @_unless_real
+    def _blksize(self) -> Any:
+        return self._simulated.block_size
+
+    @_unless_real
+    def __repr__(self) -> str:
+        kind = "_io.FileIO" if type(self) is FileIO else type(self).__name__
+        if self.closed:
+            return f"<{kind} [closed]>"
+        name = f"name={self.name!r}" if hasattr(self, "name") else f"fd={self.fileno()}"
+        return f"<{kind} {name} mode={self.mode!r} closefd={self.closefd}>"
+
+    @_unless_real
+    def fileno(self) -> Any:
+        return self._open_state().descriptor
+
+    @_unless_real
+    def readable(self) -> Any:
+        return self._open_state().readable
+
+    @_unless_real
+    def writable(self) -> Any:
+        return self._open_state().writable
+
+    @_unless_real
+    def seekable(self) -> Any:
+        return self._open_state().seekable
+
+    @_unless_real
+    def isatty(self) -> bool:
+        self._open_state()
+        return False
+
+    @_unless_real
     def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:
-        return self._file().seek(offset, whence)
+        state, offset, whence = self._open_state(), index(offset), index(whence)
+        if not state.is_current():  # a buffered layer seeks before it flushes; see ``write``
+            return 0
+        return find_file(state.descriptor).seek(offset, whence)
 
+    @_unless_real
+    def tell(self) -> Any:
+        return FileIO.seek(self, 0, os.SEEK_CUR)
+
+    @_unless_real
     def truncate(self, size: int | None = None, /) -> int:
-        size = self._file().offset if size is None else size
-        find_file(self.fileno()).truncate(size)
+        file = find_file(self._live_descriptor("writing"))
+        file.truncate(size := file.offset if size is None else index(size))
         return size
 
+    @_unless_real
+    def read(self, size: int | None = -1, /) -> Any:
+        size, descriptor = -1 if size is None else index(size), self._live_descriptor("reading")
+        if size < 0:
+            return FileIO.readall(self)
+        with suppress(BlockingIOError):
+            return descriptors.read(descriptor, size)
+        return None
+
+    @_unless_real
+    def readall(self) -> bytes | None:
+        descriptor, parts = self._live_descriptor(), []
+        try:
+            while part := descriptors.read(descriptor, _READ_ALL_BYTES):
+                parts.append(part)
+        except BlockingIOError:
+            if not parts:
+                return None
+        return b"".join(parts)
+
+    @_unless_real
     def readinto(self, buffer: Any, /) -> int | None:
-        if not is_guarded_thread() or self._kernel is not current_kernel():
-            raise os_error(errno.EBADF)
-        with memoryview(buffer).cast("B") as view, suppress(BlockingIOError):
-            data = descriptors.read(self.fileno(), len(view))
+        with descriptors.writable_view(buffer) as view, suppress(BlockingIOError):
+            data = descriptors.read(self._live_descriptor("reading"), len(view))
             view[: len(data)] = data
             return len(data)
         return None
 
+    @_unless_real
     def write(self, data: Any, /) -> int | None:
-        if not (self._description.process.alive and is_guarded_thread()):
-            if is_guarded_thread():
+        size, state = memoryview(data).nbytes, self._open_state("writing")
+        if not (state.is_current() and state.process.alive):
+            if state.is_current():
                 system_call()
-            return memoryview(data).nbytes  # the file has outlived its process, as that of a log handler can
+            return size  # the file has outlived its process, as that of a log handler can
         with suppress(BlockingIOError):
-            return descriptors.write(self.fileno(), data)
+            return descriptors.write(state.descriptor, data)
         return None
 
+    @_unless_real
     def close(self) -> None:
-        if not self.closed and self.closefd:
-            self._kernel.close(self._descriptor)
-        super().close()
+        state = self._simulated
+        if state.descriptor < 0:
+            return
+        try:
+            io.RawIOBase.close(self)  # calls the ``flush`` of a subclass
+        finally:
+            if getattr(self, "_finalizing", False):
+                self._dealloc_warn(self)
+            descriptor, state.descriptor = state.descriptor, -1
+            if state.closefd:
+                descriptors.release(state.kernel, state.process, descriptor)
+
+    @_unless_real
+    def flush(self) -> None:
+        self._open_state()
+
+    @_unless_real
+    def _dealloc_warn(self, source: object) -> None:
+        state = self._simulated
+        if state.descriptor >= 0 and state.closefd and state.process.alive and state.is_current():
+            warnings.warn(f"unclosed file {source!r}", ResourceWarning, stacklevel=3, source=source)
+
+
+def _open_target(file: Any, flags: int, closefd: bool, opener: Any) -> int | str:
+    """Return the descriptor for the arguments of ``FileIO``, or the path of a real file to read."""
+    if hasattr(file, "__index__"):
+        if not -(1 << 31) <= (descriptor := index(file)) < 1 << 31:
+            raise TypeError("expected str, bytes or os.PathLike object, not int")
+        if descriptor < 0:
+            raise ValueError("negative file descriptor")
+    else:
+        if "\0" in os.fsdecode(file):
+            raise ValueError("embedded null byte")
+        if not closefd:
+            raise ValueError("Cannot use closefd=False with file name")
+        if opener is None:
+            # Reading a real file is no disk operation: libraries cache it, so only the first run makes it.
+            real = real_file(file) if flags == os.O_RDONLY else None
+            return real or open_descriptor(file, flags | _O_CLOEXEC, 0o666)
+        if not isinstance(descriptor := opener(file, flags | _O_CLOEXEC), int):
+            raise TypeError("expected integer from opener")
+        if descriptor < 0:
+            raise ValueError(f"opener returned {descriptor}")
+    if descriptor < FIRST_DESCRIPTOR and flags != os.O_RDONLY:
+        descriptors.require_standard_stream("open", descriptor)
+    return descriptor
+
+
+def adopt_subclasses() -> Callable[[], None]:
+    """Make the subclasses of ``io.FileIO`` from before the run inherit the stand-in. Return the undo."""
+    adopted = {kind: kind.__bases__ for kind in _RealFileIO.__subclasses__() if kind is not FileIO}
+    for kind, bases in adopted.items():
+        with suppress(TypeError):  # a class in C; the escape guard refuses its instances
+            kind.__bases__ = tuple(FileIO if base is _RealFileIO else base for base in bases)
+
+    def restore() -> None:
+        for kind, bases in adopted.items():
+            if kind.__bases__ != bases:
+                kind.__bases__ = bases
+
+    return restore
 
 
 def open_file(
@@ -96,28 +318,54 @@ def open_file(
     opener: Callable[[Any, int], int] | None = None,
 ) -> Any:
     """Stand in for ``open``."""
-    kinds, is_updated = [letter for letter in mode if letter in _MODE_FLAGS], "+" in mode
-    if len(kinds) != 1 or set(mode) - set("rwaxbt+") or {"b", "t"} <= set(mode):
+    text_options = {"encoding": encoding, "errors": errors, "newline": newline}
+    for name, value in {"mode": mode, **text_options}.items():
+        if not isinstance(value, str) and (value is not None or name == "mode"):
+            raise TypeError(f"open() argument '{name}' must be str, not {type(value).__name__}")
+        if name != "mode" and value is not None and "b" in mode:
+            raise ValueError(f"binary mode doesn't take a{'n' * (name != 'newline')} {name} argument")
+    buffering = index(buffering)
+    if set(mode) - set("rwaxbt+") or len(set(mode)) < len(mode):
         raise ValueError(f"invalid mode: {mode!r}")
-    if "b" in mode and (encoding, errors, newline) != (None, None, None):
-        raise ValueError("binary mode doesn't take an encoding, errors or newline argument")
-    if buffering == 0 and "b" not in mode:
-        raise ValueError("can't have unbuffered text I/O")
-    flags = _MODE_FLAGS[kinds[0]] | (os.O_RDWR if is_updated else os.O_RDONLY if "r" in mode else os.O_WRONLY)
-    target: int | str | None
-    if isinstance(file, int):
-        target = file if file < FIRST_DESCRIPTOR else None
-    else:  # such a read is no disk operation, because libraries cache it and so make it only in the first run
-        file = os.fspath(file)
-        target = real_file(file) if flags == os.O_RDONLY and opener is None else None
-    if target is not None:
-        with harness():
-            return _real_open(target, mode, buffering, encoding, errors, newline, closefd)
-    descriptor = file if isinstance(file, int) else (opener or open_descriptor)(file, flags)
-    raw = _RawFile(file, descriptor, f"{kinds[0]}b{'+' * is_updated}", closefd)
-    if raw.seekable() and find_file(descriptor).inode is None:
+    if "b" in mode and "t" in mode:
+        raise ValueError("can't have text and binary mode at once")
+    if sum(letter in _MODE_FLAGS for letter in mode) > 1:
+        raise ValueError("must have exactly one of create/read/write/append mode")
+    if "b" in mode and buffering == 1:
+        message = (
+            "line buffering (buffering=1) isn't supported in binary mode,"
+            " the default buffer size will be used"
+        )
+        warnings.warn(message, RuntimeWarning, stacklevel=3)
+    raw = FileIO(
+        file if hasattr(file, "__index__") else os.fspath(file), mode.replace("t", ""), closefd, opener
+    )
+    try:
+        if buffering == 0 and "b" not in mode:
+            raise ValueError("can't have unbuffered text I/O")
+        if buffering == 0:
+            return raw
+        size = buffering if buffering > 1 else _default_buffer_size(raw._blksize)
+        return add_layers(raw, mode, size, line_buffering=buffering == 1, **text_options)
+    except BaseException:
         raw.close()
-        raise os_error(errno.EISDIR, file)
-    if "a" in mode and raw.seekable():
-        raw.seek(0, os.SEEK_END)
-    return add_layers(raw, mode, buffering, encoding=encoding, errors=errors, newline=newline)
+        raise
+
+
+def _default_buffer_size(block_size: int) -> int:
+    """Return the size that ``open`` chooses, which decides how much data a kill loses."""
+    return max(block_size, io.DEFAULT_BUFFER_SIZE) if sys.version_info >= (3, 14) else block_size
+
+
+def read_into_at(descriptor: int, buffers: Sequence[Any], offset: int, flags: int = 0) -> int:
+    """Stand in for ``os.preadv``."""
+    if flags:
+        refuse("os.preadv", "its flags are not simulated")
+    return descriptors.scatter(buffers, lambda size: find_file(descriptor).read_at(size, offset))
+
+
+def open_code(path: str) -> Any:
+    """Stand in for ``io.open_code``."""
+    if not isinstance(path, str):
+        raise TypeError(f"open_code() argument 'path' must be str, not {type(path).__name__}")
+    return open_file(path, "rb")

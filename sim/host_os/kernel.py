@@ -43,7 +43,8 @@ from .nodes import Directory
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
-    "FIRST_DESCRIPTOR", "Description", "HostThread", "Kernel", "ProcessState", "WaitQueue", "block",
+    "FIRST_DESCRIPTOR", "POLLERR", "POLLHUP", "POLLIN", "POLLNVAL", "POLLOUT", "POLLRDHUP",
+    "Description", "HostThread", "Kernel", "ProcessState", "WaitQueue", "block",
     "current_kernel", "current_process", "machine_of", "os_error", "report_io", "start_due_faults",
     "system_call", "until",
 ]  # fmt: skip
@@ -52,6 +53,8 @@ T = TypeVar("T")
 
 #: Far above all real descriptors, so that C code that is given a simulated one fails with EBADF.
 FIRST_DESCRIPTOR: Final = 1 << 24
+#: The events of ``poll`` and ``epoll``, with the values of Linux.
+POLLIN, POLLOUT, POLLERR, POLLHUP, POLLNVAL, POLLRDHUP = 1, 4, 8, 16, 32, 0x2000
 #: A thread that makes this many system calls at one virtual time is charged time for them.
 _FREE_CALLS: Final = 1000
 #: The ``ProcessDied`` errors that a thread may catch before its handlers are interrupted, and it is frozen.
@@ -81,10 +84,13 @@ class WaitQueue:
 class Description:
     """An open file description in the sense of POSIX: what descriptors refer to. No method blocks."""
 
+    file_type = 0  # for ``st_mode``, if it is not on the disk
+
     def __init__(self) -> None:
         self.process = current_process()
         self.changed = WaitQueue()  # fires when ``readable`` or ``writable`` may have changed
         self.blocking = True  # O_NONBLOCK is not set
+        self.flags = os.O_RDWR  # the other flags of ``open``
         self.references = 0  # the number of descriptors
 
     def readable(self) -> bool:
@@ -95,12 +101,20 @@ class Description:
         """Return whether ``write`` would accept a byte or fail immediately."""
         return True
 
+    def events(self) -> int:
+        """Return the mask that ``poll`` would report for all events."""
+        return (POLLIN if self.readable() else 0) | (POLLOUT if self.writable() else 0)
+
     def read(self, size: int) -> bytes:
         """Read at most ``size`` bytes. Call this only if ``readable``."""
         raise NotImplementedError
 
+    def accepts(self, size: int) -> bool:
+        """Return whether a ``write`` of ``size`` bytes would accept some or fail immediately."""
+        return self.writable()
+
     def write(self, data: bytes) -> int:
-        """Write a prefix of ``data`` and return its length. Call this only if ``writable``."""
+        """Write a prefix of ``data`` and return its length. Call this only if ``accepts``."""
         raise NotImplementedError
 
     def close(self) -> None:
@@ -136,6 +150,8 @@ class Kernel:
         self.turns = 0
         self.descriptors: dict[int, Description] = {}  # numbers are unique across hosts, and never reused
         self.file_system: Model = "posix"  # what a power cut can lose
+        self.inheritable: set[int] = set()  # the descriptors without FD_CLOEXEC
+        self.io_choices = stream(sim.seed, "io")  # for the outcomes that Linux leaves open
         self.cleanups: list[Callable[[], object]] = []  # called in reverse order after the run
         self.scratch: str | None = None  # a real temporary directory, for SQLite
         self.instances: dict[str, int] = {}  # how many objects of each class ``hashes`` has numbered
@@ -162,6 +178,10 @@ class Kernel:
         description.references += 1
         return self._last_descriptor
 
+    def was_issued(self, descriptor: int) -> bool:
+        """Return whether ``add`` has returned this number."""
+        return FIRST_DESCRIPTOR < descriptor <= self._last_descriptor
+
     def find(self, descriptor: Any) -> Description:
         """Return what a number, or an object with ``fileno``, refers to. Raise ``OSError`` (EBADF)."""
         found = self.descriptors.get(descriptor if isinstance(descriptor, int) else descriptor.fileno())
@@ -172,6 +192,7 @@ class Kernel:
     def close(self, descriptor: int) -> None:
         """Close a descriptor, if it is open."""
         if (description := self.descriptors.pop(descriptor, None)) is not None:
+            self.inheritable.discard(descriptor)
             description.references -= 1
             if not description.references and description.process.alive:
                 description.close()

@@ -55,7 +55,9 @@ def status(path: Any, *, dir_fd: int | None = None, follow_symlinks: bool = True
     if isinstance(path, int) and not isinstance(current_kernel().find(path), NodeDescription):
         system_call()
         system = current_file_system()
-        node = Node(path, 0, Attributes(stat.S_IFSOCK | 0o777, system.uid, system.gid), system.now())
+        kind = current_kernel().find(path).file_type
+        mode = kind | (0o777 if kind == stat.S_IFSOCK else 0o600)
+        node = Node(path, 0, Attributes(mode, system.uid, system.gid), system.now())
         node.links = 1
     else:
         with naming(path):

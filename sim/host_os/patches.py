@@ -36,6 +36,7 @@ from . import (
     hashes,
     memory_map,
     metadata,
+    polling,
     sockets,
     sqlite,
     threads,
@@ -83,13 +84,22 @@ class _When(NamedTuple):
 
 
 def _has_simulated_descriptor(args: tuple[Any, ...]) -> bool:
-    return descriptors.number_of(args[0]) >= FIRST_DESCRIPTOR
+    number = args[0].fileno() if args and hasattr(args[0], "fileno") else args[0] if args else None
+    return isinstance(number, int) and number >= FIRST_DESCRIPTOR
 
 
 def _has_simulated_path(args: tuple[Any, ...]) -> bool:
     if args and isinstance(args[0], int):
         return _has_simulated_descriptor(args)
-    frame: Any = sys._getframe(2)
+    return _is_called_by_a_program()
+
+
+def _is_call_of_a_program(args: tuple[Any, ...]) -> bool:
+    return _has_simulated_descriptor(args) or _is_called_by_a_program()
+
+
+def _is_called_by_a_program() -> bool:
+    frame: Any = sys._getframe(3)
     while frame is not None:  # up to the first caller outside the standard library
         module = str(frame.f_globals.get("__name__"))
         if module.startswith(_REAL_DISK_USERS):
@@ -106,6 +116,7 @@ def _is_exit_handler_of_a_program(args: tuple[Any, ...]) -> bool:
 
 
 _by_descriptor = partial(_When, _has_simulated_descriptor)
+_by_caller = partial(_When, _is_call_of_a_program)  # also for real descriptors
 _by_path = partial(_When, _has_simulated_path)
 
 
@@ -201,26 +212,40 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "socket.gethostbyaddr socket.gethostbyname_ex": sockets.gethostbyaddr,
     "urllib.request.getproxies": dict,  # the machine's proxies are not on the simulated network
     # Descriptors
-    "select.select": descriptors.select,
-    "select.poll": descriptors.Poll,
-    "select.epoll": descriptors.Epoll,
-    "selectors.DefaultSelector": _Class(descriptors.DefaultSelector),
+    "select.select": polling.select,
+    "select.poll": polling.Poll,
+    "select.epoll": _Class(polling.Epoll),
+    "selectors.DefaultSelector": _Class(polling.DefaultSelector),
     "os.pipe os.pipe2": descriptors.pipe,
     "os.read": _by_descriptor(descriptors.read),
-    "os.write": _by_descriptor(descriptors.write),
-    "os.writev": _by_descriptor(lambda fd, buffers: descriptors.write(fd, b"".join(buffers))),
-    "os.close": _by_descriptor(descriptors.close),
-    "os.dup": _by_descriptor(descriptors.dup),
-    "os.dup2": _by_descriptor(_rejecting("os.dup2", "descriptors cannot be renumbered; use os.dup")),
-    "os.readv": _by_descriptor(_rejecting("os.readv", "it is not simulated; use os.read")),
-    "os.preadv": _by_descriptor(_rejecting("os.preadv", "it is not simulated; use os.pread")),
+    "os.readv": _by_descriptor(descriptors.read_into),
+    "os.readinto": _by_descriptor(lambda fd, buffer: descriptors.read_into(fd, [buffer])),
+    "os.preadv": _by_descriptor(file_objects.read_into_at),
+    "os.write": _by_caller(descriptors.write),
+    "os.writev": _by_caller(descriptors.write_parts),
+    "os.sendfile": descriptors.sendfile,
+    "os.copy_file_range": descriptors.copy_file_range,
+    "os.close socket.close": _by_caller(descriptors.close),
+    "os.closerange": descriptors.close_range,
+    "os.dup socket.dup": _by_descriptor(descriptors.dup),
+    "os.dup2": _by_caller(descriptors.dup2),
     "os.set_blocking": _by_descriptor(descriptors.set_blocking),
     "os.get_blocking": _by_descriptor(lambda fd: descriptors.find(fd).blocking),
-    "os.set_inheritable fcntl.lockf": _by_descriptor(_returns(None)),  # a host has only one process
-    "os.get_inheritable": _by_descriptor(_returns(False)),
+    "os.set_inheritable": _by_descriptor(descriptors.set_inheritable),
+    "os.get_inheritable": _by_descriptor(descriptors.get_inheritable),
+    "os.isatty": _by_descriptor(descriptors.isatty),
+    "os.ttyname os.tcgetpgrp os.tcsetpgrp os.get_terminal_size": _by_descriptor(descriptors.no_terminal),
+    "fcntl.lockf": _by_descriptor(_returns(None)),  # a host has only one process
     "fcntl.fcntl": _by_descriptor(descriptors.control),
+    "fcntl.ioctl": _by_descriptor(descriptors.control_device),
+    **_refused(
+        "os.splice os.eventfd os.memfd_create os.timerfd_create os.pidfd_open os.openpty os.posix_openpt",
+        "this kind of descriptor is not simulated",
+    ),
     # Files
-    "builtins.open io.open": _by_path(file_objects.open_file),
+    "builtins.open io.open": _by_caller(file_objects.open_file),
+    "io.open_code": _by_path(file_objects.open_code),
+    "io.FileIO _io.FileIO": _Class(file_objects.FileIO),
     "os.open": _by_path(files.open_descriptor),
     "os.fsync os.fdatasync": _by_descriptor(files.fsync),
     "os.lseek": _by_descriptor(lambda fd, *where: files.find_file(fd).seek(*where)),
@@ -315,7 +340,7 @@ def _replacement(original: Any, stand_in: Any, is_method: bool) -> Any:
             return original(*args, **options)
         if applies is None or applies(args or tuple(options[name] for name in _SUBJECTS if name in options)):
             return stand_in(*args, **options)
-        with harness() if applies is _has_simulated_path else nullcontext():
+        with harness() if applies in (_has_simulated_path, _is_call_of_a_program) else nullcontext():
             return original(*args, **options)
 
     update_wrapper(replacement, original, updated=())
@@ -421,6 +446,7 @@ def installed(kernel: Kernel) -> Iterator[None]:
     with ExitStack() as stack:
         stack.callback(lambda: [cleanup() for cleanup in reversed(kernel.cleanups)])
         stack.enter_context(environment.restored_settings())
+        stack.callback(file_objects.adopt_subclasses())
         stack.enter_context(watch(kernel))
         stack.enter_context(environment.host_dates())
         yield

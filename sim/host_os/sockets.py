@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import _socket
 import errno
+import io
 import os
 import socket
 import ssl
@@ -18,7 +19,17 @@ from typing import Any, Final
 from ..engine.escape_guard import is_guarded_thread, refuse
 from ..world.network import ANY, LOOPBACK, unix_port
 from .buffering import add_layers
-from .kernel import block, current_kernel, current_process, os_error, system_call
+from .descriptors import release, scatter, writable_view
+from .kernel import (
+    FIRST_DESCRIPTOR,
+    block,
+    current_kernel,
+    current_process,
+    machine_of,
+    os_error,
+    system_call,
+)
+from .socket_options import get_option, set_option
 from .transports import Address, TcpTransport, Transport, UdpTransport, channel_pair
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
@@ -35,7 +46,15 @@ __all__ = [
 
 _AF_UNIX: Final = getattr(socket, "AF_UNIX", 1)
 _MSG_DONTWAIT: Final = getattr(socket, "MSG_DONTWAIT", 0)
+_MSG_NOSIGNAL: Final = getattr(socket, "MSG_NOSIGNAL", 0)
 _SOCK_NONBLOCK: Final = getattr(socket, "SOCK_NONBLOCK", 0)
+#: The flags of ``send`` and ``recv`` that are simulated, or make no difference.
+_FLAGS: Final = sum(
+    getattr(socket, f"MSG_{name}", 0)
+    for name in ("PEEK", "DONTWAIT", "WAITALL", "NOSIGNAL", "MORE", "CMSG_CLOEXEC")
+)
+_DATAGRAM_BYTES_MAX: Final = 1 << 16
+_SO_REUSEPORT: Final = getattr(socket, "SO_REUSEPORT", -1)
 _TYPE_MASK: Final = 0xF  # without SOCK_NONBLOCK and SOCK_CLOEXEC
 _PROTOCOLS: Final = {SOCK_STREAM: socket.IPPROTO_TCP, SOCK_DGRAM: socket.IPPROTO_UDP}
 
@@ -51,31 +70,46 @@ class Socket(socket.socket):
         self._kernel, self._proto = current_kernel(), max(proto, 0)
         if fileno is None:
             fileno = self._kernel.add(_new_transport(family, type))
+        elif index(fileno) < 0:
+            raise ValueError("negative file descriptor")
+        elif fileno < FIRST_DESCRIPTOR:
+            os.fstat(fileno)
+            refuse(f"socket.socket(fileno={fileno})", "the descriptor is real; open it inside the simulation")
         transport = self._kernel.find(fileno)
         if not isinstance(transport, Transport):
             raise os_error(errno.ENOTSOCK)
         self._transport, self._fd = transport, fileno
         self._timeout = 0.0 if type > 0 and type & _SOCK_NONBLOCK else socket.getdefaulttimeout()
+        if self._timeout is not None:
+            transport.blocking = False
 
     def __repr__(self) -> str:
         return f"<simulated socket, fd={self._fd}>"
 
     def __del__(self) -> None:
-        self._real_close()
+        if self._fd >= 0:
+            self._kernel.close(self._fd)
 
     def transport(self) -> Transport:
         """Begin a system call on this socket. Raise ``OSError`` (EBADF) if it or its process has ended."""
         if is_guarded_thread():
             system_call()
-        if self._fd not in self._kernel.descriptors or not self._transport.process.alive:
-            raise os_error(errno.EBADF)
-        return self._transport
+        if not isinstance(found := self._kernel.find(self._fd), Transport):  # after ``os.dup2``
+            raise os_error(errno.ENOTSOCK)
+        self._transport = found
+        return found
 
     def _wait(self, call: str, ready: Callable[[], bool], flags: int = 0) -> None:
         """Block until ``ready()``, as the socket's timeout allows."""
+        if flags & ~_FLAGS:
+            refuse(call, f"the flags {flags & ~_FLAGS:#x} are not simulated")
         if ready():
             return
-        if self._timeout == 0 or flags & _MSG_DONTWAIT:
+        if (
+            self._timeout == 0
+            or flags & _MSG_DONTWAIT
+            or (self._timeout is None and not self._transport.blocking)
+        ):
             raise os_error(errno.EAGAIN)
         if not block(call, lambda: self._fd < 0 or ready(), self._timeout, self._transport.changed):
             raise TimeoutError("timed out")
@@ -104,8 +138,10 @@ class Socket(socket.socket):
     timeout = property(gettimeout)
 
     def settimeout(self, value: float | None, /) -> None:
-        if value is not None and value < 0:
+        if value is not None and not value >= 0:
             raise ValueError("Timeout value out of range")
+        if value is not None and value > 9e9:
+            raise OverflowError("timeout doesn't fit into C timeval")
         self.transport().blocking = value is None
         self._timeout = None if value is None else float(value)
 
@@ -116,13 +152,12 @@ class Socket(socket.socket):
         self.settimeout(None if flag else 0.0)
 
     def setsockopt(self, level: int, option: int, value: Any, length: int | None = None, /) -> None:
-        self.transport().options[level, option] = value
+        if value is None:
+            refuse("socket.setsockopt", "an option without a value is not simulated")
+        set_option(self.transport(), level, option, value)
 
     def getsockopt(self, level: int, option: int, length: int | None = None, /) -> Any:
-        transport = self.transport()
-        value = transport.options.get((level, option), 0)
-        if level == SOL_SOCKET and option in (socket.SO_ERROR, socket.SO_TYPE):
-            value = transport.take_error() if option == socket.SO_ERROR else transport.type
+        value = get_option(self.transport(), level, option)
         raw = struct.pack("i", value) if isinstance(value, int) else bytes(value)
         return raw[:length] if length else struct.unpack_from("i", raw.ljust(4, b"\0"))[0]
 
@@ -137,7 +172,13 @@ class Socket(socket.socket):
     # -- connections ------------------------------------------------------------------------------
 
     def bind(self, address: Any, /) -> None:
-        self.transport().bind(self._parse(address))
+        transport = self.transport()
+        try:
+            transport.bind(self._parse(address))
+        except OSError as error:
+            if error.errno == errno.EADDRINUSE and transport.options.get((SOL_SOCKET, _SO_REUSEPORT)):
+                refuse("socket.bind", "sockets cannot share a port with SO_REUSEPORT")
+            raise
         if self._transport.path is not None:
             self._transport.path = address
 
@@ -168,6 +209,8 @@ class Socket(socket.socket):
         return 0
 
     def shutdown(self, how: int, /) -> None:
+        if index(how) not in (socket.SHUT_RD, socket.SHUT_WR, socket.SHUT_RDWR):
+            raise os_error(errno.EINVAL)
         self.transport().shutdown(how != socket.SHUT_WR, how != socket.SHUT_RD)
 
     def dup(self) -> Socket:
@@ -183,7 +226,7 @@ class Socket(socket.socket):
         """Called by ``close`` once the files from ``makefile`` are closed too."""
         if self._fd >= 0:
             fd, self._fd = self._fd, -1
-            self._kernel.close(fd)
+            release(self._kernel, self._transport.process, fd)
 
     def _parse(self, address: Any) -> Address:
         if self._transport.path is not None:
@@ -200,32 +243,51 @@ class Socket(socket.socket):
         transport = self.transport()
         if index(size) < 0:
             raise ValueError("negative buffersize in recv")
-        if not size:
+        if not size and self.type == SOCK_STREAM:
             return b"", None
         self._wait("socket.recv", transport.readable, flags)
         data, sender = transport.receive(size, bool(flags & socket.MSG_PEEK))
-        if flags == socket.MSG_WAITALL and self._timeout is None and self.type == SOCK_STREAM:
-            while 0 < len(data) < size and (more := self.recv(size - len(data))):
+        if (
+            flags & ~_MSG_NOSIGNAL == socket.MSG_WAITALL
+            and self._timeout is None
+            and self.type == SOCK_STREAM
+        ):
+            while 0 < len(data) < size and (more := Socket.recv(self, size - len(data))):
                 data += more
         return data, sender
 
     def recv(self, size: int, flags: int = 0, /) -> bytes:
-        return self.recvfrom(size, flags)[0]
+        return Socket.recvfrom(self, size, flags)[0] if index(size) else b""
 
     def recvfrom_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> tuple[int, Any]:
-        with memoryview(buffer).cast("B") as view:
+        with writable_view(buffer) as view:
+            if nbytes < 0:
+                raise ValueError("negative buffersize in recv_into")
             if nbytes > len(view):
                 raise ValueError("buffer too small for requested bytes")
-            data, sender = self.recvfrom(nbytes or len(view), flags)
+            data, sender = Socket.recvfrom(self, nbytes or len(view), flags)
             view[: len(data)] = data
         return len(data), sender
 
     def recv_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> int:
-        return self.recvfrom_into(buffer, nbytes, flags)[0]
+        return Socket.recvfrom_into(self, buffer, nbytes, flags)[0]
 
-    def recvmsg(self, size: int, _: int = 0, flags: int = 0, /) -> tuple[bytes, list[Any], int, Any]:
-        data, sender = self.recvfrom(size, flags)
-        return data, [], 0, sender
+    def recvmsg(self, size: int, ancbufsize: int = 0, flags: int = 0, /) -> tuple[bytes, list[Any], int, Any]:
+        if index(size) < 0 or index(ancbufsize) < 0:
+            raise ValueError("negative buffer size in recvmsg()")
+        data, sender = Socket.recvfrom(self, size if self.type == SOCK_STREAM else _DATAGRAM_BYTES_MAX, flags)
+        return data[:size], [], int(socket.MSG_TRUNC) if len(data) > size else 0, sender
+
+    def recvmsg_into(
+        self, buffers: Iterable[Any], ancbufsize: int = 0, flags: int = 0, /
+    ) -> tuple[int, list[Any], int, Any]:
+        message: list[Any] = []
+
+        def receive(size: int) -> Any:
+            message.extend(Socket.recvmsg(self, size, ancbufsize, flags))
+            return message[0]
+
+        return scatter(list(buffers), receive), *message[1:]
 
     def send(self, data: Any, flags: int = 0, /) -> int:
         transport, payload = self.transport(), bytes(memoryview(data))
@@ -238,24 +300,42 @@ class Socket(socket.socket):
 
     def sendall(self, data: Any, flags: int = 0, /) -> None:
         payload = bytes(memoryview(data))
-        sent = self.send(payload, flags)
+        clock, timeout = machine_of(self._transport.process).clock, self._timeout
+        start, sent = clock.monotonic_ns(), Socket.send(self, payload, flags)
         while sent < len(payload):
-            sent += self.send(payload[sent:], flags)
+            if timeout:  # it limits the whole call
+                left, transport = timeout - (clock.monotonic_ns() - start) / 1e9, self._transport
+                if not block("socket.send", transport.writable, left, transport.changed):
+                    raise TimeoutError("timed out")
+            sent += Socket.send(self, payload[sent:], flags)
 
-    def sendto(self, data: Any, *flags_and_address: Any) -> int:
+    def sendto(self, *args: Any) -> int:
+        if len(args) not in (2, 3):
+            raise TypeError(f"sendto() takes 2 or 3 arguments ({len(args)} given)")
+        data, flags = bytes(memoryview(args[0])), index(args[1]) if len(args) == 3 else 0
+        address = self._parse(args[-1])
         if self.type == SOCK_STREAM:
-            return self.send(data)
-        return self.transport().send_to(bytes(memoryview(data)), self._parse(flags_and_address[-1]))
+            return Socket.send(self, data, flags)
+        transport = self.transport()
+        self._wait("socket.send", transport.writable, flags)
+        return transport.send_to(data, address)
 
-    def sendmsg(self, buffers: Iterable[Any], _: Any = (), flags: int = 0, address: Any = None, /) -> int:
+    def sendmsg(
+        self, buffers: Iterable[Any], ancdata: Any = (), flags: int = 0, address: Any = None, /
+    ) -> int:
         data = b"".join(buffers)
-        return self.send(data, flags) if address is None else self.sendto(data, address)
+        if list(ancdata):
+            refuse("socket.sendmsg", "ancillary data is not simulated")
+        return (
+            Socket.send(self, data, flags) if address is None else Socket.sendto(self, data, flags, address)
+        )
 
     def makefile(self, mode: str = "r", buffering: int | None = None, **options: Any) -> Any:
         if buffering == 0:
             return super().makefile(mode, 0)  # type: ignore[call-overload]
         raw = super().makefile(f"{mode.replace('b', '')}b", 0)  # type: ignore[call-overload]
-        return add_layers(raw, mode, buffering or -1, **options)
+        size = io.DEFAULT_BUFFER_SIZE if buffering is None or buffering < 0 else buffering
+        return add_layers(raw, mode, size, is_duplex=True, **options)
 
     def sendfile(self, file: Any, offset: int = 0, count: int | None = None) -> int:
         return self._sendfile_use_send(file, offset, count)  # type: ignore[attr-defined, no-any-return]
@@ -263,10 +343,10 @@ class Socket(socket.socket):
 
 def _new_transport(family: int, kind: int) -> Transport:
     kind = SOCK_STREAM if kind == -1 else kind & _TYPE_MASK
-    if family not in (-1, AF_INET, _AF_UNIX):
+    if family not in (-1, AF_INET, _AF_UNIX):  # as on a kernel that was built without the family
         raise OSError(errno.EAFNOSUPPORT, "the simulated network supports only IPv4 and Unix sockets")
     if kind != SOCK_STREAM and (kind != SOCK_DGRAM or family == _AF_UNIX):
-        raise OSError(errno.EPROTONOSUPPORT, "the simulated network supports only TCP, UDP and Unix streams")
+        refuse("socket.socket", "the simulated network supports only TCP, UDP and Unix streams")
     transport = TcpTransport() if kind == SOCK_STREAM else UdpTransport()
     transport.path = "" if family == _AF_UNIX else None
     return transport
@@ -288,8 +368,11 @@ def _simulated_class(kind: type[socket.socket]) -> type[socket.socket]:
 
 def socketpair(family: int | None = None, type: int = SOCK_STREAM, proto: int = 0) -> tuple[Socket, Socket]:
     """Stand in for ``socket.socketpair``."""
-    _new_transport(_AF_UNIX, type)  # rejects datagrams
-    one, other = (Socket(fileno=current_kernel().add(end)) for end in channel_pair())
+    system_call()
+    if family not in (None, _AF_UNIX):
+        raise os_error(errno.EOPNOTSUPP)
+    _new_transport(_AF_UNIX, type)  # refuses datagrams
+    one, other = (Socket(type=type, fileno=current_kernel().add(end)) for end in channel_pair())
     return one, other
 
 

@@ -1,20 +1,22 @@
-"""The kernel's side of sockets: TCP, UDP and pipes as non-blocking descriptions on the simulated network.
+"""The kernel's side of sockets: TCP, UDP and socket pairs as non-blocking descriptions.
 
-Results and errors are those of Linux, which ``tests/contract/test_sockets.py`` checks. Socket options are
-stored, but only SO_LINGER and SO_BROADCAST have an effect.
+Results and errors are those of Linux, which ``tests/contract/test_sockets.py`` checks. The seed chooses how
+much of a large ``send`` TCP accepts, and whether ``recv`` returns before the last packets have arrived.
 """
 
 from __future__ import annotations
 
 import errno
+import stat
 import struct
-from socket import SO_ACCEPTCONN, SO_BROADCAST, SO_LINGER, SOCK_DGRAM, SOCK_STREAM, SOL_SOCKET
+from socket import SO_BROADCAST, SO_LINGER, SO_SNDBUF, SOCK_DGRAM, SOCK_STREAM, SOL_SOCKET
 from typing import Any, Final, TypeAlias
 
+from ..engine.escape_guard import refuse
 from ..world.connection import CAPACITY, Endpoint
 from ..world.datagram import BROADCAST, SimDatagramSocket
 from ..world.network import ANY, LOOPBACK, ConnectionAttempt, NetworkPort, SimListener
-from .kernel import Description, current_kernel, os_error
+from .kernel import POLLERR, POLLHUP, POLLIN, POLLOUT, POLLRDHUP, Description, current_kernel, os_error
 
 __all__ = ["Address", "Channel", "TcpTransport", "Transport", "UdpTransport", "channel_pair"]
 
@@ -23,12 +25,18 @@ Address: TypeAlias = tuple[str, int]
 #: The SO_LINGER values, on Unix and on Windows, that make ``close`` reset the connection.
 _ABORT: Final = (struct.pack("ii", 1, 0), struct.pack("HH", 1, 0))
 _DATAGRAM_BYTES_MAX: Final = 65_507
+_SEND_BUFFER_BYTES: Final = 16_384  # the initial size on Linux, from which the buffer grows
+_SEGMENT_BYTES, _LOOPBACK_SEGMENT_BYTES = 1448, 32_768
+#: Packets that the simulated network delivers together can be this far apart on a real one, in ns.
+_PACKET_GAP: Final = 100_000
+_SEND_ENDS_MAX: Final = 16
 
 
 class Transport(Description):
     """A socket. The operations that its kind does not support fail."""
 
     type = SOCK_STREAM
+    file_type = stat.S_IFSOCK
 
     def __init__(self) -> None:
         super().__init__()
@@ -41,6 +49,13 @@ class Transport(Description):
 
     def peer_address(self) -> Address:
         raise os_error(errno.ENOTCONN)
+
+    def is_listening(self) -> bool:
+        return False
+
+    def available(self) -> int:
+        """Return the number of bytes that a read would return at most (FIONREAD)."""
+        raise NotImplementedError
 
     def take_error(self) -> int:
         """Return the pending errno, or 0, and clear it (SO_ERROR)."""
@@ -84,6 +99,19 @@ class TcpTransport(Transport):
         self._connect_error = 0
         self._reported = False  # the connection's error, which Linux reports only once
         self._shut_reading = self._shut_writing = False
+        self._sent = self._received = 0  # in bytes
+        self._seen = 0  # the position in the stream up to which the program knows that data has arrived
+        self._choices = current_kernel().io_choices
+
+    def is_listening(self) -> bool:
+        return self._bound is not None and self._bound.backlog > 0
+
+    def available(self) -> int:
+        if self.is_listening():
+            raise os_error(errno.EINVAL)
+        count = 0 if self._endpoint is None else self._endpoint.available
+        self._seen = self._received + count
+        return count
 
     def local_address(self) -> Address:
         bound = self._endpoint or self._bound
@@ -111,13 +139,12 @@ class TcpTransport(Transport):
             self.bind((ANY, 0))
         assert self._bound is not None
         self._bound.backlog = max(backlog, 0) + 1  # as on Linux
-        self.options[SOL_SOCKET, SO_ACCEPTCONN] = 1
 
     def accept(self) -> Transport:
         if self._bound is None or not self._bound.backlog:
             raise os_error(errno.EINVAL)
         accepted = TcpTransport()
-        accepted.options, accepted.path = self.options | {(SOL_SOCKET, SO_ACCEPTCONN): 0}, self.path
+        accepted.options, accepted.path = dict(self.options), self.path
         accepted._attach(self._bound.accept_now())
         return accepted
 
@@ -160,10 +187,37 @@ class TcpTransport(Transport):
             return self._shut_writing or self._endpoint.poll_writable()
         return self._attempt is None
 
+    def events(self) -> int:
+        endpoint = self._endpoint
+        if endpoint is None:
+            if self._attempt is not None or self.is_listening():
+                return POLLIN if self.readable() else 0
+            return POLLOUT | POLLHUP | (POLLIN | POLLERR | POLLRDHUP if self._connect_error else 0)
+        if endpoint.error:
+            return POLLIN | POLLOUT | POLLHUP | POLLRDHUP | (0 if self._reported else POLLERR)
+        events = POLLOUT if self._shut_writing or endpoint.poll_writable() else 0
+        if self._shut_reading or endpoint.peer_has_finished:
+            return events | POLLIN | POLLRDHUP | (POLLHUP if self._shut_writing else 0)
+        return events | POLLIN if endpoint.available else events
+
+    def _arrived(self, endpoint: Endpoint, size: int) -> int:
+        """Return how many of ``size`` available bytes to read. The seed can end the read after any packet."""
+        if self._seen > self._received or (peer := endpoint.arriving_from(_PACKET_GAP)) is None:
+            return size
+        segment = _LOOPBACK_SEGMENT_BYTES if peer.process.host is self.process.host else _SEGMENT_BYTES
+        ends = [end - self._received for end in peer.send_ends if 0 < end - self._received < size]
+        if (ends or size > segment) and self._choices.random() < 0.25:
+            return self._choices.choice([*ends, *range(segment, size, segment)])
+        return size
+
     def receive(self, size: int, peek: bool) -> tuple[bytes, Address | None]:
         if self._endpoint is None:
             raise os_error(self.take_error() or errno.ENOTCONN)
+        size = self._arrived(self._endpoint, min(size, self._endpoint.available))
         data = self._endpoint.receive_now(size, peek)
+        self._seen = max(self._seen, self._received + len(data))
+        if not peek:
+            self._received += len(data)
         if not data and (code := self.take_error()):
             raise os_error(code)
         return data, None
@@ -172,7 +226,14 @@ class TcpTransport(Transport):
         endpoint = self._endpoint
         if endpoint is None or endpoint.error or self._shut_writing:
             raise os_error(self.take_error() or errno.EPIPE)
-        return endpoint.try_send(data)
+        certain = min(self.options.get((SOL_SOCKET, SO_SNDBUF), _SEND_BUFFER_BYTES), _SEND_BUFFER_BYTES)
+        if len(data) > certain and self._choices.random() < 0.5:
+            data = data[: self._choices.randrange(certain, len(data))]
+        sent = endpoint.try_send(data)
+        self._sent += sent
+        endpoint.send_ends.append(self._sent)
+        del endpoint.send_ends[:-_SEND_ENDS_MAX]
+        return sent
 
     def shutdown(self, reading: bool, writing: bool) -> None:
         if self._bound is not None and self._bound.backlog:  # servers do this to end a blocked ``accept``
@@ -244,6 +305,14 @@ class UdpTransport(Transport):
     def readable(self) -> bool:
         return self._bound is not None and (bool(self._bound.queue) or self._bound.refused)
 
+    def available(self) -> int:
+        return len(self._bound.queue[0][0]) if self._bound is not None and self._bound.queue else 0
+
+    def events(self) -> int:
+        if self._bound is None:
+            return POLLOUT
+        return POLLOUT | (POLLIN if self._bound.queue else 0) | (POLLERR if self._bound.refused else 0)
+
     def receive(self, size: int, peek: bool) -> tuple[bytes, Address | None]:
         self.process.network_operation()
         if code := self.take_error():
@@ -275,6 +344,8 @@ class UdpTransport(Transport):
         ip = BROADCAST if address[0] == "<broadcast>" else self.network.address_of(address[0])
         if ip == BROADCAST and not self.options.get((SOL_SOCKET, SO_BROADCAST)):
             raise os_error(errno.EACCES)
+        if 224 <= int(ip.partition(".")[0]) < 240:
+            refuse(f"socket.sendto({ip!r})", "multicast is not simulated")
         return LOOPBACK if ip == ANY else ip, address[1]
 
     def _socket(self) -> SimDatagramSocket:
@@ -285,7 +356,7 @@ class UdpTransport(Transport):
 
 
 class Channel(Transport):
-    """One end of a pipe or a socket pair. Data arrives immediately and is not subject to faults."""
+    """One end of a socket pair. Data arrives immediately and is not subject to faults."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -299,6 +370,13 @@ class Channel(Transport):
 
     def readable(self) -> bool:
         return bool(self._buffer) or self._ended
+
+    def available(self) -> int:
+        return len(self._buffer)
+
+    def events(self) -> int:
+        hangup = (POLLRDHUP | (POLLHUP if self.peer._ended else 0)) if self._ended else 0
+        return super().events() | hangup
 
     def writable(self) -> bool:
         return len(self.peer._buffer) < CAPACITY or self.peer._ended

@@ -266,6 +266,8 @@ class Endpoint(ReceiveLoop):
         self._sending_closed = False
         self.gone = False  # the kernel has dropped the connection
         self.tap: Callable[[bytes], None] | None = None  # receives a copy of all sent data
+        #: For ``sim.host_os``: the positions in the stream at which the latest calls of ``send`` have ended.
+        self.send_ends: list[int] = []
         self._receiving = False
         self._sending = False
         self._in: Pipe
@@ -366,6 +368,21 @@ class Endpoint(ReceiveLoop):
     def error(self) -> int:
         """The errno with which the connection has failed, or 0."""
         return self._error
+
+    @property
+    def available(self) -> int:
+        """The number of bytes that have arrived and are unread."""
+        return self._in.buffered
+
+    @property
+    def peer_has_finished(self) -> bool:
+        """Whether the peer's FIN has arrived."""
+        return self._in.eof
+
+    def arriving_from(self, within_ns: int) -> Endpoint | None:
+        """Return the peer, if its latest data is in flight or has arrived in the last ``within_ns``."""
+        pipe = self._in
+        return pipe.sender if pipe.engine.now - pipe.last < within_ns else None
 
     def notify(self, target: DeferredWakeup) -> None:
         """Fire ``target`` whenever this end may have become readable or writable. No task may wait on it."""

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import random
 from bisect import bisect_right
-from typing import TypeAlias
+from typing import Protocol, TypeAlias
 
 __all__ = ["SECTOR", "Inode"]
 
@@ -25,15 +25,42 @@ SECTOR = 512
 _Operation: TypeAlias = tuple[int, bytes | None]
 
 
+class Mirror(Protocol):
+    """A copy of an inode's cache that a program has mapped into its memory. Positions are in bytes."""
+
+    def changed(self, offset: int, data: bytes) -> None:
+        """Follow a write."""
+
+    def resized(self, size: int) -> None:
+        """Follow a change of the size."""
+
+    def reload(self) -> None:
+        """Follow any other change."""
+
+    def flush(self, start: int, end: int) -> None:
+        """Write to the inode what the program has stored in this range."""
+
+
 class Inode:
     """A file's contents. ``number`` increases in creation order."""
 
-    __slots__ = ("_committed", "_durable", "_durable_size", "_pending", "_times", "data", "number", "size")
+    __slots__ = (
+        "_committed",
+        "_durable",
+        "_durable_size",
+        "_pending",
+        "_times",
+        "data",
+        "mirrors",
+        "number",
+        "size",
+    )
 
     def __init__(self, number: int) -> None:
         self.number = number
         self.data = bytearray()  # the cache; may be shorter than ``size``
         self.size = 0
+        self.mirrors: tuple[Mirror, ...] = ()
         self._durable = bytearray()
         self._durable_size = 0
         self._pending: list[_Operation] = []
@@ -48,12 +75,16 @@ class Inode:
         self.size = max(self.size, offset + len(data))
         self._pending.append((offset, bytes(data)))
         self._times.append(at)
+        for mirror in self.mirrors:
+            mirror.changed(offset, data)
 
     def resize(self, size: int, at: int = 0) -> None:
         del self.data[size:]
         self.size = size
         self._pending.append((size, None))
         self._times.append(at)
+        for mirror in self.mirrors:
+            mirror.resized(size)
 
     def roll_back_after(self, now: int) -> None:
         """Roll back the operations after ``now``, when the program died."""
@@ -79,9 +110,13 @@ class Inode:
         self.roll_back_after(begun - 1)
         if stays_cached:
             self.data, self.size = data, size
+        for mirror in self.mirrors:
+            mirror.reload()
 
     def read(self, offset: int, length: int) -> bytes:
         end = min(offset + length, self.size)
+        for mirror in self.mirrors:
+            mirror.flush(offset, end)
         return bytes(self.data[offset:end]).ljust(end - offset, b"\0")
 
     # -- durability -------------------------------------------------------------------------------
@@ -89,6 +124,8 @@ class Inode:
     @property
     def written(self) -> int:
         """The number of operations so far, for use as a ``commit`` mark."""
+        for mirror in self.mirrors:
+            mirror.flush(0, self.size)
         return self._committed + len(self._pending)
 
     @property
@@ -188,9 +225,13 @@ class Inode:
 
     def flip(self, bit: int) -> None:
         """Simulate bit rot: flip one bit in both the cache and the durable contents."""
+        for mirror in self.mirrors:
+            mirror.flush(0, self.size)
         for store in (self.data, self._durable):
             if bit // 8 < len(store):
                 store[bit // 8] ^= 1 << bit % 8
+        for mirror in self.mirrors:
+            mirror.reload()
 
     def cut_tail(self, count: int) -> None:
         """Durably truncate the last ``count`` bytes of the file."""

@@ -44,7 +44,6 @@ REFUSED: dict[str, Callable[[], object]] = {
     "signal.setitimer": lambda: signal.setitimer(signal.ITIMER_VIRTUAL, 0),
     "os.setuid": lambda: os.setuid(os.getuid()),
     "os.dup2": lambda: os.dup2(os.pipe()[1], 1),
-    "os.readv": lambda: os.readv(os.pipe()[0], []),
     "select": lambda: select.select([0], [], []),
     "open": lambda: open("/dev/urandom", "rb"),  # noqa: SIM115
 }
