@@ -48,6 +48,7 @@ _READERS = frozenset({
     "traceback",  # from Python 3.13, it parses source lines, and a syntax error opens the file "<unknown>"
     "tercet.net.tls.load_pem",  # passes a certificate to OpenSSL in a temporary file
 })  # fmt: skip
+_SQLITE_STAND_IN = "tercet.sim.host_os.sqlite"  # opens databases on the simulated disk
 _CLOCKS = (
     "time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns", "process_time",
     "process_time_ns", "thread_time", "thread_time_ns", "sleep", "clock_gettime", "clock_gettime_ns",
@@ -155,6 +156,8 @@ def _hook(event: str, args: tuple[Any, ...]) -> None:
     if _escapes is None or not event.startswith(_FORBIDDEN) or event in _HARMLESS or not is_guarded_thread():
         return
     walk: FrameType | None = sys._getframe(1)
+    if event.startswith("sqlite3.connect") and sys._getframe(1).f_globals.get("__name__") == _SQLITE_STAND_IN:
+        return
     while walk is not None:
         module = walk.f_globals.get("__name__")
         if module in _READERS or (module == "trio._socket" and event == "socket.getaddrinfo"):

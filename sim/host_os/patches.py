@@ -294,7 +294,8 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "dbm._defaultmod": _Fresh(lambda: dbm.dumb),  # for ``shelve``; the other kinds are written in C
     "dbm._modules": _Fresh(lambda: {"dbm.dumb": dbm.dumb}),
     "mmap.mmap": _Class(memory_map.MemoryMap),
-    "sqlite3.Connection": _Fresh(lambda: sqlite.Connection),
+    "sqlite3.Connection": _Class(sqlite.Connection),
+    "sqlite3.Cursor": _Class(sqlite.Cursor),
     "sqlite3.connect": sqlite.connect,
     # Trio
     "trio.run": trio_api.run,
@@ -447,6 +448,7 @@ def installed(kernel: Kernel) -> Iterator[None]:
         stack.callback(lambda: [cleanup() for cleanup in reversed(kernel.cleanups)])
         stack.enter_context(environment.restored_settings())
         stack.callback(file_objects.adopt_subclasses())
+        stack.enter_context(sqlite.simulated_subclasses())
         stack.enter_context(watch(kernel))
         stack.enter_context(environment.host_dates())
         yield

@@ -1,149 +1,424 @@
-"""Stand-ins for ``sqlite3``, whose C code would do its own I/O."""
+"""Stand-ins for the classes of ``sqlite3``. They run the real SQLite on the VFS in ``sqlite_vfs``.
+
+Each method is a system call. It also holds a simulated lock of the connection: a thread gives up the turn in
+a callback while SQLite holds the connection's real mutex, and no other thread may wait for that mutex.
+
+A connection ends with its process. It is then closed without I/O, which releases its file locks.
+"""
 
 from __future__ import annotations
 
 import os
-import shutil
 import sqlite3
-import tempfile
+import threading
 import weakref
-from contextlib import suppress
-from functools import partial
-from typing import Any
-from urllib.parse import parse_qs, unquote, urlsplit
+from abc import ABCMeta
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial, wraps
+from itertools import count
+from typing import Any, Final
+from urllib.parse import parse_qsl, quote, unquote
 
-from ..engine.escape_guard import harness, is_guarded_thread
-from .files import find_file, open_descriptor
-from .kernel import current_kernel, system_call
+from ..engine.escape_guard import is_guarded_thread, refuse
+from ..world.host import Process, ProcessDied
+from . import sqlite_trusted, sqlite_vfs
+from .kernel import Kernel, WaitQueue, block, current_kernel, system_call
+from .sqlite_vfs import pending
 from .threads import sleep
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["Connection", "connect"]
+__all__ = ["Connection", "Cursor", "connect", "simulated_subclasses"]
 
-_RealConnection, _RealCursor = sqlite3.Connection, sqlite3.Cursor
-_BUSY_POLL_SECONDS = 0.005
-#: Those of ``sqlite3.connect`` after the timeout.
-_PARAMETERS = ("detect_types", "isolation_level", "check_same_thread", "factory", "cached_statements", "uri")
+_RealConnection: Any = sqlite3.Connection
+_RealCursor: Any = sqlite3.Cursor
+#: The parameters of ``sqlite3.connect`` after the database.
+_PARAMETERS: Final = (
+    "timeout", "detect_types", "isolation_level", "check_same_thread", "factory", "cached_statements", "uri",
+)  # fmt: skip
+_DEFAULT_TIMEOUT: Final = 5.0
+_BUSY_POLL_SECONDS: Final = 0.005
+#: The methods that a trusted connection repeats while the database is locked.
+_REPEATABLE: Final = ("execute", "executemany", "commit")
+_WRONG_THREAD: Final = (
+    "SQLite objects created in a thread can only be used in that same thread. The object was created in"
+    " thread id {} and this is thread id {}."
+)
 
 
-def _wait_while_busy(name: str) -> Any:
-    """Return a method that retries the inherited one while the database is locked, in virtual time."""
+def _is_simulated() -> bool:
+    return Kernel.current is not None and is_guarded_thread()
 
-    def method(self: Any, *args: Any) -> Any:
-        inherited = getattr(_RealCursor if isinstance(self, _RealCursor) else _RealConnection, name)
-        seconds_left = getattr(self, "connection", self).busy_seconds
-        while True:
+
+class _Mutex:
+    """A reentrant simulated lock. Code that cannot wait for it leaves its work to the holder."""
+
+    def __init__(self) -> None:
+        self._holder: object = None
+        self._depth = 0
+        self._released = WaitQueue()
+        self._deferred: list[Callable[[], object]] = []
+
+    def acquire(self) -> None:
+        caller = current_kernel().thread
+        if self._depth and self._holder is not caller:
+            block("a call of an SQLite connection in use", lambda: not self._depth, None, self._released)
+        self._holder = caller
+        self._depth += 1
+
+    def release(self) -> None:
+        try:
+            while self._depth == 1 and self._deferred:
+                self._deferred.pop(0)()
+        finally:
+            self._depth -= 1
+            if not self._depth:
+                self._holder = None
+                self._released.fire()
+
+    def run_when_free(self, function: Callable[[], object]) -> None:
+        """Call ``function`` under the lock: now if the lock is free, or else before its release."""
+        self._deferred.append(function)
+        if not self._depth:
+            self._holder, self._depth = Kernel.current and Kernel.current.thread, 1
+            self.release()
+
+
+class _SharedCache:
+    """The in-memory databases that the connections of one process share by name."""
+
+    by_process: Final = weakref.WeakKeyDictionary[Process, "_SharedCache"]()
+    _numbers = count()
+
+    def __init__(self) -> None:
+        self.prefix = f"{next(self._numbers)}-"  # SQLite has one namespace for the real process
+        self.mutex = _Mutex()  # the connections share a real mutex, too
+
+
+class _Session:
+    """The simulation's state of one connection.
+
+    It checks the thread itself, because real thread IDs are reused unpredictably, and because it closes the
+    connection from any thread.
+    """
+
+    def __init__(self, connection: Any, process: Process, mutex: _Mutex, checks_thread: bool) -> None:
+        self.process, self.mutex = process, mutex
+        self.cursors: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+        self.busy_seconds = 0.0  # the timeout of a trusted connection
+        self._connection = weakref.ref(connection)
+        self._creator = (current_kernel().thread, threading.get_ident()) if checks_thread else None
+        self._handle = process.next_handle()
+        process.sockets[self._handle] = self
+
+    def check_caller(self, process: Process) -> None:
+        if process is not self.process and self.process.alive:
+            refuse("an SQLite connection of another process", "let each program open its own")
+        if self._creator is not None and self._creator[0] is not current_kernel().thread:
+            raise sqlite3.ProgrammingError(_WRONG_THREAD.format(self._creator[1], threading.get_ident()))
+
+    def call(self, function: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+        """Call a function of the C module under the lock, and raise what its callbacks could not raise."""
+        self.mutex.acquire()
+        was_expected, pending.is_expected = pending.is_expected, True
+        was_alive = self.process.alive
+        try:
+            return function(*args, **options)
+        finally:
+            error, pending.error, pending.is_expected = pending.error, None, was_expected
+            self.mutex.release()
+            if error is not None:
+                raise error from None
+            if was_alive and not self.process.alive:  # the C module swallows the errors of user functions
+                raise ProcessDied(self.process.host.name) from None
+
+    def call_until_free(self, function: Callable[..., Any], /, *args: Any) -> Any:
+        """Like ``call``. A trusted SQLite would wait for a locked database in real time, so this retries."""
+        for _ in range(int(self.busy_seconds / _BUSY_POLL_SECONDS)):
             try:
-                return inherited(self, *args)
+                return self.call(function, *args)
             except sqlite3.OperationalError as error:
-                can_wait = seconds_left > 0 and is_guarded_thread() and current_kernel().thread is not None
-                if not can_wait or getattr(error, "sqlite_errorcode", 0) != sqlite3.SQLITE_BUSY:
+                if getattr(error, "sqlite_errorcode", None) != sqlite3.SQLITE_BUSY:
                     raise
             sleep(_BUSY_POLL_SECONDS)
-            seconds_left -= _BUSY_POLL_SECONDS
+        return self.call(function, *args)
+
+    def forget(self) -> None:
+        """Stop waiting for the end of the process, after the program has closed the connection."""
+        self.process.sockets.pop(self._handle, None)
+
+    def cut(self, reset: bool = False, silent: bool = False) -> None:
+        """Close the connection, because its process ends.
+
+        If a thread is in SQLite, the locks last until it has unwound, at the same virtual time. It must
+        keep them, because its rollback changes the WAL index, which other processes use.
+        """
+        self._creator = None
+        self.mutex.run_when_free(self._close_without_io)
+
+    def _close_without_io(self) -> None:
+        saved, pending.error = pending.error, ProcessDied()
+        try:
+            for cursor in list(self.cursors.values()):  # an unfinished statement would keep the files open
+                _close_cursor(cursor)
+            if (connection := self._connection()) is not None:
+                with suppress(sqlite3.Error):
+                    _RealConnection.close(connection)
+        finally:
+            pending.error = saved
+
+
+def _close_cursor(cursor: Any) -> None:
+    with suppress(sqlite3.Error):
+        _RealCursor.close(cursor)
+
+
+def _session_of(subject: Any) -> _Session | None:
+    """Return the session of a connection, cursor or blob, or None outside the simulation."""
+    return subject._tercet_session if _is_simulated() else None
+
+
+def _system_call(real: Any, *, checks_caller: bool = True) -> Any:
+    """Return a method that makes a method of the C module a system call."""
+    is_repeatable = real.__name__ in _REPEATABLE
+
+    @wraps(real)
+    def method(self: Any, /, *args: Any, **options: Any) -> Any:
+        if (session := _session_of(self)) is None:
+            return real(self, *args, **options)
+        process = system_call()
+        if checks_caller:
+            session.check_caller(process)
+        call = session.call_until_free if is_repeatable and session.busy_seconds else session.call
+        return call(real, self, *args, **options)
 
     return method
 
 
-class _Cursor(sqlite3.Cursor):
-    execute, executemany = _wait_while_busy("execute"), _wait_while_busy("executemany")
+def _with_system_calls(real: type, names: str) -> Callable[[type], Any]:
+    """Return a class decorator that adds the methods and attributes of ``real`` that this Python has."""
+
+    def decorate(kind: type) -> type:
+        for name in names.split():
+            if (member := vars(real).get(name)) is None:
+                continue
+            if callable(member):
+                setattr(kind, name, _system_call(member))
+            else:  # setting it can commit
+                setter = _system_call(member.__set__, checks_caller=False)
+                setattr(kind, name, property(member.__get__, setter, member.__delete__))
+        return kind
+
+    return decorate
 
 
-class Connection(sqlite3.Connection):
-    """Stands in for ``sqlite3.Connection``.
+# -- cursors and blobs ----------------------------------------------------------------------------
 
-    SQLite is trusted: a commit is durable immediately, and a crash rolls back the rest. The data is in a
-    real temporary file. The simulated disk has an empty file in its place, so that the database can be found,
-    renamed and removed.
-    """
 
-    busy_seconds = 0.0  # SQLite itself would wait in real time
+@_with_system_calls(
+    _RealCursor, "execute executemany executescript fetchone fetchmany fetchall __next__ close"
+)
+class _CursorMethods:
+    __slots__ = ()
+    _tercet_session: _Session | None = None
 
-    def __init__(self, database: Any, timeout: float = 5.0, *args: Any, **options: Any) -> None:
-        options |= dict(zip(_PARAMETERS, args, strict=False))
-        if not is_guarded_thread():
-            _RealConnection.__init__(self, database, timeout=timeout, **options)
+    def __init__(self, connection: Any, /) -> None:
+        session = _session_of(connection) if isinstance(connection, _ConnectionMethods) else None
+        if session is None:
+            _RealCursor.__init__(self, connection)
             return
-        process, name = system_call(), os.fsdecode(database)
-        if name.startswith("file:") and options.get("uri"):
-            url = urlsplit(name)
-            is_memory = url.path == ":memory:" or parse_qs(url.query).get("mode") == ["memory"]
-            name = name if is_memory else f"file:{_real_file(unquote(url.path))}?{url.query}"
-        elif name not in ("", ":memory:"):
-            name = _real_file(name)
-        options.update(timeout=0, check_same_thread=False)
-        with harness():
-            _RealConnection.__init__(self, name, **options)
-        self.busy_seconds = timeout
-        _Cursor(self).execute("PRAGMA synchronous = OFF")
-        self.set_authorizer(_restrict)
-        process.sockets[process.next_handle()] = handle = _Handle(self)
-        current_kernel().cleanups.append(handle.cut)
+        session.check_caller(system_call())
+        session.call(_RealCursor.__init__, self, connection)
+        vars(self)["_tercet_session"], session.cursors[id(self)] = session, self
 
-    def cursor(self, factory: Any = _Cursor) -> Any:
-        return super().cursor(factory)
+    def __del__(self) -> None:
+        """Reset the statement under the simulated lock. The C module would wait for the real mutex."""
+        if (session := self._tercet_session) is not None:
+            session.mutex.run_when_free(partial(_close_cursor, self))
 
-    def execute(self, *args: Any) -> Any:
-        return self.cursor().execute(*args)
 
-    def executemany(self, *args: Any) -> Any:
-        return self.cursor().executemany(*args)
+def _blob_method(name: str) -> Any:
+    return _system_call(lambda self, *args: getattr(self._blob, name)(*args))
 
-    commit = _wait_while_busy("commit")
+
+class _Blob:
+    """Wraps an ``sqlite3.Blob``, which cannot be subclassed."""
+
+    __class__ = sqlite3.Blob  # type: ignore[assignment]  # for ``isinstance``
+    __iter__ = None  # or Python would derive it from ``__getitem__``
+
+    def __init__(self, session: _Session, blob: sqlite3.Blob) -> None:
+        self._tercet_session, self._blob = session, blob
+
+    read, write, seek, tell, close = map(_blob_method, ("read", "write", "seek", "tell", "close"))
+    __len__, __getitem__, __exit__ = map(_blob_method, ("__len__", "__getitem__", "__exit__"))
+    __setitem__, __delitem__, _enter = map(_blob_method, ("__setitem__", "__delitem__", "__enter__"))
+
+    def __contains__(self, item: object) -> bool:
+        return item in self._blob  # type: ignore[operator]  # raises the real TypeError
+
+    def __enter__(self) -> _Blob:
+        self._enter()
+        return self
+
+    def __del__(self) -> None:
+        """Drop the last reference to the real blob, which closes it, under the simulated lock."""
+        self._tercet_session.mutex.run_when_free([vars(self).pop("_blob")].clear)
+
+
+# -- connections ----------------------------------------------------------------------------------
+
+
+def _locate(database: Any, is_uri: bool, process: Process) -> tuple[str, _Mutex]:
+    """Return the URI with which the real SQLite opens a database, and the lock of the connection."""
+    name, library, mutex = os.fsencode(database), sqlite_vfs.load_library(), _Mutex()
+    if b"\0" in name:
+        raise ValueError("embedded null byte")
+    if name.startswith(b"file:") and (is_uri or (library and library.sqlite3_compileoption_used(b"USE_URI"))):
+        path, _, query = os.fsdecode(name).removeprefix("file:").partition("#")[0].partition("?")
+    else:
+        path, query = quote(name, safe=""), ""
+    parameters = dict(parse_qsl(query))
+    if parameters.get("vfs", "unix") != "unix":
+        refuse(f"SQLite's VFS {parameters['vfs']!r}", "only the default VFS is simulated")
+    is_in_memory = unquote(path) in ("", ":memory:") or parameters.get("mode") == "memory"
+    if is_in_memory and path and parameters.get("cache") == "shared":
+        cache = _SharedCache.by_process.setdefault(process, _SharedCache())
+        path, query, mutex = cache.prefix + path, f"{query}&mode=memory", cache.mutex
+    if library is not None:
+        sqlite_vfs.activate(library)
+        return f"file:{path}?{query}&vfs={sqlite_vfs.NAME}", mutex
+    if not is_in_memory:
+        path = quote(sqlite_trusted.real_file(unquote(path, errors="surrogateescape")))
+    return f"file:{path}?{query}", mutex
+
+
+@_with_system_calls(
+    _RealConnection,
+    "__call__ commit rollback create_function create_aggregate create_window_function create_collation"
+    " set_authorizer set_progress_handler set_trace_callback serialize deserialize getlimit setlimit"
+    " getconfig setconfig isolation_level autocommit",
+)
+class _ConnectionMethods:
+    __slots__ = ()
+    _tercet_session: _Session | None = None
+    _close, _exit = _system_call(_RealConnection.close), _system_call(_RealConnection.__exit__)
+    _open_blob = _system_call(_RealConnection.blobopen)
+
+    def __init__(self, database: Any, *args: Any, **options: Any) -> None:
+        if not _is_simulated() or len(args) > len(_PARAMETERS) or options.keys() & _PARAMETERS[: len(args)]:
+            _RealConnection.__init__(self, database, *args, **options)  # in a simulation, it raises TypeError
+            return
+        options |= dict(zip(_PARAMETERS, args, strict=False))
+        process, is_trusted = system_call(), sqlite_vfs.load_library() is None
+        uri, mutex = _locate(database, options.get("uri", False), process)
+        session = _Session(self, process, mutex, options.get("check_same_thread", True))
+        vars(self)["_tercet_session"] = session
+        options.update(uri=True, check_same_thread=False)
+        if is_trusted:
+            current_kernel().trusted.add("SQLite")
+            session.busy_seconds, options["timeout"] = options.get("timeout", _DEFAULT_TIMEOUT), 0
+        # The escape guard permits this call of the C module only from this module.
+        session.call(_RealConnection.__init__, self, uri, **options)
+        if is_trusted:
+            with suppress(sqlite3.OperationalError):  # it only saves real time, and fails in a transaction
+                _RealCursor(self).execute("PRAGMA synchronous = OFF")
+            _RealConnection.set_authorizer(self, sqlite_trusted.authorize)
+
+    def cursor(self, factory: Any = _RealCursor) -> Any:
+        is_default = factory is _RealCursor and _session_of(self) is not None
+        return _RealConnection.cursor(self, Cursor if is_default else factory)
+
+    def execute(self, /, *args: Any) -> Any:
+        return _ConnectionMethods.cursor(self).execute(*args)
+
+    def executemany(self, /, *args: Any) -> Any:
+        return _ConnectionMethods.cursor(self).executemany(*args)
+
+    def executescript(self, /, *args: Any) -> Any:
+        return _ConnectionMethods.cursor(self).executescript(*args)
+
+    def blobopen(self, /, *args: Any, **options: Any) -> Any:
+        blob, session = _ConnectionMethods._open_blob(self, *args, **options), _session_of(self)
+        return blob if session is None else _Blob(session, blob)
+
+    def backup(self, target: Any, **options: Any) -> None:
+        """Copy the database. The real method would sleep in real time while a database is locked."""
+        session, progress = _session_of(self), options.get("progress")
+        other = _session_of(target) if isinstance(target, _ConnectionMethods) else None
+        if session is None or not (progress is None or callable(progress)):
+            _RealConnection.backup(self, target, **options)
+            return
+        seconds, process = max(options.get("sleep", 0.25), 0), system_call()
+        session.check_caller(process)
+        if other is None and isinstance(target, _RealConnection):
+            refuse("a backup to an SQLite connection from before the run", "it could change a real file")
+
+        def between_steps(status: int, remaining: int, total: int) -> None:
+            system_call()
+            if progress is not None:
+                progress(status, remaining, total)
+            if status in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
+                sleep(seconds)
+
+        options.update(progress=between_steps, sleep=0)
+        (other or session).call(session.call, _RealConnection.backup, self, target, **options)
+
+    def close(self) -> None:
+        _ConnectionMethods._close(self)
+        if (session := _session_of(self)) is not None and not session.cursors:
+            session.forget()
 
     def __exit__(self, kind: Any, *error: Any) -> Any:
-        if kind is None:
-            with suppress(sqlite3.Error):  # the base class retries, rolls back and raises
-                self.commit()
-        return super().__exit__(kind, *error)
+        if kind is None and (session := _session_of(self)) is not None and session.busy_seconds:
+            with suppress(sqlite3.Error):  # the C module tries again, rolls back and raises
+                _ConnectionMethods.commit(self)  # type: ignore[attr-defined]
+        return _ConnectionMethods._exit(self, kind, *error)
 
 
-class _Handle:
-    """Closes a connection when its process ends, which rolls back the open transaction."""
+class _StandIn(ABCMeta):
+    """Makes ``isinstance`` and ``issubclass`` treat a stand-in as the real class.
 
-    def __init__(self, connection: Connection) -> None:
-        self._connection = weakref.ref(connection)
+    It derives from ``ABCMeta`` so that a user's class can have both a stand-in and an ABC as bases.
+    """
 
-    def cut(self, reset: bool = False, silent: bool = False) -> None:
-        if (connection := self._connection()) is not None:
-            _RealConnection.close(connection)
+    def __instancecheck__(cls, instance: object) -> bool:
+        return cls.__subclasscheck__(type(instance))
+
+    def __subclasscheck__(cls, subclass: type) -> bool:
+        return type.__subclasscheck__(cls.__bases__[-1] if cls in (Connection, Cursor) else cls, subclass)
 
 
-def connect(database: Any, *args: Any, factory: Any = None, **options: Any) -> Any:
+class Connection(_ConnectionMethods, sqlite3.Connection, metaclass=_StandIn):  # type: ignore[misc]
+    """Stands in for ``sqlite3.Connection``."""
+
+    __module__ = "sqlite3"
+
+
+class Cursor(_CursorMethods, sqlite3.Cursor, metaclass=_StandIn):
+    """Stands in for ``sqlite3.Cursor``."""
+
+    __module__ = "sqlite3"
+
+
+def connect(database: Any, *args: Any, **options: Any) -> Any:
     """Stand in for ``sqlite3.connect``."""
-    if factory in (None, _RealConnection):
-        factory = Connection
-    elif not issubclass(factory, Connection):
-        factory = type(factory.__name__, (factory, Connection), {})
-    return factory(database, *args, **options)
+    factory = (dict(zip(_PARAMETERS, args, strict=False)) | options).get("factory", Connection)
+    return (Connection if factory is _RealConnection else factory)(database, *args, **options)
 
 
-def _real_file(path: str) -> str:
-    """Return the real file that holds the database at a simulated path. Create both if necessary."""
-    kernel = current_kernel()
+@contextmanager
+def simulated_subclasses() -> Iterator[None]:
+    """In the body, give the simulated methods to the subclasses that were defined before the run."""
+    originals = {}
+    for real, methods in ((_RealConnection, _ConnectionMethods), (_RealCursor, _CursorMethods)):
+        for kind in real.__subclasses__():
+            if not issubclass(kind, methods):
+                bases = originals[kind] = kind.__bases__
+                kind.__bases__ = (*bases[: bases.index(real)], methods, *bases[bases.index(real) :])
     try:
-        descriptor = open_descriptor(path, os.O_RDWR | os.O_CREAT)
-    except OSError as error:
-        raise sqlite3.OperationalError("unable to open database file") from error
-    file = find_file(descriptor)
-    kernel.close(descriptor)
-    assert file.inode is not None
-    file.system.persist_path(file.node)
-    with harness():
-        if kernel.scratch is None:
-            kernel.scratch = tempfile.mkdtemp(prefix="tercet-sqlite-")
-            kernel.cleanups.append(partial(shutil.rmtree, kernel.scratch, ignore_errors=True))
-        real = os.path.join(kernel.scratch, f"{file.process.host.index}-{file.inode.number}")
-        if not os.path.exists(real):
-            with open(real, "wb") as copy:  # of a real database, if the path names one
-                copy.write(file.inode.read(0, file.inode.size))
-    return real
-
-
-def _restrict(action: int, name: str | None, value: str | None, *_: object) -> int:
-    """Deny ``ATTACH`` and ``VACUUM INTO``, which would write real files, and ignore pragmas that wait."""
-    if action == sqlite3.SQLITE_ATTACH and name not in ("", ":memory:"):
-        return sqlite3.SQLITE_DENY
-    is_ignored = action == sqlite3.SQLITE_PRAGMA and str(name).lower() in ("busy_timeout", "synchronous")
-    return sqlite3.SQLITE_IGNORE if is_ignored and value is not None else sqlite3.SQLITE_OK
+        yield
+    finally:
+        for kind, bases in originals.items():
+            kind.__bases__ = bases

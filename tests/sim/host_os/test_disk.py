@@ -42,6 +42,7 @@ def load_file() -> int:
 
 def save_row(number: int) -> None:
     with closing(sqlite3.connect("state.db")) as db, db:
+        db.execute("pragma synchronous = extra")
         db.execute("create table if not exists state(number)")
         db.execute("delete from state")
         time.sleep(0.005)
@@ -159,17 +160,6 @@ def test_hosts_read_real_files_and_change_only_their_own_copies(tmp_path: Path) 
 
     assert SimulatedWorld(1, clients=2).run(test) == [("real and simulated", ["directory", "real"])] * 2
     assert (real.read_text(), os.listdir(tmp_path)) == ("real", ["real"])
-
-
-def test_sqlite_cannot_attach_a_real_file(tmp_path: Path) -> None:
-    def program() -> None:
-        with closing(sqlite3.connect(":memory:")) as db:
-            for statement in ("attach '{}' as other", "vacuum into '{}'"):
-                with pytest.raises(sqlite3.DatabaseError, match="authoriz"):
-                    db.execute(statement.format(tmp_path / "real.db"))
-
-    run(program)
-    assert os.listdir(tmp_path) == []
 
 
 def test_log_handler_that_outlives_its_run_does_not_fail_the_next_one() -> None:

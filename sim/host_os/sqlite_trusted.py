@@ -1,0 +1,52 @@
+"""SQLite for interpreters that hide its symbols, so that ``sqlite_vfs`` cannot be registered.
+
+SQLite is then trusted: a commit is durable immediately, and a crash rolls back the rest. The data is in a
+real temporary file. The simulated disk has an empty file in its place, so that the database can be found,
+renamed and removed.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sqlite3
+import tempfile
+from functools import partial
+
+from ..engine.escape_guard import harness
+from .files import find_file, open_descriptor
+from .kernel import current_kernel
+
+__tracebackhide__ = True  # hide these frames in pytest tracebacks
+
+__all__ = ["authorize", "real_file"]
+
+
+def real_file(path: str) -> str:
+    """Return the real file that holds the database at a simulated path. Create both if necessary."""
+    kernel = current_kernel()
+    try:
+        descriptor = open_descriptor(path, os.O_RDWR | os.O_CREAT)
+    except OSError as error:
+        raise sqlite3.OperationalError("unable to open database file") from error
+    file = find_file(descriptor)
+    kernel.close(descriptor)
+    assert file.inode is not None
+    file.system.persist_path(file.node)
+    with harness():
+        if kernel.scratch is None:
+            kernel.scratch = tempfile.mkdtemp(prefix="tercet-sqlite-")
+            kernel.cleanups.append(partial(shutil.rmtree, kernel.scratch, ignore_errors=True))
+        real = os.path.join(kernel.scratch, f"{file.process.host.index}-{file.inode.number}")
+        if not os.path.exists(real):
+            with open(real, "wb") as copy:  # of a real database, if the path names one
+                copy.write(file.inode.read(0, file.inode.size))
+    return real
+
+
+def authorize(action: int, name: str | None, value: str | None, *_: object) -> int:
+    """Deny ``ATTACH`` and ``VACUUM INTO``, which would write real files, and ignore pragmas that wait."""
+    if action == sqlite3.SQLITE_ATTACH and name not in ("", ":memory:"):
+        return sqlite3.SQLITE_DENY
+    is_ignored = action == sqlite3.SQLITE_PRAGMA and str(name).lower() in ("busy_timeout", "synchronous")
+    return sqlite3.SQLITE_IGNORE if is_ignored and value is not None else sqlite3.SQLITE_OK
