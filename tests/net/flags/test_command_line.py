@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import re
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tercet.__main__ import COMMANDS
+from tercet.net.config import MemberConfig
 from tercet.net.flags.command_line import HELP, FlagError, UsageError, flags_text, parse
 from tercet.net.flags.flag_table import FLAGS, PRINT_AND_EXIT, TABLE, Kind
 from tercet.net.flags.flag_values import read_value
@@ -389,6 +391,26 @@ def test_every_flag_is_accepted_with_its_default() -> None:
         if flag.name not in PRINT_AND_EXIT:
             words = [f"--{flag.name}={flag.default}", "--advertise-client-urls=http://localhost:2379"]
             assert parse(words, {}).warnings == ()
+
+
+def test_every_tercet_flag_has_a_config_field_of_the_same_name() -> None:
+    """A member would accept a flag without a field, and ignore it."""
+    handled_by_name = {"config-file", "machine", "trace", *PRINT_AND_EXIT}
+    flags = {flag.name for flag in TABLE if flag.group == "Tercet"} - handled_by_name
+    fields = {field.name.replace("_", "-") for field in dataclasses.fields(MemberConfig)}
+    assert flags - fields == set(), "add a field for each of these flags to MemberConfig"
+
+
+def test_config_fields_have_the_defaults_of_their_flags() -> None:
+    """Code that builds a ``MemberConfig`` without flags gets the defaults of the fields."""
+    parsed = parse([], {}).config
+    defaults = {
+        field.name: field.default
+        for field in dataclasses.fields(MemberConfig)
+        if field.default is not dataclasses.MISSING and field.name.replace("_", "-") in FLAGS
+    }
+    del defaults["feature_gates"]  # the parser lists every gate, including those that are not given
+    assert {name: getattr(parsed, name) for name in defaults} == defaults
 
 
 VALUES = st.text(max_size=12) | st.sampled_from(
