@@ -15,6 +15,7 @@ import msgspec
 import trio
 
 from tercet.core import rpc_errors
+from tercet.core.suggest import unknown_name_message
 from tercet.sim.faults.operator import USER, with_login
 
 from ..history.format import Operation, Response
@@ -99,6 +100,12 @@ class Requests(msgspec.Struct, frozen=True):
     keys: int = 4
     bursts: tuple[int, ...] = (1, 1, 3, 8, 24)  # choices for the number of concurrent operations
     plain: bool = False  # see ``generator.ClientView``
+
+    def __post_init__(self) -> None:
+        """Raise ``ValueError`` for an unknown kind, which a campaign would report as a crash."""
+        for kind in self.weights:
+            if kind not in GENERATORS:
+                raise ValueError(unknown_name_message("request kind", kind, tuple(GENERATORS)))
 
     async def __call__(
         self, recorder: Recorder, context: ClientContext, client: RpcClient, pause_ms: int

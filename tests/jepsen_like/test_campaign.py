@@ -21,12 +21,18 @@ from tercet.jepsen_like.checkers.linearizable import check_linearizable
 from tercet.jepsen_like.checkers.models import MODELS
 from tercet.jepsen_like.history.format import Response
 from tercet.jepsen_like.history.readers import read_history
-from tercet.jepsen_like.workloads.registry import draw_workloads, parse_workloads, workload_names
+from tercet.jepsen_like.workloads.kv import KvClient, Requests
+from tercet.jepsen_like.workloads.registry import WORKLOADS, draw_workloads, parse_workloads, workload_names
 from tercet.sim.faults.catalog import LEADER, Fault, Schedule, parse_kinds
 from tercet.strategies import fault_schedules
 
 #: A planted bug that a watch soon reveals. Bugs that break the cluster make a run 20 times slower.
 PLANTED = "premature-progress"
+
+
+def test_workload_with_an_unknown_request_kind_is_rejected_when_it_is_defined() -> None:
+    with pytest.raises(ValueError, match=r"unknown request kind .delte.*delete"):
+        Requests({"put": 1, "delte": 1})
 
 
 @pytest.mark.parametrize("workload", workload_names(features=False))
@@ -42,7 +48,8 @@ def test_every_workload_is_valid_without_faults(workload: str) -> None:
     failed = [o for o in record.history.operations if o.outcome != "ok" and o.f not in may_fail]
     allowed = KEY_ERRORS | ({NO_SPACE.message} if workload == "quota" else set())
     assert {o.error for o in failed} <= allowed, "no other error is allowed without faults"
-    if workload not in ("register", "machine-register"):
+    client = WORKLOADS[workload].client
+    if not isinstance(client, KvClient) or client.watchers:
         assert any(batch.events for watch in record.history.watches for batch in watch.batches)
 
 
