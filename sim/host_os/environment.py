@@ -123,6 +123,7 @@ def create_finalizer(finalizer: Any, /, *args: Any, **options: Any) -> None:
 def restored_settings() -> Iterator[None]:
     """Undo what the body changes in the real process, so that it affects no later run or test."""
     variables, timeout = dict(os.environ), socket.getdefaulttimeout()
+    zone = time.tzname
     hooks = sys.stdout, sys.stderr, sys.excepthook, threading.excepthook
     try:
         yield
@@ -132,3 +133,5 @@ def restored_settings() -> Iterator[None]:
         for name in os.environ.keys() - variables.keys():
             del os.environ[name]
         os.environ.update(variables.items() - os.environ.items())
+        if time.tzname != zone:
+            getattr(time, "tzset")()  # noqa: B009 - not on Windows

@@ -46,6 +46,7 @@ from . import (
     trio_api,
 )
 from .kernel import FIRST_DESCRIPTOR, Kernel, current_process
+from .real_calls import unlisted_calls
 from .rebinding import References
 from .watchdog import watch
 
@@ -54,7 +55,12 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 __all__ = ["STAND_INS", "installed"]
 
 #: Code that uses the real disk on behalf of the test runner or of Tercet itself.
-_REAL_DISK_USERS: Final = ("_pytest.", "hypothesis.", "coverage.", "linecache", "tercet.net.tls.load_pem")
+_REAL_DISK_USERS: Final = (
+    "_pytest.", "hypothesis.", "coverage.", "linecache", "tercet.net.tls.load_pem", "importlib._bootstrap",
+    "_frozen_importlib",
+)  # fmt: skip
+#: The built-in module whose functions ``os`` exports. Programs can also call them there.
+_SYSTEM_MODULE: Final = sys.modules[os.name]
 #: The sets in ``os`` in which programs look up whether a function supports an argument.
 _CAPABILITIES: Final = (
     "supports_dir_fd",
@@ -147,6 +153,7 @@ def _log_unless_dead(logger: logging.Logger, record: logging.LogRecord) -> None:
 
 
 _NO_PROCESSES: Final = "subprocesses are not simulated; run the code on another host"
+_REAL_SYSTEM: Final = "it is not simulated, and would act on the real system"
 _OWN_IO: Final = "its C code does its own I/O, which cannot be simulated"
 
 #: The stand-ins, by qualified name. Several names in one key share the stand-in. A name is skipped if the
@@ -176,6 +183,8 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "platform.node": lambda: current_process().host.name,
     "platform._uname_cache": _Fresh(lambda: None),
     "os.cpu_count os.process_cpu_count": _returns(4),
+    "os.sched_getaffinity": lambda pid: set(range(4)),
+    "os.sched_yield": lambda: threads.sleep(0),
     "socket.gethostname": lambda: current_process().host.name,
     # Signals and exit handlers
     "signal.signal": signals.set_handler,
@@ -319,6 +328,9 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "trio.lowlevel.wait_writable": trio_api.wait_writable,
     # What cannot be simulated, and raises no audit event that ``escape_guard`` could reject
     **_refused("os._exit os.abort", "it would end the test; use sys.exit"),
+    **_refused(
+        "os.fork os.forkpty os.system os.execv os.execve os.posix_spawn os.posix_spawnp", _NO_PROCESSES
+    ),
     **_refused("os.mknod", "devices are not simulated"),
     **_refused("os.mkfifo", "named pipes are not simulated"),
     **_refused("signal.alarm signal.setitimer", "timer signals are not simulated; use threading.Timer"),
@@ -371,6 +383,7 @@ class _Patches:
         self._known: dict[int, Any] = {}  # both
         self._references = References(self._known)
         self._unresolved = {name: stand_in for names, stand_in in STAND_INS.items() for name in names.split()}
+        self._unresolved |= _refused(" ".join(unlisted_calls(self._unresolved)), _REAL_SYSTEM)
         self._numbered = [
             kind for kind in map(pkgutil.resolve_name, _NUMBERED.split()) if hashes.can_number(kind)
         ]
@@ -390,6 +403,8 @@ class _Patches:
             if not isinstance(stand_in, _Fresh):
                 stand_in = self._replacements.get(id(original)) or self._pair(owner, original, stand_in)
             self.rows.append((owner, attribute, stand_in))
+            if owner is os and getattr(_SYSTEM_MODULE, attribute, None) is original:
+                self.rows.append((_SYSTEM_MODULE, attribute, stand_in))
         self._found = self._references.search()
 
     def _pair(self, owner: Any, original: Any, stand_in: Any) -> Any:

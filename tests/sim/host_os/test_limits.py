@@ -6,6 +6,7 @@ import asyncio
 import logging
 import multiprocessing
 import os
+import posix
 import select
 import signal
 import socket
@@ -42,6 +43,9 @@ REFUSED: dict[str, Callable[[], object]] = {
     ),
     "SharedMemory": lambda: SharedMemory("absent"),
     "signal.setitimer": lambda: signal.setitimer(signal.ITIMER_VIRTUAL, 0),
+    "time.clock_settime": lambda: time.clock_settime(time.CLOCK_MONOTONIC, 0),  # Linux rejects this clock
+    "os.nice": lambda: os.nice(0),
+    "os.nice (posix)": lambda: posix.nice(0),
     "os.setuid": lambda: os.setuid(os.getuid()),
     "os.dup2": lambda: os.dup2(os.pipe()[1], 1),
     "select": lambda: select.select([0], [], []),

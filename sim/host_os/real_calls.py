@@ -1,0 +1,49 @@
+"""The system calls that a simulated program may make on the real system. All others are denied by default.
+
+Many functions raise no audit event, so ``escape_guard`` cannot see them. ``time.clock_settime`` is one: as
+root, it would set the machine's clock to the simulated time. A function of these modules is therefore refused
+unless it has a stand-in or is listed here. That includes the functions that later versions of Python add.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from importlib import import_module
+from types import BuiltinFunctionType
+from typing import Final
+
+__all__ = ["unlisted_calls"]
+
+#: By module, the functions that only compute, read a setting, or change one that the run restores.
+_ALLOWED: Final = {
+    "os": """
+        WCOREDUMP WEXITSTATUS WIFCONTINUED WIFEXITED WIFSIGNALED WIFSTOPPED WSTOPSIG WTERMSIG confstr ctermid
+        device_encoding fspath getegid geteuid getgid getgrouplist getgroups getloadavg getlogin getpgid
+        getpgrp getpriority getresgid getresuid getsid getuid major makedev minor putenv register_at_fork
+        sched_get_priority_max sched_get_priority_min sched_getparam sched_getscheduler sched_rr_get_interval
+        strerror sysconf unsetenv waitstatus_to_exitcode
+    """,
+    "time": "clock_getres get_clock_info gmtime localtime mktime strftime strptime tzset",
+    "signal": "default_int_handler getitimer strsignal",
+    "socket": """
+        CMSG_LEN CMSG_SPACE getdefaulttimeout getprotobyname getservbyname getservbyport htonl htons
+        if_indextoname if_nameindex if_nametoindex inet_aton inet_ntoa inet_ntop inet_pton ntohl ntohs
+        setdefaulttimeout
+    """,
+    "resource": "getpagesize getrlimit getrusage",
+    "syslog": "LOG_MASK LOG_UPTO",
+    "termios": "tcgetattr tcgetwinsize",
+    "fcntl": "",
+    "select": "",
+}
+
+
+def unlisted_calls(simulated: Collection[str]) -> Iterator[str]:
+    """Yield the qualified names of the system calls that are neither ``simulated`` nor allowed."""
+    for module, allowed in _ALLOWED.items():
+        with suppress(ImportError):  # the platform lacks it
+            for name, value in vars(import_module(module)).items():
+                is_call = isinstance(value, BuiltinFunctionType) and not name.startswith("_")
+                if is_call and name not in allowed.split() and f"{module}.{name}" not in simulated:
+                    yield f"{module}.{name}"
