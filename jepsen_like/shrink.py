@@ -140,6 +140,10 @@ def simpler_faults(plan: P) -> Iterator[P]:
 
 
 def _weaker(fault: Fault) -> Iterator[Fault]:
+    if fault.kind not in KINDS:  # a preemption
+        if fault.amount or fault.duration:
+            yield replaced(fault, amount=0, duration=0)
+        return
     kind = KINDS[fault.kind]
     if kind.durations[0] < fault.duration:
         for duration in (kind.durations[0], fault.duration // 2):

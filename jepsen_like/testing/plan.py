@@ -4,10 +4,14 @@
 adds 50 ms of latency to n1. Several hosts are joined with ``/``. ``7,pct`` schedules tasks by priority
 (probabilistic concurrency testing, PCT). ``kill@0+400:a~send3:a/b`` kills a after its third send to b,
 and with ``~send3+5`` it does so 5 ms later. ``kill@0+400:a^write3:a`` kills a right before its third write.
+
+``preempt:a/2=50~jobs.py:31:acquire*3`` stalls the second thread of a for 50 µs, when it acquires a lock in
+that line for the third time. ``7,preempt=calls+code+stalls`` lets the seed choose the preemptions.
 """
 
 from __future__ import annotations
 
+import random
 import re
 from collections.abc import Iterable
 
@@ -15,15 +19,23 @@ import msgspec
 
 from tercet.core.suggest import unknown_name_message
 from tercet.sim.faults.catalog import KINDS, Fault, Schedule
+from tercet.sim.host_os.preemption import Preempt, Preemption
 from tercet.sim.testbed.nemesis import EVENTS, TriggeredFault
 
-__all__ = ["TestPlan", "in_order", "read_plan"]
+__all__ = ["TestPlan", "choose_preemption", "in_order", "read_plan"]
 
 _FAULT = re.compile(
     r"(?P<kind>[\w-]+)@(?P<at>\d+)(\+(?P<duration>\d+))?(:(?P<targets>[^=~^]+))?(=(?P<amount>-?\d+))?"
     rf"((?P<when>[~^])(?P<event>{'|'.join(EVENTS)})(?P<count>[1-9]\d*)(\+(?P<lag>\d+))?"
     r":(?P<host>[^/]+)(/(?P<peer>.+))?)?"
 )
+_PREEMPTION = re.compile(
+    r"preempt:(?P<host>[^/]+)/(?P<thread>[1-9]\d*)(\+(?P<rounds>\d+))?"
+    r"(=(?P<stall>\d+))?~(?P<site>[\w.:-]+)(\*(?P<count>[1-9]\d*))?"
+)
+_MODES = {str(one.name).lower(): one for one in Preempt}
+#: The share of the runs that also preempt inside Python code, and of those with faults that stall threads.
+_CODE_SHARE, _STALL_SHARE = 0.25, 0.75
 
 
 class TestPlan(msgspec.Struct, frozen=True):
@@ -34,12 +46,29 @@ class TestPlan(msgspec.Struct, frozen=True):
     seed: int = 0
     schedule: Schedule = ()
     pct: bool = False
+    preempt: Preempt = Preempt.NEVER  # where the seed preempts threads
 
     def __str__(self) -> str:
-        return ",".join([str(self.seed), *(["pct"] * self.pct), *map(_format_fault, self.schedule)])
+        modes = "+".join(name for name, mode in _MODES.items() if mode in self.preempt)
+        preempt = [f"preempt={modes}"] if modes else []
+        return ",".join([str(self.seed), *(["pct"] * self.pct), *preempt, *map(_format_fault, self.schedule)])
+
+
+def choose_preemption(rng: random.Random, may_stall: bool) -> Preempt:
+    """Return ``TestPlan.preempt`` for a run of the search. Only a test with faults may stall threads."""
+    mode = Preempt.CALLS
+    if rng.random() < _CODE_SHARE:
+        mode |= Preempt.CODE
+    if may_stall and rng.random() < _STALL_SHARE:
+        mode |= Preempt.STALLS
+    return mode
 
 
 def _format_fault(fault: Fault) -> str:
+    if isinstance(fault, Preemption):
+        stall, count = f"={fault.amount}" * bool(fault.amount), f"*{fault.count}" * (fault.count > 1)
+        rounds = f"+{fault.duration}" * bool(fault.duration)
+        return f"preempt:{fault.targets[0]}/{fault.thread}{rounds}{stall}~{fault.site}{count}"
     duration = f"+{fault.duration}" if fault.duration else ""
     targets = f":{'/'.join(fault.targets)}" if fault.targets else ""
     amount = f"={fault.amount}" if fault.amount else ""
@@ -63,13 +92,34 @@ def read_plan(text: str) -> TestPlan:
         ValueError: The text is invalid. The message names the invalid part.
     """
     seed, *parts = text.strip().split(",")
+    preempt = Preempt.NEVER
+    for part in [one for one in parts if one.startswith("preempt=")]:
+        parts.remove(part)
+        for name in part.removeprefix("preempt=").split("+"):
+            if name not in _MODES:
+                raise ValueError(unknown_name_message("kind of preemption", name, _MODES))
+            preempt |= _MODES[name]
     if not seed.isdecimal():
         raise ValueError(f"a plan must start with a seed, as in 7,pause@120+400:c1; got {seed!r}")
     pct = parts[:1] == ["pct"]
-    return TestPlan(int(seed), in_order(map(_parse_fault, parts[pct:])), pct)
+    return TestPlan(int(seed), in_order(map(_parse_fault, parts[pct:])), pct, preempt)
+
+
+def _parse_preemption(text: str) -> Preemption:
+    found = _PREEMPTION.fullmatch(text)
+    if found is None:
+        raise ValueError(
+            f"expected preempt:HOST/THREAD+ROUNDS=MICROSECONDS~FILE:LINE:CALL*VISIT, got {text!r}"
+        )
+    stall, thread, count = int(found["stall"] or 0), int(found["thread"]), int(found["count"] or 1)
+    return Preemption(
+        0, "preempt", int(found["rounds"] or 0), (found["host"],), stall, thread, found["site"], count
+    )
 
 
 def _parse_fault(text: str) -> Fault:
+    if text.startswith("preempt:"):
+        return _parse_preemption(text)
     found = _FAULT.fullmatch(text)
     if found is None:
         raise ValueError(

@@ -10,6 +10,7 @@ from typing import TypeAlias
 import msgspec
 
 from tercet.net.statemachine.base import StateMachine
+from tercet.sim.host_os.preemption import Preemption, Preemptor
 from tercet.sim.host_os.watchdog import ProgramHung
 from tercet.sim.testbed.nemesis import HostIo
 from tercet.sim.testbed.timeline import TimelineEvent
@@ -48,6 +49,8 @@ class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
     active_seconds: float = 0.0  # until the test first waited for healing, or ended
     activity: Sequence[HostIo] = ()  # the programs' network and disk operations
     coverage: frozenset[str] = frozenset()
+    preemptions: tuple[Preemption, ...] = ()  # those that fired
+    has_threads: bool = False  # a thread ran beside another one, or a Trio task, on its host
     notes: tuple[str, ...] = ()  # from ``hypothesis.note`` and ``data.draw``
     is_rejected: bool = False  # ``hypothesis.assume`` discarded the run, which is not an error
     has_drawn: bool = False  # the test drew data, so another run of the same plan would differ
@@ -83,6 +86,7 @@ def run_test(
         clients=setup.clients,
         schedule=plan.schedule,
         pct=plan.pct,
+        preempt=plan.preempt,
         limit=setup.limit,
         machines=setup.machines,
         trace=trace,
@@ -96,6 +100,10 @@ def run_test(
         except (KeyboardInterrupt, SystemExit):
             raise
         except ProgramHung as hung:  # each attempt to shrink it would take as long
+            if plan.preempt and hung.preempted_at - Preemptor.unsafe_sites:
+                # A preempted thread may hold a lock in C code, or be the one for which a busy loop waits.
+                Preemptor.unsafe_sites.update(hung.preempted_at)
+                return run_test(test, setup, plan, trace)
             hung.add_note(f"To reproduce: --tercet-replay '{plan}'")
             raise
         except BaseException as raised:  # pytest.fail raises a BaseException
@@ -113,6 +121,8 @@ def run_test(
         active_seconds=active_seconds,
         activity=activity,
         coverage=world.coverage,
+        preemptions=tuple(world._kernel.preemptor.fired),
+        has_threads=world._kernel.preemptor.has_threads,
         notes=tuple(calls.notes),
         is_rejected=is_rejected,
         has_drawn=calls.has_drawn,

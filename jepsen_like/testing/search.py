@@ -33,12 +33,13 @@ from msgspec.structs import replace
 from tercet.net.common.exception_groups import only_leaf
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import Schedule
+from tercet.sim.host_os.preemption import Preempt
 from tercet.sim.testbed.nemesis import TriggeredFault
 
 from ..shrink import shrink_schedule
 from .hypothesis_calls import draw_integer, target_coverage
 from .placement import DrawnRandom, FaultPlacer
-from .plan import TestPlan, in_order
+from .plan import TestPlan, choose_preemption, in_order
 from .runs import SimulationResult
 
 __all__ = ["for_simulations", "search_seeds", "search_with_hypothesis", "shrink"]
@@ -50,6 +51,8 @@ _EXAMPLES_MAX: Final = 2000
 _SEARCH_CPU_SECONDS: Final = 40.0
 _OTHER_SEEDS: Final = 5
 _SHRINK_RUNS: Final = 60  # for each pass
+#: With more preemptions left, ``_with_fewer_faults`` would take too many runs.
+_PREEMPTIONS_TO_MOVE: Final = 8
 
 RunPlan = Callable[[TestPlan], SimulationResult]
 
@@ -72,7 +75,7 @@ def search_with_hypothesis(
     """
     placer = FaultPlacer(baseline, kinds, members)
     is_extended = (
-        bool(kinds and baseline.activity)
+        (baseline.has_threads or bool(kinds and baseline.activity))
         and not members
         and user_settings.max_examples == _HYPOTHESIS_EXAMPLES
     )
@@ -82,9 +85,9 @@ def search_with_hypothesis(
 
     @st.composite
     def plans(draw: st.DrawFn) -> TestPlan:
-        return TestPlan(
-            draw(st.integers(0, _SEEDS)), placer.schedule(DrawnRandom(draw_integer)), draw(st.booleans())
-        )
+        seed = draw(st.integers(0, _SEEDS))
+        preempt = choose_preemption(stream(seed, "preemption"), bool(kinds))
+        return TestPlan(seed, placer.schedule(DrawnRandom(draw_integer)), draw(st.booleans()), preempt)
 
     def test(plan: TestPlan) -> None:
         nonlocal runs
@@ -149,7 +152,8 @@ def search_seeds(
     """
     placer, is_rejected = FaultPlacer(baseline, kinds, members), baseline.is_rejected
     for seed in seeds:
-        result = run(TestPlan(seed, placer.schedule(stream(seed, "schedule")), pct=seed % 2 == 1))
+        preempt = choose_preemption(stream(seed, "preemption"), bool(kinds))
+        result = run(TestPlan(seed, placer.schedule(stream(seed, "schedule")), seed % 2 == 1, preempt))
         if result.error is not None:
             return result if result.has_drawn else shrink(run, result)
         is_rejected = is_rejected and result.is_rejected
@@ -173,9 +177,18 @@ def shrink(run: RunPlan, result: SimulationResult) -> SimulationResult:
         smallest = other
         return True
 
-    shrink_schedule(smallest.plan, fails, runs=_SHRINK_RUNS)
+    if result.plan.preempt:  # list the seed's preemptions, so that they shrink like other faults
+        plan = replace(result.plan, preempt=Preempt.NEVER)
+        if not result.preemptions:
+            smallest = replace(result, plan=plan)
+        elif not fails(plan):
+            fails(replace(plan, schedule=in_order({*plan.schedule, *result.preemptions})))
+    extra_runs = 4 * min(len(smallest.preemptions), _SHRINK_RUNS)
+    shrink_schedule(smallest.plan, fails, runs=_SHRINK_RUNS + extra_runs)
     size = len(smallest.plan.schedule)
-    while any(map(fails, _with_fewer_faults(smallest.plan))):
+    while len(smallest.preemptions) <= _PREEMPTIONS_TO_MOVE and any(
+        map(fails, _with_fewer_faults(smallest.plan))
+    ):
         pass
     if len(smallest.plan.schedule) < size:
         shrink_schedule(smallest.plan, fails, runs=_SHRINK_RUNS)

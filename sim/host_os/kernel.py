@@ -2,8 +2,9 @@
 
 A simulated thread is a real thread, but only one thread has the *turn* at a time: the simulation's Trio
 thread, or a simulated thread. Each simulated thread has a Trio task, which lends it the turn and gets it back
-at the thread's next blocking call. The task then waits on behalf of the thread. So the seed orders threads as
-it orders tasks, pauses and crashes apply to both, and no state of the simulation needs a lock.
+at the thread's next blocking call or preemption. The task then waits on behalf of the thread. So the seed
+orders threads as it orders tasks, pauses and crashes apply to both, and no state of the simulation needs a
+lock.
 
 Python cannot kill a thread. Instead, every system call of a dead process raises ``ProcessDied``.
 """
@@ -11,12 +12,11 @@ Python cannot kill a thread. Instead, every system call of a dead process raises
 from __future__ import annotations
 
 import errno
-import logging
 import os
 import sys
 import threading
 import warnings
-from _thread import allocate_lock, get_ident
+from _thread import LockType, allocate_lock, get_ident
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import Context, copy_context
@@ -39,14 +39,33 @@ from ..world.host import CURRENT_PROCESS, DeferredWakeup, Process, ProcessDied, 
 from ..world.world import SimMachine, SimWorld
 from .journal import Model
 from .nodes import Directory
+from .preemption import Preemptor
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
-    "FIRST_DESCRIPTOR", "POLLERR", "POLLHUP", "POLLIN", "POLLNVAL", "POLLOUT", "POLLRDHUP",
-    "Description", "HostThread", "Kernel", "ProcessState", "WaitQueue", "block",
-    "current_kernel", "current_process", "machine_of", "os_error", "report_io", "start_due_faults",
-    "system_call", "until",
+    "FIRST_DESCRIPTOR",
+    "POLLERR",
+    "POLLHUP",
+    "POLLIN",
+    "POLLNVAL",
+    "POLLOUT",
+    "POLLRDHUP",
+    "Description",
+    "HostThread",
+    "Kernel",
+    "ProcessState",
+    "WaitQueue",
+    "block",
+    "current_kernel",
+    "current_process",
+    "machine_of",
+    "os_error",
+    "polling_charge",
+    "report_io",
+    "start_due_faults",
+    "system_call",
+    "until",
 ]  # fmt: skip
 
 T = TypeVar("T")
@@ -61,6 +80,7 @@ _FREE_CALLS: Final = 1000
 _CATCHES_BEFORE_TRACE, _CATCHES_MAX = 10, 200
 
 _start_real_thread, _join_real_thread = threading.Thread.start, threading.Thread.join
+_real_acquire, _real_release = LockType.acquire, LockType.release
 
 
 def os_error(code: int, *filename: object) -> OSError:
@@ -165,6 +185,8 @@ class Kernel:
         self.thread: HostThread | None = None  # has the turn; None: the Trio thread has it
         self.threads: dict[int, HostThread] = {}  # unfinished ones, by the ``id`` of their ``Thread``
         self.turns = 0
+        self.preemptor = Preemptor(sim.engine)
+        self.on_thread_killed: Callable[[], object] = lambda: None  # called after the thread has unwound
         self.descriptors: dict[int, Description] = {}  # numbers are unique across hosts, and never reused
         self.file_system: Model = "posix"  # what a power cut can lose
         self.inheritable: set[int] = set()  # the descriptors without FD_CLOEXEC
@@ -257,6 +279,8 @@ def system_call() -> Process:
     thread = kernel.thread
     if thread is not None:
         thread.charge()
+        if thread.is_preemptible:
+            kernel.preemptor.at_call(thread, sys._getframe(1), "call")
         if thread.state.caught_signals and thread.thread is thread.main:
             thread.state.run_signal_handlers()
         return thread.process
@@ -288,8 +312,13 @@ def start_due_faults() -> None:
     for start in kernel.due_faults.pop(process.host.name, ()):
         start()
     # A Trio task cannot wait here. The scheduler stops it at its next ``await``.
-    if process.alive and process.host.paused and kernel.thread is not None and not _may_hold_real_lock():
-        kernel.thread.call(trio.lowlevel.checkpoint)
+    if (
+        process.alive
+        and process.host.paused
+        and kernel.thread is not None
+        and not escape_guard.is_importing()
+    ):
+        kernel.thread.give_way(trio.lowlevel.checkpoint)
 
 
 async def until(ready: Callable[[], object], seconds: float | None, queues: Iterable[WaitQueue]) -> bool:
@@ -381,7 +410,7 @@ class HostThread:
         self._context = Context()
         self._context.run(CURRENT_PROCESS.set, self.process)
         self._context.run(CURRENT_WORLD.set, self.process.world)
-        self._resumed, self._yielded = _held_lock(), _held_lock()
+        self._resumed, self._yielded = _Gate(), _Gate()
         self._request: Callable[[], Awaitable[Any]] | None = None  # what the thread waits for
         self._result: outcome.Outcome[Any] | None = None  # of the request, and at last of the thread
         self._scope = trio.CancelScope()
@@ -389,11 +418,19 @@ class HostThread:
         self._catches = 0
         self._calls: dict[int, int] = {}
         self._counted_at = self._busy_since = -1
+        self.is_preemptible = False  # the run has preemptions, and the thread has a rival
+        self.preempted_at: str | None = None  # the site, while it is preempted
+        self._giving_way: trio.CancelScope | None = None
+        self._is_hurried = False  # it runs in ``hurry``
+        self._is_ahead = False  # it has run in ``hurry``, so the request that its task performs is obsolete
         self._start()
+        self.key = kernel.preemptor.add(self)  # its host, and its number there
         kernel.threads[id(thread)] = self
         kernel.state().threads[thread] = None
         self.process.waiting[self] = None
         self._context.run(kernel.nursery.start_soon, self._drive, on_exit)
+        if kernel.thread is not None and kernel.thread.is_preemptible:
+            kernel.preemptor.watch_code(kernel.thread)
 
     def _start(self) -> None:
         """Start the real thread, as a daemon, so that Python can exit even if it is frozen."""
@@ -413,15 +450,15 @@ class HostThread:
         is_finished = False
         try:
             with suppress(ProcessDied), self._scope:
-                while self.process.alive and not (is_finished := self._lend_turn()):
+                while self.process.alive and not (is_finished := self._continue()):
                     assert self._request is not None
                     try:
-                        self._result = outcome.Value(await self._request())
+                        self._deliver(outcome.Value(await self._request()))
                     except BaseException as error:
-                        self._result = outcome.Error(error)
+                        self._deliver(outcome.Error(error))
                         await trio.lowlevel.checkpoint_if_cancelled()
         finally:
-            if not is_finished:
+            if not (is_finished or self._returned or self._frozen):
                 self._killed = True
                 with warnings.catch_warnings():  # about the sockets and coroutines that it leaves open
                     warnings.simplefilter("ignore")
@@ -429,9 +466,39 @@ class HostThread:
             result, self._result = self._result, None
             del self.kernel.threads[id(self.thread)], self.kernel.state().threads[self.thread]
             del self.process.waiting[self]
+            self.kernel.preemptor.remove(self)
+            if not self.process.alive:
+                self.kernel.on_thread_killed()
         self.exited.fire()
         if result is not None and self.process.alive and not (self._killed or self._frozen):
             on_exit(result)
+
+    def _deliver(self, result: outcome.Outcome[Any]) -> None:
+        if not self._is_ahead:
+            self._result = result
+
+    def _continue(self) -> bool:
+        """Obtain the thread's next request. Return whether the thread has ended instead."""
+        if self._is_ahead:
+            self._is_ahead = False
+            return self._returned or self._frozen
+        return self._lend_turn()
+
+    def can_be_hurried(self) -> bool:
+        """Return whether the thread waits in ``give_way``."""
+        return self._giving_way is not None and not self._frozen
+
+    def hurry(self) -> None:
+        """End the thread's ``give_way``, and run it from the calling task until it waits again."""
+        assert self._giving_way is not None
+        self._giving_way.cancel()
+        self._result, self._is_ahead, self._is_hurried = outcome.Value(None), True, True
+        self._lend_turn()
+        self._is_hurried = False
+
+    def abandon(self) -> None:
+        """Make the thread unwind at its next turn, because the run has failed. Any thread may call this."""
+        self._killed = True
 
     def _lend_turn(self) -> bool:
         """Let the thread run until it waits or ends. Return whether it has ended."""
@@ -459,11 +526,18 @@ class HostThread:
     def freeze(self) -> None:
         """Take the turn from the thread, which never runs another bytecode. Any thread may call this."""
         self._frozen = True
-        if self._yielded.locked():
+        if self.thread.ident != get_ident():
+            raise_in_thread(self.thread.ident or 0, _Freeze)
+            # Python 3.11 has one flag for all pending exceptions, and a traced thread loops while it is set.
+            # Receiving an exception here clears it.
+            with suppress(ProcessDied):
+                raise_in_thread(get_ident(), ProcessDied)
+                while True:
+                    pass
+        with suppress(RuntimeError):  # the thread has just given up the turn itself
             self._yielded.release()
         if self.thread.ident == get_ident():
-            _held_lock().acquire()
-        raise_in_thread(self.thread.ident or 0, _Freeze)
+            _Gate().acquire()
 
     # -- in the thread ----------------------------------------------------------------------------
 
@@ -475,7 +549,11 @@ class HostThread:
         for variable, value in self._context.items():
             context.run(variable.set, value)
         with self.kernel.inherit():
+            if self.is_preemptible:
+                self.kernel.preemptor.watch_code(self)
             result = None if self._killed else outcome.capture(context.run, run)
+            self.is_preemptible = False
+            sys.setprofile(None)
         context.run(self._close_tasks)
         self._result, self._request, self._returned = result if self.process.alive else None, None, True
         del run, result, context
@@ -501,9 +579,23 @@ class HostThread:
         self._resumed.acquire()
         result, self._result = self._result, None
         self._check()
+        if self.is_preemptible:
+            self.kernel.preemptor.watch_code(self)
         assert result is not None
         value: T = result.unwrap()
         return value
+
+    def give_way(self, function: Callable[..., Awaitable[object]], *args: Any) -> None:
+        """Like ``call``, for a wait that ``hurry`` may end early."""
+        self._giving_way = scope = trio.CancelScope()
+        try:
+            self.call(_within, scope, function, args)
+        finally:
+            self._giving_way = None
+
+    def can_be_preempted(self) -> bool:
+        """Return whether the thread still runs its program, and no other one needs its lock urgently."""
+        return self.process.alive and not (self._killed or self._returned or self._is_hurried)
 
     def charge(self, free_calls: int = _FREE_CALLS) -> None:
         """Count a call that need not block, so that virtual time passes for a loop that polls.
@@ -517,9 +609,9 @@ class HostThread:
             self._counted_at = self._busy_since = engine.now
             self._calls.clear()
         self._calls[free_calls] = calls = self._calls.get(free_calls, 0) + 1
-        if calls >= free_calls and not _may_hold_real_lock():
+        if calls >= free_calls and not escape_guard.is_importing():
             self._calls.clear()
-            self.call(until, bool, 1e-4 + (engine.now - self._busy_since) / 50e9, ())
+            self.give_way(until, bool, polling_charge(engine.now - self._busy_since), ())
             self._counted_at = engine.now
 
     def _check(self) -> None:
@@ -540,10 +632,14 @@ class HostThread:
         raise ProcessDied(self.process.host.name)
 
 
-def _may_hold_real_lock() -> bool:
-    """Return whether the caller runs in an import or a log handler, whose locks predate the run."""
-    codes = (frame.f_code for frame, _ in walk_stack(sys._getframe()))
-    return logging.Handler.handle.__code__ in codes or escape_guard.is_importing()
+def polling_charge(busy_ns: int) -> float:
+    """Return the seconds to charge a thread or task that has been polling for ``busy_ns``."""
+    return 1e-4 + busy_ns / 50e9
+
+
+async def _within(scope: trio.CancelScope, function: Callable[..., Awaitable[object]], args: Any) -> None:
+    with scope:
+        await function(*args)
 
 
 def _interrupt_handler(frame: FrameType, event: str, _: object) -> Any:
@@ -557,10 +653,15 @@ class _Freeze(BaseException):
     """Stops a thread for good. Python creates the instance in the thread that is to raise it."""
 
     def __init__(self) -> None:
-        _held_lock().acquire()
+        _Gate().acquire()
 
 
-def _held_lock() -> Any:
-    lock = allocate_lock()
-    lock.acquire()
-    return lock
+class _Gate:
+    """A lock that is held at first, and stays real while ``thread_locks`` replaces the methods of others."""
+
+    __slots__ = ("acquire", "release")
+
+    def __init__(self) -> None:
+        lock = allocate_lock()
+        self.acquire, self.release = partial(_real_acquire, lock), partial(_real_release, lock)
+        self.acquire()

@@ -42,6 +42,7 @@ from . import (
     signals,
     sockets,
     sqlite,
+    thread_locks,
     threads,
     trio_api,
 )
@@ -209,13 +210,9 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "threading.main_thread": threads.main_thread,
     "threading.enumerate": threads.list_threads,
     "threading.active_count": lambda: len(threads.list_threads()),
-    "threading.Lock": _Class(threads.Lock),
-    "threading._allocate_lock": _Fresh(lambda: threads.Lock),
-    "threading._CRLock": _Fresh(lambda: None),  # selects the ``RLock`` that is built on ``Lock``
+    "threading.Lock": _Class(thread_locks.Lock),  # ``simulated_locks`` replaces the methods of all locks
+    "threading._CRLock": _Fresh(lambda: thread_locks.new_reentrant_lock),
     "threading._counter concurrent.futures.ThreadPoolExecutor._counter": _Fresh(lambda: count(1).__next__),
-    "queue.SimpleQueue": _Class(threads.SimpleQueue),
-    # ``Executor.submit`` holds this lock while it starts a thread.
-    "concurrent.futures.thread._global_shutdown_lock": _Fresh(threads.Lock),
     "concurrent.futures.thread._threads_queues": _Fresh(WeakKeyDictionary),  # Python joins these at exit
     "logging.Logger.callHandlers": _log_unless_dead,
     "logging.Logger.addHandler": environment.add_log_handler,
@@ -501,7 +498,7 @@ async def _running(kernel: Kernel) -> AsyncIterator[None]:
     kernel.sim.engine.collect, older_generations = partial(collect, 0), gc.get_stats()[1:]
     Kernel.current, sys.unraisablehook = kernel, report_unless_dead
     try:
-        with _patches().applied():
+        with _patches().applied(), thread_locks.simulated_locks(kernel):
             async with trio.open_nursery() as kernel.nursery:
                 try:
                     yield

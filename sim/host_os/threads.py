@@ -1,46 +1,27 @@
-"""Stand-ins for threads, locks and sleeps.
-
-The standard library builds ``RLock``, ``Condition``, ``Event``, ``Semaphore``, ``Queue`` and futures from
-``Lock``, so these need no stand-ins. Threads switch only at blocking calls: a race between two bytecodes is
-not simulated.
-"""
+"""Stand-ins for threads and sleeps. See also ``thread_locks`` and ``preemption``."""
 
 from __future__ import annotations
 
-import queue
 import threading
-from _thread import allocate_lock
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 import outcome
 import trio
 
-from ..engine.escape_guard import is_guarded_thread
-from .kernel import HostThread, WaitQueue, block, current_kernel, current_process, system_call, until
+from .kernel import HostThread, block, current_kernel, current_process, system_call, until
+from .thread_locks import current_locks
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
-    "Lock",
-    "SimpleQueue",
-    "is_alive",
-    "join",
-    "list_threads",
-    "main_thread",
-    "run_in_thread",
-    "sleep",
-    "start",
+    "is_alive", "join", "list_threads", "main_thread", "run_in_thread", "sleep", "start",
     "start_new_thread",
 ]  # fmt: skip
 
 T = TypeVar("T")
 
-#: Like system calls, acquisitions are free up to a number. It is larger, because they are more frequent.
-_FREE_ACQUISITIONS: Final = 20_000
-
-_real_is_alive = threading.Thread.is_alive
-_RealSimpleQueue, _real_main_thread = queue.SimpleQueue, threading.main_thread
+_real_main_thread, _real_is_alive = threading.main_thread, threading.Thread.is_alive
 
 
 async def run_in_thread(function: Callable[[], T], thread: threading.Thread) -> T:
@@ -66,6 +47,7 @@ def start(thread: threading.Thread) -> None:
             kernel.on_thread_error(f"a thread on {host}", result.error)
 
     HostThread(thread, on_exit, main_thread())
+    system_call()  # the new thread may run before ``start`` returns
 
 
 def start_new_thread(function: Callable[..., object], args: tuple[Any, ...], kwargs: Any = None) -> int:
@@ -82,9 +64,17 @@ def join(thread: threading.Thread, timeout: float | None = None) -> None:
         raise RuntimeError("cannot join thread before it is started")
     if thread is threading.current_thread():
         raise RuntimeError("cannot join current thread")
-    threads = current_kernel().threads
-    if (running := threads.get(id(thread))) is not None:
+    threads, caller, locks = current_kernel().threads, current_kernel().thread, current_locks()
+    if (running := threads.get(id(thread))) is None:
+        return
+    assert locks is not None
+    if caller is not None and timeout is None and not _has_ended(thread):
+        locks.begin_wait(caller, running)
+    try:
         block("Thread.join", lambda: _has_ended(thread), timeout, running.exited, running.state.main_ended)
+    finally:
+        if caller is not None:
+            locks.awaited.pop(caller, None)
 
 
 def _has_ended(thread: threading.Thread) -> bool:
@@ -94,7 +84,9 @@ def _has_ended(thread: threading.Thread) -> bool:
 
 
 def is_alive(thread: threading.Thread) -> bool:
-    """Stand in for ``Thread.is_alive``."""
+    """Stand in for ``Thread.is_alive``. A loop that polls it lets the thread run."""
+    if (caller := current_kernel().thread) is not None and caller.can_be_preempted():
+        system_call()
     return not _has_ended(thread) if id(thread) in current_kernel().threads else _real_is_alive(thread)
 
 
@@ -117,58 +109,3 @@ def sleep(seconds: float) -> None:
     if seconds == 0 and (thread := current_kernel().thread) is not None:
         thread.call(trio.lowlevel.checkpoint)
     block("time.sleep", bool, seconds)
-
-
-class Lock:
-    """Stands in for ``threading.Lock``.
-
-    The state is a real lock, so that one that outlives the run, such as that of a module that the run has
-    imported, still works.
-    """
-
-    def __new__(cls) -> Any:
-        return super().__new__(cls) if is_guarded_thread() else allocate_lock()
-
-    def __init__(self) -> None:
-        self._lock = allocate_lock()
-        self._released = WaitQueue()
-
-    def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        if not is_guarded_thread():
-            return self._lock.acquire(blocking, timeout)
-        if timeout != -1 and (timeout < 0 or not blocking):
-            raise ValueError("timeout must be a non-negative number, and requires a blocking call")
-        thread = current_kernel().thread
-        if thread is not None and thread.process.alive:  # a dead thread needs its locks to unwind
-            thread.charge(_FREE_ACQUISITIONS)
-        if self._lock.acquire(False):
-            return True
-        seconds = 0 if not blocking else None if timeout == -1 else timeout
-        is_free = block("Lock.acquire", lambda: not self._lock.locked(), seconds, self._released)
-        return is_free and self._lock.acquire(False)
-
-    __enter__ = acquire
-
-    def release(self) -> None:
-        self._lock.release()
-        if self._released.waiters:
-            self._released.fire()
-
-    def __exit__(self, *_: object) -> None:
-        self.release()
-
-    def locked(self) -> bool:
-        return self._lock.locked()
-
-    def _at_fork_reinit(self) -> None:
-        self._lock = allocate_lock()
-
-    def __reduce__(self) -> Any:
-        raise TypeError("cannot pickle '_thread.lock' object")
-
-
-class SimpleQueue(queue._PySimpleQueue):  # type: ignore[name-defined, misc]
-    """Stands in for ``queue.SimpleQueue``, whose C implementation waits for a real lock."""
-
-    def __new__(cls, *_: object, **__: object) -> Any:
-        return super().__new__(cls) if is_guarded_thread() or cls is not SimpleQueue else _RealSimpleQueue()

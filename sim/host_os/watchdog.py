@@ -23,6 +23,7 @@ from tercet.net.real.user_code import raise_in_thread
 
 from ..engine import escape_guard
 from .kernel import Kernel
+from .thread_locks import current_locks
 
 __all__ = ["ProgramHung", "blocked_threads", "watch"]
 
@@ -37,17 +38,20 @@ _IDLE_SECONDS: Final = 0.003
 _SIGNAL: Final = getattr(signal, "SIGURG", None)
 _SIMULATOR: Final = ("tercet.sim.", "trio.", "outcome.")
 _BLOCKED: Final = (
-    "has been blocked outside the simulator for {:g} s. It may wait for a lock, queue, thread pool or socket"
-    " that was created before the run (create it inside the program), or in C code that does its own I/O"
+    "has been blocked outside the simulator for {:g} s. It may wait for a socket or pipe that was created"
+    " before the run (create it inside the program), or in C code that does its own I/O"
 )
 _SPINNING: Final = (
-    "has used {:g} s of CPU time without a blocking call. Threads and tasks switch only at such calls, so a"
-    " loop that waits for another one must sleep"
+    "has used {:g} s of CPU time without a blocking call. A loop that waits for another thread or task must"
+    " sleep, or call a lock, a queue or a clock"
 )
 
 
 class ProgramHung(BaseException):
     """A program neither waited in the simulator nor returned. The message has its stack."""
+
+    #: The sites at which other threads were preempted meanwhile. Such a thread may hold a lock in C code.
+    preempted_at: frozenset[str] = frozenset()
 
 
 @contextmanager
@@ -56,6 +60,7 @@ def watch(kernel: Kernel) -> Iterator[None]:
     trio_thread, done, reports = threading.get_ident(), threading.Event(), list[str]()
     can_signal = _SIGNAL is not None and threading.current_thread() is threading.main_thread()
     engine, interval = kernel.sim.engine, BLOCKED_SECONDS / _CHECKS
+    preempted_at: set[str] = set()
 
     def fail(*_: object) -> None:
         if reports and not done.is_set():
@@ -69,6 +74,10 @@ def watch(kernel: Kernel) -> Iterator[None]:
             return
         who = "a Trio task" if thread is None else f"a thread on {thread.process.host.name}"
         reports.append(f"{who} {problem}:\n{_format_stack(frames)}")
+        for other in list(kernel.threads.values()):  # each of them could hang in the same way
+            if len(reports) == 1 and other.preempted_at is not None:
+                preempted_at.add(other.preempted_at)
+            other.abandon()
         engine.at(0, fail)
         if thread is not None:
             thread.freeze()
@@ -80,13 +89,14 @@ def watch(kernel: Kernel) -> Iterator[None]:
     def check_periodically() -> None:
         progress: object = None
         since, latest, idle_checks = 0.0, 0.0, 0
-        while not done.wait(interval):
+        # After a report, only ``finally`` blocks run, and those that hang get less patience.
+        while not done.wait(interval / _CHECKS if reports else interval):
             cpu, previous, progress = process_time(), progress, (engine.progress, kernel.turns)
             idle_checks = idle_checks + 1 if cpu - latest < _IDLE_SECONDS else 0
             latest = cpu
             if progress != previous or not escape_guard.is_active():
                 since, idle_checks = cpu, 0
-            elif idle_checks >= _CHECKS or cpu - since >= CPU_SECONDS:
+            elif idle_checks >= _CHECKS or cpu - since >= (CPU_SECONDS / _CHECKS if reports else CPU_SECONDS):
                 is_blocked = idle_checks >= _CHECKS
                 interrupt(_BLOCKED.format(BLOCKED_SECONDS) if is_blocked else _SPINNING.format(CPU_SECONDS))
                 progress = None
@@ -102,7 +112,9 @@ def watch(kernel: Kernel) -> Iterator[None]:
         if can_signal and _SIGNAL:
             signal.signal(_SIGNAL, handler or signal.SIG_DFL)
         if reports:
-            raise ProgramHung(reports[0]) from None
+            error = ProgramHung(reports[0])
+            error.preempted_at = frozenset(preempted_at)
+            raise error from None
 
 
 def _module(frame: FrameType) -> str:
@@ -129,7 +141,7 @@ def blocked_threads() -> list[str]:
                     f"{frame.f_code.co_name} at {PurePath(frame.f_code.co_filename).name}:{frame.f_lineno}"
                 )
                 lines.append(f"{thread.process.host.name} waits in {where}")
-    return lines
+    return lines if (locks := current_locks()) is None else lines + locks.describe_cycles()
 
 
 def _awaited_frames(coroutine: Any) -> list[FrameType]:

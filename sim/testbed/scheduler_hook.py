@@ -3,7 +3,7 @@
 The ports of a ``World`` defer the wakeups of a paused program, but ordinary Trio code has other ways to wake
 tasks. This scheduler hook therefore filters every task before it runs. Tasks of a paused host are deferred
 until it resumes. Tasks of a killed program raise ``ProcessDied`` at their current await, even in a shielded
-scope, so only their ``finally`` blocks run.
+scope, so only their ``finally`` blocks run. A user's task that polls is charged time, as a thread is.
 """
 
 from __future__ import annotations
@@ -14,12 +14,17 @@ from weakref import WeakKeyDictionary
 
 import trio
 
+from ..engine.engine import Engine, seconds_to_ns
 from ..engine.seeds import Shuffle, throw_into
+from ..host_os.kernel import polling_charge
+from ..host_os.preemption import ORIGINS, TESTED
 from ..world.host import CURRENT_PROCESS, Host, ProcessDied
 
 __all__ = ["HostScheduler", "Priorities"]
 
 _CHANGE_RATE = 0.01  # per batch of tasks
+#: A task that runs this many times at one virtual time is charged time.
+_FREE_STEPS = 1000
 
 
 class Priorities:
@@ -61,10 +66,18 @@ class HostScheduler:
         #: Called with the task that was about to run when ``pause-at-step`` paused its host.
         self.on_stop: Callable[[Host, trio.lowlevel.Task], None] | None = None
         self._deferred: dict[Host, list[trio.lowlevel.Task]] = {}
+        self._counted_at = -1
+        self._steps: dict[trio.lowlevel.Task, int] = {}  # at that time
+        #: For each task that was charged, when it began to poll and when its latest charge ends, in ns.
+        self._polling: WeakKeyDictionary[trio.lowlevel.Task, tuple[int, int]] = WeakKeyDictionary()
+        self._charged: list[trio.lowlevel.Task] = []  # their charge has ended
 
     def __call__(self, batch: list[trio.lowlevel.Task], shuffle: Shuffle) -> None:
         for host in self._resumed():
             batch += self._deferred.pop(host)
+        if self._charged:
+            batch += self._charged
+            self._charged.clear()
         if self._priorities is None:
             shuffle(batch)
         else:
@@ -74,7 +87,7 @@ class HostScheduler:
 
     @property
     def ready(self) -> bool:
-        return bool(self._deferred) and bool(self._resumed())
+        return bool(self._charged) or (bool(self._deferred) and bool(self._resumed()))
 
     def _resumed(self) -> list[Host]:
         return [host for host in self._deferred if not (host.paused and host.process and host.process.alive)]
@@ -93,4 +106,21 @@ class HostScheduler:
                 self.on_stop(host, task)
         if host.paused:
             self._deferred.setdefault(host, []).append(task)
-        return not host.paused
+            return False
+        if host.engine.now != self._counted_at:
+            self._counted_at = host.engine.now
+            self._steps.clear()
+        steps = self._steps[task] = self._steps.get(task, 0) + 1
+        return bool(steps % _FREE_STEPS) or not self._charge(task, host.engine)
+
+    def _charge(self, task: trio.lowlevel.Task, engine: Engine) -> bool:
+        """Delay a task that keeps running at one instant, if it runs a user's code. Return whether so."""
+        modules = (frame.f_globals.get("__name__") for frame, _ in task.iter_await_frames())
+        if not any(ORIGINS[module] == TESTED for module in modules):
+            return False
+        since, until = self._polling.get(task, (0, -1))
+        since = since if until == engine.now else engine.now
+        until = engine.now + seconds_to_ns(polling_charge(engine.now - since))
+        self._polling[task] = since, until
+        engine.at(until, self._charged.append, task)
+        return True

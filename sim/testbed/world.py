@@ -31,6 +31,7 @@ from ..faults.operator import Operator
 from ..host_os import patches
 from ..host_os.journal import MODELS, Model
 from ..host_os.kernel import Kernel
+from ..host_os.preemption import Preempt, Preemption
 from ..host_os.watchdog import blocked_threads
 from ..trace_recorder import Recording
 from ..world.host import CURRENT_PROCESS, Host
@@ -83,6 +84,7 @@ class SimulatedWorld:
         clients: Number of hosts for programs (c1, c2, ...). ``host`` adds more.
         schedule: Faults, timed from the start of the test.
         pct: Order tasks by fixed random priorities (PCT) instead of shuffling each batch.
+        preempt: Where the seed preempts threads, in addition to the preemptions in ``schedule``.
         limit: Timeout for the test in virtual seconds, > 0.
         machines: User state machines to run on the members.
         trace: Incrementally receives an encoded trace of all members, including events on other hosts.
@@ -98,6 +100,7 @@ class SimulatedWorld:
         clients: int = 0,
         schedule: Schedule = (),
         pct: bool = False,
+        preempt: Preempt = Preempt.NEVER,
         limit: float = 600.0,
         machines: Sequence[type[StateMachine]] = (),
         trace: Callable[[bytes], None] | None = None,
@@ -128,7 +131,9 @@ class SimulatedWorld:
         self._sim.on_io = self._nemesis.on_io
         for member in self._sim.hosts.values():
             member.on_io = self._nemesis.on_io
-        self._schedule = schedule
+        self._schedule = tuple(one for one in schedule if not isinstance(one, Preemption))
+        self._kernel.preemptor.plan(preempt, (one for one in schedule if isinstance(one, Preemption)))
+        self._kernel.preemptor.on_preempt = self._on_preempt
         self._clients = clients
         self._limit = limit
         self._begun = 0.0
@@ -304,6 +309,7 @@ class SimulatedWorld:
 
         Raises:
             SimTimeout, SimulationStuck, Livelock: The test did not finish.
+            Deadlock: Threads wait for each other.
             RunawayCall: A state machine call did not return.
             ProgramHung: A program blocked outside the simulator, or computed without end.
             Escape: Code made a call that cannot be simulated.
@@ -388,6 +394,9 @@ class SimulatedWorld:
     def _add_to_trace(self, kind: str, text: str) -> None:
         if self._recording is not None:
             self._recording.note(kind, text)
+
+    def _on_preempt(self, host: str, text: str) -> None:
+        self._timeline.add_fault(f"fault: {text}", (host,)).end = self.now
 
     def _on_paused(self, host: Host, task: trio.lowlevel.Task) -> None:
         self._log_event(host.name, f"is paused in {task_location(task) or task.name}")

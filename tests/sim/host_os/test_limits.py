@@ -94,18 +94,19 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_watchdog_names_the_line_that_waits_for_a_real_lock(kind: str) -> None:
     real = threading.Lock()
     real.acquire()
+    acquire = real.acquire  # bound before the run, so it stays real
 
     def in_thread() -> None:
-        real.acquire()
+        acquire()
 
     async def in_task() -> None:
-        real.acquire()
+        acquire()
 
     @tercet.simulate()
     async def test(world: SimulatedWorld) -> None:
         await world.host("app").run(in_thread if kind == "thread" else in_task)
 
-    with pytest.raises(ProgramHung, match=rf"(?s)a {kind} .*created before the run.*real\.acquire\(\)"):
+    with pytest.raises(ProgramHung, match=rf"(?s)a {kind} .*created before the run.* acquire\(\)"):
         test()
     assert run(lambda: time.sleep(1)) == (None, 1)
 

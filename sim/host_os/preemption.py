@@ -1,0 +1,281 @@
+"""Preempt threads at calls that need not block, and inside the code under test.
+
+A *site* is a line of the code under test, with what happens there: a call of a lock, queue, file or socket,
+the start of a function, or the return from a built-in function. The last two are close to where CPython can
+release the GIL. Other lines are no sites, because the GIL prevents races there.
+
+The seed preempts the n-th visit of a site with a probability of about rate / n. So the length of a run need
+not be known, and a hot loop does not use up the preemptions. Each site has its own random sequence, so a
+cache that is warm in one process and cold in another does not shift the decisions at other sites.
+
+Source: Musuvathi et al., "Finding and reproducing Heisenbugs in concurrent programs", OSDI 2008.
+"""
+
+from __future__ import annotations
+
+import importlib._bootstrap
+import re
+import sys
+from collections.abc import Callable, Iterable
+from enum import Flag, auto
+from hashlib import blake2b
+from os.path import basename
+from traceback import walk_stack
+from types import FrameType
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from ..engine.engine import Engine
+from ..engine.escape_guard import is_guarded_thread, is_importing
+from ..faults.kind import Fault
+
+if TYPE_CHECKING:
+    from .kernel import HostThread
+
+__tracebackhide__ = True  # hide these frames in pytest tracebacks
+
+__all__ = [
+    "HARNESS", "LIBRARY", "ORIGINS", "SIMULATOR", "TESTED", "Preempt", "Preemption", "Preemptor", "locate",
+    "tested_frame",
+]  # fmt: skip
+
+#: Where code comes from. The harness runs the test, and what it does must not affect the run.
+TESTED, LIBRARY, SIMULATOR, HARNESS = range(4)
+_HARNESS: Final = (
+    "trio._core.", "importlib._bootstrap.", "_frozen_importlib.", "_pytest.", "hypothesis.",
+    "coverage.", "execnet.",
+)  # fmt: skip
+_LIBRARIES: Final = frozenset({*sys.stdlib_module_names, "tercet", "trio", "outcome", "sniffio"})
+_RATES: Final = (1.0, 0.3, 0.1, 0.03)
+#: The longest stall, which is CPython's switch interval. The shortest is a thousandth of it.
+_STALL_MICROSECONDS: Final = 5000
+_ROUNDS: Final = 3  # the seed chooses fewer extra rounds than this
+#: The seed preempts at most this often in a run, and looks at this many events inside Python code.
+_PREEMPTIONS_MAX, _EVENTS_MAX = 1000, 100_000
+_IN_CODE: Final = ("enter-", "after-")
+_WRAPS_CONSTRUCTORS: Final = "tercet.sim.host_os.hashes"
+_imports_in_progress: Final = vars(importlib._bootstrap)["_module_locks"]
+
+
+class Preempt(Flag):
+    """Where the seed preempts threads."""
+
+    NEVER = 0
+    CALLS = auto()  # at the calls of locks, queues, files and sockets
+    CODE = auto()  # also inside the code under test, which is several times slower
+    STALLS = auto()  # a preempted thread loses 5 µs to 5 ms; otherwise no virtual time passes
+
+
+class Preemption(Fault, frozen=True, order=True):
+    """Preempts a thread of the host ``targets[0]`` for ``amount`` µs, at its ``count``-th visit of ``site``.
+
+    ``thread`` numbers the threads that the host has started. Both numbers start at 1. A site has the form
+    ``jobs.py:31:acquire``. The kind is "preempt", and ``at`` is 0.
+
+    The thread continues when all others wait or have been preempted after it. ``duration`` is not a time, but
+    the number of further such rounds that it sits out.
+    """
+
+    thread: int = 1
+    site: str = ""
+    count: int = 1
+
+
+class _Origins(dict[Any, int]):
+    def __missing__(self, module: Any) -> int:
+        name = f"{module}."
+        if name.startswith(_HARNESS):
+            origin = HARNESS
+        elif name.startswith("tercet.sim."):
+            origin = SIMULATOR
+        elif name.startswith("namedtuple_"):  # the generated ``__new__`` of any named tuple
+            origin = LIBRARY
+        else:
+            origin = LIBRARY if name.partition(".")[0] in _LIBRARIES else TESTED
+        self[module] = origin
+        return origin
+
+
+#: The origin of each module, by its name.
+ORIGINS: Final = _Origins()
+
+
+def tested_frame(frame: FrameType) -> FrameType:
+    """Return the innermost frame of the code under test, from ``frame`` outward, or else ``frame``."""
+    found: FrameType | None = frame
+    while found is not None and ORIGINS[found.f_globals.get("__name__")] != TESTED:
+        found = found.f_back
+    return found or frame
+
+
+def locate(frame: FrameType) -> str:
+    """Return text such as "work at jobs.py:31"."""
+    return f"{frame.f_code.co_name} at {basename(frame.f_code.co_filename)}:{frame.f_lineno}"
+
+
+class _Site:
+    __slots__ = ("due", "name", "visits", "visits_by_thread")
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.visits = 0
+        self.due = 0  # the next visit that the seed preempts; 0 for none
+        self.visits_by_thread: dict[tuple[str, int], int] = {}
+
+
+class Preemptor:
+    """Decides which thread is preempted where, in one run."""
+
+    #: The seed avoids these sites in all later runs, because a preemption there has hung a run.
+    unsafe_sites: Final[set[str]] = set()
+
+    def __init__(self, engine: Engine) -> None:
+        #: The preemptions so far. As a schedule, they repeat the run without the seed's decisions.
+        self.fired: list[Preemption] = []
+        #: Whether a thread has run beside another thread of its host, or on behalf of a Trio task.
+        self.has_threads = False
+        #: Called with the host and a description of each preemption.
+        self.on_preempt: Callable[[str, str], object] = lambda host, text: None
+        self._engine = engine
+        self._mode = Preempt.NEVER
+        self._scheduled: dict[tuple[str, int, str, int], Preemption] = {}
+        self._events_left = 0.0
+        self._rate = 0.0
+        self._sites: dict[tuple[str, int, str], _Site] = {}
+        self._sites_by_name: dict[str, _Site] = {}  # files in different directories can have one name
+        self._started: dict[str, int] = {}
+        self._running: dict[str, dict[HostThread, None]] = {}
+
+    def plan(self, mode: Preempt, scheduled: Iterable[Preemption]) -> None:
+        """Set the preemptions of the run, before it begins."""
+        self._mode = mode
+        self._scheduled = {(one.targets[0], one.thread, one.site, one.count): one for one in scheduled}
+        self._rate = _RATES[int(self._uniform("rate") * len(_RATES))]
+        if any(site.rpartition(":")[2].startswith(_IN_CODE) for _, _, site, _ in self._scheduled):
+            self._events_left = float("inf")
+        elif Preempt.CODE in mode:
+            self._events_left = _EVENTS_MAX
+
+    def add(self, thread: HostThread) -> tuple[str, int]:
+        """Register a new thread, and return its host and number. A lone thread is never preempted."""
+        host = thread.process.host.name
+        running = self._running.setdefault(host, {})
+        running[thread] = None
+        if len(running) > 1 or thread.main is not thread.thread:
+            self.has_threads = True
+            for one in (next(iter(running)), thread):  # any others already have a rival
+                one.is_preemptible = bool(self._mode or self._scheduled)
+        self._started[host] = self._started.get(host, 0) + 1
+        return host, self._started[host]
+
+    def remove(self, thread: HostThread) -> None:
+        """Forget a thread that has ended."""
+        del self._running[thread.process.host.name][thread]
+
+    def at_call(self, thread: HostThread, frame: FrameType, call: str) -> None:
+        """Visit the site of ``call``, which ``frame`` makes. ``thread`` is the caller, and is preemptible."""
+        inner: FrameType | None = None  # the innermost frame of a library
+        outer: FrameType | None = frame
+        while outer is not None and (origin := ORIGINS[outer.f_globals.get("__name__")]) != TESTED:
+            if origin == HARNESS:
+                return
+            if inner is None and origin == LIBRARY:
+                inner = outer
+            elif inner is None:
+                call = outer.f_code.co_name
+            outer = outer.f_back
+        # One line can reach several calls through a library, and some of them only while a cache is cold.
+        self._visit(thread, outer or inner or frame, call if inner is None else inner.f_code.co_name)
+
+    def watch_code(self, thread: HostThread) -> None:
+        """Visit the sites inside Python code from now on, if the run has any. ``thread`` is the caller."""
+        if self._events_left <= 0 or sys.getprofile() is not None:
+            return
+
+        def on_event(frame: FrameType, event: str, argument: Any) -> None:
+            self._events_left -= 1
+            if self._events_left < 0:
+                sys.setprofile(None)
+            elif event == "c_return":
+                if ORIGINS[frame.f_globals.get("__name__")] == TESTED:
+                    self._visit(thread, frame, "after-" + argument.__name__)
+            elif event == "call":
+                origin, caller = ORIGINS[frame.f_globals.get("__name__")], frame.f_back
+                if origin == TESTED:
+                    self._visit(thread, frame, "enter-" + frame.f_code.co_name)
+                elif origin == LIBRARY and caller and ORIGINS[caller.f_globals.get("__name__")] == TESTED:
+                    self._visit(thread, caller, "enter-" + frame.f_code.co_name)
+            elif event == "return" and ORIGINS[frame.f_globals.get("__name__")] == SIMULATOR:
+                caller = frame.f_back  # of a stand-in for a built-in function, such as ``time.time``
+                if caller is not None and ORIGINS[caller.f_globals.get("__name__")] == TESTED:
+                    self._visit(thread, caller, "after-call")
+
+        sys.setprofile(on_event)
+
+    def _visit(self, thread: HostThread, frame: FrameType, what: str) -> None:
+        if _imports_in_progress and is_importing():  # only the first run in a process would see this visit
+            return
+        key = frame.f_code.co_filename, frame.f_lineno, what
+        site = self._sites.get(key) or self._add_site(key)
+        site.visits += 1
+        count = site.visits_by_thread[thread.key] = site.visits_by_thread.get(thread.key, 0) + 1
+        fault = self._scheduled.get((*thread.key, site.name, count)) if self._scheduled else None
+        if site.visits == site.due:
+            site.due = self._next_due(site)
+            if fault is None and len(self.fired) < _PREEMPTIONS_MAX:
+                fault = self._choose(thread, site, count)
+        if fault is not None and thread.can_be_preempted() and _may_switch(frame, what):
+            self._preempt(thread, frame, fault)
+
+    def _choose(self, thread: HostThread, site: _Site, count: int) -> Preemption:
+        (host, number), chance = thread.key, self._uniform(f"length/{site.name}/{site.visits}")
+        stall = int(_STALL_MICROSECONDS * 1000**-chance) if Preempt.STALLS in self._mode else 0
+        rounds = 0 if stall else int(chance * _ROUNDS)
+        return Preemption(0, "preempt", rounds, (host,), stall, number, site.name, count)
+
+    def _add_site(self, key: tuple[str, int, str]) -> _Site:
+        name = re.sub(r"[^\w.:-]", "", f"{basename(key[0])}:{key[1]}:{key[2]}")
+        if (site := self._sites_by_name.get(name)) is None:
+            site = self._sites_by_name[name] = _Site(name)
+            is_chosen = Preempt.CODE in self._mode if key[2].startswith(_IN_CODE) else bool(self._mode)
+            if is_chosen and name not in self.unsafe_sites:
+                site.due = self._next_due(site)
+        self._sites[key] = site
+        return site
+
+    def _uniform(self, purpose: str) -> float:
+        """Return a number between 0 and 1, exclusive, that depends only on the seed and ``purpose``."""
+        digest = blake2b(f"{self._engine.seed}/{purpose}".encode(), digest_size=6).digest()
+        return (int.from_bytes(digest) + 1) / (2**48 + 1)
+
+    def _next_due(self, site: _Site) -> int:
+        chance = max(self._uniform(f"{site.name}/{site.visits}"), 1e-6)
+        return max(site.visits, int((site.visits or 0.5) * chance ** (-1 / self._rate))) + 1
+
+    def _preempt(self, thread: HostThread, frame: FrameType, fault: Preemption) -> None:
+        self.fired.append(fault)
+        host, stall = fault.targets[0], f" for {fault.amount} µs" if fault.amount else ""
+        self.on_preempt(host, f"preempt {thread.thread.name} on {host}{stall} in {locate(frame)}")
+        thread.preempted_at = fault.site
+        thread.give_way(self._stall, fault.amount * 1000, fault.duration)
+        thread.preempted_at = None
+
+    async def _stall(self, nanoseconds: int, rounds: int) -> None:
+        """Wait for events of the engine. Each follows all runnable tasks, and all events that are due."""
+        for delay in (nanoseconds, *[0] * min(rounds, _PREEMPTIONS_MAX)):
+            done = trio.Event()
+            self._engine.after(delay, trio.Event.set, done)
+            await done.wait()
+
+
+def _may_switch(frame: FrameType, what: str) -> bool:
+    """Return False in the middle of a simulated call, which can run a finalizer or a ``__hash__``."""
+    if not is_guarded_thread() or any(
+        one.f_code.co_name == "__del__" for one, _ in walk_stack(sys._getframe())
+    ):
+        return False
+    modules = (one.f_globals.get("__name__") for one, _ in walk_stack(frame) if one.f_code.co_name != "_main")
+    return not what.startswith(_IN_CODE) or all(
+        ORIGINS[module] in (TESTED, LIBRARY) or module == _WRAPS_CONSTRUCTORS for module in modules
+    )
