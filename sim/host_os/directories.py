@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final, NoReturn
 
+from ..engine.escape_guard import refuse
 from .file_system import FileSystem
 from .kernel import current_kernel, current_process, os_error, report_io, system_call
 from .metadata import look_up, status
@@ -34,11 +35,13 @@ from .paths import (
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
-    "begin_disk_call", "chdir", "getcwd", "link", "listdir", "mkdir", "readlink", "remove", "rename",
-    "require_creatable", "rmdir", "scandir", "symlink", "use_disk",
+    "begin_disk_call", "chdir", "getcwd", "link", "listdir", "mkdir", "mkfifo", "mknod",
+    "readlink", "remove", "rename", "require_creatable", "rmdir", "scandir", "socket_name", "symlink",
+    "use_disk",
 ]  # fmt: skip
 
 _RealEntry: Final = os.DirEntry
+_SOCKET_PATH_MAX: Final = 107  # in bytes
 
 
 def use_disk(system: FileSystem) -> None:
@@ -109,6 +112,48 @@ def mkdir(path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
     system.set_entries((place.directory, place.name, node))
 
 
+def mknod(path: Any, mode: int = 0o600, device: int = 0, *, dir_fd: int | None = None) -> None:
+    """Stand in for ``os.mknod``. It creates a regular file, a named pipe or the file of a Unix socket."""
+    text, kind = parse(path), stat.S_IFMT(mode) or stat.S_IFREG
+    if kind not in (stat.S_IFREG, stat.S_IFIFO, stat.S_IFSOCK):
+        refuse(f"os.mknod({text!r})", "devices are not simulated")
+    system = begin_disk_call()
+    _add_node(system, text, kind | stat.S_IMODE(mode), dir_fd)
+
+
+def _add_node(system: FileSystem, path: str, mode: int, dir_fd: int | None = None) -> Node:
+    """Create an empty node within a system call that has begun. ``mode`` includes the file type."""
+    place = _free_place(system, path, dir_fd)
+    report_io("write", "mknod", place.path)
+    node = system.create(place.directory, mode & ~current_kernel().state().umask)
+    system.set_entries((place.directory, place.name, node))
+    return node
+
+
+def socket_name(path: str, *, creates: bool) -> str:
+    """Return what identifies a Unix socket on its host, within a system call that has begun.
+
+    ``bind`` creates the socket's file. The file outlives the socket, so a restarted server must remove it.
+    """
+    if not path or path[0] == "\0":  # the abstract namespace
+        return path
+    if len(os.fsencode(path)) > _SOCKET_PATH_MAX:
+        raise OSError("AF_UNIX path too long")
+    system = current_file_system()
+    try:
+        node = _add_node(system, parse(path), stat.S_IFSOCK | 0o777) if creates else find_node(path)
+    except FileExistsError:
+        raise os_error(errno.EADDRINUSE) from None
+    if not creates:
+        require(system, node, os.W_OK)
+    return str(node.number)
+
+
+def mkfifo(path: Any, mode: int = 0o666, *, dir_fd: int | None = None) -> None:
+    """Stand in for ``os.mkfifo``. The pipe has a name and metadata, but opening it is refused."""
+    mknod(path, stat.S_IFIFO | stat.S_IMODE(mode), dir_fd=dir_fd)
+
+
 def symlink(src: Any, dst: Any, target_is_directory: bool = False, *, dir_fd: int | None = None) -> None:
     """Stand in for ``os.symlink``."""
     target, text = os.fsencode(parse(src)), parse(dst)
@@ -133,7 +178,7 @@ def link(
 ) -> None:
     """Stand in for ``os.link``."""
     old, new = parse(src), parse(dst)
-    if sys.version_info < (3, 13) and src_dir_fd is None and dst_dir_fd is None:
+    if sys.version_info < (3, 14) and src_dir_fd is None and dst_dir_fd is None:
         follow_symlinks = False  # Python then calls link(2), which never follows
     with naming(src, dst):
         system = begin_disk_call()

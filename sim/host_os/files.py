@@ -269,8 +269,10 @@ def _prepare(system: FileSystem, node: Node, wanted: int) -> None:
     require(system, node, wanted)
     if node.kind == stat.S_IFREG:
         system.copy_up(node) if wanted & os.W_OK else node.load()
+    elif node.kind == stat.S_IFSOCK:
+        raise os_error(errno.ENXIO)
     elif node.kind != stat.S_IFDIR and node is not system.null:
-        refuse(f"open({node.path!r})", "devices, named pipes and real sockets are not simulated")
+        refuse(f"open({node.path!r})", "devices and named pipes are not simulated")
 
 
 def fsync(fd: Any) -> None:

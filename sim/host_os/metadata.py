@@ -7,6 +7,7 @@ import math
 import operator
 import os
 import stat
+import sys
 from typing import Any, Final
 
 from ..engine.engine import SECOND
@@ -95,8 +96,8 @@ def access(
 def space(path: Any) -> os.statvfs_result:
     """Stand in for ``os.statvfs`` and ``os.fstatvfs``. A block has one byte."""
     device, disk = status(path).st_dev, current_file_system().disk
-    total = _REPORTED_CAPACITY if disk.capacity is None else disk.capacity
-    free = max(total - disk.used(), 0)
+    capacity = _REPORTED_CAPACITY if disk.capacity is None else disk.capacity
+    total, free = capacity + _BLOCK, max(capacity - disk.used(), 0)  # the root directory takes space, too
     return os.statvfs_result((1, 1, total, free, free, *[_REPORTED_CAPACITY] * 3, 0, NAME_MAX, device))
 
 
@@ -188,7 +189,7 @@ def set_times(
     if given is not None and (type(given) is not tuple or len(given) != 2):
         raise TypeError(f"utime: {'ns' if times is None else 'times'!r} must be a tuple of two numbers")
     wanted = given and tuple(map(operator.index if times is None else _nanoseconds, given))
-    with naming(path):
+    with naming(path) if sys.version_info >= (3, 13) else naming():
         system, node = _begin_change(path, dir_fd, follow_symlinks)
         if not _is_owner(system, node):
             if wanted:
@@ -200,16 +201,16 @@ def set_times(
 
 
 def _extended(path: Any, name: str, follow: bool, wanted: int) -> tuple[FileSystem, Node, dict[str, bytes]]:
-    """Begin a call on an extended attribute. The file system supports only the namespace ``user``."""
+    """Begin a call on an extended attribute. The file system has the namespaces user and trusted."""
     system, node = _begin_change(path, None, follow)
     if not 0 < len(os.fsencode(name)) <= NAME_MAX:
         raise os_error(errno.ERANGE)
-    if not name.startswith("user."):
+    if not name.startswith(("user.", "trusted.")):
         raise os_error(errno.ENOTSUP)
-    if node.kind not in (stat.S_IFREG, stat.S_IFDIR):
+    if node.kind not in (stat.S_IFREG, stat.S_IFDIR) if name.startswith("user.") else system.uid != 0:
         raise os_error(errno.EPERM if wanted == os.W_OK else _NO_ATTRIBUTE)
     require(system, node, wanted)
-    if name == "user.":
+    if name in ("user.", "trusted."):
         raise os_error(errno.EINVAL)
     return system, node, dict(node.attributes.extended)
 

@@ -296,6 +296,8 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "os.listdir": _by_path(directories.listdir),
     "os.scandir": _by_path(directories.scandir),
     "os.mkdir": _by_path(directories.mkdir),
+    "os.mknod": _by_path(directories.mknod),
+    "os.mkfifo": _by_path(directories.mkfifo),
     "os.rmdir": _by_path(directories.rmdir),
     "os.remove os.unlink": _by_path(directories.remove),
     "os.rename os.replace": _by_path(directories.rename),
@@ -328,8 +330,6 @@ STAND_INS: Final[Mapping[str, Any]] = {
     **_refused(
         "os.fork os.forkpty os.system os.execv os.execve os.posix_spawn os.posix_spawnp", _NO_PROCESSES
     ),
-    **_refused("os.mknod", "devices are not simulated"),
-    **_refused("os.mkfifo", "named pipes are not simulated"),
     **_refused("signal.alarm signal.setitimer", "timer signals are not simulated; use threading.Timer"),
     **_refused("signal.sigwaitinfo signal.sigtimedwait", "it is not simulated; use signal.sigwait"),
     **_refused("os.setuid os.seteuid os.setgid os.setegid os.chroot", "it would change the test's process"),

@@ -92,6 +92,12 @@ class References:
                 value = value.__func__
             if id(value) in wanted:
                 yield Reference(owner, name)
+            elif (
+                isinstance(owner, type)
+                and type(value) is type
+                and value.__qualname__ == f"{owner.__qualname__}.{name}"
+            ):
+                yield from self._search_namespace(value, module)  # a nested class
             elif type(value) is FunctionType and value.__module__ == module:
                 if any(id(default) in wanted for default in value.__defaults__ or ()):
                     yield Reference(value, "__defaults__")

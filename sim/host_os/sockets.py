@@ -20,6 +20,7 @@ from ..engine.escape_guard import is_guarded_thread, refuse
 from ..world.network import ANY, LOOPBACK, unix_port
 from .buffering import add_layers
 from .descriptors import release, scatter, writable_view
+from .directories import socket_name
 from .kernel import (
     FIRST_DESCRIPTOR,
     block,
@@ -174,7 +175,7 @@ class Socket(socket.socket):
     def bind(self, address: Any, /) -> None:
         transport = self.transport()
         try:
-            transport.bind(self._parse(address))
+            transport.bind(self._parse(address, creates=True))
         except OSError as error:
             if error.errno == errno.EADDRINUSE and transport.options.get((SOL_SOCKET, _SO_REUSEPORT)):
                 refuse("socket.bind", "sockets cannot share a port with SO_REUSEPORT")
@@ -228,9 +229,11 @@ class Socket(socket.socket):
             fd, self._fd = self._fd, -1
             release(self._kernel, self._transport.process, fd)
 
-    def _parse(self, address: Any) -> Address:
+    def _parse(self, address: Any, *, creates: bool = False) -> Address:
         if self._transport.path is not None:
-            return LOOPBACK, unix_port(os.fsdecode(address))
+            if creates and self._transport.path:
+                raise os_error(errno.EINVAL)
+            return LOOPBACK, unix_port(socket_name(os.fsdecode(address), creates=creates))
         if not isinstance(address, tuple) or len(address) != 2:
             raise TypeError(f"AF_INET address must be a pair (host, port), not {address!r}")
         if not 0 <= index(address[1]) <= 65_535:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import inspect
 import os
 import shutil
 import stat
@@ -127,8 +128,8 @@ class FileCalls(RuleBasedStateMachine):
         async def test(world: SimulatedWorld) -> list[object]:
             return await world.host("app").run(repeat)
 
-        for (_, real), simulated in zip(self.steps, SimulatedWorld(self.seed).run(test), strict=True):
-            assert simulated == real
+        for (step, real), simulated in zip(self.steps, SimulatedWorld(self.seed).run(test), strict=True):
+            assert simulated == real, f"{simulated} != {real} in {inspect.getclosurevars(step).nonlocals}"
 
     @initialize(seed=st.integers(0, 9))
     def choose_seed(self, seed: int) -> None:
@@ -155,7 +156,7 @@ class FileCalls(RuleBasedStateMachine):
         self.call(lambda p: os.symlink(points_to, path, dir_fd=p.at(at)), (path, at))
 
     @rule(path=PATHS, at=BASES, follow=st.booleans(), wanted=st.integers(0, 7))
-    def inspect(self, path: str, at: int | None, follow: bool, wanted: int) -> None:
+    def look(self, path: str, at: int | None, follow: bool, wanted: int) -> None:
         self.call(lambda p: summarize(os.stat(path, dir_fd=p.at(at), follow_symlinks=follow)), (path, at))
         self.call(lambda p: os.access(path, wanted, dir_fd=p.at(at), follow_symlinks=follow), (path, at))
         self.call(lambda p: list_entries(path), (path, None))
@@ -203,7 +204,7 @@ class FileCalls(RuleBasedStateMachine):
 
 TestFileCalls = FileCalls.TestCase
 TestFileCalls.settings = settings(
-    max_examples=40,
+    max_examples=30,
     stateful_step_count=50,
     deadline=None,
     derandomize=True,

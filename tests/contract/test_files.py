@@ -10,6 +10,7 @@ import mmap
 import os
 import shelve
 import shutil
+import socket
 import sqlite3
 import tempfile
 import threading
@@ -150,6 +151,70 @@ def test_mmap_reads_and_writes_the_file() -> None:
         mapped.resize(9)
         mapped.flush()
     assert Path("f").read_bytes() == b"ONE\ntwo!\0"
+
+
+@on_both_systems
+def test_file_of_a_unix_socket_outlives_the_socket() -> None:
+    with socket.socket(socket.AF_UNIX) as listener, socket.socket(socket.AF_UNIX) as client:
+        with fails(errno.ENOENT):
+            client.connect("s")
+        listener.bind("s")
+        listener.listen()
+        os.rename("s", "t")
+        client.connect("./t")
+    assert Path("t").is_socket()
+    with socket.socket(socket.AF_UNIX) as other:
+        with fails(errno.EADDRINUSE):
+            other.bind("t")
+        with fails(errno.ECONNREFUSED):
+            other.connect("t")
+
+
+@on_both_systems
+def test_chain_of_more_than_40_symbolic_links_fails() -> None:
+    Path("0").touch()
+    for number in range(41):
+        os.symlink(str(number), str(number + 1))
+    assert os.path.samefile("40", "0")
+    with fails(errno.ELOOP):
+        os.stat("41")
+
+
+@on_both_systems
+def test_extended_attributes_are_stored_and_copied() -> None:
+    Path("f").touch()
+    try:
+        os.setxattr("f", "user.k", b"v")
+    except OSError as error:
+        assert os.getcwd() != "/data"
+        pytest.skip(f"the real file system has no extended attributes: {error}")
+    with fails(errno.EEXIST):
+        os.setxattr("f", "user.k", b"w", os.XATTR_CREATE)
+    shutil.copy2("f", "g")
+    os.removexattr("f", "user.k")
+    assert os.getxattr("g", "user.k") == b"v" and "user.k" not in os.listxattr("f")
+    with fails(errno.ENODATA):
+        os.getxattr("f", "user.k")
+
+
+@on_both_systems
+def test_directory_entries_and_capability_sets() -> None:
+    os.mkfifo("pipe")
+    (entry,) = os.scandir()
+    assert isinstance(entry, os.DirEntry) and Path(entry).is_fifo() and not entry.is_file()
+    assert entry.inode() == os.stat("pipe").st_ino
+    assert {os.open, os.stat, os.unlink} <= os.supports_dir_fd and os.scandir in os.supports_fd
+
+
+@on_both_systems
+def test_times_of_a_directory_and_a_file_follow_a_rename() -> None:
+    Path("f").touch()
+    for path in (".", "f"):
+        os.utime(path, (1, 2))
+    changed = os.stat("f").st_ctime_ns
+    time.sleep(0.02)
+    os.rename("f", "g")
+    assert os.stat(".").st_mtime > 2 == os.stat("g").st_mtime and os.stat("g").st_ctime_ns > changed
 
 
 @on_both_systems

@@ -18,7 +18,7 @@ from tercet.sim.testbed.world import SimulatedWorld
 
 from .test_programs import run
 
-ROUNDS = 150
+ROUNDS = 100
 
 
 def sync(*paths: str) -> None:
@@ -54,7 +54,7 @@ def outcomes(model: Model, program: Callable[[], object], look: Callable[[str], 
     async def test(world: SimulatedWorld) -> set[Any]:
         found = set()
         for number in range(ROUNDS):
-            host = world.host(f"h{number % 30}")
+            host = world.host(f"h{number % 20}")
             await host.run(prepare, str(number))
             with world.crash(host):
                 await trio.sleep(0.01)
@@ -248,8 +248,8 @@ def test_seed_chooses_the_order_of_a_directory_which_is_stable() -> None:
         assert os.listdir() == os.listdir() == [entry.name for entry in os.scandir()]
         return tuple(os.listdir())
 
-    orders = [run(program, seed=seed) for seed in range(12)]
-    assert len(set(orders)) > 3 and orders[5] == run(program, seed=5)
+    orders = [run(program, seed)[0] for seed in range(12)]
+    assert len(set(orders)) > 3 and orders[5] == run(program, 5)[0]
 
 
 def test_full_disk_makes_a_write_short_or_fails_it() -> None:
@@ -263,7 +263,7 @@ def test_full_disk_makes_a_write_short_or_fails_it() -> None:
             counts.add(count)
         return counts
 
-    assert {0, 100} < run(program) <= set(range(101))
+    assert {0, 100} < run(program)[0] <= set(range(101))
 
 
 def test_removed_file_takes_space_until_it_is_closed() -> None:

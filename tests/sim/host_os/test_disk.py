@@ -162,6 +162,20 @@ def test_hosts_read_real_files_and_change_only_their_own_copies(tmp_path: Path) 
     assert (real.read_text(), os.listdir(tmp_path)) == ("real", ["real"])
 
 
+class Outer:
+    class Inner:
+        remove = os.remove
+
+
+def test_function_in_a_nested_class_is_simulated() -> None:
+    def program() -> list[str]:
+        Path("file").touch()
+        Outer.Inner.remove("file")
+        return os.listdir()
+
+    assert run(program)[0] == []
+
+
 def test_log_handler_that_outlives_its_run_does_not_fail_the_next_one() -> None:
     logger = logging.Logger("outlives")
 
