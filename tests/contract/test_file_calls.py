@@ -204,7 +204,7 @@ class FileCalls(RuleBasedStateMachine):
 
 TestFileCalls = FileCalls.TestCase
 TestFileCalls.settings = settings(
-    max_examples=30,
+    max_examples=60,
     stateful_step_count=50,
     deadline=None,
     derandomize=True,
