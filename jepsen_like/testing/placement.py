@@ -47,6 +47,8 @@ _THEMES: Final = {
     "crashes": (
         ("power-cut", "send", 2), ("kill", "send", 2), ("kill", "receive", 1), ("power-cut-all", "send", 1),
     ),
+    "one process": (("kill-process", "write", 3), ("kill-process", "sync", 1), ("kill-process", "send", 2)),
+    "shutdowns": (("terminate", "receive", 2), ("terminate", "send", 1), ("terminate", "write", 1)),
     "lost writes": (
         ("power-cut", "reply", 4), ("power-cut-all", "reply", 3), ("power-cut", "write", 2),
         ("power-cut", "sync", 1), ("kill", "write", 1), ("kill", "sync", 1), ("crash-at-disk", "write", 1),
@@ -180,7 +182,9 @@ class FaultPlacer:
         for place, site in _places([io for io in baseline.activity if io.at <= baseline.active_seconds]):
             self._sites.setdefault(place, {}).setdefault(site.io.host, []).append(site)
         self._writers = tuple(host for host in self._hosts if host in self._sites.get("write", ()))
+        self._shared = baseline.shared_hosts
         useless = [
+            *["kill-process"] * (not self._shared),
             *(() if self._writers else _DISK_KINDS),
             *["duplicate-message"] * ("datagram" not in self._sites),
         ]
@@ -201,7 +205,7 @@ class FaultPlacer:
         for host, sites in self._sites.get(place, {}).items():
             if name in _DELAYS:
                 found.append(sites)
-            elif host in self._hosts:
+            elif host in (self._shared if name == "kill-process" else self._hosts):
                 is_pair = KINDS[name].targets == "pair"
                 found.append([site for site in sites if not is_pair or site.io.peer in self._hosts])
         # A server that responds to two clients in a row does not broadcast, and has few such sites.
@@ -229,6 +233,8 @@ class FaultPlacer:
     def _anywhere_fault(self, rng: random.Random) -> Fault:
         name = rng.choice(self._anywhere)
         hosts = self._writers if name in _DISK_KINDS and self._writers else self._hosts
+        if name == "kill-process":
+            hosts = self._shared or hosts
         fault = generate_fault(rng, name, hosts, self._window, leader=self._members > 0, open_ended=True)
         if Trait.ARMED in KINDS[name].traits and not self._members:
             return replace(fault, amount=min(fault.amount, _logarithmic(rng, 1, 64)))
@@ -253,6 +259,8 @@ class FaultPlacer:
             is_numbered, at = False, previous.at + length * rng.randint(1, 4) / 4000
         fault = Fault(int(at * 1000), name, targets=self._targets(rng, name, io))
         fault = _with_length(rng, fault, self._long, is_broadcast=choice.place == "broadcast")
+        if name == "kill-process":
+            fault = replace(fault, amount=0)  # the process that makes the call
         if Trait.ARMED in kind.traits:  # it counts operations by itself
             return _Placed(replace(fault, amount=rng.randint(1, _COUNT_MAX)), at)
         lag = site.wait_ms * rng.randint(2, 3) // 4
@@ -286,7 +294,7 @@ class FaultPlacer:
 def _with_length(rng: random.Random, fault: Fault, long: tuple[int, int], *, is_broadcast: bool) -> Fault:
     """Give a fault a duration and an amount. ``long`` is the range of the longest ones in ms."""
     kind, (short, medium, _) = KINDS[fault.kind], _LENGTHS
-    if kind.family == "crash" and Trait.ARMED not in kind.traits:
+    if kind.family in ("crash", "process") and Trait.ARMED not in kind.traits:
         ranges = [short, short, medium, long]  # mostly short, so that the workload sees the host again
     elif Trait.ON_SEND in kind.traits:
         ranges = [short, medium, medium, long]

@@ -46,6 +46,7 @@ class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float  # the test's duration in virtual time
     hosts: tuple[str, ...]  # the possible targets of faults
     timeline: list[TimelineEvent]
+    shared_hosts: tuple[str, ...] = ()  # those that ran several programs at once
     active_seconds: float = 0.0  # until the test first waited for healing, or ended
     activity: Sequence[HostIo] = ()  # the programs' network and disk operations
     coverage: frozenset[str] = frozenset()
@@ -118,6 +119,7 @@ def run_test(
         seconds=world.now,
         hosts=(*world.members, *world.hosts),
         timeline=world.timeline,
+        shared_hosts=tuple(name for name, host in world.hosts.items() if host.is_shared),
         active_seconds=active_seconds,
         activity=activity,
         coverage=world.coverage,

@@ -15,7 +15,7 @@ from ..world.link import Link, MessageFault
 from ..world.world import SimWorld
 from .context import FaultContext, Heal, cut, others
 from .hosts import Hosts
-from .kind import INSTANT, REGISTERED, Fault, Trait, failpoint_of, fault_kind
+from .kind import INSTANT, REGISTERED, Fault, Trait, failpoint_of, fault_kind, grace_period
 from .message_faults import install_proxies, isolate_until_snapshot_needed, withhold
 from .operator import Job, Operator
 from .rare_point import fault_at_rare_point
@@ -669,6 +669,24 @@ def _duplicate_message(
 ) -> Heal | None:
     """Deliver the next message from one host to another again later, if it is a datagram."""
     return _on_next_message(context, targets, MessageFault("duplicate", fault.amount * _MS))
+
+
+@fault_kind("kill-process", "process", "one", Trait.TESTBED, unit="k", amounts=(1, 12))
+def _kill_process(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    """Kill the k-th running program of a host with SIGKILL, while the others go on. The count wraps around.
+    With k = 0, a triggered fault kills the program that made the call.
+    """
+    manager = context.sim.host(targets[0]).service_manager
+    return None if manager is None else manager.kill_one(max(fault.amount, 1) - 1)
+
+
+@fault_kind("terminate", "process", "one", Trait.TESTBED | Trait.ON_REQUEST, unit="ms", amounts=(100, 10_000))
+def _terminate(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    """Send SIGTERM to the programs of a host, and SIGKILL after a grace period (10 s if the amount is 0).
+    Each program restarts once it has ended and the fault is healed.
+    """
+    manager = context.sim.host(targets[0]).service_manager
+    return None if manager is None else manager.terminate(grace_period(fault) * _MS)
 
 
 # -- helpers ----------------------------------------------------------------------------------------

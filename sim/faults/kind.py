@@ -11,10 +11,11 @@ import msgspec
 
 from tercet.net.common.failpoint_names import POINTS
 
-__all__ = ["INSTANT", "REGISTERED", "Fault", "Kind", "Trait", "failpoint_of", "fault_kind"]
+__all__ = ["INSTANT", "REGISTERED", "Fault", "Kind", "Trait", "failpoint_of", "fault_kind", "grace_period"]
 
 #: The ``durations`` of a fault that has none.
 INSTANT: Final = (0, 0)
+_DEFAULT_GRACE_MS: Final = 10_000  # as for ``docker stop``
 #: "some" is at least one host, but not all. "pair" is a source and a destination. "all" names no hosts.
 Targets: TypeAlias = Literal["one", "leader", "some", "pair", "client", "all"]
 
@@ -116,6 +117,11 @@ def failpoint_of(kind: str) -> str:
     """Return NAME for ``crash-at-point:NAME`` and ``disk-errors:NAME``, or "" for any other kind."""
     base, _, name = kind.partition(":")
     return name if name and base in REGISTERED and REGISTERED[base].at_points else ""
+
+
+def grace_period(fault: Fault) -> int:
+    """Return for how many ms a ``terminate`` fault lets programs shut down, or 0 for any other kind."""
+    return (fault.amount or _DEFAULT_GRACE_MS) if fault.kind == "terminate" else 0
 
 
 def fault_kind(

@@ -10,7 +10,6 @@ import sys
 import threading
 import time
 import uuid
-import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
 from os import urandom as _real_urandom
@@ -25,13 +24,13 @@ from ..world.host import CURRENT_PROCESS
 from .kernel import Kernel, current_kernel, current_process, machine_of
 
 __all__ = [
-    "add_log_handler", "clock_ns", "create_finalizer", "host_dates", "monotonic_ns",
+    "add_log_handler", "clock_ns", "host_dates", "monotonic_ns",
     "process_id", "restored_settings", "seed_generator", "time_based_uuid", "uname", "urandom",
     "wall_ns",
 ]  # fmt: skip
 
 _seed_generator = random.Random.seed
-_add_log_handler, _create_finalizer = logging.Logger.addHandler, weakref.finalize.__init__
+_add_log_handler = logging.Logger.addHandler
 _UUID_EPOCH: Final = 0x01B21DD213814000  # 1970, in units of 100 ns since 1582 (RFC 9562, section 5.1)
 _CLOCK_REALTIME: Final = 0
 _SYSTEM: Final = tuple(getattr(os, "uname", tuple)())  # empty on Windows
@@ -107,16 +106,11 @@ def uname() -> os.uname_result:
 
 
 def add_log_handler(logger: logging.Logger, handler: logging.Handler) -> None:
-    """Stand in for ``Logger.addHandler``. A handler that outlived the run could create real files."""
+    """Stand in for ``Logger.addHandler``. The handler is removed when its process ends."""
     if handler not in logger.handlers and not is_importing():
-        current_kernel().cleanups.append(lambda: logger.removeHandler(handler))
+        current_process().check()
+        current_process().on_end[logger, id(handler)] = lambda: logger.removeHandler(handler)
     _add_log_handler(logger, handler)
-
-
-def create_finalizer(finalizer: Any, /, *args: Any, **options: Any) -> None:
-    """Stand in for ``weakref.finalize.__init__``. At exit, the callback would use the real disk."""
-    _create_finalizer(finalizer, *args, **options)
-    finalizer.atexit = is_importing()
 
 
 @contextmanager

@@ -130,9 +130,7 @@ class _Locks:
 
 def _identity(file: Any) -> object:
     """Return what identifies the file, directory, pipe or socket of a description."""
-    if (inode := getattr(file, "inode", None)) is not None:
-        return inode
-    return (file.process.host, file.path) if hasattr(file, "inode") else file
+    return getattr(file, "node", file)
 
 
 def _locks() -> _Locks:

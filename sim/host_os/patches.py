@@ -14,7 +14,6 @@ import pkgutil
 import random
 import sys
 import time
-import warnings
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from functools import cache, partial, update_wrapper
@@ -25,7 +24,7 @@ from weakref import WeakKeyDictionary
 
 import trio
 
-from ..engine.escape_guard import harness, is_guarded_thread, is_importing, refuse
+from ..engine.escape_guard import harness, is_guarded_thread, refuse
 from ..world.host import ProcessDied
 from . import (
     descriptors,
@@ -33,6 +32,7 @@ from . import (
     environment,
     file_objects,
     files,
+    finalizers,
     hashes,
     locks,
     memory_map,
@@ -121,8 +121,8 @@ def _is_called_by_a_program() -> bool:
 
 
 def _is_exit_handler_of_a_program(args: tuple[Any, ...]) -> bool:
-    """Such a handler would run outside the simulation. Those of modules belong to the real process."""
-    return getattr(args[0], "__module__", "") != "weakref" and not is_importing()
+    """The handler of ``weakref`` also serves the objects of the real process."""
+    return getattr(args[0], "__module__", "") != "weakref"
 
 
 _by_descriptor = partial(_When, _has_simulated_descriptor)
@@ -200,7 +200,9 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "os.kill": signals.kill,
     "trio.open_signal_receiver": signals.open_receiver,
     "atexit.unregister": _When(_is_exit_handler_of_a_program, shutdown.unregister),
-    "weakref.finalize.__init__": environment.create_finalizer,
+    "weakref.finalize.__init__": finalizers.create_finalizer,
+    "importlib._bootstrap._load_unlocked": finalizers.load_module,
+    "warnings._showwarnmsg": finalizers.show_warning,
     "atexit.register": _When(_is_exit_handler_of_a_program, shutdown.register),
     # Threads
     "threading.Thread.start": threads.start,
@@ -485,28 +487,22 @@ async def _running(kernel: Kernel) -> AsyncIterator[None]:
     report, errors = sys.unraisablehook, list[BaseException]()
 
     def report_unless_dead(unraisable: Any) -> None:
-        with suppress(ProcessDied):
-            if not isinstance(unraisable.exc_value, ProcessDied) and current_process().alive:
-                report(unraisable)
+        if not finalizers.is_silenced(unraisable.exc_value):
+            report(unraisable)
 
-    def collect(generation: int) -> None:
-        """Run the finalizers of dead programs now. After the run, they could reach the real disk."""
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore", ResourceWarning)
-            gc.collect(generation)
-
-    kernel.sim.engine.collect, older_generations = partial(collect, 0), gc.get_stats()[1:]
+    kernel.sim.engine.collect, older_generations = partial(gc.collect, 0), gc.get_stats()[1:]
     Kernel.current, sys.unraisablehook = kernel, report_unless_dead
     try:
         with _patches().applied(), thread_locks.simulated_locks(kernel):
-            async with trio.open_nursery() as kernel.nursery:
-                try:
-                    yield
-                except BaseException as error:  # raised again outside the nursery, which would wrap it
-                    errors.append(error)
+            with finalizers.current_owners().tracking():
+                async with trio.open_nursery() as kernel.nursery:
+                    try:
+                        yield
+                    except BaseException as error:  # raised again outside the nursery, which would wrap it
+                        errors.append(error)
             kernel.descriptors.clear()
             # A program that calls ``gc.collect`` moves its objects to the oldest generation.
-            collect(1 if gc.get_stats()[1:] == older_generations else 2)
+            gc.collect(1 if gc.get_stats()[1:] == older_generations else 2)
     finally:
         Kernel.current, sys.unraisablehook = None, report
     if errors:

@@ -8,22 +8,30 @@ from __future__ import annotations
 import concurrent.futures.thread
 import threading
 from collections.abc import Callable
+from contextvars import Context
 from functools import partial
 from typing import Any, TypeVar
 
-from ..world.host import ProcessDied
+import trio
+
+from ..engine.escape_guard import is_importing
+from ..world.host import Process, ProcessDied
+from .finalizers import current_owners, register_for_module
 from .kernel import current_kernel, current_process
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["has_work", "register", "shut_down", "unregister"]
+__all__ = ["clean_up", "has_work", "register", "shut_down", "unregister"]
 
 F = TypeVar("F", bound=Callable[..., object])
 
 
 def register(function: F, /, *args: Any, **options: Any) -> F:
     """Stand in for ``atexit.register``."""
-    current_kernel().state().exit_handlers.append((function, partial(function, *args, **options)))
+    if is_importing():  # the module is imported only once, for all processes and runs
+        register_for_module(function, *args, **options)
+    else:
+        current_kernel().state().exit_handlers.append((function, partial(function, *args, **options)))
     return function
 
 
@@ -36,11 +44,11 @@ def unregister(function: object, /) -> None:
 def has_work() -> bool:
     """Return whether ``shut_down`` has anything to do for the calling process."""
     state = current_kernel().state()
-    return bool(state.threads or state.exit_handlers)
+    return bool(state.threads or state.exit_handlers) or current_owners().has_work_at_exit()
 
 
 def shut_down(on_lingering: Callable[[], object]) -> None:
-    """Join the non-daemon threads and call the exit handlers. Call this in the main thread.
+    """Join the non-daemon threads, call the exit handlers and finalize the objects, in the main thread.
 
     An exception of an exit handler fails the test, where CPython would only print it.
 
@@ -59,6 +67,32 @@ def shut_down(on_lingering: Callable[[], object]) -> None:
     handlers, state.exit_handlers = state.exit_handlers, []
     while handlers:
         _call(handlers.pop()[1])
+    _call(partial(current_owners().finalize_at_exit, is_alone=len(state.threads) == 1))
+
+
+class _Wakeup:
+    def __init__(self) -> None:
+        self.event = trio.Event()
+
+    def fire(self) -> bool:
+        self.event.set()
+        return True
+
+
+def clean_up(process: Process) -> None:
+    """Disable the finalizers of a process that has just ended, as soon as its code has stopped."""
+    kernel = current_kernel()
+
+    async def wait_and_release() -> None:
+        await process.done.wait()
+        while threads := kernel.state(process).threads:
+            wakeup = _Wakeup()
+            kernel.threads[id(next(iter(threads)))].exited.waiters[wakeup] = None
+            await wakeup.event.wait()
+        current_owners().release(process)
+
+    if kernel.sim.is_running:  # otherwise the end of the run does it
+        Context().run(kernel.nursery.start_soon, wait_and_release)
 
 
 def _join_threads(on_lingering: Callable[[], object]) -> None:

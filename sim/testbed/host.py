@@ -10,7 +10,7 @@ from __future__ import annotations
 import signal
 import threading
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from inspect import isawaitable, iscoroutinefunction
 from typing import Any, Final, Generic, TypeAlias, TypeVar, overload
@@ -100,6 +100,8 @@ class Program(Generic[T]):
 
     def _on_end(self, process: Process) -> None:
         self._process = None
+        process.was_killed = not self.exited or bool(current_kernel().state(process).threads)
+        shutdown.clean_up(process)
         if process.fatal_signal:
             self.host.log(f"{self.name} is killed by {process.fatal_signal}")
         if self.exited or isinstance(self._result, outcome.Error):
@@ -110,7 +112,8 @@ class Program(Generic[T]):
         self.host._changed.set()
 
     async def _run(self, process: Process) -> None:
-        with suppress(ProcessDied), process.scope:
+        with ExitStack() as stack, suppress(ProcessDied), process.scope:
+            stack.callback(process.done.set)
             process.check()
             if iscoroutinefunction(self._call):
                 await self._run_on_trio(process, self._call)
@@ -195,6 +198,7 @@ class SimulatedHost:
         self.name = name
         self.log = log  # adds an event to the timeline
         self.on_unhandled = on_unhandled  # called with the exception of a program that has no waiter
+        self.is_shared = False  # it has run several programs at once
         self._sim = sim
         self._programs: list[Program[Any]] = []  # unfinished programs
         self._changed = trio.Event()  # set when a program may have to be started
@@ -243,12 +247,17 @@ class SimulatedHost:
 
     def kill_one(self, position: int) -> Callable[[], None] | None:
         """Inject the fault ``kill-process``; see ``ServiceManager``."""
-        if not (children := self._sim.host(self.name).children):
+        if not (running := [one for one in self._programs if one._process is not None]):
             return None
-        program = next(one for one in self._programs if one._process is children[position % len(children)])
+        program = running[position % len(running)]
         release = program._hold()
         program.kill()
         return release
+
+    def position_of(self, process: Process) -> int | None:
+        """Return the argument of ``kill_one`` that selects a process, or None if it is not running here."""
+        running = [one._process for one in self._programs if one._process is not None]
+        return running.index(process) if process in running else None
 
     def terminate(self, grace_ns: int) -> Callable[[], None] | None:
         """Inject the fault ``terminate``; see ``ServiceManager``."""
@@ -275,4 +284,5 @@ class SimulatedHost:
             for program in self._programs:
                 if program._process is None and not program._holds:
                     program._start()
+            self.is_shared |= len(self._sim.host(self.name).children) > 1
             await self._changed.wait()

@@ -12,11 +12,14 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 import trio
+from msgspec.structs import replace
 
 from ..engine.engine import SECOND
 from ..faults.catalog import KINDS, Fault, Schedule, Trait, has_trait
+from ..faults.kind import grace_period
 from ..faults.nemesis import FaultInterval, Nemesis, OperatorInjector
 from ..host_os.kernel import Kernel
+from ..world.host import CURRENT_PROCESS, Process
 from ..world.world import SimWorld
 from .call_site import call_site, describe_call_site
 from .timeline import Timeline, TimelineEvent
@@ -133,7 +136,7 @@ class TestbedNemesis(Nemesis):
 
     def _extend(self, fault: Fault, begin: int) -> None:
         """Note when a fault ends, and when the last message that it delays is due."""
-        delay = fault.amount if has_trait(fault, Trait.ON_SEND) else 0
+        delay = fault.amount if has_trait(fault, Trait.ON_SEND) else grace_period(fault)
         self._busy_until = max(self._busy_until, begin + (fault.duration + delay) * _MS)
 
     def on_io(self, host: str, event: str, peer: str) -> None:
@@ -152,7 +155,7 @@ class TestbedNemesis(Nemesis):
             action = f"{host} calls {call} on {path}{describe_call_site()}"
             if fault.is_before:
                 self._extend(fault, self.sim.engine.now)
-                self._begin_with_cause(fault, f"right before {action}")
+                self._begin_with_cause(fault, f"right before {action}", CURRENT_PROCESS.get(None))
             else:
                 self._fire(fault, "", action)
 
@@ -188,13 +191,13 @@ class TestbedNemesis(Nemesis):
             cause = f"as {fault.host} sends to {peer}" if len(fault.targets) == 1 else ""
             self._begin_with_cause(fault, cause)
             return
-        is_started = False
+        is_started, caller = False, CURRENT_PROCESS.get(None)
 
         def start(_: object = None) -> bool:
             nonlocal is_started
             was_started, is_started = is_started, True
             lag = f"{fault.lag} ms" if fault.lag else "right"
-            return not was_started and self._begin_with_cause(fault, f"{lag} after {action}")
+            return not was_started and self._begin_with_cause(fault, f"{lag} after {action}", caller)
 
         # The event runs only when the program waits. A program that makes two renames in a row does not wait
         # between them, so its next call also starts the fault.
@@ -202,7 +205,14 @@ class TestbedNemesis(Nemesis):
         if when == self.sim.engine.now and fault.event != "receive":
             self._kernel.due_faults.setdefault(fault.host, []).append(start)
 
-    def _begin_with_cause(self, fault: Fault, cause: str) -> bool:
+    def _begin_with_cause(self, fault: Fault, cause: str, caller: Process | None = None) -> bool:
+        """Start a triggered fault. ``caller`` is the process that made the triggering call, if one did."""
+        if fault.kind == "kill-process" and not fault.amount and caller is not None:
+            manager = caller.host.service_manager
+            if manager is not None and fault.targets == (caller.host.name,):
+                if (position := manager.position_of(caller)) is None:
+                    return False  # it has ended in the meantime
+                fault = replace(fault, amount=position + 1)
         self._cause = cause
         try:
             return self._begin(fault)

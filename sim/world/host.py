@@ -78,11 +78,14 @@ class Socket(Protocol):
 class ServiceManager(Protocol):
     """Starts the programs of a host that runs each one in its own process.
 
-    Both methods return the function that allows the programs to restart, or None if none is running.
+    A fault returns the function that allows the programs to restart, or None if none is running.
     """
 
     def kill_one(self, position: int) -> Callable[[], None] | None:
         """Kill the running program at ``position``, from 0, modulo their number."""
+
+    def position_of(self, process: Process) -> int | None:
+        """Return the position of a process among the running programs, or None if it is not one."""
 
     def terminate(self, grace_ns: int) -> Callable[[], None] | None:
         """Send SIGTERM to all programs, and SIGKILL to those that still run after ``grace_ns``."""
@@ -224,6 +227,8 @@ class Process:
         self.number = number
         self.pid = host.pid_at_boot
         self.fatal_signal = ""  # the name of the signal that ended this process alone, if any
+        #: It was a child process, and some of its code was stopped midway by a kill or by its own exit.
+        self.was_killed = False
         #: Called in order once the process is dead. The keys prevent duplicates.
         self.on_end: dict[object, Callable[[], object]] = {}
         self.alive = True

@@ -139,6 +139,11 @@ class SimWorld:
         """True virtual time in seconds."""
         return self.engine.now / 1e9
 
+    @property
+    def is_running(self) -> bool:
+        """Whether the main function of ``run`` has started, and has not yet ended."""
+        return self._nursery is not None
+
     async def sleep(self, seconds: float) -> None:
         """Sleep in true virtual time."""
         await self.engine.sleep(seconds)

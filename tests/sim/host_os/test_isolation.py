@@ -13,7 +13,6 @@ import socket
 import sys
 import threading
 import time
-import weakref
 from collections.abc import Iterator
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
@@ -56,12 +55,6 @@ def test_killed_program_that_collected_garbage_is_finalized_in_the_run(generatio
     assert kill(program) == []
     gc.collect()
     assert os.listdir() == []
-
-
-def test_finalizer_of_a_program_is_not_called_at_exit() -> None:
-    finalizer, _ = run(lambda: weakref.finalize(run, print))
-    assert not finalizer.atexit
-    assert finalizer.detach()
 
 
 def test_run_restores_the_settings_of_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
