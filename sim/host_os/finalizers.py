@@ -126,7 +126,7 @@ class _Callback:
     def __call__(self, /, *args: Any, **options: Any) -> Any:
         call, kernel = partial(self.function, *args, **options), Kernel.current
         if kernel is not None and kernel is self._kernel() and escape_guard.is_guarded_thread():
-            owner = self._owner and self._owner()
+            owner = None if self._owner is None else self._owner()
             if self._owner is None or (owner is _caller() and owner is not None and owner.alive):
                 return call()
             if owner is not None and owner.alive:
@@ -166,7 +166,7 @@ def _call_after_death(function: Callable[[], Any]) -> None:
 
 def _wrap_callback(reference: weakref.ref[Any], owner: Process | None) -> None:
     """Bind the callback of a weak reference to its owner, if it is a program's own code."""
-    function = callback = weakref.ref.__callback__.__get__(reference)  # type: ignore[attr-defined]
+    function = callback = vars(weakref.ref)["__callback__"].__get__(reference)
     while type(function) in (partial, MethodType):
         function = function.func if type(function) is partial else function.__func__
     if type(function) is FunctionType:
@@ -334,7 +334,9 @@ class Owners(trio.abc.Instrument):
         """Return whether ``finalize_at_exit`` may have anything to do for the calling process."""
         self._sort()
         owned = self._of(current_process())
-        return bool(owned.finalizers or any(map(owned.find, ("log handler", "destructor", "buffer"))))
+        return bool(
+            owned.finalizers or owned.find("log handler") or owned.find("destructor") or owned.find("buffer")
+        )
 
     def finalize_at_exit(self, is_alone: bool) -> None:
         """Finalize the objects of the calling process, which is ending normally, and flush its files.

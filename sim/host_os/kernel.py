@@ -160,6 +160,10 @@ class ProcessState:
         self.signalled = WaitQueue()  # fires when a signal is caught or becomes pending
         self.wakeup_descriptor = -1
 
+    def or_signal(self, ready: Callable[[], object]) -> Callable[[], object]:
+        """Return the condition of a wait that a caught signal also ends. It needs the queue ``signalled``."""
+        return lambda: self.caught_signals or ready()
+
     def run_signal_handlers(self) -> None:
         """Call the handlers of the caught signals, lowest number first. Their exceptions propagate."""
         while self.caught_signals:
@@ -377,7 +381,7 @@ def _block_interruptibly(
     state, clock = thread.state, machine_of(thread.process).clock
     began, left = clock.monotonic_ns(), seconds
     while True:
-        woke = thread.call(until, lambda: state.caught_signals or ready(), left, (*queues, state.signalled))
+        woke = thread.call(until, state.or_signal(ready), left, (*queues, state.signalled))
         if not woke or not state.caught_signals:
             return woke
         state.run_signal_handlers()

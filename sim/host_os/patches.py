@@ -198,6 +198,8 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "signal.sigwait": signals.wait,
     "signal.raise_signal": signals.raise_signal,
     "os.kill": signals.kill,
+    "os.killpg": lambda group, number: signals.kill(-group, number),
+    "os.getpgid os.getpgrp os.getsid": signals.group_of,
     "trio.open_signal_receiver": signals.open_receiver,
     "atexit.unregister": _When(_is_exit_handler_of_a_program, shutdown.unregister),
     "weakref.finalize.__init__": finalizers.create_finalizer,

@@ -19,10 +19,10 @@ __all__ = ["unlisted_calls"]
 _ALLOWED: Final = {
     "os": """
         WCOREDUMP WEXITSTATUS WIFCONTINUED WIFEXITED WIFSIGNALED WIFSTOPPED WSTOPSIG WTERMSIG confstr ctermid
-        device_encoding fspath getegid geteuid getgid getgrouplist getgroups getloadavg getlogin getpgid
-        getpgrp getpriority getresgid getresuid getsid getuid major makedev minor putenv register_at_fork
-        sched_get_priority_max sched_get_priority_min sched_getparam sched_getscheduler sched_rr_get_interval
-        strerror sysconf unsetenv waitstatus_to_exitcode
+        device_encoding fspath getegid geteuid getgid getgrouplist getgroups getloadavg getlogin getpriority
+        getresgid getresuid getuid major makedev minor putenv register_at_fork sched_get_priority_max
+        sched_get_priority_min sched_getparam sched_getscheduler sched_rr_get_interval strerror sysconf
+        unsetenv waitstatus_to_exitcode
     """,
     "time": "clock_getres get_clock_info gmtime localtime mktime strftime strptime tzset",
     "signal": "default_int_handler getitimer strsignal",

@@ -27,8 +27,8 @@ from .kernel import ProcessState, block, current_kernel, current_process, os_err
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
-    "SIGKILL", "get_handler", "kill", "open_receiver", "pause", "pending", "raise_signal", "run_as_main",
-    "send", "set_handler", "set_mask", "set_wakeup_descriptor", "wait",
+    "SIGKILL", "get_handler", "group_of", "kill", "open_receiver", "pause", "pending", "raise_signal",
+    "run_as_main", "send", "set_handler", "set_mask", "set_wakeup_descriptor", "wait",
 ]  # fmt: skip
 
 T = TypeVar("T")
@@ -146,13 +146,22 @@ def kill(pid: int, number: int, /) -> None:
         refuse("os.kill(-1)", "signals to all processes are not simulated")
     if pid == _INIT_PID:  # it exists, and ignores every signal
         return
-    wanted = abs(pid) or caller.pid
-    target = next((one for one in (caller, *caller.host.children) if one.pid == wanted), None)
-    if target is None:
-        raise os_error(errno.ESRCH)
+    target = _find(caller, abs(pid))
     if number:
         send(target, number)
         _handle_now()
+
+
+def _find(caller: Process, pid: int) -> Process:
+    for process in (caller, *caller.host.children):
+        if pid in (0, process.pid):
+            return process
+    raise os_error(errno.ESRCH)
+
+
+def group_of(pid: int = 0) -> int:
+    """Stand in for ``os.getpgid``, ``os.getpgrp`` and ``os.getsid``."""
+    return pid if pid == _INIT_PID else _find(system_call(), index(pid)).pid
 
 
 def raise_signal(number: int, /) -> None:

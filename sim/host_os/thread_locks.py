@@ -92,7 +92,13 @@ class LockTable:
             kernel.preemptor.at_call(thread, caller, call)
 
     def wait(
-        self, subject: Any, attempt: Callable[[], bool], seconds: float | None, is_with: bool = False
+        self,
+        subject: Any,
+        attempt: Callable[[], bool],
+        seconds: float | None,
+        is_with: bool = False,
+        *,
+        is_interruptible: bool = True,
     ) -> bool:
         """Repeat ``attempt``, which has just failed, when the lock or queue changes. False is a timeout."""
         key, thread, clock = id(subject), self.kernel.thread, machine_of(current_process()).clock
@@ -110,16 +116,22 @@ class LockTable:
                     f"{type(subject).__name__}.{'get' if type(subject) is _Queue else 'acquire'}", bool, left
                 )
             else:
+                state, handles_signals = thread.state, is_interruptible and thread.thread is thread.main
                 try:
                     self._blocked[thread] = has_changed
                     if left is None and key in self.held:
                         self.begin_wait(thread, subject, is_with)
-                    thread.give_way(until, has_changed, left, (changed,))
+                    if handles_signals:
+                        thread.give_way(until, state.or_signal(has_changed), left, (changed, state.signalled))
+                    else:
+                        thread.give_way(until, has_changed, left, (changed,))
                 finally:
                     del self._blocked[thread]
                     self.awaited.pop(thread, None)
                     if not changed.waiters and not has_changed():
                         del self._queues[key]
+                if handles_signals:
+                    state.run_signal_handlers()
             if attempt():
                 return True
 
@@ -328,8 +340,11 @@ def _acquire(table: LockTable, lock: Any, caller: FrameType, seconds: float | No
             return False
         has_foreign_holder = not (is_signal or id(lock) in table.held or lock in table.created)
         if not (has_foreign_holder and real(lock, True, _FOREIGN_SECONDS)):
+            # A signal interrupts neither the end of ``Condition.wait`` nor the wait for a lock in C code.
+            is_python = name != "_acquire_restore" and ORIGINS[caller.f_globals.get("__name__")] != SIMULATOR
             try:
-                if not table.wait(lock, partial(real, lock, False), seconds, is_with):
+                attempt = partial(real, lock, False)
+                if not table.wait(lock, attempt, seconds, is_with, is_interruptible=is_python):
                     return False
             except ProcessDied:
                 if name != "_acquire_restore":

@@ -174,7 +174,7 @@ def run(function: Callable[..., Awaitable[T]], *args: Any, **_: object) -> T:
     if thread is None:
         raise RuntimeError("this is a blocking function; call it from a thread")
     if thread.thread is thread.main:
-        return thread.call(signals.run_as_main, function, *args)
+        function = partial(signals.run_as_main, function)
     return thread.call(function, *args)
 
 

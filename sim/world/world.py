@@ -13,6 +13,7 @@ import random
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from contextvars import copy_context
+from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
 import trio
@@ -206,7 +207,7 @@ class SimWorld:
         context = copy_context()
         context.run(CURRENT_PROCESS.set, process)
         context.run(CURRENT_WORLD.set, process.world)
-        context.run(self._nursery.start_soon, run, process, name=task_name)
+        context.run(partial(self._nursery.start_soon, name=task_name), run, process)
         return process
 
     def end_process(self, process: Process, fatal_signal: str = "") -> None:

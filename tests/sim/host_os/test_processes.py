@@ -46,6 +46,7 @@ def test_programs_of_a_host_have_their_own_pid_directory_and_handlers() -> None:
         assert await host.run(os.getcwd) == "/data"
         assert await host.run(signal.getsignal, signal.SIGTERM) is signal.SIG_DFL
         await host.run(os.kill, pid, 0)
+        assert await host.run(os.getpgid, pid) == pid
         with pytest.raises(ProcessLookupError):
             await world.host("b").run(os.kill, pid, 0)
         await other.wait()
