@@ -334,9 +334,8 @@ class Owners(trio.abc.Instrument):
         """Return whether ``finalize_at_exit`` may have anything to do for the calling process."""
         self._sort()
         owned = self._of(current_process())
-        return bool(
-            owned.finalizers or owned.find("log handler") or owned.find("destructor") or owned.find("buffer")
-        )
+        roles: tuple[_Role, ...] = "log handler", "destructor", "buffer"
+        return bool(owned.finalizers) or any(map(owned.find, roles))
 
     def finalize_at_exit(self, is_alone: bool) -> None:
         """Finalize the objects of the calling process, which is ending normally, and flush its files.
