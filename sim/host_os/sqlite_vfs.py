@@ -47,10 +47,10 @@ _IOERR_FSTAT, _IOERR_DELETE, _IOERR_SHMSIZE, _IOERR_DELETE_NOENT, _IOERR_CORRUPT
 )
 _LOCK_NONE, _LOCK_SHARED, _LOCK_RESERVED, _LOCK_PENDING, _LOCK_EXCLUSIVE = range(5)
 _OPEN_READONLY, _OPEN_READWRITE, _OPEN_CREATE, _OPEN_DELETEONCLOSE, _OPEN_EXCLUSIVE = 1, 2, 4, 8, 16
-_OPEN_MAIN_DB, _OPEN_MAIN_JOURNAL, _OPEN_SUPER_JOURNAL = 0x100, 0x800, 0x4000
-_OPEN_SHAREDCACHE, _OPEN_WAL = 0x20000, 0x80000
+_OPEN_MAIN_DB, _OPEN_MAIN_JOURNAL, _OPEN_SUPER_JOURNAL, _OPEN_WAL = 0x100, 0x800, 0x4000, 0x80000
 _SHM_UNLOCK, _SHM_EXCLUSIVE = 1, 8
 _ACCESS_EXISTS, _ACCESS_READWRITE = 0, 1
+_MUTEX_STATIC_OPEN: Final = 4
 _FCNTL_HAS_MOVED: Final = 20
 _IOCAP_POWERSAFE_OVERWRITE: Final = 0x1000
 
@@ -258,8 +258,8 @@ class _Vfs:
 
     current: _Vfs | None = None
 
-    def __init__(self, kernel: Kernel) -> None:
-        self.kernel = kernel
+    def __init__(self, kernel: Kernel, library: ctypes.CDLL) -> None:
+        self.kernel, self._library = kernel, library
         self.entropy = stream(kernel.sim.seed, "sqlite")
         self.shared: dict[Node, _Shared] = {}
         #: By host and path, the last closed journal whose removal is a commit.
@@ -271,8 +271,19 @@ class _Vfs:
     def process(self) -> Process:
         return current_process()
 
+    def _is_opening_shared_cache(self) -> bool:
+        """Return whether SQLite holds the mutex that it takes only for this. The flags do not tell.
+
+        All hosts would share the cache of one path.
+        """
+        mutex = c_void_p(self._library.sqlite3_mutex_alloc(_MUTEX_STATIC_OPEN))
+        if self._library.sqlite3_mutex_try(mutex) != _OK:
+            return True
+        self._library.sqlite3_mutex_leave(mutex)
+        return False
+
     def open(self, name: bytes | None, address: int, flags: int, flags_out: Any) -> None:
-        if flags & _OPEN_SHAREDCACHE and flags & _OPEN_MAIN_DB and name is not None:
+        if flags & _OPEN_MAIN_DB and self._is_opening_shared_cache():
             refuse("SQLite's shared-cache mode", "it is simulated only for in-memory databases; use WAL")
         path = f"/tmp/etilqs_{next(self._temporary_files)}" if name is None else os.fsdecode(name)
         mode = os.O_RDWR if flags & _OPEN_READWRITE else os.O_RDONLY
@@ -441,7 +452,7 @@ def load_library() -> ctypes.CDLL | None:
     """Return the library that ``sqlite3`` uses, or None if the interpreter hides its symbols."""
     try:
         library = ctypes.CDLL(getattr(_sqlite3, "__file__", None))  # None: the executable
-        library.sqlite3_vfs_find.restype = c_void_p
+        library.sqlite3_vfs_find.restype = library.sqlite3_mutex_alloc.restype = c_void_p
     except (AttributeError, OSError, TypeError):
         return None
     _C_VFS.dynamic_loading = _CVfs.from_address(library.sqlite3_vfs_find(None)).dynamic_loading
@@ -453,7 +464,7 @@ def activate(library: ctypes.CDLL) -> None:
     if _Vfs.current is not None:
         return
     kernel = current_kernel()
-    _Vfs.current = _Vfs(kernel)
+    _Vfs.current = _Vfs(kernel, library)
     default = _CVfs.from_address(library.sqlite3_vfs_find(None))
     # ``ATTACH 'file:name?vfs=unix'`` would open a real file, so the real VFSs lose their names. Other
     # threads still get the default one. "memdb" has no files, and ``deserialize`` needs it.
