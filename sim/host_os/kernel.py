@@ -156,6 +156,7 @@ class ProcessState:
         self.pending_signals: set[int] = set()  # they arrived while they were blocked
         self.caught_signals: dict[int, Callable[..., object]] = {}  # their handlers have yet to run
         self.has_caught_signal = False
+        self.defers_handlers = False  # the main thread is in C code, whose callbacks are not the program's
         self.handled_signals = 0  # how many handlers have run
         self.signalled = WaitQueue()  # fires when a signal is caught or becomes pending
         self.wakeup_descriptor = -1
@@ -166,7 +167,7 @@ class ProcessState:
 
     def run_signal_handlers(self) -> None:
         """Call the handlers of the caught signals, lowest number first. Their exceptions propagate."""
-        while self.caught_signals:
+        while self.caught_signals and not self.defers_handlers:
             number = min(self.caught_signals)
             self.handled_signals += 1
             self.caught_signals.pop(number)(number, sys._getframe(1))
@@ -369,7 +370,7 @@ def block(call: str, ready: Callable[[], object], seconds: float | None, *queues
             "it would block every task; await instead, use trio.to_thread.run_sync, or give the host a plain"
             " function",
         )
-    if thread.thread is thread.main:
+    if thread.thread is thread.main and not thread.state.defers_handlers:
         return _block_interruptibly(thread, ready, seconds, queues)
     return thread.call(until, ready, seconds, queues)
 

@@ -3,7 +3,7 @@
 Each method is a system call. It also holds a simulated lock of the connection: a thread gives up the turn in
 a callback while SQLite holds the connection's real mutex, and no other thread may wait for that mutex.
 
-A connection ends with its process. It is then closed without I/O, which releases its file locks.
+A connection ends with its process. After a kill, it is closed without I/O, which releases its file locks.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from urllib.parse import parse_qsl, quote, unquote
 from ..engine.escape_guard import is_guarded_thread, refuse
 from ..world.host import Process, ProcessDied
 from . import sqlite_trusted, sqlite_vfs
-from .kernel import Kernel, WaitQueue, block, current_kernel, system_call
+from .kernel import Kernel, WaitQueue, block, current_kernel, current_process, system_call
 from .sqlite_vfs import pending
 from .threads import sleep
 
@@ -37,6 +37,7 @@ _RealCursor: Any = sqlite3.Cursor
 _PARAMETERS: Final = (
     "timeout", "detect_types", "isolation_level", "check_same_thread", "factory", "cached_statements", "uri",
 )  # fmt: skip
+_IMMUTABLE_TYPE: Final = 1 << 8  # the flag of a class in C; the escape guard refuses its connections
 _DEFAULT_TIMEOUT: Final = 5.0
 _BUSY_POLL_SECONDS: Final = 0.005
 #: The methods that a trusted connection repeats while the database is locked.
@@ -111,6 +112,9 @@ class _Session:
         self._creator = (current_kernel().thread, threading.get_ident()) if checks_thread else None
         self._handle = process.next_handle()
         process.sockets[self._handle] = self
+        handlers = current_kernel().state().exit_handlers
+        if _EXIT_HANDLER not in handlers:
+            handlers.insert(0, _EXIT_HANDLER)  # the last one to run
 
     def check_caller(self, process: Process) -> None:
         if process is not self.process and self.process.alive:
@@ -122,16 +126,24 @@ class _Session:
         """Call a function of the C module under the lock, and raise what its callbacks could not raise."""
         self.mutex.acquire()
         was_expected, pending.is_expected = pending.is_expected, True
-        was_alive = self.process.alive
+        was_alive, thread = self.process.alive, current_kernel().thread
+        # CPython runs signal handlers after the C function has returned. They must not abort its I/O.
+        state = thread.state if thread is not None and thread.thread is thread.main else None
+        if state is not None:
+            was_deferring, state.defers_handlers = state.defers_handlers, True
         try:
             return function(*args, **options)
         finally:
             error, pending.error, pending.is_expected = pending.error, None, was_expected
             self.mutex.release()
+            if state is not None:
+                state.defers_handlers = was_deferring
             if error is not None:
                 raise error from None
             if was_alive and not self.process.alive:  # the C module swallows the errors of user functions
                 raise ProcessDied(self.process.host.name) from None
+            if state is not None:
+                state.run_signal_handlers()
 
     def call_until_free(self, function: Callable[..., Any], /, *args: Any) -> Any:
         """Like ``call``. A trusted SQLite would wait for a locked database in real time, so this retries."""
@@ -160,13 +172,29 @@ class _Session:
     def _close_without_io(self) -> None:
         saved, pending.error = pending.error, ProcessDied()
         try:
-            for cursor in list(self.cursors.values()):  # an unfinished statement would keep the files open
-                _close_cursor(cursor)
-            if (connection := self._connection()) is not None:
-                with suppress(sqlite3.Error):
-                    _RealConnection.close(connection)
+            self.close()
         finally:
             pending.error = saved
+
+    def close(self) -> None:
+        """Close the connection and its cursors. The caller holds the lock."""
+        for cursor in list(self.cursors.values()):  # an unfinished statement would keep the files open
+            _close_cursor(cursor)
+        if (connection := self._connection()) is not None:
+            with suppress(sqlite3.Error):
+                _RealConnection.close(connection)
+
+
+def _close_at_exit() -> None:
+    """Close the connections of a program that ends normally, as CPython does. That checkpoints a WAL."""
+    if len(current_kernel().state().threads) > 1:  # a daemon thread may still use them
+        return
+    for session in list(current_process().sockets.values()):
+        if isinstance(session, _Session):
+            session.call(session.close)
+
+
+_EXIT_HANDLER: Final = (_close_at_exit, _close_at_exit)
 
 
 def _close_cursor(cursor: Any) -> None:
@@ -228,7 +256,7 @@ class _CursorMethods:
         if session is None:
             _RealCursor.__init__(self, connection)
             return
-        session.check_caller(system_call())
+        session.check_caller(current_process())
         session.call(_RealCursor.__init__, self, connection)
         vars(self)["_tercet_session"], session.cursors[id(self)] = session, self
 
@@ -304,7 +332,7 @@ class _ConnectionMethods:
     __slots__ = ()
     _tercet_session: _Session | None = None
     _close, _exit = _system_call(_RealConnection.close), _system_call(_RealConnection.__exit__)
-    _open_blob = _system_call(_RealConnection.blobopen)
+    _cursor, _open_blob = _system_call(_RealConnection.cursor), _system_call(_RealConnection.blobopen)
 
     def __init__(self, database: Any, *args: Any, **options: Any) -> None:
         if not _is_simulated() or len(args) > len(_PARAMETERS) or options.keys() & _PARAMETERS[: len(args)]:
@@ -328,7 +356,7 @@ class _ConnectionMethods:
 
     def cursor(self, factory: Any = _RealCursor) -> Any:
         is_default = factory is _RealCursor and _session_of(self) is not None
-        return _RealConnection.cursor(self, Cursor if is_default else factory)
+        return _ConnectionMethods._cursor(self, Cursor if is_default else factory)
 
     def execute(self, /, *args: Any) -> Any:
         return _ConnectionMethods.cursor(self).execute(*args)
@@ -414,7 +442,7 @@ def simulated_subclasses() -> Iterator[None]:
     originals = {}
     for real, methods in ((_RealConnection, _ConnectionMethods), (_RealCursor, _CursorMethods)):
         for kind in real.__subclasses__():
-            if not issubclass(kind, methods):
+            if not (issubclass(kind, methods) or kind.__flags__ & _IMMUTABLE_TYPE):
                 bases = originals[kind] = kind.__bases__
                 kind.__bases__ = (*bases[: bases.index(real)], methods, *bases[bases.index(real) :])
     try:

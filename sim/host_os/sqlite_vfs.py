@@ -387,8 +387,9 @@ def _callback(method: Callable[..., int | None], failure: int | None, *arguments
 
 def _randomness(vfs: int, size: int, buffer: int) -> int:
     """Seed SQLite's generator. It must not give up the turn, because SQLite holds a global mutex."""
-    current = _Vfs.current
-    ctypes.memmove(buffer, os.urandom(size) if current is None else current.entropy.randbytes(size), size)
+    current = _Vfs.current  # None if the run has ended since another real thread made this call
+    seed = os.urandom(size) if current is None else current.entropy.getrandbits(8 * size).to_bytes(size)
+    ctypes.memmove(buffer, seed, size)
     return size
 
 

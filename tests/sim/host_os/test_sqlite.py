@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import signal
 import sqlite3
 import subprocess
 import sys
@@ -281,6 +282,63 @@ def test_collection_by_another_host_releases_the_locks_of_a_connection(journal: 
         return await running.wait()
 
     assert SimulatedWorld(1).run(test) == [1, 2]
+
+
+@both_journals
+@pytest.mark.parametrize("seed", range(4))
+def test_kills_of_one_process_do_not_harm_another(journal: str, seed: int) -> None:
+    acknowledged: list[int] = []
+
+    def insert(count: int) -> None:
+        db = open_table(journal, timeout=100)
+        db.execute("pragma cache_size = 1")  # so that a transaction changes the files before its commit
+        for _ in range(count):
+            rows = db.execute("insert into t values (null, random(), randomblob(20000)) returning key")
+            acknowledged.extend(key for (key,) in rows.fetchall())
+            time.sleep(0.02)
+
+    def check() -> None:
+        db = open_table(journal)
+        assert db.execute("pragma integrity_check").fetchall() == [("ok",)]
+        assert set(keys(db)) >= set(acknowledged)
+
+    async def test(world: SimulatedWorld) -> None:
+        host = world.host("app")
+        await host.run(insert, 1)
+        survivor, victim = host.start(insert, 20), host.start(insert, 2)
+        for _ in range(4):
+            await trio.sleep(world.random.uniform(0, 0.004))
+            victim.kill()
+            await trio.sleep(0.1)
+        await survivor.wait()
+        await victim.wait()
+        assert victim.starts > 1
+        await host.run(check)
+
+    SimulatedWorld(seed).run(test)
+
+
+def test_program_that_ends_without_closing_checkpoints_its_wal() -> None:
+    def program() -> None:
+        open_table("WAL")
+
+    async def test(world: SimulatedWorld) -> Any:
+        await world.host("app").run(program)
+        return await world.host("app").run(lambda: os.listdir())
+
+    assert SimulatedWorld(1).run(test) == ["db"]
+
+
+def test_signal_handler_runs_after_the_commit_in_progress() -> None:
+    def program() -> list[int]:
+        db = open_table()
+        signal.signal(signal.SIGTERM, signal.default_int_handler)
+        threading.Timer(0.0001, os.kill, [os.getpid(), signal.SIGTERM]).start()
+        with pytest.raises(KeyboardInterrupt):
+            db.execute("insert into t values (null, 7, '')")
+        return keys(db)
+
+    assert run(program)[0] == [7]
 
 
 def test_trio_task_can_commit() -> None:
