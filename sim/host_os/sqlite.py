@@ -418,7 +418,7 @@ class _StandIn(ABCMeta):
         return type.__subclasscheck__(cls.__bases__[-1] if cls in (Connection, Cursor) else cls, subclass)
 
 
-class Connection(_ConnectionMethods, sqlite3.Connection, metaclass=_StandIn):  # type: ignore[misc]
+class Connection(_ConnectionMethods, sqlite3.Connection, metaclass=_StandIn):
     """Stands in for ``sqlite3.Connection``."""
 
     __module__ = "sqlite3"

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import os
 import queue
 import threading
 import time
@@ -62,37 +64,58 @@ async def test_persist_queue_loses_the_item_in_progress_in_a_kill(world: Simulat
     await queue_keeps_items(world, lambda: persistqueue.Queue("jobs", chunksize=5), workers=1)
 
 
+def open_acknowledged_queue(*, syncs_directory: bool) -> Any:
+    jobs = persistqueue.SQLiteAckQueue("jobs", multithreading=True)
+    if syncs_directory:  # persist-queue creates "jobs", but does not sync its parent
+        os.fsync(parent := os.open(".", os.O_RDONLY))
+        os.close(parent)
+    return jobs
+
+
+@finds(AssertionError, "are lost", faults_max=1)
+@tercet.simulate(faults="power-cut", seeds=100)
+async def test_persist_queue_loses_its_new_directory_in_a_power_cut(world: SimulatedWorld) -> None:
+    await queue_keeps_items(world, lambda: open_acknowledged_queue(syncs_directory=False), workers=2)
+
+
 @tercet.simulate(faults="kill,power-cut", seeds=100)
 async def test_persist_queue_with_acknowledgments_survives_crashes(world: SimulatedWorld) -> None:
-    await queue_keeps_items(
-        world, lambda: persistqueue.SQLiteAckQueue("jobs", multithreading=True), workers=2
-    )
+    await queue_keeps_items(world, lambda: open_acknowledged_queue(syncs_directory=True), workers=2)
 
 
 async def queuelib_keeps_items(world: SimulatedWorld, kind: Any) -> None:
     added: list[bytes] = []
+    found: set[bytes] = set()
 
-    def program() -> set[bytes]:
+    def program() -> None:
         items = kind("items")
         while len(added) < 20:
             items.push(item := b"%d" % len(added))
             added.append(item)
             time.sleep(0.05)
-        found = set(iter(items.pop, None))
+        for item in iter(items.peek, None):  # a crash inside ``pop`` may remove the item
+            found.add(item)
+            items.pop()
         items.close()
-        return found
 
-    assert set(await world.host("app").run(program)) >= set(added), "items are lost"
+    await world.host("app").run(program)
+    assert found >= set(added), "items are lost"
 
 
-@finds(AssertionError, "are lost", faults_max=1)
+@finds((AssertionError, json.JSONDecodeError), "are lost|Expecting value", faults_max=1)
 @tercet.simulate(faults="kill", seeds=100)
 async def test_queuelib_disk_queue_loses_items_in_a_kill(world: SimulatedWorld) -> None:
     await queuelib_keeps_items(world, queuelib.FifoDiskQueue)
 
 
-@tercet.simulate(faults="kill,power-cut", seeds=100)
-async def test_queuelib_sqlite_queue_survives_crashes(world: SimulatedWorld) -> None:
+@tercet.simulate(faults="kill", seeds=100)
+async def test_queuelib_sqlite_queue_survives_kills(world: SimulatedWorld) -> None:
+    await queuelib_keeps_items(world, queuelib.queue.FifoSQLiteQueue)
+
+
+@finds(AssertionError, "are lost", faults_max=1)
+@tercet.simulate(faults="power-cut", seeds=100)
+async def test_queuelib_sqlite_queue_loses_its_last_item_in_a_power_cut(world: SimulatedWorld) -> None:
     await queuelib_keeps_items(world, queuelib.queue.FifoSQLiteQueue)
 
 
