@@ -172,7 +172,7 @@ def chown(path: Any, uid: int, gid: int, *, dir_fd: int | None = None, follow_sy
     _change(system, node, "chown", mode=mode, uid=new_uid, gid=new_gid)
 
 
-def _nanoseconds(seconds: float) -> int:
+def _nanoseconds(seconds: Any) -> int:
     if not isinstance(seconds, float):
         return operator.index(seconds) * SECOND
     fraction, whole = math.modf(seconds)

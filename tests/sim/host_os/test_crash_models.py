@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import random
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -179,6 +180,35 @@ def test_mode_is_durable_only_after_fsync(model: Model) -> None:
 
     assert outcomes(model, lambda: os.chmod("a", 0o600), mode) == {0o644, 0o600}
     assert outcomes(model, change_and_sync, mode) == {0o600}
+
+
+@pytest.mark.parametrize("model", MODELS)
+def test_power_cut_after_random_calls_leaves_a_tree_with_every_file_that_was_never_removed(
+    model: Model,
+) -> None:
+    rng, history = random.Random(1), list[str]()
+    names = ["a", "b", "d", "e", "d/a", "d/e", "e/a", "e/d", "d/e/a"]
+
+    def program() -> None:
+        os.makedirs("d/e")
+        os.sync()
+        history[:] = [contents(".")]
+        for _ in range(25):
+            old, new = rng.sample(names, 2)
+            calls: list[tuple[Any, ...]] = (
+                [(os.rename, old, new), (os.rename, old, new), (os.rmdir, old), (sync, old), (sync, ".")]
+                + [(os.mkdir, new)] * (model == "common")  # under "posix", a lost directory takes its files
+            )
+            call, *args = rng.choice(calls)
+            with suppress(OSError):
+                call(*args)
+                history.append(contents("."))
+
+    def is_sound(directory: str) -> bool:
+        found = contents(directory)
+        return found in history if model == "common" else found.count("=old") == 1
+
+    assert outcomes(model, program, is_sound) == {True}
 
 
 def test_power_cut_restores_link_counts_and_used_space() -> None:
