@@ -7,9 +7,10 @@ first, so the real one is never contended.
 
 from __future__ import annotations
 
+import errno
 import io
 import threading
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
@@ -25,13 +26,22 @@ def _locked(base: type) -> type:
     def wrap(inherited: Any) -> Any:
         def method(self: Any, *args: Any) -> Any:
             with self._lock:
-                return inherited(self, *args)
+                try:
+                    return inherited(self, *args)
+                except BlockingIOError as error:  # the C code takes the number from the real ``errno``
+                    error.errno, error.args = errno.EAGAIN, (errno.EAGAIN, *error.args[1:])
+                    raise
 
         return method
 
-    return type(
-        base.__name__, (base,), {name: wrap(getattr(base, name)) for name in _METHODS if name in vars(base)}
-    )
+    def describe(self: Any) -> str:
+        return f"<_io.{base.__repr__(self)[1:]}"  # type: ignore[call-arg]
+
+    def reduce(self: Any, protocol: int) -> NoReturn:
+        raise TypeError(f"cannot pickle '_io.{base.__name__}' object")
+
+    methods = {name: wrap(getattr(base, name)) for name in _METHODS if name in vars(base)}
+    return type(base.__name__, (base,), methods | {"__repr__": describe, "__reduce_ex__": reduce})
 
 
 _Reader, _Writer, _Random = map(_locked, (io.BufferedReader, io.BufferedWriter, io.BufferedRandom))

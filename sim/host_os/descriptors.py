@@ -13,7 +13,7 @@ import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from operator import index
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from ..engine.escape_guard import harness, is_guarded_thread, refuse
 from ..world.host import CURRENT_PROCESS, Process
@@ -23,10 +23,32 @@ from .pipes import Pipe, PipeEnd
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
-    "close", "close_range", "control", "control_device", "copy_file_range", "dup", "dup2", "find",
-    "get_inheritable", "isatty", "no_terminal", "number_of", "pipe", "read", "read_into", "release",
-    "require_standard_stream", "scatter", "sendfile", "set_blocking", "set_inheritable", "writable_view",
-    "write", "write_parts",
+    "close",
+    "close_range",
+    "control",
+    "control_device",
+    "copy_file_range",
+    "dup",
+    "dup2",
+    "find",
+    "get_inheritable",
+    "is_standard_stream",
+    "isatty",
+    "no_terminal",
+    "number_of",
+    "pipe",
+    "read",
+    "read_into",
+    "refuse_real",
+    "release",
+    "require_standard_stream",
+    "scatter",
+    "sendfile",
+    "set_blocking",
+    "set_inheritable",
+    "writable_view",
+    "write",
+    "write_parts",
 ]  # fmt: skip
 
 _F_DUPFD, _F_GETFD, _F_SETFD, _F_GETFL, _F_SETFL = range(5)
@@ -60,19 +82,28 @@ def find(descriptor: Any) -> Description:
     return current_kernel().find(descriptor)
 
 
-def require_standard_stream(call: str, descriptor: int) -> None:
-    """Refuse a change through a real descriptor, unless that refers to standard output or error.
-
-    Raises:
-        OSError: EBADF, if the descriptor is not open.
-    """
+def is_standard_stream(descriptor: int) -> bool:
+    """Return whether a real descriptor refers to standard output or error. Raise EBADF if it is closed."""
     with harness():
         found = os.fstat(descriptor)
         for stream in (sys.stdout, sys.stderr, 1, 2):
             with suppress(OSError, TypeError, ValueError):  # a stream can be closed or have no descriptor
                 if os.path.samestat(found, os.fstat(number_of(stream))):
-                    return
+                    return True
+    return False
+
+
+def refuse_real(call: str, descriptor: int) -> NoReturn:
+    """Refuse a call on a real descriptor. Raise EBADF instead if that is closed."""
+    with harness():
+        os.fstat(descriptor)
     refuse(f"{call}({descriptor})", "the descriptor is real; open it inside the simulation")
+
+
+def require_standard_stream(call: str, descriptor: int) -> None:
+    """Refuse a change through a real descriptor, unless that refers to standard output or error."""
+    if not is_standard_stream(descriptor):
+        refuse_real(call, descriptor)
 
 
 # -- data -----------------------------------------------------------------------------------------
@@ -153,8 +184,7 @@ def write_parts(descriptor: int, buffers: Sequence[Any]) -> int:
 def _copy(call: str, source: int, target: int, count: int, offsets: tuple[int | None, int | None]) -> int:
     """Copy from a file, which may be real, and return the number of bytes. None selects a file's position."""
     if target < FIRST_DESCRIPTOR:
-        os.fstat(target)
-        refuse(f"{call}({target})", "the descriptor is real; open it inside the simulation")
+        refuse_real(call, target)
     destination: Any = find(target)
     file: Any = current_kernel().find(source) if source >= FIRST_DESCRIPTOR else None
     if index(count) < 0 or any(index(offset) < 0 for offset in offsets if offset is not None):

@@ -1,4 +1,7 @@
-"""Stand-ins for ``open`` and ``io.FileIO``. The layers above the raw file are the standard library's."""
+"""Stand-ins for ``open``, ``io.FileIO`` and the calls that take an offset.
+
+The layers above the raw file are the standard library's.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import wraps
 from operator import index
+from types import FrameType
 from typing import Any, Final
 
 from ..engine.escape_guard import harness, is_guarded_thread, refuse
@@ -31,17 +35,26 @@ from .kernel import (
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["FileIO", "adopt_subclasses", "open_code", "open_file", "read_into_at"]
+__all__ = [
+    "FileIO", "adopt_subclasses", "advise", "allocate", "is_importer", "open_code", "open_file",
+    "read_into_at", "write_at", "write_parts_at",
+]  # fmt: skip
 
 _MODE_FLAGS: Final = {
     "r": 0, "w": os.O_CREAT | os.O_TRUNC, "a": os.O_CREAT | os.O_APPEND, "x": os.O_CREAT | os.O_EXCL,
 }  # fmt: skip
 _O_CLOEXEC: Final = getattr(os, "O_CLOEXEC", 0)
+_ADVICE_MAX: Final = 5  # POSIX_FADV_NOREUSE
 _READ_ALL_BYTES: Final = 1 << 30
 #: The import system reads and writes its own files with ``_io.FileIO``.
 _IMPORTERS: Final = ("importlib._bootstrap", "_frozen_importlib", "zipimport")
 _RealFileIO: Any = io.FileIO
 _real_open = open
+
+
+def is_importer(frame: FrameType) -> bool:
+    """Return whether a frame belongs to the import system."""
+    return str(frame.f_globals.get("__name__")).startswith(_IMPORTERS)
 
 
 class _FileIOType(ABCMeta):
@@ -85,12 +98,13 @@ class _State:
 class FileIO(_RealFileIO, metaclass=_FileIOType):  # type: ignore[misc]
     """Stands in for ``io.FileIO``. An instance is real if it is opened outside a run or reads a real file."""
 
+    __module__ = "_io"
     __slots__ = ()  # the layout of the base class, which ``adopt_subclasses`` needs
     _simulated: Any = None
 
     def __init__(self, file: Any, mode: str = "r", closefd: bool = True, opener: Any = None) -> None:
         is_simulated = Kernel.current is not None and is_guarded_thread()
-        if not is_simulated or sys._getframe(1).f_globals.get("__name__", "").startswith(_IMPORTERS):
+        if not is_simulated or is_importer(sys._getframe(1)):
             self._simulated = None
             _RealFileIO.__init__(self, file, mode, closefd, opener)
             return
@@ -362,6 +376,37 @@ def read_into_at(descriptor: int, buffers: Sequence[Any], offset: int, flags: in
     if flags:
         refuse("os.preadv", "its flags are not simulated")
     return descriptors.scatter(buffers, lambda size: find_file(descriptor).read_at(size, offset))
+
+
+def _file_to_change(call: str, descriptor: int) -> OpenFile:
+    if index(descriptor) < FIRST_DESCRIPTOR:
+        descriptors.refuse_real(call, descriptor)
+    return find_file(descriptor)
+
+
+def write_at(descriptor: int, data: Any, offset: int) -> int:
+    """Stand in for ``os.pwrite``."""
+    payload = bytes(memoryview(data))
+    return _file_to_change("os.pwrite", descriptor).write_at(payload, index(offset))
+
+
+def write_parts_at(descriptor: int, buffers: Sequence[Any], offset: int, flags: int = 0) -> int:
+    """Stand in for ``os.pwritev``."""
+    if flags:
+        refuse("os.pwritev", "its flags are not simulated")
+    return write_at(descriptor, b"".join(buffers), offset)
+
+
+def allocate(descriptor: int, offset: int, length: int) -> None:
+    """Stand in for ``os.posix_fallocate``."""
+    _file_to_change("os.posix_fallocate", descriptor).allocate(offset, length)
+
+
+def advise(descriptor: int, offset: int, length: int, advice: int) -> None:
+    """Stand in for ``os.posix_fadvise``. Linux is free to ignore the advice."""
+    find_file(descriptor)
+    if length < 0 or not 0 <= advice <= _ADVICE_MAX:
+        raise os_error(errno.EINVAL)
 
 
 def open_code(path: str) -> Any:

@@ -18,7 +18,7 @@ from ..world.inode import Inode
 from . import descriptors
 from .directories import begin_disk_call, remove, require_creatable, use_disk
 from .file_system import FileSystem
-from .kernel import current_kernel, current_process, os_error, report_io, system_call, until
+from .kernel import FIRST_DESCRIPTOR, current_kernel, current_process, os_error, report_io, system_call, until
 from .metadata import drop_privileges, status
 from .nodes import Directory, Node
 from .paths import (
@@ -221,6 +221,8 @@ def _open(system: FileSystem, path: str, flags: int, mode: int, dir_fd: int | No
         raise os_error(errno.EINVAL)
     resolver = Resolver(system)
     place = resolver.place(path, dir_fd)
+    if place.directory is system.devices and place.name == "tty":  # a program has no controlling terminal
+        raise os_error(errno.ENXIO)
     if place.directory is system.devices and place.is_entry and place.name != "null":
         refuse(f"open({path!r})", "devices are not simulated")
     if flags & os.O_CREAT:
@@ -292,6 +294,8 @@ def sync_all() -> None:
 def truncate(path: Any, length: int) -> None:
     """Stand in for ``os.truncate`` and ``os.ftruncate``."""
     if isinstance(path, int):
+        if path < FIRST_DESCRIPTOR:
+            descriptors.refuse_real("os.ftruncate", path)
         if not isinstance(found := descriptors.find(path), OpenFile):
             raise os_error(errno.EINVAL)
         return found.truncate(length)

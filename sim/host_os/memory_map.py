@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from ..engine.escape_guard import harness, is_guarded_thread, refuse
 from ..world.inode import SECTOR, Inode
-from .descriptors import find
+from .descriptors import find, refuse_real
 from .files import OpenFile
 from .kernel import (
     FIRST_DESCRIPTOR,
@@ -180,7 +180,7 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
                 real = _RealMap.__new__(cls, fileno, length, *args, **options)
             if is_simulated and is_shared and fileno >= 0:
                 real.close()
-                refuse(f"mmap.mmap({fileno})", "the descriptor is real; open it inside the simulation")
+                refuse_real("mmap.mmap", fileno)
             return real
         file = find(fileno)
         if not isinstance(file, OpenFile) or (inode := file.inode) is None:
@@ -210,6 +210,10 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
         _RealMap.close(self)
         MemoryMap.__del__(self)
         self._mirror = None
+
+    def __repr__(self) -> str:
+        text: str = _RealMap.__repr__(self)
+        return text.replace("MemoryMap", "mmap.mmap", 1) if type(self) is MemoryMap else text
 
     def __exit__(self, *_: object) -> None:
         MemoryMap.close(self)

@@ -95,7 +95,7 @@ class _When(NamedTuple):
 
 def _has_simulated_descriptor(args: tuple[Any, ...]) -> bool:
     number = args[0].fileno() if args and hasattr(args[0], "fileno") else args[0] if args else None
-    return isinstance(number, int) and number >= FIRST_DESCRIPTOR
+    return isinstance(number, int) and FIRST_DESCRIPTOR <= number < 1 << 31
 
 
 def _has_simulated_path(args: tuple[Any, ...]) -> bool:
@@ -106,6 +106,10 @@ def _has_simulated_path(args: tuple[Any, ...]) -> bool:
 
 def _is_call_of_a_program(args: tuple[Any, ...]) -> bool:
     return _has_simulated_descriptor(args) or _is_called_by_a_program()
+
+
+def _opens_code_for_a_program(args: tuple[Any, ...]) -> bool:
+    return not file_objects.is_importer(sys._getframe(2)) and _is_called_by_a_program()
 
 
 def _is_called_by_a_program() -> bool:
@@ -125,6 +129,7 @@ def _is_exit_handler_of_a_program(args: tuple[Any, ...]) -> bool:
     return getattr(args[0], "__module__", "") != "weakref"
 
 
+_MAY_USE_REAL_FILES: Final = (_has_simulated_path, _is_call_of_a_program, _opens_code_for_a_program)
 _by_descriptor = partial(_When, _has_simulated_descriptor)
 _by_caller = partial(_When, _is_call_of_a_program)  # also for real descriptors
 _by_path = partial(_When, _has_simulated_path)
@@ -169,7 +174,7 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "time.clock_gettime_ns": environment.clock_ns,
     "time.clock_gettime": _seconds(environment.clock_ns),
     "time.ctime": lambda seconds=None: _real_asctime(time.localtime(seconds)),
-    "time.asctime": lambda fields=None: _real_asctime(fields or time.localtime()),
+    "time.asctime": lambda *fields: _real_asctime(*fields or [time.localtime()]),
     "os.times": lambda: os.times_result((now := time.monotonic(), 0.0, 0.0, 0.0, now)),
     "time.sleep": threads.sleep,
     # Entropy and identity
@@ -234,9 +239,9 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "urllib.request.getproxies": dict,  # the machine's proxies are not on the simulated network
     # Descriptors
     "select.select": polling.select,
-    "select.poll": polling.Poll,
+    "select.poll": polling.new_poll,
     "select.epoll": _Class(polling.Epoll),
-    "selectors.DefaultSelector": _Class(polling.DefaultSelector),
+    "selectors.DefaultSelector": _Class(polling.EpollSelector),
     "os.pipe os.pipe2": descriptors.pipe,
     "os.read": _by_descriptor(descriptors.read),
     "os.readv": _by_descriptor(descriptors.read_into),
@@ -264,19 +269,17 @@ STAND_INS: Final[Mapping[str, Any]] = {
     ),
     # Files
     "builtins.open io.open": _by_caller(file_objects.open_file),
-    "io.open_code": _by_path(file_objects.open_code),
+    "io.open_code _io.open_code": _When(_opens_code_for_a_program, file_objects.open_code),
     "io.FileIO _io.FileIO": _Class(file_objects.FileIO),
     "os.open": _by_path(files.open_descriptor),
     "os.fsync os.fdatasync": _by_descriptor(files.fsync),
     "os.lseek": _by_descriptor(lambda fd, *where: files.find_file(fd).seek(*where)),
     "os.pread": _by_descriptor(lambda fd, *where: files.find_file(fd).read_at(*where)),
-    "os.pwrite": _by_descriptor(lambda fd, data, offset: files.find_file(fd).write_at(bytes(data), offset)),
-    "os.pwritev": _by_descriptor(
-        lambda fd, parts, offset: files.find_file(fd).write_at(b"".join(parts), offset)
-    ),
-    "os.posix_fadvise": _by_descriptor(_returns(None)),
-    "os.posix_fallocate": _by_descriptor(lambda fd, *where: files.find_file(fd).allocate(*where)),
-    "os.truncate os.ftruncate": _by_path(files.truncate),
+    "os.pwrite": _by_caller(file_objects.write_at),
+    "os.pwritev": _by_caller(file_objects.write_parts_at),
+    "os.posix_fadvise": _by_descriptor(file_objects.advise),
+    "os.posix_fallocate": _by_caller(file_objects.allocate),
+    "os.truncate os.ftruncate": _by_caller(files.truncate),
     "fcntl.flock": _by_descriptor(locks.flock),
     "fcntl.lockf": _by_descriptor(locks.lockf),
     "os.sync": files.sync_all,
@@ -366,7 +369,7 @@ def _replacement(original: Any, stand_in: Any, is_method: bool) -> Any:
             return original(*args, **options)
         if applies is None or applies(args or tuple(options[name] for name in _SUBJECTS if name in options)):
             return stand_in(*args, **options)
-        with harness() if applies in (_has_simulated_path, _is_call_of_a_program) else nullcontext():
+        with harness() if applies in _MAY_USE_REAL_FILES else nullcontext():
             return original(*args, **options)
 
     update_wrapper(replacement, original, updated=())

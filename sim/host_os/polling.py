@@ -14,8 +14,8 @@ from collections.abc import Iterable
 from operator import index
 from typing import Any, Final
 
-from ..engine.escape_guard import harness, is_guarded_thread, refuse
-from .descriptors import number_of, release
+from ..engine.escape_guard import is_guarded_thread, refuse
+from .descriptors import number_of, release, require_standard_stream
 from .kernel import (
     FIRST_DESCRIPTOR,
     POLLERR,
@@ -33,14 +33,14 @@ from .kernel import (
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["DefaultSelector", "Epoll", "Poll", "select"]
+__all__ = ["Epoll", "EpollSelector", "new_poll", "select"]
 
 _POLLPRI, _POLLRDNORM, _POLLWRNORM = 2, 0x40, 0x100
 _DEFAULT_EVENTS: Final = POLLIN | _POLLPRI | POLLOUT
 _EPOLLONESHOT, _EPOLLET, _EPOLL_CLOEXEC = 1 << 30, 1 << 31, 0o2000000
 #: The events that put a descriptor in each of the three results of ``select``.
 _SELECTED: Final = (POLLIN | POLLHUP | POLLERR, POLLOUT | POLLERR, _POLLPRI)
-_RealSelector, _real_select = selectors.DefaultSelector, _select.select
+_RealSelector = selectors.DefaultSelector
 _RealEpoll: Any = getattr(_select, "epoll", None)
 
 
@@ -52,16 +52,22 @@ def _occurred(description: Description, wanted: int) -> int:
     return events & (wanted | POLLERR | POLLHUP)
 
 
+class _StandardStream(Description):
+    """Standard output or error, which always accept data."""
+
+    def readable(self) -> bool:
+        return False
+
+
 def _lookup(call: str, number: int) -> Description | None:
-    """Return what a descriptor refers to, or None if it is closed. Refuse an open real descriptor."""
+    """Return what a descriptor refers to, or None if it is closed. Refuse most real descriptors."""
     if number >= FIRST_DESCRIPTOR:
         return current_kernel().descriptors.get(number)
     try:
-        with harness():
-            _real_select([number], [], [], 0)
-    except (OSError, ValueError):
+        require_standard_stream(call, number)
+    except OSError:
         return None
-    refuse(f"{call}({number})", "the descriptor is real; open it inside the simulation")
+    return _StandardStream()
 
 
 def _seconds(timeout: Any, per_second: int = 1) -> float | None:
@@ -98,17 +104,24 @@ def select(
         )
 
     block("select", lambda: any(selected()), timeout, *(one.changed for one in watched.values()))
-    if not watched.keys() <= current_kernel().descriptors.keys():  # another thread has closed one
+    if any(_lookup("select", number) is None for number in watched):  # another thread has closed one
         raise os_error(errno.EBADF)
     return selected()
 
 
-class Poll:
-    """Stands in for the result of ``select.poll``."""
+def new_poll() -> _Poll:
+    """Stand in for ``select.poll``."""
+    poll = object.__new__(_Poll)
+    poll._wanted = {}
+    return poll
 
-    def __init__(self) -> None:
-        self._wanted: dict[int, int] = {}
-        self._is_polling = False
+
+class _Poll:
+    _wanted: dict[int, int]
+    _is_polling = False
+
+    def __new__(cls) -> _Poll:
+        raise TypeError("cannot create 'select.poll' instances")
 
     def register(self, fd: Any, eventmask: int = _DEFAULT_EVENTS, /) -> None:
         if index(eventmask) < 0:
@@ -130,13 +143,14 @@ class Poll:
         system_call()
         if self._is_polling:
             raise RuntimeError("concurrent poll() invocation")
-        wanted, table = dict(self._wanted), current_kernel().descriptors
+        wanted = dict(self._wanted)
         queues = [one.changed for number in wanted if (one := _lookup("poll", number)) is not None]
         found: list[tuple[int, int]] = []
 
         def ready() -> bool:
             for number, events in wanted.items():
-                if mask := _occurred(table[number], events) if number in table else POLLNVAL:
+                one = _lookup("poll", number)
+                if mask := POLLNVAL if one is None else _occurred(one, events):
                     found.append((number, mask))
             return bool(found)
 
@@ -293,7 +307,7 @@ class Epoll:
         return [(key[0], mask) for key, mask in found]
 
 
-class DefaultSelector(selectors._PollLikeSelector):
+class EpollSelector(selectors._PollLikeSelector):
     """Stands in for the platform's best selector. Unlike that, it does not round timeouts to milliseconds."""
 
     _selector_cls, _EVENT_READ, _EVENT_WRITE = Epoll, POLLIN, POLLOUT

@@ -9,6 +9,7 @@ import os
 import socket
 import ssl
 import struct
+import warnings
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import cache
@@ -19,7 +20,7 @@ from typing import Any, Final
 from ..engine.escape_guard import is_guarded_thread, refuse
 from ..world.network import ANY, LOOPBACK, unix_port
 from .buffering import add_layers
-from .descriptors import release, scatter, writable_view
+from .descriptors import refuse_real, release, scatter, writable_view
 from .directories import socket_name
 from .kernel import (
     FIRST_DESCRIPTOR,
@@ -57,6 +58,7 @@ _FLAGS: Final = sum(
 _DATAGRAM_BYTES_MAX: Final = 1 << 16
 _SO_REUSEPORT: Final = getattr(socket, "SO_REUSEPORT", -1)
 _TYPE_MASK: Final = 0xF  # without SOCK_NONBLOCK and SOCK_CLOEXEC
+_SERVICES: Final = {"ftp": 21, "ssh": 22, "smtp": 25, "domain": 53, "http": 80, "ntp": 123, "https": 443}
 _PROTOCOLS: Final = {SOCK_STREAM: socket.IPPROTO_TCP, SOCK_DGRAM: socket.IPPROTO_UDP}
 
 
@@ -74,8 +76,7 @@ class Socket(socket.socket):
         elif index(fileno) < 0:
             raise ValueError("negative file descriptor")
         elif fileno < FIRST_DESCRIPTOR:
-            os.fstat(fileno)
-            refuse(f"socket.socket(fileno={fileno})", "the descriptor is real; open it inside the simulation")
+            refuse_real("socket.socket", fileno)
         transport = self._kernel.find(fileno)
         if not isinstance(transport, Transport):
             raise os_error(errno.ENOTSOCK)
@@ -85,11 +86,22 @@ class Socket(socket.socket):
             transport.blocking = False
 
     def __repr__(self) -> str:
-        return f"<simulated socket, fd={self._fd}>"
+        state = " [closed]" if self._closed else ""
+        text = f"<socket.socket{state} fd={self._fd}, family={self.family:d}, type={self.type:d}"
+        text += f", proto={self.proto}"
+        if self._fd >= 0 and self._transport.path is None:
+            with suppress(OSError):
+                if (local := self._transport.local_address())[1]:
+                    text += f", laddr={local}"
+                text += f", raddr={self._transport.peer_address()}"
+        return f"{text}>"
 
     def __del__(self) -> None:
         if self._fd >= 0:
+            is_leak = self._transport.process.alive and self._fd in self._kernel.descriptors
             self._kernel.close(self._fd)
+            if is_leak:
+                warnings.warn(f"unclosed {self!r}", ResourceWarning, stacklevel=2, source=self)
 
     def transport(self) -> Transport:
         """Begin a system call on this socket. Raise ``OSError`` (EBADF) if it or its process has ended."""
@@ -184,7 +196,7 @@ class Socket(socket.socket):
             self._transport.path = address
 
     def listen(self, backlog: int = 128, /) -> None:
-        self.transport().listen(backlog)
+        self.transport().listen(_c_int(backlog))
 
     def accept(self) -> tuple[Socket, Any]:
         self._wait("socket.accept", self.transport().readable)
@@ -210,7 +222,7 @@ class Socket(socket.socket):
         return 0
 
     def shutdown(self, how: int, /) -> None:
-        if index(how) not in (socket.SHUT_RD, socket.SHUT_WR, socket.SHUT_RDWR):
+        if _c_int(how) not in (socket.SHUT_RD, socket.SHUT_WR, socket.SHUT_RDWR):
             raise os_error(errno.EINVAL)
         self.transport().shutdown(how != socket.SHUT_WR, how != socket.SHUT_RD)
 
@@ -344,6 +356,12 @@ class Socket(socket.socket):
         return self._sendfile_use_send(file, offset, count)  # type: ignore[attr-defined, no-any-return]
 
 
+def _c_int(value: int) -> int:
+    if not -(1 << 31) <= index(value) < 1 << 31:
+        raise OverflowError("Python int too large to convert to C int")
+    return index(value)
+
+
 def _new_transport(family: int, kind: int) -> Transport:
     kind = SOCK_STREAM if kind == -1 else kind & _TYPE_MASK
     if family not in (-1, AF_INET, _AF_UNIX):  # as on a kernel that was built without the family
@@ -366,7 +384,7 @@ def new_socket(kind: Any, *_: object, **__: object) -> socket.socket:
 def _simulated_class(kind: type[socket.socket]) -> type[socket.socket]:
     if issubclass(kind, Socket):
         return kind
-    return Socket if kind is socket.socket else type(kind.__name__, (kind, Socket), {})
+    return Socket if kind is Socket.__base__ else type(kind.__name__, (kind, Socket), {})
 
 
 def socketpair(family: int | None = None, type: int = SOCK_STREAM, proto: int = 0) -> tuple[Socket, Socket]:
@@ -388,7 +406,7 @@ def getaddrinfo(host: Any, port: Any, family: int = 0, type: int = 0, proto: int
     with suppress(ValueError):
         port = int(port or 0)
     if not isinstance(port, int):
-        port = {"http": 80, "https": 443}.get(os.fsdecode(port), -1)
+        port = _SERVICES.get(os.fsdecode(port), -1)
     if port < 0:
         raise socket.gaierror(socket.EAI_SERVICE, "Servname not supported for ai_socktype")
     kinds = [(kind, number) for kind, number in _PROTOCOLS.items() if type in (0, kind)]

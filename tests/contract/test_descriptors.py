@@ -17,6 +17,7 @@ import struct
 import sys
 import termios
 import threading
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -131,6 +132,17 @@ def test_pipe_has_a_direction_a_capacity_and_atomic_small_writes() -> None:
     poll.register(reader)
     assert poll.poll(0) == [(reader, select.POLLHUP)]
     os.close(reader)
+
+
+@on_both_systems
+def test_buffered_write_to_a_full_pipe_raises_eagain() -> None:
+    reader, writer = os.pipe2(os.O_NONBLOCK)
+    with open(reader, "rb", 0) as source, open(writer, "wb") as target:
+        with fails(errno.EAGAIN):
+            target.write(bytes(1 << 20))
+        while source.read():
+            with suppress(BlockingIOError):
+                target.flush()
 
 
 @on_both_systems

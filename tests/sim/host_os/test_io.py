@@ -37,7 +37,7 @@ def map_new_file() -> mmap.mmap:
 @pytest.mark.parametrize("through_buffer", [False, True])
 @pytest.mark.parametrize(
     ("fault", "flushes", "expected"),
-    [("kill", False, {b"new"}), ("crash", False, {b"old", b"new"}), ("crash", True, {b"new"})],
+    [("kill", False, {b"new"}), ("power-cut", False, {b"old", b"new"}), ("power-cut", True, {b"new"})],
 )
 def test_store_to_a_map_survives_a_kill_but_needs_a_flush_for_a_power_cut(
     through_buffer: bool, fault: str, flushes: bool, expected: set[bytes]
@@ -58,7 +58,7 @@ def test_store_to_a_map_survives_a_kill_but_needs_a_flush_for_a_power_cut(
     async def test(world: SimulatedWorld) -> bytes:
         running = world.host("app").start(program)
         await trio.sleep(1)
-        getattr(world, fault)("app").heal()
+        world.inflict(fault, "app").heal()
         return await running.wait()
 
     assert {SimulatedWorld(seed).run(test) for seed in range(12)} == expected
@@ -128,7 +128,7 @@ def test_timeout_of_sendall_limits_the_whole_call() -> None:
         lambda fd: os.sendfile(fd, os.open(__file__, os.O_RDONLY), 0, 3),
         lambda fd: os.pwrite(fd, b"new", 0),
         lambda fd: os.ftruncate(fd, 0),
-        os.close,
+        lambda fd: os.close(fd),
     ],
 )
 def test_change_through_a_real_descriptor_is_refused(change: Callable[[int], object], tmp_path: Path) -> None:

@@ -29,6 +29,12 @@ from tercet.sim.testbed.world import SimulatedWorld
 
 from .test_programs import run
 
+
+def select_real_file() -> None:
+    with open(__file__) as file:
+        select.select([file], [], [])
+
+
 REFUSED: dict[str, Callable[[], object]] = {
     "subprocess.Popen": lambda: subprocess.run(["true"], capture_output=True),
     "subprocess.Popen (asyncio)": lambda: asyncio.run(asyncio.create_subprocess_exec("true")),
@@ -48,7 +54,7 @@ REFUSED: dict[str, Callable[[], object]] = {
     "os.nice (posix)": lambda: posix.nice(0),
     "os.setuid": lambda: os.setuid(os.getuid()),
     "os.dup2": lambda: os.dup2(os.pipe()[1], 1),
-    "select": lambda: select.select([0], [], []),
+    "select": select_real_file,
     "open": lambda: open("/dev/urandom", "rb"),  # noqa: SIM115
 }
 
