@@ -124,7 +124,7 @@ class FileIO(_RealFileIO, metaclass=_FileIOType):  # type: ignore[misc]
             self._simulated = None
             with harness():
                 _RealFileIO.__init__(self, target, mode, closefd)
-            self.name = file
+            self.name = file  # type: ignore[misc]
             return
         found = status(target)
         if stat.S_ISDIR(found.st_mode):
@@ -332,7 +332,7 @@ def open_file(
     opener: Callable[[Any, int], int] | None = None,
 ) -> Any:
     """Stand in for ``open``."""
-    text_options = {"encoding": encoding, "errors": errors, "newline": newline}
+    text_options: dict[str, Any] = {"encoding": encoding, "errors": errors, "newline": newline}
     for name, value in {"mode": mode, **text_options}.items():
         if not isinstance(value, str) and (value is not None or name == "mode"):
             raise TypeError(f"open() argument '{name}' must be str, not {type(value).__name__}")

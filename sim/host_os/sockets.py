@@ -57,6 +57,7 @@ _FLAGS: Final = sum(
 )
 _DATAGRAM_BYTES_MAX: Final = 1 << 16
 _SO_REUSEPORT: Final = getattr(socket, "SO_REUSEPORT", -1)
+_UNIX_NAME_BYTES_MAX: Final = 108
 _TYPE_MASK: Final = 0xF  # without SOCK_NONBLOCK and SOCK_CLOEXEC
 _SERVICES: Final = {"ftp": 21, "ssh": 22, "smtp": 25, "domain": 53, "http": 80, "ntp": 123, "https": 443}
 _PROTOCOLS: Final = {SOCK_STREAM: socket.IPPROTO_TCP, SOCK_DGRAM: socket.IPPROTO_UDP}
@@ -193,7 +194,7 @@ class Socket(socket.socket):
                 refuse("socket.bind", "sockets cannot share a port with SO_REUSEPORT")
             raise
         if self._transport.path is not None:
-            self._transport.path = address
+            self._transport.path = _unix_name(address)
 
     def listen(self, backlog: int = 128, /) -> None:
         self.transport().listen(_c_int(backlog))
@@ -245,7 +246,9 @@ class Socket(socket.socket):
         if self._transport.path is not None:
             if creates and self._transport.path:
                 raise os_error(errno.EINVAL)
-            return LOOPBACK, unix_port(socket_name(os.fsdecode(address), creates=creates))
+            if not (name := _unix_name(address)) and creates:
+                refuse("socket.bind", "automatic names of Unix sockets are not simulated")
+            return LOOPBACK, unix_port(socket_name(os.fsdecode(name), creates=creates))
         if not isinstance(address, tuple) or len(address) != 2:
             raise TypeError(f"AF_INET address must be a pair (host, port), not {address!r}")
         if not 0 <= index(address[1]) <= 65_535:
@@ -302,7 +305,7 @@ class Socket(socket.socket):
             message.extend(Socket.recvmsg(self, size, ancbufsize, flags))
             return message[0]
 
-        return scatter(list(buffers), receive), *message[1:]
+        return scatter(list(buffers), receive), [], message[2], message[3]
 
     def send(self, data: Any, flags: int = 0, /) -> int:
         transport, payload = self.transport(), bytes(memoryview(data))
@@ -354,6 +357,14 @@ class Socket(socket.socket):
 
     def sendfile(self, file: Any, offset: int = 0, count: int | None = None) -> int:
         return self._sendfile_use_send(file, offset, count)  # type: ignore[attr-defined, no-any-return]
+
+
+def _unix_name(address: Any) -> str | bytes:
+    """Return a Unix address as ``getsockname`` does: a path as text, an abstract name as bytes."""
+    name = os.fsencode(address) if isinstance(address, str) else bytes(memoryview(address))
+    if len(name) > _UNIX_NAME_BYTES_MAX:
+        raise OSError("AF_UNIX path too long")
+    return name if name.startswith(b"\0") else os.fsdecode(name)
 
 
 def _c_int(value: int) -> int:

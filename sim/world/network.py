@@ -36,7 +36,7 @@ def _is_local(address: str) -> bool:
 
 def unix_port(path: str) -> int:
     """Return the port number, outside the TCP range, that represents a Unix socket."""
-    return 1 << 31 | crc32(path.encode())
+    return 1 << 31 | crc32(path.encode(errors="surrogateescape"))
 
 
 def _no_tap(process: Process, port: int) -> None:

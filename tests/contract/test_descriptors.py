@@ -180,3 +180,12 @@ def test_socket_options_have_the_values_of_linux() -> None:
         assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY) == 1
     with socket.socket(type=socket.SOCK_DGRAM) as sock, fails(errno.ENOPROTOOPT):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+
+@on_both_systems
+def test_unix_socket_reports_a_path_as_text_and_an_abstract_name_as_bytes() -> None:
+    abstract = b"\0\xff" + os.urandom(8).hex().encode()
+    for given, reported in [(b"path", "path"), (os.fsdecode(abstract), abstract)]:
+        with socket.socket(socket.AF_UNIX) as sock:
+            sock.bind(given)
+            assert sock.getsockname() == reported
