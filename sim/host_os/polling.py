@@ -27,6 +27,7 @@ from .kernel import (
     Kernel,
     block,
     current_kernel,
+    machine_of,
     os_error,
     system_call,
 )
@@ -72,8 +73,8 @@ def _lookup(call: str, number: int) -> Description | None:
 
 def _seconds(timeout: Any, per_second: int = 1) -> float | None:
     """Convert the timeout of ``poll`` or ``epoll``, for which a negative one means no limit."""
-    if timeout is None:
-        return None
+    if timeout is None or (type(timeout) is int and not timeout):
+        return timeout
     if not isinstance(timeout, float) and not hasattr(timeout, "__index__"):
         raise TypeError("timeout must be an integer or None")
     if math.isnan(timeout):
@@ -185,16 +186,18 @@ class _Interests(Description):
     def wait(self, seconds: float | None) -> list[tuple[tuple[int, Description], int]]:
         """Return the entries that have events, after at most ``seconds``."""
         found: list[tuple[tuple[int, Description], int]] = []
-        clock = self.process.host.clock  # type: ignore[attr-defined]
+        clock = machine_of(self.process).clock
 
         def ready() -> bool:
             for key, events in self.wanted.items():
-                if events is not None and key[1].references and (mask := _occurred(key[1], events)):
+                if events is None or (events == POLLIN and not key[1].readable()):  # the common case
+                    continue
+                if key[1].references and (mask := _occurred(key[1], events)):
                     found.append((key, mask))
             return bool(found) or self.version != version
 
         while True:
-            version, start, queues = self.version, clock.monotonic_ns(), [self.changed]
+            version, start, queues = self.version, clock.monotonic_ns() if seconds else 0, [self.changed]
             for key in list(self.wanted):
                 if key[1].references:
                     queues.append(key[1].changed)
@@ -202,7 +205,7 @@ class _Interests(Description):
                     del self.wanted[key]
             if not block("select", ready, seconds, *queues) or found:
                 return found
-            if seconds is not None:
+            if seconds:
                 seconds -= (clock.monotonic_ns() - start) / 1e9
 
 

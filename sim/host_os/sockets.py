@@ -47,8 +47,9 @@ __all__ = [
 ]
 
 _AF_UNIX: Final = getattr(socket, "AF_UNIX", 1)
-_MSG_DONTWAIT: Final = getattr(socket, "MSG_DONTWAIT", 0)
-_MSG_NOSIGNAL: Final = getattr(socket, "MSG_NOSIGNAL", 0)
+_MSG_DONTWAIT: Final = int(getattr(socket, "MSG_DONTWAIT", 0))  # arithmetic on an ``IntFlag`` is slow
+_MSG_NOSIGNAL: Final = int(getattr(socket, "MSG_NOSIGNAL", 0))
+_MSG_PEEK: Final = int(socket.MSG_PEEK)
 _SOCK_NONBLOCK: Final = getattr(socket, "SOCK_NONBLOCK", 0)
 #: The flags of ``send`` and ``recv`` that are simulated, or make no difference.
 _FLAGS: Final = sum(
@@ -264,7 +265,7 @@ class Socket(socket.socket):
         if not size and self.type == SOCK_STREAM:
             return b"", None
         self._wait("socket.recv", transport.readable, flags)
-        data, sender = transport.receive(size, bool(flags & socket.MSG_PEEK))
+        data, sender = transport.receive(size, bool(flags & _MSG_PEEK))
         if (
             flags & ~_MSG_NOSIGNAL == socket.MSG_WAITALL
             and self._timeout is None

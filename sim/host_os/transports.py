@@ -204,6 +204,8 @@ class TcpTransport(Transport):
         """Return how many of ``size`` available bytes to read. The seed can end the read after any packet."""
         if self._seen > self._received or (peer := endpoint.arriving_from(_PACKET_GAP)) is None:
             return size
+        if size <= _SEGMENT_BYTES and (len(peer.send_ends) < 2 or peer.send_ends[-2] <= self._received):
+            return size  # one packet
         segment = _LOOPBACK_SEGMENT_BYTES if peer.process.host is self.process.host else _SEGMENT_BYTES
         ends = [end - self._received for end in peer.send_ends if 0 < end - self._received < size]
         if (ends or size > segment) and self._choices.random() < 0.25:
@@ -215,8 +217,9 @@ class TcpTransport(Transport):
             raise os_error(self.take_error() or errno.ENOTCONN)
         size = self._arrived(self._endpoint, min(size, self._endpoint.available))
         data = self._endpoint.receive_now(size, peek)
-        self._seen = max(self._seen, self._received + len(data))
-        if not peek:
+        if peek:
+            self._seen = max(self._seen, self._received + len(data))
+        else:
             self._received += len(data)
         if not data and (code := self.take_error()):
             raise os_error(code)
