@@ -33,6 +33,7 @@ _READ, _WRITE, _UNLOCK = 0, 1, 2  # F_RDLCK, F_WRLCK and F_UNLCK
 _GET, _SET, _SET_WAITING = 5, 6, 7  # F_GETLK, F_SETLK and F_SETLKW
 _OFD_COMMANDS: Final = {36: _GET, 37: _SET, 38: _SET_WAITING}
 _FLOCK_STRUCT: Final = struct.Struct("hhqqi")  # type, whence, start, length and PID
+_DESCRIPTOR_MAX: Final = (1 << 31) - 1
 _END: Final = 1 << 63  # the end of a lock that extends to the end of any file
 
 
@@ -139,6 +140,8 @@ def _locks() -> _Locks:
 
 def flock(descriptor: Any, operation: int, /) -> None:
     """Stand in for ``fcntl.flock``. As in Linux, a conversion that fails or waits gives up the old lock."""
+    if descriptors.number_of(descriptor) > _DESCRIPTOR_MAX:
+        raise OverflowError("Python int too large to convert to C int")
     file = descriptors.find(descriptor)
     kind = {_LOCK_SH: _READ, _LOCK_EX: _WRITE, _LOCK_UN: _UNLOCK}.get(index(operation) & ~_LOCK_NB)
     if kind is None:

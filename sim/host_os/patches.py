@@ -203,6 +203,7 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "signal.sigwait": signals.wait,
     "signal.raise_signal": signals.raise_signal,
     "os.kill": signals.kill,
+    "os.wait os.wait3 os.wait4 os.waitid os.waitpid": signals.wait_for_child,
     "os.killpg": lambda group, number: signals.kill(-group, number),
     "os.getpgid os.getpgrp os.getsid": signals.group_of,
     "trio.open_signal_receiver": signals.open_receiver,

@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import copy_context
 from operator import index
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 
 import trio
 
@@ -28,7 +28,7 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
     "SIGKILL", "get_handler", "group_of", "kill", "open_receiver", "pause", "pending", "raise_signal",
-    "run_as_main", "send", "set_handler", "set_mask", "set_wakeup_descriptor", "wait",
+    "run_as_main", "send", "set_handler", "set_mask", "set_wakeup_descriptor", "wait", "wait_for_child",
 ]  # fmt: skip
 
 T = TypeVar("T")
@@ -84,6 +84,7 @@ def get_handler(signalnum: int) -> object:
 
 def set_handler(signalnum: int, handler: Any) -> object:
     """Stand in for ``signal.signal``."""
+    system_call()
     state, previous = _state_in_main_thread("signal"), get_handler(signalnum)
     if not callable(handler):
         if not isinstance(handler, int) or handler not in (signal.SIG_DFL, signal.SIG_IGN):
@@ -162,6 +163,12 @@ def _find(caller: Process, pid: int) -> Process:
 def group_of(pid: int = 0) -> int:
     """Stand in for ``os.getpgid``, ``os.getpgrp`` and ``os.getsid``."""
     return pid if pid == _INIT_PID else _find(system_call(), index(pid)).pid
+
+
+def wait_for_child(*_: object) -> NoReturn:
+    """Stand in for ``os.waitpid`` and its relatives. No program has a child process."""
+    system_call()
+    raise os_error(errno.ECHILD)
 
 
 def raise_signal(number: int, /) -> None:

@@ -222,6 +222,8 @@ class TestbedNemesis(Nemesis):
     def begin(self, fault: Fault) -> int | None:
         """Inject a fault now. See ``Nemesis.begin``."""
         self._cuts = self.sim.network.cuts()
+        if grace := grace_period(fault):
+            fault = replace(fault, amount=grace)  # so that the timeline shows the default
         return super().begin(fault)
 
     def _notify(self, what: str, interval: FaultInterval) -> None:

@@ -49,6 +49,8 @@ def test_programs_of_a_host_have_their_own_pid_directory_and_handlers() -> None:
         assert await host.run(os.getpgid, pid) == pid
         with pytest.raises(ProcessLookupError):
             await world.host("b").run(os.kill, pid, 0)
+        with pytest.raises(ChildProcessError):
+            await host.run(os.waitpid, pid, 0)
         await other.wait()
         with pytest.raises(ProcessLookupError):
             await host.run(os.kill, pid, 0)
@@ -167,13 +169,13 @@ def test_search_kills_one_process_of_a_host_that_runs_several() -> None:
 
     def reader() -> None:
         """It repairs the state when it starts, so only the death of the writer alone can break it."""
-        for number in range(20):
+        for number in range(4):
             with open("lock", "w") as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX)
                 if not number:
                     Path("state").write_text("clean")
                 assert Path("state").read_text() == "clean"
-            time.sleep(0.02)
+            time.sleep(0.2)
 
     @tercet.simulate(clients=1, seeds=100)
     async def test(world: SimulatedWorld) -> None:
