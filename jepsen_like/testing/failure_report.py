@@ -8,6 +8,7 @@ from itertools import groupby
 from tercet.sim.testbed.timeline import TimelineEvent
 
 from .runs import SimulationResult
+from .stages import describe_assumption
 
 __all__ = ["count_faults", "format_failure", "format_timeline", "relevant_events"]
 
@@ -26,6 +27,7 @@ def format_failure(result: SimulationResult, commands: list[str], found: Simulat
     lines += [
         f"  {_span(event)}  {event.text.removeprefix('fault: ')}" for event in faults[:_TIMELINE_LINES_MAX]
     ]
+    lines += describe_assumption(result)
     lines += format_timeline(result.timeline)
     if (found.digest, found.seconds, found.timeline) != (result.digest, result.seconds, result.timeline):
         lines += [

@@ -170,9 +170,12 @@ class FaultPlacer:
         baseline: A run of the test without faults.
         kinds: The allowed kinds of fault.
         members: The number of cluster members.
+        loses_writes: Whether each schedule has the theme "lost writes", if that applies.
     """
 
-    def __init__(self, baseline: SimulationResult, kinds: Sequence[str], members: int) -> None:
+    def __init__(
+        self, baseline: SimulationResult, kinds: Sequence[str], members: int, *, loses_writes: bool = False
+    ) -> None:
         self._hosts, self._members = baseline.hosts, members
         self._window = max(int(baseline.active_seconds * _MARGIN * 1000), _SHORTEST_MS)
         # A cluster's faults are as long as in a campaign. A long test may have long timeouts.
@@ -191,6 +194,7 @@ class FaultPlacer:
         allowed = [name for name in kinds if name not in useless] or list(kinds)
         self._anywhere = weighted_kinds(allowed) if self._hosts else []
         self._themes: list[list[_Choice]] = []
+        self._required: list[_Choice] = []
         for theme, entries in _THEMES.items():
             choices = []
             for name, place, weight in entries:
@@ -198,6 +202,8 @@ class FaultPlacer:
                     choices += [_Choice(name, place, sites)] * weight
             # A system with files gets more power cuts, and one with broadcasts more late messages.
             is_likely = theme == "lost writes" or (theme == "late messages" and "broadcast" in self._sites)
+            if loses_writes and theme == "lost writes":
+                self._required = choices
             self._themes += [choices] * (bool(choices) * (1 + is_likely))
 
     def _sites_for(self, name: str, place: str) -> list[list[_Site]]:
@@ -217,6 +223,8 @@ class FaultPlacer:
         if not self._anywhere:
             return ()
         themes = [rng.choice(self._themes) for _ in range(rng.randint(1, 2))] if self._themes else []
+        if self._required:
+            themes[0] = self._required
         # The campaigns' kinds, such as crashes at failpoints, suit a cluster's members.
         anywhere = rng.choice((0.5, 1.0, 1.0) if self._members else (0.0, 0.0, 0.0, 0.2, 0.6))
         faults: list[Fault] = []
@@ -273,8 +281,15 @@ class FaultPlacer:
             fault, count = replace(fault, at=0), site.on_link if peer else site.on_host
         else:
             count = _logarithmic(rng, 1, _COUNT_MAX)
+        is_before = io.site is not None and not lag and rng.random() < 0.5
         triggered = TriggeredFault(
-            **asdict(fault), event=io.event, host=io.host, peer=peer, count=count, lag=lag
+            **asdict(fault),
+            event=io.event,
+            host=io.host,
+            peer=peer,
+            count=count,
+            lag=lag,
+            is_before=is_before,
         )
         return _Placed(triggered, at)
 

@@ -7,6 +7,8 @@ and with ``~send3+5`` it does so 5 ms later. ``kill@0+400:a^write3:a`` kills a r
 
 ``preempt:a/2=50~jobs.py:31:acquire*3`` stalls the second thread of a for 50 µs, when it acquires a lock in
 that line for the third time. ``7,preempt=calls+code+stalls`` lets the seed choose the preemptions.
+
+With ``7,posix``, a power cut may lose everything that POSIX allows, and not only what ext4 or XFS can lose.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from __future__ import annotations
 import random
 import re
 from collections.abc import Iterable
+from typing import Literal, TypeAlias
 
 import msgspec
 
@@ -22,7 +25,10 @@ from tercet.sim.faults.catalog import KINDS, Fault, Schedule
 from tercet.sim.host_os.preemption import Preempt, Preemption
 from tercet.sim.testbed.nemesis import EVENTS, TriggeredFault
 
-__all__ = ["TestPlan", "choose_preemption", "in_order", "read_plan"]
+__all__ = ["FileSystem", "TestPlan", "choose_preemption", "in_order", "read_plan"]
+
+#: What a power cut may lose: as much as on ext4 or XFS, or everything that POSIX allows.
+FileSystem: TypeAlias = Literal["common", "posix"]
 
 _FAULT = re.compile(
     r"(?P<kind>[\w-]+)@(?P<at>\d+)(\+(?P<duration>\d+))?(:(?P<targets>[^=~^]+))?(=(?P<amount>-?\d+))?"
@@ -47,11 +53,13 @@ class TestPlan(msgspec.Struct, frozen=True):
     schedule: Schedule = ()
     pct: bool = False
     preempt: Preempt = Preempt.NEVER  # where the seed preempts threads
+    file_system: FileSystem = "common"
 
     def __str__(self) -> str:
         modes = "+".join(name for name, mode in _MODES.items() if mode in self.preempt)
         preempt = [f"preempt={modes}"] if modes else []
-        return ",".join([str(self.seed), *(["pct"] * self.pct), *preempt, *map(_format_fault, self.schedule)])
+        options = ["pct"] * self.pct + ["posix"] * (self.file_system == "posix")
+        return ",".join([str(self.seed), *options, *preempt, *map(_format_fault, self.schedule)])
 
 
 def choose_preemption(rng: random.Random, may_stall: bool) -> Preempt:
@@ -101,8 +109,8 @@ def read_plan(text: str) -> TestPlan:
             preempt |= _MODES[name]
     if not seed.isdecimal():
         raise ValueError(f"a plan must start with a seed, as in 7,pause@120+400:c1; got {seed!r}")
-    pct = parts[:1] == ["pct"]
-    return TestPlan(int(seed), in_order(map(_parse_fault, parts[pct:])), pct, preempt)
+    faults = in_order(_parse_fault(part) for part in parts if part not in ("pct", "posix"))
+    return TestPlan(int(seed), faults, "pct" in parts, preempt, "posix" if "posix" in parts else "common")
 
 
 def _parse_preemption(text: str) -> Preemption:

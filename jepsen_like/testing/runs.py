@@ -52,6 +52,9 @@ class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
     coverage: frozenset[str] = frozenset()
     preemptions: tuple[Preemption, ...] = ()  # those that fired
     has_threads: bool = False  # a thread ran beside another one, or a Trio task, on its host
+    fired: frozenset[str] = frozenset()  # the kinds of fault that took effect
+    trusted: frozenset[str] = frozenset()  # what the run used but could not simulate
+    uses_files: bool = False  # a program changed or synced a file
     notes: tuple[str, ...] = ()  # from ``hypothesis.note`` and ``data.draw``
     is_rejected: bool = False  # ``hypothesis.assume`` discarded the run, which is not an error
     has_drawn: bool = False  # the test drew data, so another run of the same plan would differ
@@ -125,6 +128,9 @@ def run_test(
         coverage=world.coverage,
         preemptions=tuple(world._kernel.preemptor.fired),
         has_threads=world._kernel.preemptor.has_threads,
+        fired=world._fired(),
+        trusted=world._trusted(),
+        uses_files=any(io.site is not None for io in activity),
         notes=tuple(calls.notes),
         is_rejected=is_rejected,
         has_drawn=calls.has_drawn,

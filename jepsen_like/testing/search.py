@@ -1,19 +1,23 @@
 """Search for a plan that makes a test fail, and shrink it.
 
 The first run is a baseline with seed 0 and no faults. It reveals the test's duration, its hosts and their
-operations, from which ``placement`` generates faults. Then either Hypothesis generates seeds and schedules,
-or a given list of seeds is run, each with a schedule derived from the seed.
+operations. The search then goes through its ``stages``. In each, it first crashes the programs at their
+``crash_points``, one at a time, and then again during their recovery. After that, ``placement`` generates
+random schedules, whose choices come from Hypothesis or from a given list of seeds.
 
-Both use delta debugging to shrink a failure. Hypothesis's shrinker needs hundreds or thousands of runs,
-because it does not know which faults fired, or that another seed may need fewer of them.
+A failure is shrunk by delta debugging. Hypothesis's shrinker needs hundreds or thousands of runs, because it
+does not know which faults fired, or that another seed may need fewer of them.
 """
 
 from __future__ import annotations
 
+import random
 import time
-from collections.abc import Callable, Iterable, Iterator
-from itertools import combinations
-from typing import Final
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from itertools import combinations, count
+from math import ceil, inf
+from typing import Final, NamedTuple
 
 import hypothesis
 from hypothesis import (
@@ -37,18 +41,24 @@ from tercet.sim.host_os.preemption import Preempt
 from tercet.sim.testbed.nemesis import TriggeredFault
 
 from ..shrink import shrink_schedule
+from .crash_points import CrashPoint, after_last_call, crash_points, most_varied_first, recovery_points
 from .hypothesis_calls import draw_integer, target_coverage
 from .placement import DrawnRandom, FaultPlacer
-from .plan import TestPlan, choose_preemption, in_order
+from .plan import FileSystem, TestPlan, choose_preemption, in_order
 from .runs import SimulationResult
+from .stages import POWER_CUTS, Stage, stages_for
+from .summary import Summary
 
-__all__ = ["for_simulations", "search_seeds", "search_with_hypothesis", "shrink"]
+__all__ = ["Search", "Shard", "for_simulations", "shrink"]
 
 _SEEDS: Final = 2**32 - 1
 _HYPOTHESIS_EXAMPLES: Final = 100  # the default of ``max_examples``
 #: With that default, a test without members continues until it reaches one of these two limits.
 _EXAMPLES_MAX: Final = 2000
 _SEARCH_CPU_SECONDS: Final = 40.0
+#: The part of the runs for crash points after which those of the recovery have their turn.
+_FIRST_CRASH_SHARE: Final = 0.7
+_AFTER_LAST_CALL_MS: Final = 5  # longer than an fsync
 _OTHER_SEEDS: Final = 5
 _SHRINK_RUNS: Final = 60  # for each pass
 #: With more preemptions left, ``_with_fewer_faults`` would take too many runs.
@@ -57,69 +67,249 @@ _PREEMPTIONS_TO_MOVE: Final = 8
 RunPlan = Callable[[TestPlan], SimulationResult]
 
 
-def search_with_hypothesis(
-    run: RunPlan,
-    baseline: SimulationResult,
-    kinds: tuple[str, ...],
-    members: int,
-    user_settings: settings,
-    name: str,
-    seed: int | None = None,
-) -> SimulationResult | None:
-    """Search with Hypothesis. Return the shrunk failure, or None.
+class Shard(NamedTuple):
+    """One of ``total`` parts of a search. ``number`` starts at 1."""
+
+    number: int = 1
+    total: int = 1
+
+
+class _Budget:
+    """Measures how much of a search has been spent: the larger of the parts of its runs and of its time.
 
     Args:
-        user_settings: The user's settings, such as the number of examples; ``for_simulations`` adjusts them.
-        name: Identifies the test in Hypothesis's database.
-        seed: The argument of ``hypothesis.seed``, or None.
+        runs_min: The time does not end a search before this many runs.
     """
-    placer = FaultPlacer(baseline, kinds, members)
-    is_extended = (
-        (baseline.has_threads or bool(kinds and baseline.activity))
-        and not members
-        and user_settings.max_examples == _HYPOTHESIS_EXAMPLES
-    )
-    deadline, runs = time.process_time() + _SEARCH_CPU_SECONDS, 0
-    failed: list[SimulationResult] = []
-    passed: set[Schedule] = set()
 
-    @st.composite
-    def plans(draw: st.DrawFn) -> TestPlan:
-        seed = draw(st.integers(0, _SEEDS))
-        preempt = choose_preemption(stream(seed, "preemption"), bool(kinds))
-        return TestPlan(seed, placer.schedule(DrawnRandom(draw_integer)), draw(st.booleans()), preempt)
+    def __init__(
+        self,
+        runs: float,
+        seconds: float = inf,
+        clock: Callable[[], float] = time.monotonic,
+        runs_min: int = 1,
+    ) -> None:
+        self.runs, self.runs_made = runs, 0
+        self._seconds, self._clock, self._begun, self._runs_min = seconds, clock, clock(), runs_min
 
-    def test(plan: TestPlan) -> None:
-        nonlocal runs
-        assume(plan.schedule not in passed)  # Hypothesis tries the simplest schedule about 30 times
-        runs += 1
-        if is_extended and not failed and runs > _HYPOTHESIS_EXAMPLES and time.process_time() > deadline:
-            return
-        result = run(plan)
-        assume(not result.is_rejected)
-        if members:  # other programs have no coverage marks
-            target_coverage(result.coverage)
-        if result.error is not None:
-            failed[:] = [result]
-            raise result.error
-        if plan.schedule:
-            passed.add(plan.schedule)
+    @property
+    def spent(self) -> float:
+        """0 at the start, and 1 or more at the end."""
+        of_time = min((self._clock() - self._begun) / self._seconds, self.runs_made / self._runs_min)
+        return max(self.runs_made / self.runs, of_time)
 
-    # Under a shared key, each passing test would delete the stored examples of the failing ones.
-    test._hypothesis_internal_add_digest = name.encode()  # type: ignore[attr-defined]
-    searched = given(plan=plans())(test)
-    if seed is not None:
-        searched = hypothesis.seed(seed)(searched)
-    examples = _EXAMPLES_MAX if is_extended else user_settings.max_examples
-    searched._hypothesis_internal_use_settings = _quiet(user_settings, examples)  # type: ignore[attr-defined]
-    try:
-        searched()
-    except Exception:
-        if not failed:
-            raise
-    if not failed:
+
+class _StageEnded(BaseException):
+    """Stops Hypothesis, which has no time limit of its own, without counting as a failure."""
+
+
+class Search:
+    """The search for a failure of one test. Its methods return the shrunk failure, or None.
+
+    Args:
+        run: Runs the test once.
+        baseline: A passing run without faults.
+        kinds: The allowed kinds of fault.
+        members: The number of cluster members.
+        file_system: The weakest file system that the search may assume.
+        shard: The shards of a search divide its crash points and seeds, and draw different random runs.
+        summary: Receives each run.
+    """
+
+    def __init__(
+        self,
+        run: RunPlan,
+        baseline: SimulationResult,
+        kinds: tuple[str, ...],
+        members: int,
+        file_system: FileSystem,
+        shard: Shard,
+        summary: Summary,
+    ) -> None:
+        self._run, self._baseline, self._kinds, self._members = run, baseline, kinds, members
+        self._shard, self._summary = shard, summary
+        self._stages = stages_for(baseline, kinds, file_system)
+        self._points = crash_points(baseline, baseline.hosts[members:])  # campaigns crash the members
+
+    def with_hypothesis(
+        self, user_settings: settings, name: str, seed: object = None, seconds: float | None = None
+    ) -> SimulationResult | None:
+        """Let Hypothesis generate the random runs.
+
+        Args:
+            user_settings: The user's settings, such as the number of examples.
+            name: Identifies the test in Hypothesis's database.
+            seed: The argument of ``hypothesis.seed``, or None.
+            seconds: The wall time of the search, > 0. With None, the settings determine its length.
+        """
+        baseline = self._baseline
+        has_many_runs = baseline.has_threads or bool(self._kinds and baseline.activity)
+        if seconds is not None:
+            budget = _Budget(inf, seconds)
+        elif has_many_runs and not self._members and user_settings.max_examples == _HYPOTHESIS_EXAMPLES:
+            budget = _Budget(_EXAMPLES_MAX, _SEARCH_CPU_SECONDS, time.process_time, _HYPOTHESIS_EXAMPLES)
+        else:
+            budget = _Budget(user_settings.max_examples)
+        for stage, end in self._stage_ends():
+            key = f"{stage.name}/{self._shard.number}"
+            failure = self._try_crash_points(stage, budget, end)
+            for batch in count():  # Hypothesis remembers every example, so a long search restarts it
+                runs_before = budget.runs_made
+                if failure is not None or budget.spent >= end:
+                    break
+                batch_seed = None if seed is None else f"{seed}/{key}/{batch}"
+                failure = self._generate(
+                    stage, budget, end, user_settings, f"{name}/{key}/{batch}", batch_seed
+                )
+                if budget.runs_made == runs_before:  # the settings may exclude the phase that generates
+                    break
+            if failure is not None:
+                return shrink(self._run, failure) if Phase.shrink in user_settings.phases else failure
         return None
-    return shrink(run, failed[0]) if Phase.shrink in user_settings.phases else failed[0]
+
+    def with_seeds(self, seeds: Iterable[int], *, tries_crash_points: bool) -> SimulationResult | None:
+        """Make one random run for each seed, and at most as many at crash points. Odd seeds use PCT.
+
+        A failure that depends on drawn data is not shrunk here, because each run would draw other values.
+        """
+        own = list(seeds)[self._shard.number - 1 :: self._shard.total]
+        weights = [stage.weight for stage in self._stages]
+        stage_of = {seed: stream(seed, "stage").choices(self._stages, weights)[0] for seed in own}
+        budget, runs_before = _Budget(max(len(own), 1)), self._summary.runs
+        for stage, end in self._stage_ends():
+            failure = self._try_crash_points(stage, budget, end) if tries_crash_points else None
+            placer = self._placer(stage)
+            for seed in own:
+                if failure is None and stage_of[seed] is stage:
+                    plan = self._plan(stage, placer, seed, stream(seed, "schedule"), pct=seed % 2 == 1)
+                    result = self._count(plan)
+                    failure = None if result.error is None else result
+            if failure is not None:
+                return failure if failure.has_drawn else shrink(self._run, failure)
+        if self._baseline.is_rejected and self._summary.runs == runs_before:
+            if currently_in_test_context():
+                reject()  # the example
+            raise Unsatisfiable("assume() discarded the test's run in every world")
+        return None
+
+    def _stage_ends(self) -> Iterator[tuple[Stage, float]]:
+        """Yield each stage with the part of the budget that may be spent by its end."""
+        total, so_far = sum(stage.weight for stage in self._stages), 0
+        for stage in self._stages:
+            so_far += stage.weight
+            yield stage, so_far / total
+
+    def _count(self, plan: TestPlan, budget: _Budget | None = None) -> SimulationResult:
+        result = self._run(plan)
+        self._summary.add_run(result)
+        if budget is not None:
+            budget.runs_made += not result.is_rejected
+        return result
+
+    # -- crash points -----------------------------------------------------------------------------
+
+    def _try_crash_points(self, stage: Stage, budget: _Budget, stage_end: float) -> SimulationResult | None:
+        """Crash at each point, and then at the points of each recovery, within a part of the stage."""
+        if stage.crash not in stage.kinds:
+            return None
+        # Bugs of protocols usually need several faults, so the random runs matter more for those programs.
+        has_messages = any(point.io.event == "send" for point in self._points)
+        share = 0.1 if not self._baseline.uses_files else 0.5 if has_messages else 0.9
+        begin = budget.spent
+        length = (stage_end - begin) * share
+        usual_sites = {point.site for point in self._points}
+        first = most_varied_first((point,) for point in self._points)
+        first = first[self._shard.number - 1 :: self._shard.total]
+        second: list[tuple[CrashPoint, ...]] = []
+        labels = stage.crash, f"{stage.crash} during recovery"
+        self._summary.add_seen(labels[0], map(_identity, first))
+
+        def try_each(sequences: Iterator[tuple[CrashPoint, ...]], part: float) -> Iterator[SimulationResult]:
+            while budget.spent < begin + length * part and (points := next(sequences, None)) is not None:
+                faults = tuple(point.fault(stage.crash) for point in points)
+                yield (result := self._count(self._crash_plan(stage, faults, points[0]), budget))
+                if sum(event.kind == "crash" for event in result.timeline) >= len(points):
+                    self._summary.add_tried(labels[len(points) - 1], _identity(points))
+                if len(points) == 1:
+                    later = [
+                        (*points, one) for one in recovery_points(result, points[0].io.host, usual_sites)
+                    ]
+                    second.extend(later)
+                    self._summary.add_seen(labels[1], map(_identity, later))
+
+        def results() -> Iterator[SimulationResult]:
+            for point in after_last_call(self._points) if budget.spent < begin + length else ():
+                fault = point.fault(stage.crash, _AFTER_LAST_CALL_MS)
+                yield self._count(self._crash_plan(stage, (fault,), point), budget)
+            remaining = iter(first)
+            yield from try_each(remaining, _FIRST_CRASH_SHARE)
+            yield from try_each(iter(most_varied_first(second)), 1.0)
+            yield from try_each(remaining, 1.0)
+
+        return next((result for result in results() if result.error is not None), None)
+
+    def _crash_plan(self, stage: Stage, faults: Schedule, first: CrashPoint) -> TestPlan:
+        # The seed decides what a power cut loses. With one seed, all of them might lose nothing.
+        seed = self._baseline.plan.seed
+        if stage.crash in POWER_CUTS:
+            seed = stream(0, "power cut", f"{stage.name}/{_identity((first,))}").randrange(1000)
+        return TestPlan(seed, in_order(faults), file_system=stage.file_system)
+
+    # -- random runs ------------------------------------------------------------------------------
+
+    def _placer(self, stage: Stage) -> FaultPlacer:
+        return FaultPlacer(self._baseline, stage.kinds, self._members, loses_writes=stage.crash in POWER_CUTS)
+
+    def _plan(
+        self, stage: Stage, placer: FaultPlacer, seed: int, rng: random.Random, *, pct: bool
+    ) -> TestPlan:
+        preempt = choose_preemption(stream(seed, "preemption"), may_stall=bool(self._kinds))
+        return TestPlan(seed, placer.schedule(rng), pct, preempt, stage.file_system)
+
+    def _generate(
+        self, stage: Stage, budget: _Budget, end: float, user_settings: settings, key: str, seed: str | None
+    ) -> SimulationResult | None:
+        """Run Hypothesis once, until the budget has reached ``end``. Return the failure, not yet shrunk."""
+        placer = self._placer(stage)
+        failed: list[SimulationResult] = []
+        passed: set[Schedule] = set()
+
+        @st.composite
+        def plans(draw: st.DrawFn) -> TestPlan:
+            seed, pct = draw(st.integers(0, _SEEDS)), draw(st.booleans())
+            return self._plan(stage, placer, seed, DrawnRandom(draw_integer), pct=pct)
+
+        def test(plan: TestPlan) -> None:
+            assume(plan.schedule not in passed)  # Hypothesis tries the simplest schedule about 30 times
+            if not failed and budget.spent >= end:
+                raise _StageEnded
+            result = self._count(plan, budget)
+            assume(not result.is_rejected)
+            if self._members:  # other programs have no coverage marks
+                target_coverage(result.coverage)
+            if result.error is not None:
+                failed[:] = [result]
+                raise result.error
+            if plan.schedule:
+                passed.add(plan.schedule)
+
+        # Under a shared key, each passing test would delete the stored examples of the failing ones.
+        test._hypothesis_internal_add_digest = key.encode()  # type: ignore[attr-defined]
+        searched = given(plan=plans())(test)
+        if seed is not None:
+            searched = hypothesis.seed(seed)(searched)
+        examples = max(ceil(min(budget.runs * end - budget.runs_made, _EXAMPLES_MAX)), 1)
+        searched._hypothesis_internal_use_settings = _quiet(user_settings, examples)  # type: ignore[attr-defined]
+        try:
+            with suppress(_StageEnded):
+                searched()
+        except BaseException as error:  # ``pytest.fail`` raises no ``Exception``
+            if not failed or isinstance(error, KeyboardInterrupt):
+                raise
+        return failed[0] if failed else None
+
+
+def _identity(points: Sequence[CrashPoint]) -> tuple[object, ...]:
+    return tuple((point.io.host, point.io.event, point.number, point.is_before) for point in points)
 
 
 def _quiet(user_settings: settings, examples: int) -> settings:
@@ -141,27 +331,6 @@ def for_simulations(user_settings: settings) -> settings:
     checks = [*user_settings.suppress_health_check, HealthCheck.too_slow, HealthCheck.data_too_large]
     phases = [phase for phase in user_settings.phases if phase is not Phase.explain]
     return settings(user_settings, deadline=None, suppress_health_check=checks, phases=phases)
-
-
-def search_seeds(
-    run: RunPlan, baseline: SimulationResult, kinds: tuple[str, ...], members: int, seeds: Iterable[int]
-) -> SimulationResult | None:
-    """Run ``seeds`` until one fails, and return the shrunk failure, or None. Odd seeds use PCT.
-
-    A failure that depends on drawn data is not shrunk here, because each run would draw other values.
-    """
-    placer, is_rejected = FaultPlacer(baseline, kinds, members), baseline.is_rejected
-    for seed in seeds:
-        preempt = choose_preemption(stream(seed, "preemption"), bool(kinds))
-        result = run(TestPlan(seed, placer.schedule(stream(seed, "schedule")), seed % 2 == 1, preempt))
-        if result.error is not None:
-            return result if result.has_drawn else shrink(run, result)
-        is_rejected = is_rejected and result.is_rejected
-    if is_rejected and currently_in_test_context():
-        reject()  # the example
-    if is_rejected:
-        raise Unsatisfiable("assume() discarded the test's run in every world")
-    return None
 
 
 def shrink(run: RunPlan, result: SimulationResult) -> SimulationResult:
@@ -194,9 +363,25 @@ def shrink(run: RunPlan, result: SimulationResult) -> SimulationResult:
         shrink_schedule(smallest.plan, fails, runs=_SHRINK_RUNS)
     while any(map(fails, _with_simpler_triggers(smallest.plan))):
         pass
+    if not smallest.uses_files:
+        fails(replace(smallest.plan, file_system="common"))  # shortens the plan's text
+    else:
+        while any(map(fails, _with_weaker_assumption(smallest.plan))):
+            pass
     if smallest.plan.pct:
         fails(replace(smallest.plan, pct=False))
     return smallest
+
+
+def _with_weaker_assumption(plan: TestPlan) -> Iterator[TestPlan]:
+    """Yield plans with a kill in place of a power cut, or with a common file system."""
+    for fault in plan.schedule:
+        if fault.kind == "power-cut":
+            others = [other for other in plan.schedule if other is not fault]
+            yield replace(plan, schedule=in_order([*others, replace(fault, kind="kill")]))
+    if plan.file_system == "posix":
+        for seed in (plan.seed, *range(4 * _OTHER_SEEDS)):  # the seed decides what a power cut loses
+            yield replace(plan, seed=seed, file_system="common")
 
 
 def _with_simpler_triggers(plan: TestPlan) -> Iterator[TestPlan]:

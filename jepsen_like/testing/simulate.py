@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 import os
 import re
+import sys
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial, wraps
 from pathlib import Path
@@ -27,9 +28,10 @@ from tercet.sim.testbed.nemesis import TriggeredFault
 
 from .failure_report import format_failure
 from .placement import faults_for
-from .plan import TestPlan, read_plan
+from .plan import FileSystem, TestPlan, read_plan
 from .runs import Setup, SimulationResult, run_test
-from .search import for_simulations, search_seeds, search_with_hypothesis
+from .search import Search, Shard, for_simulations
+from .summary import Summary
 
 __tracebackhide__ = True  # pytest shows only the test's frames
 
@@ -49,6 +51,7 @@ def simulate(
     members: int = 0,
     clients: int = 0,
     faults: str = "all",
+    file_system: FileSystem = "posix",
     seeds: int | Iterable[int] | None = None,
     limit: float = 600.0,
     machines: Iterable[type[StateMachine]] = (),
@@ -57,8 +60,9 @@ def simulate(
 
     The test receives a ``SimulatedWorld`` in its parameter ``world``; its other parameters are ordinary
     fixtures. Hypothesis generates the worlds, so its settings apply: put ``@settings(max_examples=500)``
-    above this decorator. If ``max_examples`` is Hypothesis's default of 100, a test with faults and without
-    members goes on until it has made 2,000 runs or used 40 CPU seconds.
+    above this decorator. If ``max_examples`` is Hypothesis's default of 100, a test without members that has
+    threads, or faults and I/O, goes on until it has made 2,000 runs or used 40 CPU seconds. A test that
+    passes prints one line that says what the search covered.
 
     With ``@given(...)`` above it, the test also receives generated data, and each example runs in a few
     worlds. ``note``, ``target`` and ``assume`` work in any task. ``assume`` discards one world, and
@@ -79,8 +83,11 @@ def simulate(
         clients: The number of hosts for the test's programs, >= 0. ``world.host`` creates more.
         faults: The faults to inject: "all", "none", or a comma-separated list of kinds and families. ``tercet
             sim run --faults '?'`` lists them.
-        seeds: A number of seeds, or the seeds themselves, to run instead of searching with Hypothesis. With
-            ``@given``, these run for each example, and the default is 2.
+        file_system: What a power cut may lose. The search tries the rules of ext4 and XFS first. With
+            "common" it ends there, and with "posix" it then tries everything that POSIX allows.
+        seeds: A number of seeds, or the seeds themselves, to run instead of searching with Hypothesis. At
+            most as many further runs try crash points. With ``@given``, only the seeds run, for each
+            example, and the default is 2.
         limit: The time limit of one run in virtual seconds, > 0.
         machines: The state machine classes that the members run. ``world.deploy`` rolls out other ones.
 
@@ -94,13 +101,16 @@ def simulate(
         raise ValueError(
             f"expected 0 to 9 members, clients >= 0 and limit > 0, got {members}, {clients} and {limit}"
         )
+    if file_system not in ("common", "posix"):
+        raise ValueError(unknown_name_message("file system", file_system, ("common", "posix")))
     kinds = faults_for(faults, members)
     setup = Setup(members=members, clients=clients, limit=limit, machines=tuple(machines))
 
     def decorate(test: AsyncTest) -> Callable[..., None]:
         if not inspect.iscoroutinefunction(test):
             raise TypeError(f"simulate requires an async function, but {test.__qualname__} is synchronous")
-        return _wrapped(test, Simulation(f"{test.__module__}.{test.__qualname__}", setup, kinds, seeds))
+        name = f"{test.__module__}.{test.__qualname__}"
+        return _wrapped(test, Simulation(name, setup, kinds, file_system, seeds))
 
     return decorate
 
@@ -109,24 +119,38 @@ class Simulation:
     """The configuration of one decorated test. The pytest plugin sets the name and the options."""
 
     def __init__(
-        self, name: str, setup: Setup, kinds: tuple[str, ...], seeds: int | Iterable[int] | None
+        self,
+        name: str,
+        setup: Setup,
+        kinds: tuple[str, ...],
+        file_system: FileSystem,
+        seeds: int | Iterable[int] | None,
     ) -> None:
         self.name = name
         self.setup = setup
         self.kinds = kinds
-        self.seeds = range(seeds) if isinstance(seeds, int) else seeds
+        self.file_system = file_system
+        self.seeds = range(seeds) if isinstance(seeds, int) else None if seeds is None else tuple(seeds)
+        self.shard = Shard()
+        self.seconds: float | None = None  # if set, the wall time of the search
+        self.repetition = 0  # of a test with ``@given``, which is repeated until that time has passed
+        self.summary: Summary | None = None  # if None, each search prints its own
         self.replay: str | None = None  # if set, run only this plan
         self.folder: Path | None = None  # where to write the page and the trace of a failure
         self.render_page: Callable[[str, SimulationResult, BaseException, list[str]], str] | None = None
-        self.hypothesis_seed: int | None = None  # from ``@hypothesis.seed``
+        self.hypothesis_seed: object = None  # from ``@hypothesis.seed``
+        self.forced_seed: object = None  # from ``--hypothesis-seed``
         self.generated: tuple[str, ...] = ()  # the parameters that ``@given`` supplies
         self.is_registered = False  # with Hypothesis
 
     def run(self, test: AsyncTest, settings: hypothesis.settings) -> None:
         """Search for a failure and raise its error, with the failure report as the last note."""
         play = partial(run_test, test, self.setup)
-        found = self._find(play, settings)
+        summary = self.summary or Summary()
+        found = self._find(play, settings, summary)
         if found is None:
+            if self.summary is None and not hypothesis.currently_in_test_context():
+                print(f"{self.name} passed: {summary}", file=sys.stderr)
             return
         trace: list[bytes] = []
         is_one_of_many = hypothesis.currently_in_test_context() and (self.replay is None or found.has_drawn)
@@ -140,11 +164,13 @@ class Simulation:
 
     def _commands(self, result: SimulationResult, error: BaseException, trace: list[bytes]) -> list[str]:
         """Save the page and the trace of a failure, and return the commands that replay and open it."""
-        test = os.environ.get("PYTEST_CURRENT_TEST", "TEST").rpartition(" ")[0]
+        test = self.name if self.summary else os.environ.get("PYTEST_CURRENT_TEST", "TEST").rpartition(" ")[0]
         commands = [f"pytest '{test}' --tercet-replay '{result.plan}' --tercet-hash-seed {_hash_seeds()}"]
         if self.folder is None:
             return commands
         name = test.rpartition("::")[2]
+        if self.shard.total > 1:  # several shards can fail at the same time
+            name += f" shard {self.shard.number}"
         path = self.folder / re.sub(r"[^a-zA-Z0-9]+", "-", name).strip("-")[:_FILE_NAME_MAX]
         if trace:
             path.with_suffix(".trace").write_bytes(b"".join(trace))
@@ -156,7 +182,7 @@ class Simulation:
         return commands
 
     def _find(
-        self, play: Callable[[TestPlan], SimulationResult], settings: hypothesis.settings
+        self, play: Callable[[TestPlan], SimulationResult], settings: hypothesis.settings, summary: Summary
     ) -> SimulationResult | None:
         is_example = hypothesis.currently_in_test_context()
         if self.replay is not None:
@@ -164,6 +190,7 @@ class Simulation:
             if result.error is not None:
                 return result
             _check_fault_targets(result)
+            summary.add_run(result)
             return None
         baseline = play(TestPlan())
         # A discarded run may have stopped early, and would not show the test's duration.
@@ -171,13 +198,19 @@ class Simulation:
             baseline = play(TestPlan(baseline.plan.seed + 1))
         if baseline.error is not None:
             return baseline
-        kinds, members = self.kinds, self.setup.members
-        if self.seeds is not None or is_example:
-            seeds = _SEEDS_PER_EXAMPLE if self.seeds is None else self.seeds
-            return search_seeds(play, baseline, kinds, members, seeds)
-        return search_with_hypothesis(
-            play, baseline, kinds, members, settings, self.name, self.hypothesis_seed
-        )
+        summary.add_run(baseline)
+        # Hypothesis already gives each shard of a test with ``@given`` other examples.
+        shard = Shard() if is_example else self.shard
+        search = Search(play, baseline, self.kinds, self.setup.members, self.file_system, shard, summary)
+        if is_example:
+            own = _SEEDS_PER_EXAMPLE if self.seeds is None else self.seeds
+            # With a fixed seed for Hypothesis, repetitions and shards would otherwise make the same runs.
+            offset = (self.repetition * self.shard.total + self.shard.number - 1) * len(own)
+            return search.with_seeds([seed + offset for seed in own], tries_crash_points=False)
+        if self.seeds is not None and self.seconds is None:
+            return search.with_seeds(self.seeds, tries_crash_points=True)
+        seed = self.forced_seed if self.hypothesis_seed is None else self.hypothesis_seed
+        return search.with_hypothesis(settings, self.name, seed, self.seconds)
 
 
 def _hash_seeds() -> str:

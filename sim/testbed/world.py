@@ -300,6 +300,14 @@ class SimulatedWorld:
         waited_at = self._nemesis.waited_at
         return self.now if waited_at is None else waited_at, self._nemesis.activity
 
+    def _fired(self) -> frozenset[str]:
+        """Return the kinds of fault that have taken effect."""
+        return frozenset(self._nemesis.fired)
+
+    def _trusted(self) -> frozenset[str]:
+        """Return what the run has used but could not simulate."""
+        return frozenset(self._kernel.trusted)
+
     def enter_in_threads(self, context: Callable[[], AbstractContextManager[object]]) -> None:
         """Run each simulated thread inside ``with context():``, to pass on thread-local state of the test."""
         self._kernel.inherit = context

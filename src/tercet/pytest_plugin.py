@@ -1,4 +1,4 @@
-"""The pytest plugin: replay of simulated tests, and a fixture with a cluster of real processes.
+"""The pytest plugin: the options and the summary of simulated tests, and a fixture with a real cluster.
 
 The rest of Tercet is imported only when a test needs it.
 """
@@ -6,9 +6,11 @@ The rest of Tercet is imported only when a test needs it.
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
-from collections.abc import Iterator
+import time
+from collections.abc import Generator, Iterator
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -20,11 +22,17 @@ __all__ = [
     "disable_assert_rewriting",
     "pytest_addoption",
     "pytest_cmdline_main",
+    "pytest_generate_tests",
     "pytest_itemcollected",
+    "pytest_runtest_call",
     "pytest_runtest_setup",
+    "pytest_terminal_summary",
     "tercet_cluster",
     "tercet_spare_cluster",
 ]
+
+_SHARD = "tercet_shard"  # the parameter of a test that selects its shard
+_SUMMARY = "tercet summary"  # the name of the user property, which pytest-xdist and JUnit files carry
 
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
@@ -41,6 +49,31 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
         type=_hash_seed_range,
         help="run pytest with PYTHONHASHSEED=N, or with each of N to M until it fails",
     )
+    group.addoption(
+        "--tercet-seconds",
+        metavar="SECONDS",
+        type=positive_seconds,
+        help="search for this much wall time in each simulated test or shard, regardless of its settings",
+    )
+    group.addoption(
+        "--tercet-shards",
+        metavar="N",
+        type=positive_count,
+        default=1,
+        help="split each simulated test into N tests, which -n distributes and -k shard2of4 selects",
+    )
+
+
+def positive_seconds(text: str) -> float:
+    if not 0 < float(text) < float("inf"):
+        raise ValueError(text)
+    return float(text)
+
+
+def positive_count(text: str) -> int:
+    if int(text) < 1:
+        raise ValueError(text)
+    return int(text)
 
 
 def _hash_seed_range(text: str) -> range:
@@ -84,14 +117,65 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         register_with_hypothesis(getattr(test, "__func__", test))
 
 
+@pytest.hookimpl(trylast=True)  # so that the shard is the last part of the test's ID
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    total = metafunc.config.getoption("--tercet-shards")
+    is_replay = metafunc.config.getoption("--tercet-replay") is not None
+    if total > 1 and not is_replay and hasattr(metafunc.function, "tercet_simulation"):
+        metafunc.fixturenames.append(_SHARD)
+        metafunc.parametrize(_SHARD, range(1, total + 1), ids=lambda number: f"shard{number}of{total}")
+
+
+def _simulation_of(item: pytest.Item) -> Any:
+    return getattr(getattr(item, "obj", None), "tercet_simulation", None)
+
+
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    simulation = getattr(getattr(item, "obj", None), "tercet_simulation", None)
-    if simulation is not None:
-        simulation.name = item.nodeid  # includes the parameters
-        simulation.replay = item.config.getoption("--tercet-replay")
-        cache = getattr(item.config, "cache", None)  # None with -p no:cacheprovider
-        simulation.folder = None if cache is None else cache.mkdir("tercet")
-        simulation.render_page = _render_page
+    if (simulation := _simulation_of(item)) is None:
+        return
+    from tercet.jepsen_like.testing.search import Shard
+    from tercet.jepsen_like.testing.summary import Summary
+
+    option = item.config.getoption
+    simulation.name, simulation.shard = item.nodeid, Shard()  # the name includes the parameters
+    parameters = getattr(getattr(item, "callspec", None), "params", {})
+    if _SHARD in parameters:
+        simulation.shard = Shard(parameters[_SHARD], option("--tercet-shards"))
+        # The replay command has no shards, so it needs the name without them.
+        simulation.name = re.sub(r"\[shard\d+of\d+\]$|-shard\d+of\d+(?=\]$)", "", item.nodeid)
+    simulation.replay = option("--tercet-replay")
+    simulation.seconds = option("--tercet-seconds") if simulation.replay is None else None
+    simulation.forced_seed = option("--hypothesis-seed", None)
+    simulation.summary, simulation.repetition = Summary(), 0
+    cache = getattr(item.config, "cache", None)  # None with -p no:cacheprovider
+    simulation.folder = None if cache is None else cache.mkdir("tercet")
+    simulation.render_page = _render_page
+
+
+@pytest.hookimpl(wrapper=True, trylast=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+    simulation, begun = _simulation_of(item), time.monotonic()
+    yield
+    if simulation is None:
+        return
+    # With ``@given``, Hypothesis decides when the test ends, so the test is repeated.
+    while simulation.generated and simulation.seconds and time.monotonic() - begun < simulation.seconds:
+        simulation.repetition += 1
+        item.runtest()
+    item.user_properties.append((_SUMMARY, str(simulation.summary)))
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    lines = sorted(
+        f"{report.nodeid}: {value}"
+        for report in terminalreporter.stats.get("passed", ())
+        for name, value in report.user_properties
+        if name == _SUMMARY
+    )
+    if lines:
+        terminalreporter.section("what the simulated tests covered")
+        for line in lines:
+            terminalreporter.line(line)
 
 
 def _render_page(*args: Any) -> str:

@@ -1,0 +1,107 @@
+"""List the crash points of a run, so that a search can crash a program at each one.
+
+A crash point is the moment before or after a write or a sync, or the moment after a send. Between two such
+moments, nothing that outlives the process changes. The points come from a run's recorded operations, and a
+``TriggeredFault`` finds each one again by its number.
+
+Sources: Pillai et al., "All File Systems Are Not Created Equal" (ALICE), OSDI 2014; Mohan et al., "Finding
+Crash-Consistency Bugs with Bounded Black-Box Crash Testing" (CrashMonkey), OSDI 2018.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Hashable, Iterable, Iterator
+from itertools import chain, zip_longest
+from typing import Final, NamedTuple
+
+from tercet.sim.engine.seeds import stream
+from tercet.sim.testbed.nemesis import HostIo, TriggeredFault
+
+from .runs import SimulationResult
+
+__all__ = ["CrashPoint", "after_last_call", "crash_points", "most_varied_first", "recovery_points"]
+
+_DOWN_MS: Final = 20  # short, so that the rest of the test sees the restarted program
+#: After a restart, this many operations count as the recovery, and so do all from lines that only it runs.
+_RECOVERY_OPERATIONS: Final = 6
+
+
+class CrashPoint(NamedTuple):
+    """The moment before or after the ``number``-th (from 1) operation of its host and event."""
+
+    io: HostIo
+    number: int
+    is_before: bool
+
+    @property
+    def site(self) -> Hashable:
+        """A value that is equal for the points of one place in the code."""
+        return self.io.host, self.io.event, self.io.peer, self.io.site, self.is_before
+
+    def fault(self, kind: str, lag: int = 0) -> TriggeredFault:
+        """Return a fault of this kind that starts at this point, or ``lag`` ms later."""
+        host = self.io.host
+        return TriggeredFault(
+            0, kind, _DOWN_MS, (host,), 0, self.io.event, host, "", self.number, lag, self.is_before
+        )
+
+
+def _numbered(result: SimulationResult, hosts: Collection[str]) -> Iterator[tuple[HostIo, int]]:
+    counts: Counter[tuple[str, str]] = Counter()
+    for io in result.activity:
+        if io.host in hosts and io.event != "receive":
+            counts[io.host, io.event] += 1
+            yield io, counts[io.host, io.event]
+
+
+def _around(operations: Iterable[tuple[HostIo, int]]) -> list[CrashPoint]:
+    return [
+        CrashPoint(io, number, is_before)
+        for io, number in operations
+        for is_before in ((False,) if io.event == "send" else (True, False))
+    ]
+
+
+def crash_points(result: SimulationResult, hosts: Collection[str]) -> list[CrashPoint]:
+    """Return the crash points of these hosts in a run, in the order of time."""
+    return _around(_numbered(result, hosts))
+
+
+def after_last_call(points: Iterable[CrashPoint]) -> list[CrashPoint]:
+    """Return the last point of each host that uses files. No later point shows what the host then forgets."""
+    return list({point.io.host: point for point in points if point.io.site is not None}.values())
+
+
+def recovery_points(
+    result: SimulationResult, host: str, usual_sites: Collection[Hashable]
+) -> list[CrashPoint]:
+    """Return the crash points of the recovery in a run in which ``host`` crashed once.
+
+    Args:
+        usual_sites: The sites of the points in the run without faults.
+    """
+    crashes = (event for event in result.timeline if event.kind == "crash" and event.host == host)
+    if (restarted := next((event.end for event in crashes), None)) is None:
+        return []
+    later = [(io, number) for io, number in _numbered(result, (host,)) if io.at >= restarted and io.site]
+    unusual = [point for point in _around(later[_RECOVERY_OPERATIONS:]) if point.site not in usual_sites]
+    return _around(later[:_RECOVERY_OPERATIONS]) + unusual
+
+
+def most_varied_first(sequences: Iterable[tuple[CrashPoint, ...]]) -> list[tuple[CrashPoint, ...]]:
+    """Order sequences of points so that each place in the code has its turn before any has a second one.
+
+    A rename that happens once is then tried early, even among thousands of writes from one line. Within one
+    place, the last and the first sequence precede the others, whose order is random but always the same.
+    """
+    by_site: dict[Hashable, list[tuple[CrashPoint, ...]]] = {}
+    for sequence in sequences:
+        by_site.setdefault(tuple(point.site for point in sequence), []).append(sequence)
+    rng, groups = stream(0, "crash points"), []
+    for group in by_site.values():
+        middle = group[1:-1]
+        rng.shuffle(middle)
+        groups.append([group[-1], *group[:-1][:1], *middle])
+    groups.sort(key=len)
+    return [sequence for sequence in chain.from_iterable(zip_longest(*groups)) if sequence is not None]

@@ -1,0 +1,73 @@
+"""The stages of a search, in the order in which users will meet their failures.
+
+A search reports its first failure. If it mixed all faults, that would usually be a directory entry that a
+power cut lost, which POSIX allows but common file systems prevent, and it would hide worse bugs. So a search
+first runs without faults, then with everything but power cuts, then with power cuts on a common file system,
+and at last with everything that POSIX allows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from .plan import FileSystem
+from .runs import SimulationResult
+
+__all__ = ["POWER_CUTS", "Stage", "describe_assumption", "stages_for"]
+
+#: The kinds of fault in which a host loses its unsynced writes.
+POWER_CUTS: Final = frozenset({
+    "power-cut", "power-cut-all", "crash-at-disk", "crash-in-sync", "torn-write", "crash-at-network",
+})  # fmt: skip
+
+
+class Stage(NamedTuple):
+    """A part of a search.
+
+    Attributes:
+        kinds: The kinds of fault that its runs may have.
+        weight: Its share of the search, relative to the other stages.
+        crash: The kind of fault that it tries at each crash point, if that is one of ``kinds``.
+    """
+
+    name: str
+    kinds: tuple[str, ...]
+    file_system: FileSystem
+    weight: int
+    crash: str = ""
+
+
+def stages_for(baseline: SimulationResult, kinds: Sequence[str], last: FileSystem) -> list[Stage]:
+    """Return the stages that can affect the test, given its run without faults. There is at least one.
+
+    Args:
+        last: The weakest file system that the search may assume.
+    """
+    kinds = tuple(kinds)
+    if not baseline.uses_files or not POWER_CUTS & {*kinds, *baseline.fired}:
+        stages = [Stage("faults", kinds, last, 9, "kill")]
+    else:
+        without_power_cuts = tuple(name for name in kinds if name not in POWER_CUTS)
+        stages = [Stage("kills", without_power_cuts, "common", 4, "kill")] if without_power_cuts else []
+        stages.append(Stage("power cuts", kinds, "common", 3, "power-cut"))
+        if last == "posix":
+            stages.append(Stage("POSIX", kinds, "posix", 2, "power-cut"))
+    if kinds and baseline.has_threads:
+        stages.insert(0, Stage("no faults", (), stages[0].file_system, 2))
+    return stages
+
+
+def describe_assumption(result: SimulationResult) -> list[str]:
+    """Return lines that say what a shrunk failure assumes about the disk. Without a crash, there are none."""
+    if not result.uses_files:
+        return []
+    if not POWER_CUTS & result.fired:
+        has_crash = any(event.kind == "crash" for event in result.timeline)
+        return ["It needs no power cut, so it can happen on every file system."] if has_crash else []
+    if result.plan.file_system == "common":
+        return ["It needs a power cut, and can happen on a common file system, such as ext4 or XFS."]
+    return [
+        "It needs a power cut, and a file system that promises only what POSIX requires. It was not",
+        'reproduced with the rules of ext4 and XFS. To assume those, use simulate(file_system="common").',
+    ]
