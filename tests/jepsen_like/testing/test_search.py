@@ -1,0 +1,209 @@
+"""The search tries every crash point, reports the worst failure first, and says what a pass covered."""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import settings
+
+import tercet
+from tercet.jepsen_like.testing.plan import read_plan
+
+from ...test_pytest_plugin import run_pytest
+
+
+def search(program: Callable[[list[int]], Any], examples: int = 200, **options: Any) -> str:
+    """Search with ``program`` on one host. Return the failure report, or "" after a pass."""
+
+    @settings(database=None, derandomize=True, max_examples=examples)
+    @tercet.simulate(clients=1, **options)
+    async def test(world: tercet.SimulatedWorld) -> None:
+        await world.clients[0].run(program, [])
+
+    try:
+        test()
+    except AssertionError as error:
+        return error.__notes__[-1]
+    return ""
+
+
+def sync(path: str) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    os.fsync(descriptor)
+    os.close(descriptor)
+
+
+def rename_twice_among_many_writes(saved: list[int]) -> None:
+    assert not saved or os.path.exists("state")
+    Path("state").write_text("old")
+    saved.append(1)
+    with open("state.new", "wb", buffering=0) as file:
+        for _ in range(300):
+            file.write(b"x")
+    os.rename("state", "state.old")
+    os.rename("state.new", "state")
+
+
+async def rename_twice_in_a_task(saved: list[int]) -> None:
+    rename_twice_among_many_writes(saved)
+
+
+@pytest.mark.parametrize("program", [rename_twice_among_many_writes, rename_twice_in_a_task])
+def test_kill_between_two_renames_is_found_in_few_runs_and_named(program: Any) -> None:
+    report = search(program, examples=60)
+    place = r"rename_twice_among_many_writes at test_search\.py:\d+"
+    assert re.search(rf"kill c1, right (before|after) c1 calls rename on /data/state.* in {place}", report)
+    assert "It needs no power cut" in report
+
+
+def test_kill_between_a_call_and_the_next_line_is_found() -> None:
+    def program(done: list[int]) -> None:
+        if not os.path.exists("done"):
+            os.mkdir("done")
+            done.append(1)
+        assert done
+
+    assert "right after c1 calls mkdir" in search(program, faults="kill")
+
+
+def test_bug_that_needs_a_second_kill_during_the_recovery_is_found() -> None:
+    def program(saved: list[int]) -> None:
+        if os.path.exists("running"):  # the recovery rewrites the state in place
+            Path("state").write_text(Path("state").read_text() if saved else "")
+        assert not saved or Path("state").read_text() == "value"
+        if not saved:
+            Path("state").write_text("value")
+            saved.append(1)
+        Path("running").touch()
+        for number in range(3):
+            Path(f"file{number}").touch()
+
+    report = search(program, faults="kill")
+    assert "Fails with 2 injected faults" in report
+
+
+def log_without_directory_sync(synced: list[int]) -> None:
+    assert not synced or os.path.exists("log")
+    with open("log", "ab", buffering=0) as log:
+        for _ in range(3):
+            log.write(b"x")
+            os.fsync(log.fileno())
+            synced.append(1)
+            time.sleep(1)
+
+
+def test_failure_that_only_posix_allows_names_the_option_that_skips_it(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    report = search(log_without_directory_sync)
+    assert 'simulate(file_system="common")' in report
+    assert re.search(r"--tercet-replay '\d+,(pct,)?posix,", report)
+    assert search(log_without_directory_sync, 60, file_system="common") == ""
+    assert "power cuts assumed ext4 or XFS" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("seeds", [None, 100])
+def test_worse_failure_is_reported_before_one_that_is_easier_to_find(seeds: int | None) -> None:
+    def with_unsynced_data(acknowledged: list[int]) -> None:
+        assert len(acknowledged) < 4 or Path("data").read_text() == "value"
+        log_without_directory_sync(acknowledged)
+        Path("data").write_text("value")
+        del acknowledged[:]
+        acknowledged += [1] * 4
+        time.sleep(1)
+
+    def with_a_kill_bug(acknowledged: list[int]) -> None:
+        with_unsynced_data(acknowledged)
+        os.remove("data")
+        Path("data").write_text("value")
+
+    def fresh(program: Callable[[list[int]], None]) -> Callable[[list[int]], None]:
+        def run(acknowledged: list[int]) -> None:
+            if len(acknowledged) < 4 or not os.path.exists("data") or Path("data").read_text() != "value":
+                program(acknowledged)
+
+        return run
+
+    assert "such as ext4 or XFS" in search(fresh(with_unsynced_data), seeds=seeds)
+    assert "It needs no power cut" in search(fresh(with_a_kill_bug), seeds=seeds)
+
+
+def replace_atomically(saved: list[int]) -> None:
+    assert not saved or Path("state").read_text() == "value"
+    Path("state.new").write_text("value")
+    sync("state.new")
+    os.rename("state.new", "state")
+    sync(".")
+    saved.append(1)
+    time.sleep(1)
+
+
+def test_pass_says_what_it_covered(capsys: pytest.CaptureFixture[str]) -> None:
+    assert search(replace_atomically, 400, faults="kill,power-cut") == ""
+    assert re.fullmatch(
+        r"\S+ passed: 401 runs; crash points tried: kill 10 of 10, kill during recovery \d+ of \d+, "
+        r"power-cut 10 of 10, power-cut during recovery \d+ of \d+; power cuts assumed POSIX; "
+        r"faults that fired: kill, power-cut\n",
+        capsys.readouterr().err,
+    )
+
+
+def test_plan_with_a_fault_before_a_write_round_trips_through_text() -> None:
+    text = "7,pct,posix,kill@0+20:a^write3:a"
+    assert str(read_plan(text)) == text
+    with pytest.raises(ValueError, match="only right before a write or a sync"):
+        read_plan("7,kill@0+20:a^send3:a")
+
+
+SHARDED = """
+import os
+import pytest
+import tercet
+from hypothesis import given, settings, strategies
+
+def program(saved, is_broken):
+    assert not saved or os.path.exists("state")
+    for name in ("state", "state.new"):
+        open(name, "a").close()
+    saved.append(1)
+    if is_broken:
+        os.remove("state")
+    os.rename("state.new", "state")
+
+@pytest.mark.parametrize("is_broken", [False, True])
+@settings(max_examples=20, database=None)
+@tercet.simulate(clients=1, faults="kill")
+async def test_files(world, is_broken):
+    await world.run_clients(program, [], is_broken)
+
+@settings(max_examples=1, database=None)
+@given(strategies.integers())
+@tercet.simulate(clients=1, faults="none")
+async def test_given(world, number):
+    pass
+"""
+
+
+def test_shards_divide_the_crash_points_and_a_failure_replays_without_them(tmp_path: Path) -> None:
+    (tmp_path / "test_sharded.py").write_text(SHARDED)
+    output = run_pytest(tmp_path, "-p", "xdist.plugin", "-n", "1", "--tercet-shards", "2", "-k", "files")
+    assert len(re.findall(r"test_files\[False-shard[12]of2\]: 21 runs; [^;]* kill 3 of 3", output)) == 2, (
+        output
+    )
+    test, plan = re.findall(r"pytest '(\S+)' --tercet-replay '([^']+)'", output)[0]
+    assert test == "test_sharded.py::test_files[True]"
+    assert "1 failed" in run_pytest(tmp_path, test, "--tercet-replay", plan)
+
+
+@pytest.mark.parametrize("name", ["test_files[False]", "test_given"])
+def test_seconds_option_replaces_the_number_of_examples(name: str, tmp_path: Path) -> None:
+    (tmp_path / "test_sharded.py").write_text(SHARDED)
+    output = run_pytest(tmp_path, f"test_sharded.py::{name}", "--tercet-seconds", "1", "--durations", "1")
+    assert "1 passed" in output, output
+    assert float(re.findall(r"([\d.]+)s call", output)[0]) >= 1
