@@ -92,6 +92,7 @@ def run_test(
         pct=plan.pct,
         preempt=plan.preempt,
         limit=setup.limit,
+        file_system=plan.file_system,
         machines=setup.machines,
         trace=trace,
     )

@@ -29,6 +29,7 @@ from .kernel import (
     Kernel,
     current_kernel,
     current_process,
+    end_call,
     os_error,
     system_call,
 )
@@ -253,7 +254,7 @@ class FileIO(_RealFileIO, metaclass=_FileIOType):  # type: ignore[misc]
                 system_call()
             return size  # the file has outlived its process, as that of a log handler can
         with suppress(BlockingIOError):
-            return descriptors.write(state.descriptor, data)
+            return end_call(descriptors.write(state.descriptor, data))
         return None
 
     @_unless_real

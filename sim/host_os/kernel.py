@@ -44,28 +44,10 @@ from .preemption import Preemptor
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
-    "FIRST_DESCRIPTOR",
-    "POLLERR",
-    "POLLHUP",
-    "POLLIN",
-    "POLLNVAL",
-    "POLLOUT",
-    "POLLRDHUP",
-    "Description",
-    "HostThread",
-    "Kernel",
-    "ProcessState",
-    "WaitQueue",
-    "block",
-    "current_kernel",
-    "current_process",
-    "machine_of",
-    "os_error",
-    "polling_charge",
-    "report_io",
-    "start_due_faults",
-    "system_call",
-    "until",
+    "FIRST_DESCRIPTOR", "POLLERR", "POLLHUP", "POLLIN", "POLLNVAL", "POLLOUT", "POLLRDHUP",
+    "Description", "HostThread", "Kernel", "ProcessState", "WaitQueue", "block",
+    "current_kernel", "current_process", "end_call", "machine_of", "os_error", "polling_charge", "report_io",
+    "start_due_faults", "system_call", "until",
 ]  # fmt: skip
 
 T = TypeVar("T")
@@ -307,6 +289,17 @@ def report_io(event: str, call: str, path: str) -> None:
     process = current_process()
     current_kernel().on_file_io(process.host.name, event, call, path)
     process.check()
+
+
+def end_call(result: T) -> T:
+    """Return the result of a call, unless a fault that the call has triggered kills the caller first.
+
+    Without this, no kill could fall between a change of the disk and the program's next statement.
+    """
+    if current_kernel().due_faults:
+        start_due_faults()
+        current_process().check()
+    return result
 
 
 def start_due_faults() -> None:

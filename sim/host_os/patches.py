@@ -46,7 +46,7 @@ from . import (
     threads,
     trio_api,
 )
-from .kernel import FIRST_DESCRIPTOR, Kernel, current_process
+from .kernel import FIRST_DESCRIPTOR, Kernel, current_process, end_call
 from .real_calls import unlisted_calls
 from .rebinding import References
 from .watchdog import watch
@@ -368,8 +368,10 @@ def _replacement(original: Any, stand_in: Any, is_method: bool) -> Any:
     def replacement(*args: Any, **options: Any) -> Any:
         if Kernel.current is None or not is_guarded_thread():
             return original(*args, **options)
-        if applies is None or applies(args or tuple(options[name] for name in _SUBJECTS if name in options)):
+        if applies is None:
             return stand_in(*args, **options)
+        if applies(args or tuple(options[name] for name in _SUBJECTS if name in options)):
+            return end_call(stand_in(*args, **options))
         with harness() if applies in _MAY_USE_REAL_FILES else nullcontext():
             return original(*args, **options)
 

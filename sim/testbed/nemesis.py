@@ -43,9 +43,9 @@ class TriggeredFault(Fault, frozen=True, order=True):
     """A fault that starts at the ``count``-th (from 1) ``event`` of ``host`` after the time ``at``.
 
     If ``peer`` is not "", only messages to or from that host count. The fault starts ``lag`` ms later. With a
-    lag of 0, a fault that acts on messages applies to the triggering send. Any other fault starts at the
-    host's next call, or when the program next waits, which may be in the triggering sync. With ``is_before``,
-    it starts before a program's write or sync takes effect.
+    lag of 0, a fault that acts on messages applies to the triggering send. Any other fault starts when a
+    file call returns, at the host's next call, or when the program next waits, which may be in the triggering
+    sync. With ``is_before``, it starts before a program's write or sync takes effect.
     """
 
     event: str = "send"

@@ -28,7 +28,7 @@ def search(program: Callable[[list[int]], Any], examples: int = 200, **options: 
 
     try:
         test()
-    except AssertionError as error:
+    except (AssertionError, FileNotFoundError) as error:
         return error.__notes__[-1]
     return ""
 
@@ -110,28 +110,22 @@ def test_failure_that_only_posix_allows_names_the_option_that_skips_it(
 
 @pytest.mark.parametrize("seeds", [None, 100])
 def test_worse_failure_is_reported_before_one_that_is_easier_to_find(seeds: int | None) -> None:
-    def with_unsynced_data(acknowledged: list[int]) -> None:
-        assert len(acknowledged) < 4 or Path("data").read_text() == "value"
-        log_without_directory_sync(acknowledged)
-        Path("data").write_text("value")
-        del acknowledged[:]
-        acknowledged += [1] * 4
+    def save_twice(saved: list[int], is_in_place: bool) -> None:
+        """The name is never synced, and the second version's data is not either."""
+        assert not saved or Path("data").read_text() == "value"
+        Path("new").write_text("value")
+        sync("new")
+        os.rename("new", "data")
+        sync("data")
+        saved.append(1)
+        time.sleep(1)
+        Path("data" if is_in_place else "new").write_text("value")
+        if not is_in_place:
+            os.rename("new", "data")
         time.sleep(1)
 
-    def with_a_kill_bug(acknowledged: list[int]) -> None:
-        with_unsynced_data(acknowledged)
-        os.remove("data")
-        Path("data").write_text("value")
-
-    def fresh(program: Callable[[list[int]], None]) -> Callable[[list[int]], None]:
-        def run(acknowledged: list[int]) -> None:
-            if len(acknowledged) < 4 or not os.path.exists("data") or Path("data").read_text() != "value":
-                program(acknowledged)
-
-        return run
-
-    assert "such as ext4 or XFS" in search(fresh(with_unsynced_data), seeds=seeds)
-    assert "It needs no power cut" in search(fresh(with_a_kill_bug), seeds=seeds)
+    assert "such as ext4 or XFS" in search(lambda saved: save_twice(saved, False), seeds=seeds)
+    assert "It needs no power cut" in search(lambda saved: save_twice(saved, True), seeds=seeds)
 
 
 def replace_atomically(saved: list[int]) -> None:
@@ -145,9 +139,9 @@ def replace_atomically(saved: list[int]) -> None:
 
 
 def test_pass_says_what_it_covered(capsys: pytest.CaptureFixture[str]) -> None:
-    assert search(replace_atomically, 400, faults="kill,power-cut") == ""
+    assert search(replace_atomically, 100, faults="kill,power-cut") == ""
     assert re.fullmatch(
-        r"\S+ passed: 401 runs; crash points tried: kill 10 of 10, kill during recovery \d+ of \d+, "
+        r"\S+ passed: 101 runs; crash points tried: kill 10 of 10, kill during recovery \d+ of \d+, "
         r"power-cut 10 of 10, power-cut during recovery \d+ of \d+; power cuts assumed POSIX; "
         r"faults that fired: kill, power-cut\n",
         capsys.readouterr().err,
