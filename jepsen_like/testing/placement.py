@@ -55,6 +55,7 @@ _THEMES: Final = {
     ),
 }  # fmt: skip
 _DISK_KINDS: Final = ("crash-at-disk", "crash-in-sync", "torn-write", "slow-disk")
+_NETWORK_FAMILIES: Final = ("partition", "delay", "loss", "clog", "tcp-split", "reset", "link", "message")
 #: These only delay, so they may also affect the messages of the test's own host.
 _DELAYS: Final = ("slow-sender", "slow-link", "delay-message")
 _SIZES: Final = (1, 2, 3, 4, 6, 8)
@@ -191,6 +192,8 @@ class FaultPlacer:
             *(() if self._writers else _DISK_KINDS),
             *["duplicate-message"] * ("datagram" not in self._sites),
         ]
+        if not members and len(self._hosts) < 2 and "send" not in self._sites:
+            useless += [name for name in kinds if KINDS[name].family in _NETWORK_FAMILIES]
         allowed = [name for name in kinds if name not in useless] or list(kinds)
         self._anywhere = weighted_kinds(allowed) if self._hosts else []
         self._themes: list[list[_Choice]] = []

@@ -211,9 +211,9 @@ class Search:
         """Crash at each point, and then at the points of each recovery, within a part of the stage."""
         if stage.crash not in stage.kinds:
             return None
-        # Bugs of protocols usually need several faults, so the random runs matter more for those programs.
-        has_messages = any(point.io.event == "send" for point in self._points)
-        share = 0.1 if not self._baseline.uses_files else 0.5 if has_messages else 0.9
+        # The bugs of protocols and threads need several faults, so the random runs matter more for those.
+        is_concurrent = self._baseline.has_threads or any(one.io.event == "send" for one in self._points)
+        share = 0.1 if not self._baseline.uses_files else 0.5 if is_concurrent else 0.9
         begin = budget.spent
         length = (stage_end - begin) * share
         usual_sites = {point.site for point in self._points}

@@ -13,6 +13,7 @@ from typing import Any
 import atomicwrites
 import durus.connection
 import durus.file_storage
+import durus.utils
 import huey
 import huey.consumer
 import pytest
@@ -70,11 +71,15 @@ async def test_zodb_survives_kills_if_recovery_finishes_the_pack(world: Simulate
     await zodb_keeps_commits(world, finish_interrupted_pack)
 
 
-async def durus_keeps_commits(world: SimulatedWorld, recover: Callable[[str], None]) -> None:
+async def durus_keeps_commits(
+    world: SimulatedWorld, recover: Callable[[str], None], *, is_creation_repeated: bool = False
+) -> None:
     committed = [0]
 
     def program() -> None:
         recover("data.durus")
+        if is_creation_repeated and not committed[0]:
+            Path("data.durus").unlink(missing_ok=True)
         storage = durus.file_storage.FileStorage("data.durus")
         connection = durus.connection.Connection(storage)
         root = connection.get_root()
@@ -98,10 +103,17 @@ async def test_durus_is_empty_after_a_kill_in_pack(world: SimulatedWorld) -> Non
     await durus_keeps_commits(world, lambda path: None)
 
 
+@finds(durus.utils.ShortRead, "", faults_max=1)
+@DEFAULT_SEARCH
+@tercet.simulate()
+async def test_durus_cannot_open_a_file_whose_creation_was_killed(world: SimulatedWorld) -> None:
+    await durus_keeps_commits(world, finish_interrupted_pack)
+
+
 @FIVE_HUNDRED_RUNS
 @tercet.simulate(faults="kill")
 async def test_durus_survives_kills_if_recovery_finishes_the_pack(world: SimulatedWorld) -> None:
-    await durus_keeps_commits(world, finish_interrupted_pack)
+    await durus_keeps_commits(world, finish_interrupted_pack, is_creation_repeated=True)
 
 
 def run_hueys_scheduler(queue: Any) -> None:
