@@ -92,9 +92,9 @@ def recovery_points(
 def most_varied_first(sequences: Iterable[tuple[CrashPoint, ...]]) -> list[tuple[CrashPoint, ...]]:
     """Order sequences of points so that each place in the code has its turn before any has a second one.
 
-    A rename that happens once is then tried early, even among thousands of writes from one line. Later places
-    come first, because a program then has more to lose than while it creates its files. Within one place, the
-    last and the first sequence precede the others, whose order is random but always the same.
+    A rename that happens once is then tried early, even among thousands of writes from one line. Rare places
+    come first, and among them late ones, at which a program has more to lose than while it creates its files.
+    Within one place, the last and the first sequence precede the others, whose order is random but fixed.
     """
     by_site: dict[Hashable, list[tuple[CrashPoint, ...]]] = {}
     for sequence in sequences:
@@ -104,5 +104,5 @@ def most_varied_first(sequences: Iterable[tuple[CrashPoint, ...]]) -> list[tuple
         middle = group[1:-1]
         rng.shuffle(middle)
         groups.append([group[-1], *group[:-1][:1], *middle])
-    groups.sort(key=lambda group: group[0][0].io.at, reverse=True)
+    groups.sort(key=lambda group: (len(group), -group[0][0].io.at))
     return [sequence for sequence in chain.from_iterable(zip_longest(*groups)) if sequence is not None]

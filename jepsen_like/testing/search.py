@@ -15,7 +15,7 @@ import random
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import combinations, count
+from itertools import chain, combinations, count, repeat
 from math import ceil, inf
 from typing import Final, NamedTuple
 
@@ -58,6 +58,7 @@ _EXAMPLES_MAX: Final = 2000
 _SEARCH_CPU_SECONDS: Final = 40.0
 #: The part of the runs for crash points after which those of the recovery have their turn.
 _FIRST_CRASH_SHARE: Final = 0.7
+_POWER_CUTS_PER_POINT: Final = 8
 _AFTER_LAST_CALL_MS: Final = 5  # longer than an fsync
 _OTHER_SEEDS: Final = 5
 _SHRINK_RUNS: Final = 60  # for each pass
@@ -219,39 +220,39 @@ class Search:
         usual_sites = {point.site for point in self._points}
         first = most_varied_first((point,) for point in self._points)
         first = first[self._shard.number - 1 :: self._shard.total]
-        second: list[tuple[CrashPoint, ...]] = []
+        second: dict[object, tuple[CrashPoint, ...]] = {}
+        # A kill has one outcome, and the baseline's seed leads to the same point. The seed also decides what
+        # a power cut loses, so each of those gets another seed, and each point gets several.
+        is_power_cut = stage.crash in POWER_CUTS
+        seeds = count() if is_power_cut else repeat(self._baseline.plan.seed)
+        rounds = _POWER_CUTS_PER_POINT if is_power_cut else 1
         labels = stage.crash, f"{stage.crash} during recovery"
         self._summary.add_seen(labels[0], map(_identity, first))
 
         def try_each(sequences: Iterator[tuple[CrashPoint, ...]], part: float) -> Iterator[SimulationResult]:
             while budget.spent < begin + length * part and (points := next(sequences, None)) is not None:
                 faults = tuple(point.fault(stage.crash) for point in points)
-                yield (result := self._count(self._crash_plan(stage, faults, points[0]), budget))
+                yield (result := self._count(self._crash_plan(stage, faults, next(seeds)), budget))
                 if sum(event.kind == "crash" for event in result.timeline) >= len(points):
                     self._summary.add_tried(labels[len(points) - 1], _identity(points))
                 if len(points) == 1:
-                    later = [
-                        (*points, one) for one in recovery_points(result, points[0].io.host, usual_sites)
-                    ]
-                    second.extend(later)
-                    self._summary.add_seen(labels[1], map(_identity, later))
+                    for one in recovery_points(result, points[0].io.host, usual_sites):
+                        second[_identity((*points, one))] = (*points, one)
 
         def results() -> Iterator[SimulationResult]:
             for point in after_last_call(self._points) if budget.spent < begin + length else ():
                 fault = point.fault(stage.crash, _AFTER_LAST_CALL_MS)
-                yield self._count(self._crash_plan(stage, (fault,), point), budget)
-            remaining = iter(first)
+                yield self._count(self._crash_plan(stage, (fault,), next(seeds)), budget)
+            remaining = chain.from_iterable(repeat(first, rounds))
             yield from try_each(remaining, _FIRST_CRASH_SHARE)
-            yield from try_each(iter(most_varied_first(second)), 1.0)
+            yield from try_each(iter(most_varied_first(second.values())), 1.0)
             yield from try_each(remaining, 1.0)
 
-        return next((result for result in results() if result.error is not None), None)
+        failure = next((result for result in results() if result.error is not None), None)
+        self._summary.add_seen(labels[1], second)
+        return failure
 
-    def _crash_plan(self, stage: Stage, faults: Schedule, first: CrashPoint) -> TestPlan:
-        # The seed decides what a power cut loses. With one seed, all of them might lose nothing.
-        seed = self._baseline.plan.seed
-        if stage.crash in POWER_CUTS:
-            seed = stream(0, "power cut", f"{stage.name}/{_identity((first,))}").randrange(1000)
+    def _crash_plan(self, stage: Stage, faults: Schedule, seed: int) -> TestPlan:
         return TestPlan(seed, in_order(faults), file_system=stage.file_system)
 
     # -- random runs ------------------------------------------------------------------------------

@@ -139,9 +139,9 @@ def replace_atomically(saved: list[int]) -> None:
 
 
 def test_pass_says_what_it_covered(capsys: pytest.CaptureFixture[str]) -> None:
-    assert search(replace_atomically, 100, faults="kill,power-cut") == ""
+    assert search(replace_atomically, 90, faults="kill,power-cut") == ""
     assert re.fullmatch(
-        r"\S+ passed: 101 runs; crash points tried: kill 10 of 10, kill during recovery \d+ of \d+, "
+        r"\S+ passed: 91 runs; crash points tried: kill 10 of 10, kill during recovery \d+ of \d+, "
         r"power-cut 10 of 10, power-cut during recovery \d+ of \d+; power cuts assumed POSIX; "
         r"faults that fired: kill, power-cut\n",
         capsys.readouterr().err,

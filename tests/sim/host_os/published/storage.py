@@ -80,7 +80,7 @@ async def durus_keeps_commits(
         recover("data.durus")
         if is_creation_repeated and not committed[0]:
             Path("data.durus").unlink(missing_ok=True)
-        storage = durus.file_storage.FileStorage("data.durus")
+        storage = durus.file_storage.FileStorage("data.durus", repair=True)  # cuts a torn last record
         connection = durus.connection.Connection(storage)
         root = connection.get_root()
         assert root.get("count", 0) >= committed[0], "commits are lost"
