@@ -381,7 +381,7 @@ def _with_weaker_assumption(plan: TestPlan) -> Iterator[TestPlan]:
             others = [other for other in plan.schedule if other is not fault]
             yield replace(plan, schedule=in_order([*others, replace(fault, kind="kill")]))
     if plan.file_system == "posix":
-        for seed in (plan.seed, *range(4 * _OTHER_SEEDS)):  # the seed decides what a power cut loses
+        for seed in (plan.seed, *range(10 * _OTHER_SEEDS)):  # the seed decides what a power cut loses
             yield replace(plan, seed=seed, file_system="common")
 
 
