@@ -122,7 +122,7 @@ class _Poll:
     _is_polling = False
 
     def __new__(cls) -> _Poll:
-        raise TypeError("cannot create 'select.poll' instances")
+        raise TypeError(f"cannot create '{cls.__module__}.{cls.__name__}' instances")
 
     def register(self, fd: Any, eventmask: int = _DEFAULT_EVENTS, /) -> None:
         if index(eventmask) < 0:
