@@ -15,7 +15,7 @@ import random
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import chain, combinations, count, repeat
+from itertools import combinations, count, cycle, repeat
 from math import ceil, inf
 from typing import Final, NamedTuple
 
@@ -58,7 +58,6 @@ _EXAMPLES_MAX: Final = 2000
 _SEARCH_CPU_SECONDS: Final = 40.0
 #: The part of the runs for crash points after which those of the recovery have their turn.
 _FIRST_CRASH_SHARE: Final = 0.7
-_POWER_CUTS_PER_POINT: Final = 8
 _AFTER_LAST_CALL_MS: Final = 5  # longer than an fsync
 _OTHER_SEEDS: Final = 5
 _SHRINK_RUNS: Final = 60  # for each pass
@@ -209,23 +208,32 @@ class Search:
     # -- crash points -----------------------------------------------------------------------------
 
     def _try_crash_points(self, stage: Stage, budget: _Budget, stage_end: float) -> SimulationResult | None:
-        """Crash at each point, and then at the points of each recovery, within a part of the stage."""
-        if stage.crash not in stage.kinds:
-            return None
+        """Try the stage's crashes at their points, within a part of the stage."""
+        crashes = {stage.crash: self._points}
+        if stage.crash == "kill":  # the programs that survive may see what the killed one has left
+            crashes["kill-process"] = crash_points(self._baseline, self._baseline.shared_hosts)
+        crashes = {kind: points for kind, points in crashes.items() if points and kind in stage.kinds}
         # The bugs of protocols and threads need several faults, so the random runs matter more for those.
         is_concurrent = self._baseline.has_threads or any(one.io.event == "send" for one in self._points)
         share = 0.1 if not self._baseline.uses_files else 0.5 if is_concurrent else 0.9
-        begin = budget.spent
-        length = (stage_end - begin) * share
-        usual_sites = {point.site for point in self._points}
-        first = most_varied_first((point,) for point in self._points)
+        length = (stage_end - budget.spent) * share / max(len(crashes), 1)
+        for kind, points in crashes.items():
+            if (failure := self._try_crash(stage._replace(crash=kind), points, budget, length)) is not None:
+                return failure
+        return None
+
+    def _try_crash(
+        self, stage: Stage, all_points: list[CrashPoint], budget: _Budget, length: float
+    ) -> SimulationResult | None:
+        """Crash at each point, and then at the points of each recovery, in ``length`` of the budget."""
+        begin, usual_sites = budget.spent, {point.site for point in all_points}
+        first = most_varied_first((point,) for point in all_points)
         first = first[self._shard.number - 1 :: self._shard.total]
         second: dict[object, tuple[CrashPoint, ...]] = {}
         # A kill has one outcome, and the baseline's seed leads to the same point. The seed also decides what
-        # a power cut loses, so each of those gets another seed, and each point gets several.
+        # a power cut loses, so each of those gets another seed, and the points are tried repeatedly.
         is_power_cut = stage.crash in POWER_CUTS
         seeds = count() if is_power_cut else repeat(self._baseline.plan.seed)
-        rounds = _POWER_CUTS_PER_POINT if is_power_cut else 1
         labels = stage.crash, f"{stage.crash} during recovery"
         self._summary.add_seen(labels[0], map(_identity, first))
 
@@ -233,17 +241,17 @@ class Search:
             while budget.spent < begin + length * part and (points := next(sequences, None)) is not None:
                 faults = tuple(point.fault(stage.crash) for point in points)
                 yield (result := self._count(self._crash_plan(stage, faults, next(seeds)), budget))
-                if sum(event.kind == "crash" for event in result.timeline) >= len(points):
+                if sum(event.kind == "fault" for event in result.timeline) >= len(points):
                     self._summary.add_tried(labels[len(points) - 1], _identity(points))
                 if len(points) == 1:
                     for one in recovery_points(result, points[0].io.host, usual_sites):
                         second[_identity((*points, one))] = (*points, one)
 
         def results() -> Iterator[SimulationResult]:
-            for point in after_last_call(self._points) if budget.spent < begin + length else ():
+            for point in after_last_call(all_points) if budget.spent < begin + length else ():
                 fault = point.fault(stage.crash, _AFTER_LAST_CALL_MS)
                 yield self._count(self._crash_plan(stage, (fault,), next(seeds)), budget)
-            remaining = chain.from_iterable(repeat(first, rounds))
+            remaining = cycle(first) if is_power_cut else iter(first)
             yield from try_each(remaining, _FIRST_CRASH_SHARE)
             yield from try_each(iter(most_varied_first(second.values())), 1.0)
             yield from try_each(remaining, 1.0)

@@ -205,7 +205,11 @@ class FileSystem:
 
     def power_cut(self, mode: str) -> list[str]:
         """Lose changes that are not durable, and describe them. ``mode`` is that of ``SimDisk.power_cut``."""
-        before, first_lost = self._snapshot(), self.journal.power_cut(mode, self.rng)
+        # The journal is committed every few seconds, and each file is written back at its own time. So the
+        # most common damage is a file whose name survives without its data.
+        is_partial = mode in ("prefix", "scatter")
+        names_mode = self.rng.choice(("keep", mode)) if is_partial else mode
+        before, first_lost = self._snapshot(), self.journal.power_cut(names_mode, self.rng)
         nodes: dict[Node, None] = {}
         self.root.entries, self.root.attributes = dict(self.root.durable), self.root.durable_attributes
         for _, directory, name, node in self.root.walk():
@@ -222,7 +226,9 @@ class FileSystem:
             if node.kind == stat.S_IFREG and node.real is None:
                 if self.journal.is_ordered and first_lost is not None and node.logged >= first_lost:
                     node.contents.roll_back_after(first_lost - 1)  # its size is in a later transaction
-                if node.contents.power_cut(mode, self.rng) == "tear":
+                is_drawn = is_partial and node.contents.dirty
+                file_mode = self.rng.choice(("lose", mode)) if is_drawn else mode
+                if node.contents.power_cut(file_mode, self.rng) == "tear":
                     self.machine.count("disk.torn")
             self._used += node.contents.size if node.real is None else 0
         return list(_describe_losses(before, self._snapshot()))

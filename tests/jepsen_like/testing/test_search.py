@@ -124,7 +124,9 @@ def test_worse_failure_is_reported_before_one_that_is_easier_to_find(seeds: int 
             os.rename("new", "data")
         time.sleep(1)
 
-    assert "such as ext4 or XFS" in search(lambda saved: save_twice(saved, False), seeds=seeds)
+    assert "such as ext4 or XFS" in search(
+        lambda saved: save_twice(saved, False), 400, faults="power-cut", seeds=seeds
+    )
     assert "It needs no power cut" in search(lambda saved: save_twice(saved, True), seeds=seeds)
 
 
@@ -201,3 +203,26 @@ def test_seconds_option_replaces_the_number_of_examples(name: str, tmp_path: Pat
     output = run_pytest(tmp_path, f"test_sharded.py::{name}", "--tercet-seconds", "1", "--durations", "1")
     assert "1 passed" in output, output
     assert float(re.findall(r"([\d.]+)s call", output)[0]) >= 1
+
+
+def test_one_of_two_programs_is_killed_at_each_of_its_crash_points() -> None:
+    def writer() -> None:
+        time.sleep(1)
+        os.rename("state", "state.old")
+        os.rename("state.old", "state")
+
+    def reader() -> None:
+        Path("state").touch()
+        for _ in range(200):
+            time.sleep(0.01)
+            assert os.path.exists("state")
+
+    @settings(database=None, derandomize=True, max_examples=10)
+    @tercet.simulate(faults="kill-process")
+    async def test(world: tercet.SimulatedWorld) -> None:
+        world.host("a", writer)
+        await world.host("a").run(reader)
+
+    with pytest.raises(AssertionError) as caught:
+        test()
+    assert re.search("kill-process a.* calls rename", caught.value.__notes__[-1])
