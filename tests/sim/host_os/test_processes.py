@@ -161,6 +161,7 @@ def test_triggered_kill_process_hits_the_process_that_made_the_call() -> None:
 
 def test_search_kills_one_process_of_a_host_that_runs_several() -> None:
     def writer() -> None:
+        time.sleep(0.005)
         with open("lock", "w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             Path("state").write_text("dirty")
@@ -175,7 +176,7 @@ def test_search_kills_one_process_of_a_host_that_runs_several() -> None:
                 if not number:
                     Path("state").write_text("clean")
                 assert Path("state").read_text() == "clean"
-            time.sleep(0.2)
+            time.sleep(0.01)
 
     @tercet.simulate(clients=1, seeds=100)
     async def test(world: SimulatedWorld) -> None:
