@@ -15,7 +15,7 @@ import random
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import combinations, count, cycle, repeat, takewhile
+from itertools import combinations, count, cycle, repeat
 from math import ceil, inf
 from typing import Final, NamedTuple
 
@@ -58,7 +58,6 @@ _EXAMPLES_MAX: Final = 2000
 _SEARCH_CPU_SECONDS: Final = 40.0
 #: The part of the runs for crash points after which those of the recovery have their turn.
 _FIRST_CRASH_SHARE: Final = 0.7
-_ONE_PROCESS_SHARE: Final = 0.5  # at most this much more is for kills of one process on a shared host
 _AFTER_LAST_CALL_MS: Final = 5  # longer than an fsync
 _OTHER_SEEDS: Final = 5
 _SHRINK_RUNS: Final = 60  # for each pass
@@ -248,27 +247,12 @@ class Search:
                     for one in recovery_points(result, points[0].io.host, usual_sites):
                         second[_identity((*points, one))] = (*points, one)
 
-        def kill_one_process() -> Iterator[SimulationResult]:
-            """Kill only the caller, so that the other programs of its host meet what it has left behind."""
-            kind, hosts = "kill-process", self._baseline.shared_hosts
-            points = [one for (one,) in first if one.io.site is not None and one.io.host in hosts]
-            if is_power_cut or kind not in stage.kinds:
-                return
-            self._summary.add_seen(kind, [_identity((point,)) for point in points])
-            end = budget.spent + length * _ONE_PROCESS_SHARE
-            for point in takewhile(lambda _: budget.spent < end, points):
-                plan = self._crash_plan(stage, (point.fault(kind),), next(seeds))
-                yield (result := self._count(plan, budget))
-                if kind in result.coverage:
-                    self._summary.add_tried(kind, _identity((point,)))
-
         def results() -> Iterator[SimulationResult]:
             for point in after_last_call(all_points) if budget.spent < begin + length else ():
                 fault = point.fault(stage.crash, _AFTER_LAST_CALL_MS)
                 yield self._count(self._crash_plan(stage, (fault,), next(seeds)), budget)
             remaining = cycle(first) if is_power_cut else iter(first)
             yield from try_each(remaining, _FIRST_CRASH_SHARE)
-            yield from kill_one_process()
             yield from try_each(iter(most_varied_first(second.values())), 1.0)
             yield from try_each(remaining, 1.0)
 

@@ -117,13 +117,15 @@ def add_log_handler(logger: logging.Logger, handler: logging.Handler) -> None:
 def restored_settings() -> Iterator[None]:
     """Undo what the body changes in the real process, so that it affects no later run or test."""
     variables, timeout = dict(os.environ), socket.getdefaulttimeout()
-    zone = time.tzname
+    zone, log_level = time.tzname, logging.root.level
     hooks = sys.stdout, sys.stderr, sys.excepthook, threading.excepthook
     try:
         yield
     finally:
         sys.stdout, sys.stderr, sys.excepthook, threading.excepthook = hooks
         socket.setdefaulttimeout(timeout)
+        if logging.root.level != log_level:
+            logging.root.setLevel(log_level)
         for name in os.environ.keys() - variables.keys():
             del os.environ[name]
         os.environ.update(variables.items() - os.environ.items())

@@ -12,6 +12,7 @@ Python cannot kill a thread. Instead, every system call of a dead process raises
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import sys
 import threading
@@ -187,6 +188,8 @@ class Kernel:
         self.trusted: set[str] = set()
         #: By host, the functions that start the faults which are due at the host's next call.
         self.due_faults: dict[str, list[Callable[[], object]]] = {}
+        #: Called with the host and each record that a program logs at an enabled level.
+        self.on_log: Callable[[str, logging.LogRecord], None] = lambda host, record: None
         #: Called with the host and the arguments of ``report_io``.
         self.on_file_io: Callable[[str, str, str, str], None] = lambda host, event, call, path: None
         #: Called with the description whenever a descriptor of a live process is closed.

@@ -46,7 +46,7 @@ from . import (
     threads,
     trio_api,
 )
-from .kernel import FIRST_DESCRIPTOR, Kernel, current_process, end_call
+from .kernel import FIRST_DESCRIPTOR, Kernel, current_kernel, current_process, end_call
 from .real_calls import unlisted_calls
 from .rebinding import References
 from .watchdog import watch
@@ -153,8 +153,9 @@ def _seconds(read_ns: Callable[..., int]) -> Callable[..., float]:
 
 def _log_unless_dead(logger: logging.Logger, record: logging.LogRecord) -> None:
     with suppress(ProcessDied):
-        if not current_process().alive:
+        if not (process := current_process()).alive:
             return
+        current_kernel().on_log(process.host.name, record)
     _real_call_handlers(logger, record)
 
 

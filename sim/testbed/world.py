@@ -47,7 +47,6 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 import logging
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import PurePath
 from typing import Final
 
@@ -113,6 +112,7 @@ class SimulatedWorld:
         self._sim = SimWorld(seed, scheduler_hook=scheduler_hook)
         self._kernel = Kernel(self._sim, self._fail)
         self._kernel.file_system = file_system
+        self._kernel.on_log = self._on_log
         self._sim.engine.describe = blocked_tasks
         self._recording = Recording(self._sim, trace) if trace and members else None
         self._machines = tuple(map(definition_of, machines))
@@ -324,7 +324,7 @@ class SimulatedWorld:
             Exception: Raised by the test, a member, or a program that had no waiter.
         """
         try:
-            with patches.installed(self._kernel), capture_logs(self._log_event), report_client_calls():
+            with patches.installed(self._kernel), report_client_calls():
                 result: T = self._sim.run(self._main, test)
         except Exception as error:
             if self._recording is not None:
@@ -409,6 +409,11 @@ class SimulatedWorld:
     def _on_paused(self, host: Host, task: trio.lowlevel.Task) -> None:
         self._log_event(host.name, f"is paused in {task_location(task) or task.name}")
 
+    def _on_log(self, host: str, record: logging.LogRecord) -> None:
+        with suppress(Exception):  # a handler reports arguments that do not fit the message
+            for line in ADDRESS.sub("", record.getMessage()).splitlines():
+                self._log_event(host, f"{record.levelname.lower()}: {line}")
+
     def _log_event(self, host: str, text: str) -> None:
         self._timeline.note(host, text)
 
@@ -428,35 +433,6 @@ def _asyncio_error(error: BaseException) -> BaseException | None:
     if isinstance(error, RuntimeError | TypeError) and _NEEDS_ASYNCIO.search(str(error)):
         return error
     return None
-
-
-class _CaptureHandler(logging.Handler):
-    def __init__(self, on_line: Callable[[str, str], None]) -> None:
-        super().__init__()
-        self._on_line = on_line
-
-    def emit(self, record: logging.LogRecord) -> None:
-        process = CURRENT_PROCESS.get(None)
-        if process is None:
-            return
-        try:
-            text = record.getMessage()
-        except Exception:
-            self.handleError(record)
-            return
-        for line in ADDRESS.sub("", text).splitlines():
-            self._on_line(process.host.name, f"{record.levelname.lower()}: {line}")
-
-
-@contextmanager
-def capture_logs(on_line: Callable[[str, str], None]) -> Iterator[None]:
-    """Call ``on_line(host, text)`` for each line that programs log in the body at an enabled level."""
-    handler = _CaptureHandler(on_line)
-    logging.getLogger().addHandler(handler)
-    try:
-        yield
-    finally:
-        logging.getLogger().removeHandler(handler)
 
 
 # Report where tasks are blocked in user code.

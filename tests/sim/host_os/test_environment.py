@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import importlib
+import logging
 import os
 import random
 import secrets
@@ -19,6 +20,8 @@ import trio
 
 from tercet.sim.engine.escape_guard import Escape
 from tercet.sim.testbed.world import SimulatedWorld
+
+from .test_programs import run
 
 
 def result_of(function: Callable[[], object], seed: int = 7) -> object:
@@ -78,3 +81,15 @@ async def in_nursery() -> None:
 def test_asyncio_code_fails_with_advice(program: Callable[[], Awaitable[None]]) -> None:
     with pytest.raises(Escape, match=r"asyncio code ran without its event loop.*asyncio\.run"):
         SimulatedWorld(7).run(lambda world: world.host("web").run(program))
+
+
+def test_basic_config_works_and_the_run_restores_the_root_logger(monkeypatch: pytest.MonkeyPatch) -> None:
+    def program() -> str:
+        logging.basicConfig(filename="log", level=logging.INFO, format="%(message)s")
+        logging.info("started")
+        return Path("log").read_text()
+
+    level = logging.root.level
+    monkeypatch.setattr(logging.root, "handlers", [])  # without those of pytest
+    assert run(program)[0] == "started\n"
+    assert (logging.root.level, logging.root.handlers) == (level, [])

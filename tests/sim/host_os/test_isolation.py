@@ -84,8 +84,9 @@ def test_program_sees_its_host_instead_of_the_machine() -> None:
         assert os.times().elapsed == time.monotonic()
         assert os.uname().nodename == platform.node() == "app"
         assert (os.getppid(), os.getcwdb()) == (1, b"/data")
+        used = shutil.disk_usage("/").used
         Path("file").write_bytes(bytes(8192))
-        assert shutil.disk_usage("/data").used == shutil.disk_usage("/").used == 8192
+        assert shutil.disk_usage("/data").used == shutil.disk_usage("/").used == used + 8192
 
     run(program)
     assert platform.node() == os.uname().nodename != "app"

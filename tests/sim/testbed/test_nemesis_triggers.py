@@ -23,7 +23,7 @@ def received(faults: str) -> tuple[list[tuple[bytes, float]], list[str]]:
     async def listen(stream: trio.SocketStream) -> None:
         try:
             async for data in stream:
-                seen.append((data, round(world.now, 1)))
+                seen.extend((bytes([byte]), round(world.now, 1)) for byte in data)
         except trio.BrokenResourceError:
             seen.append((b"reset", round(world.now, 1)))
 
@@ -49,7 +49,7 @@ def received(faults: str) -> tuple[list[tuple[bytes, float]], list[str]]:
     ("faults", "expected"),
     [
         ("delay-message@0:a/b=500~send2:a/b", [(b"1", 0), (b"2", 1.5), (b"3", 2)]),
-        ("delay-message@0:a/b=1500~send2:a/b", [(b"1", 0), (b"23", 2.5)]),
+        ("delay-message@0:a/b=1500~send2:a/b", [(b"1", 0), (b"2", 2.5), (b"3", 2.5)]),
         ("delay-message@500:a/b=500~send2:a/b", [(b"1", 0), (b"2", 1), (b"3", 2.5)]),
         ("delay-message@0:a/b=500~send2:b/a", [(b"1", 0), (b"2", 1), (b"3", 2)]),
         ("drop-message@0:a/b~send2:a/b", [(b"1", 0), (b"reset", 1)]),
