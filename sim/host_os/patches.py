@@ -235,6 +235,7 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "socket.socket.__new__": sockets.new_socket,
     "socket.socketpair": sockets.socketpair,
     "socket.getaddrinfo": sockets.getaddrinfo,
+    "asyncio.BaseEventLoop.getaddrinfo": sockets.getaddrinfo_on_loop,
     "socket.getnameinfo": sockets.getnameinfo,
     "socket.gethostbyname": sockets.gethostbyname,
     "socket.gethostbyaddr socket.gethostbyname_ex": sockets.gethostbyaddr,

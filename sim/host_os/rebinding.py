@@ -8,6 +8,7 @@ cover other objects, such as a ``functools.partial``.
 from __future__ import annotations
 
 import asyncio
+import operator
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -51,9 +52,23 @@ class References:
     def __init__(self, wanted: Mapping[int, object]) -> None:
         self._wanted = wanted
         self._found: dict[str, _Findings] = {}
+        # The input and the result of the last search. Most runs import nothing, and need no new search.
+        self._modules: list[object] = []
+        self._namespaces: list[dict[str, Any]] = []
+        self._sizes: list[int] = []
+        self._result: tuple[list[Reference], list[type]] = [], []
 
     def search(self) -> tuple[list[Reference], list[type]]:
         """Return the references in all loaded modules, and the classes that ``hashes`` should number."""
+        modules: list[object] = list(sys.modules.values())
+        is_same = len(modules) == len(self._modules) and all(map(operator.is_, modules, self._modules))
+        if not is_same or list(map(len, self._namespaces)) != self._sizes:
+            self._modules = modules
+            self._namespaces = [vars(module) for module in modules if type(module) is ModuleType]
+            self._sizes, self._result = list(map(len, self._namespaces)), self._search_all()
+        return self._result
+
+    def _search_all(self) -> tuple[list[Reference], list[type]]:
         references: list[Reference] = []
         classes: list[type] = []
         for name, module in sys.modules.copy().items():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import _socket
+import asyncio
 import errno
 import io
 import os
@@ -39,12 +40,16 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 __all__ = [
     "Socket",
     "getaddrinfo",
+    "getaddrinfo_on_loop",
     "gethostbyaddr",
     "gethostbyname",
     "getnameinfo",
     "new_socket",
     "socketpair",
 ]
+
+_getaddrinfo_in_executor = asyncio.BaseEventLoop.getaddrinfo
+_LOOKUP_SECONDS: Final = 0.0002  # in some calls, so that other tasks can overtake a lookup
 
 _AF_UNIX: Final = getattr(socket, "AF_UNIX", 1)
 _MSG_DONTWAIT: Final = int(getattr(socket, "MSG_DONTWAIT", 0))  # arithmetic on an ``IntFlag`` is slow
@@ -433,6 +438,17 @@ def gethostbyname(name: str) -> str:
 def gethostbyaddr(address: str) -> tuple[str, list[str], list[str]]:
     """Stand in for ``socket.gethostbyaddr`` and ``socket.gethostbyname_ex``."""
     return current_kernel().sim.network.name_of(address, current_process().host), [], [gethostbyname(address)]
+
+
+async def getaddrinfo_on_loop(loop: Any, host: Any, port: Any, **options: int) -> Any:
+    """Stand in for ``loop.getaddrinfo``, which would start a thread pool only to resolve the name.
+
+    Without those threads, the search spends no runs on their order, and does not trace the program.
+    """
+    if loop._default_executor is not None:  # the lookup must queue behind the program's own jobs
+        return await _getaddrinfo_in_executor(loop, host, port, **options)
+    await asyncio.sleep(current_kernel().entropy.choice((0, 0, _LOOKUP_SECONDS)))
+    return socket.getaddrinfo(host, port, **options)
 
 
 def getnameinfo(address: Any, flags: int) -> tuple[str, str]:
