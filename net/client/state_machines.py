@@ -12,10 +12,11 @@ import trio
 from tercet.core.errors import Rejected, TercetError
 from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.net.statemachine.arguments import encode_arguments, json_reader
+from tercet.net.statemachine.arguments import arguments_to_json, encode_arguments, json_reader
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import Method
 from tercet.net.statemachine.errors import NOT_ANNOUNCED, error_of
+from tercet.net.statemachine.models import reader
 
 from .observe import is_transient
 from .rpc.client import RpcClient
@@ -54,7 +55,7 @@ async def call_machine(
             name, _, method_name = method.partition(".")
             if args and named:
                 raise TypeError(f"{method}: pass the arguments either all by name or all by position")
-            arguments = msgspec.json.encode(named or args).decode()
+            arguments = arguments_to_json(named or args).decode()
             outcome = await client.commands.call((name, method_name), arguments, batch=False)
             if isinstance(outcome, str):
                 return msgspec.json.decode(outcome)
@@ -137,7 +138,7 @@ class Subscription(Generic[E]):
             raise ValueError(f"since must be the number of an event, or 0 for all events, got {since}")
         self._client = client
         self._machine = machine if isinstance(machine, str) else machine.machine_name
-        self._decoders = {one.__name__: msgspec.json.Decoder(one) for one in types}
+        self._decoders = {one.__name__: reader(msgspec.json.Decoder, one) for one in types}
         self._after = since  # the number of the last event that was fetched
         self._fetched: deque[tuple[int, rpc.MachineEvent]] = deque()
 
@@ -177,7 +178,7 @@ class Subscription(Generic[E]):
                     raise
                 await self._client.world.clock.sleep(RETRY_SECONDS)
         number, event = self._fetched[0]
-        decoded = self._decoders[event.type].decode(event.data)
+        decoded = self._decoders[event.type](event.data)
         self._fetched.popleft()
         return number, decoded
 

@@ -5,19 +5,22 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from inspect import signature
-from typing import Any, get_type_hints
+from typing import Any, Final, get_type_hints
 
 import msgspec
 
 from .codec import EXACT_IN_JSON, check_round_trip, type_parts
+from .models import model_as_given, reader
 
-__all__ = ["encode_arguments", "json_reader"]
+__all__ = ["arguments_to_json", "encode_arguments", "json_reader"]
+
+arguments_to_json: Final = msgspec.json.Encoder(enc_hook=model_as_given).encode
 
 
 @cache
 def json_reader(function: Callable[..., Any], name: str) -> Callable[[str | bytes], Any]:
     """Return a JSON decoder for the declared type of a parameter, or of the result (``"return"``)."""
-    return msgspec.json.Decoder(get_type_hints(function).get(name, Any)).decode
+    return reader(msgspec.json.Decoder, get_type_hints(function).get(name, Any), validate=name != "return")
 
 
 def encode_arguments(function: Callable[..., Any], args: Sequence[Any], named: Mapping[str, Any]) -> str:
@@ -29,7 +32,7 @@ def encode_arguments(function: Callable[..., Any], args: Sequence[Any], named: M
         TypeError: the names do not match the signature, or the method would receive another value.
     """
     if not named and EXACT_IN_JSON.issuperset(map(type, args)):
-        return msgspec.json.encode(args).decode()
+        return arguments_to_json(args).decode()
     given = dict(zip(_parameters(function), args, strict=False))
     if named:
         try:
@@ -39,12 +42,12 @@ def encode_arguments(function: Callable[..., Any], args: Sequence[Any], named: M
     for name, value in given.items():
         if type(value) not in EXACT_IN_JSON:
             try:
-                decoded = json_reader(function, name)(msgspec.json.encode(value))
+                decoded = json_reader(function, name)(arguments_to_json(value))
             except msgspec.ValidationError:
                 continue
             what = f"the argument {name} of {function.__qualname__}"
             check_round_trip(value, decoded, what, convert=_is_fully_typed(function, name))
-    return msgspec.json.encode(given if named else args).decode()
+    return arguments_to_json(given if named else args).decode()
 
 
 @cache

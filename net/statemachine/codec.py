@@ -15,9 +15,11 @@ from typing import Any, Final
 import msgspec
 from msgspec import inspect as types
 
+from .models import has_models, is_model, model_as_dict, reader, type_info, walk
+
 __all__ = [
-    "EXACT_IN_JSON", "NESTING_MAX", "Codec", "check_round_trip", "encode", "field_names", "fill_defaults",
-    "type_parts",
+    "EXACT_IN_JSON", "NESTING_MAX", "Codec", "check_models", "check_round_trip", "encode", "field_names",
+    "fill_defaults", "to_json", "type_parts",
 ]  # fmt: skip
 
 EXACT_IN_JSON: Final = frozenset({type(None), bool, int, str})
@@ -26,7 +28,8 @@ NESTING_MAX: Final = 128
 _CONVERTIBLE: Final = frozenset({list, tuple, set, frozenset, dict, str, int})
 _ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
 
-encode: Final = msgspec.msgpack.Encoder().encode
+encode: Final = msgspec.msgpack.Encoder(enc_hook=model_as_dict).encode
+to_json: Final = msgspec.json.Encoder(enc_hook=model_as_dict).encode
 
 
 class Codec:
@@ -36,11 +39,12 @@ class Codec:
         name: Names the values in error messages.
     """
 
-    __slots__ = ("decode", "name", "plain")
+    __slots__ = ("_validate", "decode", "name", "plain")
 
     def __init__(self, kind: Any, name: str) -> None:
         self.name = name
-        self.decode: Callable[[bytes], Any] = msgspec.msgpack.Decoder(kind).decode
+        self.decode: Callable[[bytes], Any] = reader(msgspec.msgpack.Decoder, kind)
+        self._validate = reader(msgspec.msgpack.Decoder, kind, validate=True) if has_models(kind) else None
         #: The type itself if it is a primitive that needs no check; otherwise None.
         self.plain = kind if kind in (int, str, bytes, bool, float) else None
 
@@ -59,7 +63,28 @@ class Codec:
             except _ERRORS as problem:
                 raise TypeError(f"{self.name} does not have its declared type: {problem}") from None
             check_round_trip(value, decoded, self.name)
+            if self._validate is not None:
+                check_models(value, data, self._validate, self.name)
         return data
+
+
+def check_models(value: Any, data: bytes, validate: Callable[[bytes], Any], what: str) -> None:
+    """Raise ``TypeError`` unless the validators of the models in ``value`` accept it and leave it unchanged.
+
+    Args:
+        data: The encoding of ``value``.
+        validate: A ``reader`` that validates.
+    """
+    try:
+        validated = validate(data)
+    except msgspec.ValidationError as problem:
+        raise TypeError(f"{what} is invalid: {problem}") from None
+    if found := _difference(value, validated, False, NESTING_MAX):
+        before, after = (repr(one)[:80] for one in found)
+        raise TypeError(
+            f"{what} holds {before}, which a validator changes to {after}: assign the validated value. "
+            "A validator must return its own result unchanged"
+        )
 
 
 def check_round_trip(value: Any, decoded: Any, what: str, *, convert: bool = False) -> None:
@@ -121,13 +146,15 @@ def _parts(value: Any) -> Sequence[Any] | None:
 
 
 def field_names(value: object) -> tuple[str, ...] | None:
-    """Return the fields of a Struct, dataclass or attrs instance; None for any other value."""
+    """Return the fields of a Struct, dataclass, model or attrs instance; None for any other value."""
     kind: Any = type(value)
     return value.__struct_fields__ if isinstance(value, msgspec.Struct) else _declared_names(kind)
 
 
 @lru_cache(1024)
 def _declared_names(kind: Any) -> tuple[str, ...] | None:
+    if is_model(kind):
+        return tuple(kind.__pydantic_fields__)
     declared = fields(kind) if is_dataclass(kind) else getattr(kind, "__attrs_attrs__", None)
     return None if declared is None else tuple(one.name for one in declared)
 
@@ -149,14 +176,4 @@ def fill_defaults(value: Any) -> None:
 
 def type_parts(kind: Any) -> Iterator[types.Type]:
     """Yield the type and each of its component types once."""
-    waiting: list[Any] = [types.type_info(kind)]
-    seen: dict[int, Any] = {}
-    while waiting:
-        one = waiting.pop()
-        if isinstance(one, tuple):
-            waiting += one
-        elif isinstance(one, types.Type | types.Field) and id(one) not in seen:
-            seen[id(one)] = one
-            if isinstance(one, types.Type):
-                yield one
-            waiting += [getattr(one, name) for name in one.__struct_fields__]
+    return walk(type_info(kind))

@@ -14,9 +14,10 @@ from msgspec.structs import asdict, astuple
 
 from tercet.core.rpc_errors import Status
 
-from .codec import EXACT_IN_JSON, Codec, check_round_trip, fill_defaults, type_parts
+from .codec import EXACT_IN_JSON, Codec, check_models, check_round_trip, fill_defaults, to_json, type_parts
 from .declare import Field, Method
 from .errors import InvalidCall
+from .models import has_models, reader
 from .schema import Schema, Shape, shape_of, table_shape
 from .table import ItemCodec, Table
 
@@ -30,7 +31,6 @@ _NO_JSON_KEYS: Final = (
     types.TupleType, types.VarTupleType, types.NamedTupleType, types.FrozenSetType, types.StructType,
     types.DataclassType, types.BoolType,
 )  # fmt: skip
-_to_json: Final = msgspec.json.Encoder().encode
 
 
 class Function:
@@ -59,9 +59,14 @@ class Function:
             )
             for is_array in (True, False)
         )
-        self._in_order, self._by_name = (_reader(function, "arguments", one) for one in (in_order, by_name))
+        self._in_order, self._by_name = (
+            _reader(function, "arguments", one, validate=True) for one in (in_order, by_name)
+        )
         result = hints.get("return", Any)
         self._read_result = _reader(function, "result", result)
+        self._validate_result = (
+            _reader(function, "result", result, validate=True) if has_models(result) else None
+        )
         #: The types of results that need no round-trip check.
         self._exact = EXACT_IN_JSON if result is Any else EXACT_IN_JSON & {result}
         self._has_defaults = any(
@@ -77,7 +82,7 @@ class Function:
         result = (
             function(machine, *astuple(given)) if self._by_position else function(machine, **asdict(given))
         )
-        data = _to_json(result) if type(result) in self._exact else self._encode_result(result)
+        data = to_json(result) if type(result) in self._exact else self._encode_result(result)
         if len(data) > RESULT_BYTES_MAX:
             size = f"{len(data):,} bytes, more than {RESULT_BYTES_MAX:,}"
             text = f"the result of {function.__qualname__} has {size}: return it in pages"
@@ -90,7 +95,7 @@ class Function:
             result = result.copy()
         if self._has_defaults:
             fill_defaults(result)
-        data, what = _to_json(result), f"the result of {self.function.__qualname__}"
+        data, what = to_json(result), f"the result of {self.function.__qualname__}"
         try:
             decoded = self._read_result(data)
         except msgspec.ValidationError as problem:
@@ -99,6 +104,8 @@ class Function:
             data.decode()  # a ``msgspec.Raw`` can hold any bytes, but a response needs UTF-8
         if decoded != result:
             check_round_trip(result, decoded, what)
+        if self._validate_result is not None:
+            check_models(decoded, data, self._validate_result, what)
         return data
 
     def read(self, arguments: str) -> msgspec.Struct:
@@ -118,7 +125,7 @@ class Function:
             given = msgspec.json.decode(arguments, type=list[msgspec.Raw])
             if len(given) > len(self._names):
                 return f"got {len(given)} arguments, at most {len(self._names)} expected"
-            self._by_name(_to_json(dict(zip(self._names, given, strict=False))))
+            self._by_name(to_json(dict(zip(self._names, given, strict=False))))
         except msgspec.ValidationError as problem:
             return str(problem)
         except (msgspec.DecodeError, RecursionError):
@@ -212,12 +219,14 @@ def _hints(owner: Any, name: str) -> dict[str, Any]:
         raise TypeError(text) from None
 
 
-def _reader(function: Callable[..., Any], what: str, kind: Any) -> Callable[[str | bytes], Any]:
+def _reader(
+    function: Callable[..., Any], what: str, kind: Any, *, validate: bool = False
+) -> Callable[[str | bytes], Any]:
     try:
         for one in type_parts(kind):
             if isinstance(one, types.DictType) and isinstance(one.key_type, _NO_JSON_KEYS):
                 raise TypeError("dict keys must be strings or numbers in JSON: use a list of pairs")
-        return msgspec.json.Decoder(kind).decode
+        return reader(msgspec.json.Decoder, kind, validate=validate)
     except (TypeError, ValueError) as problem:
         raise TypeError(f"{function.__qualname__}: its {what} cannot be sent as JSON: {problem}") from None
 

@@ -16,6 +16,7 @@ from msgspec.structs import asdict, replace
 from tercet.core.machine_rows import Group
 
 from .layout import SCHEMAS
+from .models import type_info
 
 __all__ = ["TABLE", "Schema", "Shape", "shape_of", "stored_schemas", "table_shape"]
 
@@ -58,7 +59,7 @@ def stored_schemas(groups: Mapping[str, Group]) -> dict[str, Schema]:
 
 def shape_of(kind: Any) -> Shape:
     """Return the shape of a type annotation."""
-    return _shape(types.type_info(kind), ())
+    return _shape(type_info(kind), ())
 
 
 def table_shape(key: Any, value: Any) -> Shape:

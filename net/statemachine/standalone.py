@@ -16,6 +16,7 @@ from .arguments import encode_arguments, json_reader
 from .declare import Method
 from .definition import definition_of
 from .layout import EVENTS, TIMERS, Event, PendingRows, Time, TimerQueue
+from .models import reader
 from .transaction import Outcome, Scope, Transaction
 
 __all__ = ["Standalone"]
@@ -69,11 +70,12 @@ class Standalone:
     def emitted(self, machine: Any, types: Sequence[type]) -> list[Any]:
         """Return the retained events of these types."""
         self._store_fields(machine)
-        rows, by_name = self._rows[self._definition.name + EVENTS], {one.__name__: one for one in types}
+        rows, by_name = (
+            self._rows[self._definition.name + EVENTS],
+            {one.__name__: reader(msgspec.json.Decoder, one) for one in types},
+        )
         events = (msgspec.msgpack.decode(row, type=Event) for row in rows.values())
-        return [
-            msgspec.json.decode(one.data, type=by_name[one.type]) for one in events if one.type in by_name
-        ]
+        return [by_name[one.type](one.data) for one in events if one.type in by_name]
 
     def _call(self, machine: Any, name: str, arguments: str) -> bytes:
         self._store_fields(machine)
@@ -83,8 +85,8 @@ class Standalone:
         finally:
             self.uses_time |= transaction.has_read_time or bool(transaction.timers)
         self._commit(outcome)
-        reader = Transaction(self._scope(), has_plain_dicts=True)
-        vars(machine).update({field: reader.load(field) for field in self._definition.schema.fields})
+        loader = Transaction(self._scope(), has_plain_dicts=True)
+        vars(machine).update({field: loader.load(field) for field in self._definition.schema.fields})
         return outcome.result
 
     def _store_fields(self, machine: Any) -> None:

@@ -19,6 +19,7 @@ from tercet.core.machine_rows import Group
 
 from .codec import Codec, check_round_trip, encode, field_names
 from .layout import NUMBERED_BYTES, Write, last_number, numbered, short_key
+from .models import reader
 
 __all__ = ["ItemCodec", "Table", "UnloadedItems"]
 
@@ -65,8 +66,8 @@ class ItemCodec:
         self.group = group
         self.key = Codec(key, f"a key of {name}")
         self.value = Codec(value, name)
-        self.decode_keys = msgspec.msgpack.Decoder(list[tuple[int, msgspec.Raw, key]]).decode
-        self.decode_items = msgspec.msgpack.Decoder(list[tuple[int, value, key]]).decode
+        self.decode_keys = reader(msgspec.msgpack.Decoder, list[tuple[int, msgspec.Raw, key]])
+        self.decode_items = reader(msgspec.msgpack.Decoder, list[tuple[int, value, key]])
 
     def decode(self, decoder: Callable[[bytes], Any], rows: list[bytes]) -> list[tuple[int, Any, Any]]:
         """Decode rows with ``decode_keys`` or ``decode_items``. Raises ``TypeError``."""

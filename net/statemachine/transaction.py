@@ -18,7 +18,7 @@ import msgspec
 from tercet.core.rpc_errors import Status
 
 from .arguments import encode_arguments
-from .codec import check_round_trip, encode, field_names, fill_defaults
+from .codec import check_models, check_round_trip, encode, field_names, fill_defaults, to_json
 from .definition import Definition, Function
 from .errors import Failure, InvalidCall, describe, unexpected
 from .layout import (
@@ -35,6 +35,7 @@ from .layout import (
     numbered,
     short_key,
 )
+from .models import has_models, reader
 from .schema import TABLE, Schema
 from .table import Table, UnloadedItems
 
@@ -221,15 +222,20 @@ class Transaction(msgspec.Struct):
         self._require_command("emit")
         kind: Any = type(event)
         if field_names(event) is None:
-            raise TypeError(f"an event must be an instance of a dataclass or a msgspec.Struct, got {event!r}")
+            raise TypeError(
+                f"an event must be an instance of a dataclass, a Struct or a Pydantic model, got {event!r}"
+            )
         fill_defaults(event)
-        data = msgspec.json.encode(event)
+        data = to_json(event)
         if len(data) > EVENT_BYTES_MAX:
             raise ValueError(
                 f"the event {kind.__name__} has {len(data):,} bytes as JSON, more than {EVENT_BYTES_MAX:,}: "
                 "store the data in a field and emit its key"
             )
-        check_round_trip(event, _event_reader(kind)(data), f"the event {kind.__name__}")
+        read, validate = _event_readers(kind)
+        check_round_trip(event, read(data), f"the event {kind.__name__}")
+        if validate is not None:
+            check_models(event, data, validate, f"the event {kind.__name__}")
         self.events.append(encode(f"{kind.__name__}") + encode(data.decode()))
 
     def last_event(self) -> int:
@@ -301,5 +307,7 @@ def _timer_key(name: object) -> bytes:
 
 
 @lru_cache(1024)
-def _event_reader(kind: type) -> Callable[[bytes], Any]:
-    return msgspec.json.Decoder(kind).decode
+def _event_readers(kind: type) -> tuple[Callable[[bytes], Any], Callable[[bytes], Any] | None]:
+    """Return the reader of an event, and the one that validates if the event has models."""
+    decoder = msgspec.json.Decoder
+    return reader(decoder, kind), reader(decoder, kind, validate=True) if has_models(kind) else None

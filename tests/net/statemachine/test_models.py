@@ -1,0 +1,266 @@
+"""Pydantic models as fields, items, parameters, results and events."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from decimal import Decimal
+from enum import Enum
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
+from uuid import UUID, uuid4
+
+import msgspec
+import pydantic
+import pytest
+from pydantic import BaseModel, ConfigDict, Field
+
+import tercet
+from tercet.net.statemachine.codec import Codec
+from tercet.net.statemachine.errors import Failure
+from tercet.net.statemachine.schema import shape_of
+
+from .harness import Harness
+
+T = TypeVar("T")
+
+
+class Size(Enum):
+    SMALL = "s"
+    LARGE = "l"
+
+
+class Card(BaseModel):
+    kind: Literal["card"] = "card"
+    number: str
+
+
+class Cash(BaseModel):
+    kind: Literal["cash"] = "cash"
+
+
+@dataclass
+class Parcel:
+    paid: Card | Cash | None = None
+    labels: list[str] = field(default_factory=list)
+
+
+class Order(BaseModel):
+    item: str = Field(alias="itemName")
+    count: pydantic.PositiveInt = 1
+    price: Decimal = Decimal("1.10")
+    size: Size = Size.SMALL
+    at: pydantic.AwareDatetime = datetime(2026, 1, 1, tzinfo=UTC)
+    id: UUID = Field(default_factory=uuid4)
+    token: bytes = Field(b"\xff", exclude=True)
+    parcel: Parcel = Field(default_factory=Parcel)
+    parts: list[Order] = []
+
+    @pydantic.field_validator("item")
+    @classmethod
+    def lower(cls, item: str) -> str:
+        return item.lower()
+
+    @pydantic.computed_field  # type: ignore[prop-decorator]
+    @property
+    def total(self) -> Decimal:
+        return self.price * self.count
+
+
+class Shop(tercet.StateMachine):
+    orders: dict[int, Order]
+    last: Order | str = "none"
+
+    @tercet.command
+    def place(self, order: Order) -> Order:
+        self.last = self.orders[len(self.orders)] = order
+        self.emit(order)
+        return order
+
+    @tercet.command
+    def change(self, name: str, value: Any) -> None:
+        self.last = "changed"
+        setattr(self.orders[0], name, value)
+
+    @tercet.command
+    def later(self, order: Order) -> None:
+        self.set_timer("later", 1, self.place, order)
+
+    @tercet.query
+    def given(self, order: Order) -> list[str]:
+        return sorted(order.model_fields_set)
+
+    @tercet.query
+    def read(self) -> tuple[list[Order], Order | str]:
+        return list(self.orders.values()), self.last
+
+
+def an_order() -> Order:
+    parcel = Parcel(Card(number="4"), ["fragile"])
+    return Order(itemName="Tea", count=2, size=Size.LARGE, parcel=parcel, parts=[Order(itemName="cup")])
+
+
+def test_model_round_trips_in_a_simulated_cluster() -> None:
+    order = an_order()
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        async with tercet.connect(timeout=60) as db:
+            assert await db.call(Shop.place, order) == order
+            assert await db.call(Shop.read) == ([order], order)
+            assert await db.call("shop.given", Order(itemName="a")) == ["id", "item", "parcel"]
+            assert await anext(db.subscribe(Shop, Order, since=0)) == (1, order)
+
+    tercet.SimulatedWorld(1, members=1, machines=[Shop]).run(test)
+
+
+def test_model_round_trips_through_a_timer_in_a_unit_test() -> None:
+    shop, order = Shop(), an_order()
+    shop.later(order)
+    shop.advance_time(1)
+    assert shop.read() == ([order], order)
+    assert [one.total for one in shop.emitted_events(Order)] == [Decimal("2.20")]
+
+
+@pytest.mark.parametrize(("name", "value", "output"), [
+    ("count", 0, "Order.count: Input should be greater than 0"),
+    ("count", "2", "does not have its declared type"),
+    ("item", "Tea", "'Tea', which a validator changes to 'tea'"),
+])  # fmt: skip
+def test_invalid_attribute_fails_the_command_and_changes_nothing(name: str, value: Any, output: str) -> None:
+    harness = Harness(Shop)
+    assert harness.call("place", {"item": "Tea"})["item"] == "tea"
+    before = harness.state()
+    assert output in harness.call("change", name, value).message
+    assert harness.state() == before
+
+
+@pytest.mark.parametrize(("given", "output"), [
+    ({"item": "tea", "count": 0}, "Order.count: Input should be greater than 0"),
+    ({"item": "tea", "parts": [{"item": "cup", "at": "2026-01-01T00:00:00"}]}, "Order.at: .* timezone"),
+    ({"itemName": "tea"}, "unknown field `itemName`"),
+])  # fmt: skip
+def test_invalid_argument_is_rejected(given: Any, output: str) -> None:
+    failure = Harness(Shop).call("place", given)
+    assert isinstance(failure, Failure)
+    with pytest.raises(ValueError, match=output):
+        raise ValueError(failure.message)
+
+
+class Doubled(BaseModel):
+    n: Annotated[int, pydantic.AfterValidator(lambda n: 2 * n)]
+
+
+class Careless(tercet.StateMachine):
+    @tercet.command
+    def take(self, value: Doubled) -> None: ...
+
+    @tercet.command
+    def publish(self) -> None:
+        self.emit(Order.model_construct(item="tea", count=0))
+
+    @tercet.query
+    def give(self) -> Order:
+        return Order.model_construct(item="tea", count=0)
+
+
+def test_validator_is_never_applied_twice_to_an_argument() -> None:
+    with pytest.raises(TypeError, match=r"holds 2 .* read back as 4"):
+        Careless().take(Doubled(n=1))
+
+
+def test_invalid_result_or_event_fails_the_call() -> None:
+    for call in (Careless().give, Careless().publish):
+        with pytest.raises(TypeError, match=r"is invalid: Order\.count"):
+            call()
+
+
+def test_stored_value_is_read_without_running_validators() -> None:
+    assert Codec(Doubled, "x").decode(msgspec.msgpack.encode({"n": 3})).n == 3
+
+
+@pydantic.dataclasses.dataclass
+class Seat:
+    row: int = Field(gt=0)
+
+
+class Point(BaseModel):
+    model_config = ConfigDict(frozen=True, strict=True)
+    at: tuple[int, Decimal]
+
+
+class Page(BaseModel, Generic[T]):
+    items: list[T]
+
+
+class Tagged(msgspec.Struct, tag=True, rename="camel", array_like=True):
+    the_card: Card
+
+
+@pytest.mark.parametrize(("kind", "value"), [
+    (dict[str, list[Seat]], {"a": [Seat(1)]}),
+    (frozenset[Point], frozenset({Point(at=(1, Decimal("2.0")))})),
+    (Page[Card], Page[Card](items=[Card(number="1")])),
+    (list[Annotated[Card | Cash, Field(discriminator="kind")]], [Cash(), Card(number="1")]),
+    (tuple[Tagged, Parcel], (Tagged(Card(number="1")), Parcel(Cash()))),
+])  # fmt: skip
+def test_nested_model_round_trips(kind: Any, value: Any) -> None:
+    codec = Codec(kind, "x")
+    assert codec.decode(codec.check(value, codec.encode(value))) == value
+
+
+def test_pydantic_dataclass_is_validated_before_it_is_stored() -> None:
+    codec, seat = Codec(Seat, "x"), Seat(1)
+    seat.row = 0
+    with pytest.raises(TypeError, match=r"Seat\.row: Input should be greater than 0"):
+        codec.check(seat, codec.encode(seat))
+
+
+def test_model_has_the_shape_of_the_same_dataclass() -> None:
+    @dataclass
+    class Plain:
+        number: str
+        kind: Literal["card"] = "card"
+
+    assert shape_of(list[Card]) == shape_of(list[Plain])
+
+
+class Private(BaseModel):
+    _seen: int = 0
+
+
+class Pair(NamedTuple):
+    card: Card
+
+
+def a_model(kind: Any, **config: Any) -> Any:
+    return pydantic.create_model("Model", __config__=ConfigDict(**config), value=(kind, ...))  # type: ignore[typeddict-item]
+
+
+@pytest.mark.parametrize(("kind", "output"), [
+    (Private, r"Private\._seen would be lost: make it a field"),
+    (a_model(int, extra="allow"), "put the others in a dict field"),
+    (a_model(pydantic.SecretStr), "SecretStr, but .* clear text"),
+    (a_model(Size, use_enum_values=True), "remove use_enum_values"),
+    (a_model(pydantic.HttpUrl), "the type HttpUrl is not supported: use numbers, str"),
+    (pydantic.RootModel[int], "declare the type of its root"),
+    (Card | Doubled, r"Card \| Doubled needs a discriminator"),
+    (Pair, "the model Card cannot be in a NamedTuple"),
+    (pydantic.PositiveInt, "only in a model"),
+])  # fmt: skip
+def test_model_that_cannot_round_trip_is_rejected(kind: Any, output: str) -> None:
+    with pytest.raises(TypeError, match=output):
+        Codec(kind, "x")
+
+
+def test_state_machine_without_models_does_not_import_pydantic() -> None:
+    source = (
+        "import sys, tercet\n"
+        "class Log(tercet.StateMachine):\n"
+        "    lines: list[str]\n"
+        "    @tercet.command\n"
+        "    def add(self, lines: list[str]) -> None: self.lines += lines\n"
+        "Log().add(['a'])\n"
+        "assert 'pydantic' not in sys.modules"
+    )
+    subprocess.run([sys.executable, "-c", source], check=True)
