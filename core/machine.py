@@ -81,6 +81,7 @@ class Machine:
         #: Backend rows that changed since they were last taken. None marks a deleted row.
         self.changes: dict[tuple[str, bytes], bytes | None] = {}
         self._staged: dict[tuple[str, bytes], bytes | None] | None = None  # by a partly applied entry
+        self._earlier: list[Iterator[tuple[str, bytes, bytes | None]]] = []  # changed before ``changes``
         self._alarms = Alarms(self.change)
         self.versions = Versions(self.change)
         self._leases = LeaseCommands(
@@ -95,7 +96,7 @@ class Machine:
         self.apply_version = ApplyVersion(self.members, self.change)
         self.auth = AuthStore(self.change)
         self.v2 = V2Store()
-        self.custom = MachineRows(self.change)  # of user state machines
+        self.custom = MachineRows(self.change, self.delete_rows)  # of user state machines
         self.captures = Captures()
         self.applied_index = 0
         self.applied_term = 0
@@ -389,6 +390,14 @@ class Machine:
         """Record a changed backend row (None deletes it). It is committed together with this entry."""
         (self.changes if self._staged is None else self._staged)[bucket, key] = value
 
+    def delete_rows(self, bucket: str, keys: Iterator[bytes]) -> None:
+        """Record the deletion of any number of rows in constant time. Call this in the last step of an entry.
+
+        ``keys`` is consumed with the result of ``take_rows``. The entry's other changes follow the deletions.
+        """
+        changes, self.changes = self.changes, {}
+        self._earlier += [_rows_of(changes), ((bucket, key, None) for key in keys)]
+
     def take_changes(self) -> dict[tuple[str, bytes], bytes | None]:
         """Like ``take_rows``, but return a dict keyed by bucket and key."""
         return {(bucket, key): value for bucket, key, value in self.take_rows()}
@@ -396,10 +405,12 @@ class Machine:
     def take_rows(self) -> Iterator[tuple[str, bytes, bytes | None]]:
         """Return the rows that changed since the last call, except MVCC records (``Store.take_fresh``).
 
-        The iterator may be long. It does most of its work lazily and may be consumed in another thread.
+        The iterator may be long. It does most of its work lazily and may be consumed in another thread. If
+        it has a key more than once, the last row counts.
         """
         changes, self.changes = self.changes, {}
-        return chain(((*row, value) for row, value in changes.items()), self.v2.take_rows())
+        earlier, self._earlier = self._earlier, []
+        return chain(*earlier, _rows_of(changes), self.v2.take_rows())
 
     def loaders(self) -> dict[str, Callable[[bytes, bytes], None]]:
         """Return the row loader of each bucket. Call the loaders before applying any entry."""
@@ -417,7 +428,6 @@ class Machine:
     def load_records(self, revision: int, compacted: int, records: Iterable[Record]) -> None:
         """Load the MVCC store and attach keys to their leases. Call this after all other rows are loaded."""
         self.store.load(revision, compacted, records)
-        self.custom.finish_loading()
         for record in self.store.leased():
             self.lessor.attach(record.lease, record.key)
         self.v2.finish_loading()
@@ -472,6 +482,10 @@ def command_of(entry: Entry) -> bytes:
         return decode_conf_change(entry.data).context
     except msgspec.MsgspecError as problem:
         raise Corruption(f"entry {entry.index} is not a valid configuration change: {problem}") from problem
+
+
+def _rows_of(changes: dict[tuple[str, bytes], bytes | None]) -> Iterator[tuple[str, bytes, bytes | None]]:
+    return ((*row, value) for row, value in changes.items())
 
 
 def _without_result(steps: Steps[None]) -> Steps[tuple[list[bytes], Delta]]:

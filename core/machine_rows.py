@@ -7,41 +7,49 @@ neither the class nor the Python version of the leader. Redis (since 7.0) and Co
 Writes are valid only for the state from which they were computed. An entry therefore names that state: the
 entry before it, its term, and the revision of the permissions. If any of them differs, it has no effect.
 
-Within a group, rows keep their order of insertion. A backend loses that order, so ``finish_loading`` sorts
-them by value: where the order matters, a value starts with its position.
+A group that has been published in ``MachineRows.groups`` never changes: an entry writes to a copy, which
+shares most nodes with it (``core.group``). Any thread can therefore read one while entries are applied.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from itertools import chain
-from operator import itemgetter
 from typing import Annotated, Final, TypeAlias
 
 import msgspec
 
 from .command import Handled
+from .group import Group
 from .mvcc.incremental import Pace, Steps, finish
 from .mvcc.record import Delta
 from .rpc_errors import STALE_WRITES, undecodable
 
-__all__ = ["BUCKET", "Group", "GroupWrites", "MachineRows", "Position", "Writes", "decode_writes"]
+__all__ = [
+    "BUCKET",
+    "KEY_BYTES_MAX",
+    "Group",
+    "GroupWrites",
+    "MachineRows",
+    "Position",
+    "Writes",
+    "decode_writes",
+]
 
 #: The backend bucket. A key is the name of a group, NUL, and the key of a row.
 BUCKET: Final = "machine"
 _LAST: Final = "*last"  # the group that holds ``MachineRows.last``
+#: With the name of its group, the key of a row fits in the 480 bytes that a backend allows.
+KEY_BYTES_MAX: Final = 200
 _NAME_BYTES_MAX: Final = 256
 _ONE_STEP_BYTES: Final = 16 << 10
 
-Group: TypeAlias = dict[bytes, bytes]
 #: Identifies an entry: the term in which it was evaluated, and a number. Two leaders can use the same number.
 Position: TypeAlias = tuple[int, int]
-_Key: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=128)]
+_Key: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=KEY_BYTES_MAX)]
 
 
 class GroupWrites(msgspec.Struct, array_like=True, gc=False):
-    """The changes of one group, applied in the order of the fields. A row in both dicts moves last."""
+    """The changes of one group, applied in the order of the fields."""
 
     clear: bool = False
     delete: dict[_Key, None] = {}
@@ -77,13 +85,19 @@ class MachineRows:
 
     Args:
         change: Records a changed backend row (``Machine.change``).
+        delete: Records the deletion of many backend rows (``Machine.delete_rows``).
     """
 
-    def __init__(self, change: Callable[[str, bytes, bytes | None], None]) -> None:
-        self.groups: dict[str, Group] = {}  # none is empty
+    def __init__(
+        self,
+        change: Callable[[str, bytes, bytes | None], None],
+        delete: Callable[[str, Iterator[bytes]], None],
+    ) -> None:
+        #: None is empty. Each entry replaces this dict, so a reference to it is a snapshot of all rows.
+        self.groups: dict[str, Group] = {}
         self.last: Position = (0, 0)  # of the last entry that took effect
         self._change = change
-        self._snapshots: dict[object, dict[str, Group]] = {}
+        self._delete = delete
 
     def follows(self, writes: Writes, term: int) -> bool:
         """Return whether ``writes``, in an entry of ``term``, were computed from the current rows."""
@@ -101,67 +115,48 @@ class MachineRows:
             raise STALE_WRITES.with_traceback(None)
         writes.groups[_LAST] = GroupWrites(put={b"": msgspec.msgpack.encode(writes.position)})
         steps = self._apply(writes)
+        # In steps, the rows of the entry are recorded after the deletions of ``clear``, which they override.
         if len(payload) > _ONE_STEP_BYTES or any(one.clear for one in writes.groups.values()):
             return steps
         finish(steps)
         return b"", ()
 
     def _apply(self, writes: Writes) -> Steps[tuple[list[bytes], Delta]]:
-        pace, change = Pace(), self._change
+        pace, change, groups = Pace(), self._change, self.groups.copy()
         for name, group in writes.groups.items():
-            prefix = name.encode() + b"\0"
-            for key in chain(self.groups.get(name, ()), group.delete) if group.clear else group.delete:
+            prefix, old = name.encode() + b"\0", groups.get(name)
+            rows = groups[name] = Group() if old is None or group.clear else old.copy()
+            for key in group.delete:
+                rows.discard(key)
                 change(BUCKET, prefix + key, None)
                 if pace.add():
                     yield
             for key, value in group.put.items():
+                rows[key] = value
                 change(BUCKET, prefix + key, value)
                 if pace.add():
                     yield
+            if not rows:
+                del groups[name]
         for name, group in writes.groups.items():
-            self._store(name, group)
-        self.last = writes.position
+            if group.clear and name in self.groups:
+                self._delete(BUCKET, map((name.encode() + b"\0").__add__, self.groups[name].releasing_keys()))
+        self.groups, self.last = groups, writes.position
         return [], ()
-
-    def _store(self, name: str, writes: GroupWrites) -> None:
-        rows = None if writes.clear else self.groups.get(name)
-        if rows is None:
-            rows = {}
-        elif self._snapshots and any(one.get(name) is rows for one in self._snapshots.values()):
-            rows = rows.copy()
-        for key in writes.delete:
-            rows.pop(key, None)
-        rows.update(writes.put)
-        if rows:
-            self.groups[name] = rows
-        else:
-            self.groups.pop(name, None)
-
-    @contextmanager
-    def snapshot(self) -> Iterator[dict[str, Group]]:
-        """Yield the groups as they are now. Meanwhile, an entry copies a group before it changes it."""
-        key = object()
-        self._snapshots[key] = groups = self.groups.copy()
-        try:
-            yield groups
-        finally:
-            del self._snapshots[key]
 
     # ---- persistence
 
     def load(self, key: bytes, value: bytes) -> None:
         """Load one backend row."""
-        name, _, row = key.partition(b"\0")
-        self.groups.setdefault(name.decode(), {})[row] = value
+        prefix, _, row = key.partition(b"\0")
+        name = prefix.decode()
+        if name not in self.groups:
+            self.groups[name] = Group()
+        self.groups[name][row] = value
+        if name == _LAST:
+            self.last = msgspec.msgpack.decode(value, type=Position)
 
-    def finish_loading(self) -> None:
-        """Restore the order of the rows. Call this after the last ``load``."""
-        for name, rows in self.groups.items():
-            self.groups[name] = dict(sorted(rows.items(), key=itemgetter(1)))
-        if _LAST in self.groups:
-            self.last = msgspec.msgpack.decode(self.groups[_LAST][b""], type=Position)
-
-    def rows(self) -> list[tuple[bytes, bytes]]:
-        """Return the backend rows, sorted."""
-        groups = ((name.encode() + b"\0", rows) for name, rows in self.groups.items())
-        return sorted((prefix + key, value) for prefix, rows in groups for key, value in rows.items())
+    def rows(self) -> Iterator[tuple[bytes, bytes]]:
+        """Return the backend rows as they are now, sorted."""
+        groups = sorted((name.encode() + b"\0", rows) for name, rows in self.groups.items())
+        return ((prefix + key, value) for prefix, rows in groups for key, value in rows.scan())

@@ -77,7 +77,7 @@ def pack(machine: Serializable) -> bytes:
         machine.auth.rows(),
         machine.versions.downgrade,
         machine.v2.dump(),
-        machine.custom.rows(),
+        list(machine.custom.rows()),
         machine.apply_version.active,
     )
     return msgspec.msgpack.encode(state)
@@ -121,4 +121,3 @@ def unpack_into(machine: Serializable, data: bytes) -> None:
     machine.v2.restore(state.v2)
     for key, value in state.custom:
         machine.custom.load(key, value)
-    machine.custom.finish_loading()

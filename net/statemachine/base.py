@@ -21,8 +21,8 @@ __all__ = ["StateMachine"]
 P = ParamSpec("P")
 E = TypeVar("E")
 
-_EMPTY: dict[str, Callable[[], Any]] = {"dict": dict, "list": list, "set": set}
-_CONTAINER = re.compile(r"(?:<class ')?(dict|list|set)\b")
+_EMPTY: dict[str, Callable[[], Any]] = {"dict": dict, "list": list, "set": set, "Table": lambda: None}
+_CONTAINER = re.compile(r"(?:<class ')?(?:[\w.]+\.(?=Table))?(dict|list|set|Table)\b")
 _NAME = re.compile(r"[a-z][a-z0-9_-]{0,99}")
 
 
@@ -35,10 +35,11 @@ class StateMachine:
         version: the version of the stored types, from 1. Raise it when the fields need an ``upgrade``. It
             becomes active once a majority of the voters has it. A change of a method needs no new version.
 
-    Annotated fields are the state, and their defaults are the initial values; a dict, list or set starts
-    empty. A ``dict`` may be as large as memory allows, because only the entries that a command touches are
-    written. Any other field is rewritten whole when it changes. The supported types are those of msgspec:
-    numbers (64-bit integers), strings, bytes, dates, lists, sets, dataclasses, ``msgspec.Struct`` and so on.
+    Annotated fields are the state, and their defaults are the initial values; a dict, list, set or
+    ``Table`` starts empty. A ``Table`` may be as large as memory allows, because only the items that a
+    command touches are written. Any other field is an ordinary value, and is rewritten whole when it changes.
+    The supported types are those of msgspec: numbers (64-bit integers), strings, bytes, dates, lists, sets,
+    dataclasses, ``msgspec.Struct`` and so on.
     A value that would be read back as another one, such as a tuple under ``Any``, fails the command.
 
     A command may use randomness and any library, but must have no external side effects: it can run more

@@ -32,6 +32,8 @@ class CallLog:
     def __init__(self) -> None:
         self._counts: list[tuple[str, str, int, int, float]] = []
         self._failures: list[dict[str, Any]] = []
+        #: Ordinary fields that have become large, as ``shop.orders``, with their sizes in bytes.
+        self.large_fields: list[tuple[str, int]] = []
 
     def count(self, machine: str, method: str, calls: int, errors: int, seconds: float) -> None:
         """Record calls of a method that exists."""
@@ -59,5 +61,8 @@ class CallLog:
             probe.count("tercet_machine_call_seconds_total", seconds, machine=machine, method=method)
             if errors:
                 probe.count("tercet_machine_call_errors_total", errors, machine=machine, method=method)
+        for field, size in self.large_fields:
+            text = "a large field is rewritten whole by each change: declare it as a tercet.Table"
+            probe.log("warning", text, field=field, bytes=size)
         for fields in self._failures:
             probe.log("error", "a state machine method failed", **fields)

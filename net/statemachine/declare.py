@@ -111,6 +111,11 @@ class Field:
         if machine is None:
             return self.default
         transaction = machine._transaction
-        value = deepcopy(self.default) if transaction is None else transaction.load(self.name)
+        if transaction is not None:
+            value = transaction.load(self.name)
+        elif self.default is None:  # also a ``Table``
+            value = machine._standalone().load(self.name)
+        else:
+            value = deepcopy(self.default)
         machine.__dict__[self.name] = value
         return value

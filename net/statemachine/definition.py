@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, MutableMapping
+from collections.abc import Callable
 from functools import lru_cache
 from inspect import Parameter, cleandoc, signature
-from typing import Annotated, Any, Final, NamedTuple, get_args, get_origin, get_type_hints
+from typing import Any, Final, NamedTuple, get_args, get_origin, get_type_hints
 
 import msgspec
 from msgspec import inspect as types
@@ -26,7 +26,6 @@ __all__ = ["RESULT_BYTES_MAX", "Definition", "Function", "Scalar", "definition_o
 #: The size of a result as JSON.
 RESULT_BYTES_MAX: Final = 16 << 20
 _FIELD_NAME_BYTES_MAX: Final = 100
-_DICTS: Final = (dict, Mapping, MutableMapping)
 _NO_JSON_KEYS: Final = (
     types.TupleType, types.VarTupleType, types.NamedTupleType, types.FrozenSetType, types.StructType,
     types.DataclassType, types.BoolType,
@@ -92,7 +91,7 @@ class Function:
     def _encode_result(self, result: Any) -> bytes:
         """Raise ``TypeError`` if the caller would decode another value."""
         if type(result) is Table:
-            result = result.copy()
+            result = dict(result.items())
         if self._has_defaults:
             fill_defaults(result)
         data, what = to_json(result), f"the result of {self.function.__qualname__}"
@@ -142,7 +141,7 @@ class Scalar(NamedTuple):
 
 
 class Definition:
-    """One state machine class: its ``scalars``, its ``tables`` (dict fields) and its ``methods``."""
+    """One state machine class: its ``scalars``, its ``tables`` and its ``methods``."""
 
     def __init__(self, machine: type[Any]) -> None:
         self.machine = machine
@@ -166,10 +165,12 @@ class Definition:
         try:
             if len(name.encode()) > _FIELD_NAME_BYTES_MAX:
                 raise TypeError(f"its name has more than {_FIELD_NAME_BYTES_MAX} bytes")
-            if get_origin(kind) is not Annotated and (get_origin(kind) or kind) in _DICTS:
-                if default:
-                    raise TypeError("a dict must start empty; fill it in a command")
-                key, value = get_args(kind) or (Any, Any)
+            if (get_origin(kind) or kind) is Table:
+                if default is not None:
+                    raise TypeError("a Table has no initial value; fill it in a command")
+                if not get_args(kind):
+                    raise TypeError("declare its key and value, as in tercet.Table[str, int]")
+                key, value = get_args(kind)
                 self.tables[name] = ItemCodec(key, value, where, f"{self.name}.{name}")
                 return table_shape(key, value)
             codec = Codec(kind, where)

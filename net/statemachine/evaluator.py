@@ -22,7 +22,7 @@ from .clock import TOLERANCE_SECONDS
 from .codec import encode
 from .definition import RESULT_BYTES_MAX, Definition
 from .errors import RESPONSE_FULL, Failure
-from .layout import EVENTS, SESSIONS, TIME, TIMERS, PendingRows, Time, TimerQueue, Write, stored_time
+from .layout import EVENTS, TIME, TIMERS, PendingRows, Time, TimerQueue, Write, stored_time
 from .requests import Action, Calls, Request
 from .schema import stored_schemas
 from .sessions import Sessions
@@ -32,6 +32,8 @@ __all__ = ["ENTRY_BYTES", "Batch", "Evaluator", "Progress"]
 
 #: An entry takes no further call once its writes and results have this size.
 ENTRY_BYTES: Final = 256 << 10
+#: An ordinary field above this size causes a warning, long before a call exceeds the limit on its writes.
+LARGE_FIELD_BYTES: Final = 64 << 10
 #: Timers of one state machine per entry, so that they leave room for calls.
 TIMERS_PER_ENTRY: Final = 256
 #: A timer that needs space in a full database, or a thread, is retried after this many seconds.
@@ -93,8 +95,7 @@ class Evaluator:
         self._writes_max = writes_max
         self._clock = clock
         self._rows = PendingRows(applied.groups)
-        # Copied now: the job could otherwise see half of an entry of a later leader.
-        self._rows[SESSIONS] = applied.groups.get(SESSIONS, {}).copy()
+        self._large_fields: set[tuple[str, bytes]] = set()  # for which the log has a warning
         self._sessions: Sessions | None = None
         self._timers: dict[str, TimerQueue] = {}
         self._overdue: dict[str, set[str]] = {}  # timers that the previous leader may have started
@@ -258,6 +259,8 @@ class Evaluator:
                 self._rows.write(*write)
             if timers is not None and outcome.timers:
                 timers.update(outcome.timers)
+            if outcome.size > LARGE_FIELD_BYTES:
+                self._warn_of_large_fields(batch, call.scope.definition, outcome.writes)
             batch.room -= outcome.size
             batch.size += outcome.size + len(outcome.result)
             failure = None
@@ -265,12 +268,19 @@ class Evaluator:
             batch.is_closed = True
         return failure
 
+    def _warn_of_large_fields(self, batch: Batch, definition: Definition, writes: Sequence[Write]) -> None:
+        for group, key, value in writes:
+            is_large = group == definition.name and len(value or b"") > LARGE_FIELD_BYTES
+            if is_large and key and (group, key) not in self._large_fields:
+                self._large_fields.add((group, key))
+                batch.log.large_fields.append((f"{group}.{key.decode()}", len(value or b"")))
+
     def _needs_space(self, writes: Sequence[Write], room: float, freed: float) -> bool:
         """Return whether the writes need more than ``room`` bytes. A call that frees some may emit events."""
         state, events = -freed, 0
         cleared = {name for name, key, _ in writes if key is None}
         for name in cleared:
-            state -= sum(map(len, self._rows[name])) + sum(map(len, self._rows[name].values()))
+            state -= self._rows[name].size
         for (name, key), value in {
             (name, key): value for name, key, value in writes if key is not None
         }.items():

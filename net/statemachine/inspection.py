@@ -8,19 +8,20 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
-from itertools import chain, islice
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
 from tercet.core.machine_rows import Group
-from tercet.core.mvcc.incremental import PAGE_KEYS, Pace, Steps
+from tercet.core.mvcc.incremental import Pace, Steps
 from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 
-from .layout import EVENTS, NUMBERED_BYTES, SCHEMAS, TIMERS, Event, Timer, stored_time
+from .codec import encode
+from .layout import EVENTS, SCHEMAS, TIMERS, Event, Timer, event_key, stored_time
 from .preview import preview, preview_json, shorten
 from .schema import TABLE, Schema
+from .table_keys import decode_key
 
 __all__ = ["LIMIT_DEFAULT", "LIMIT_MAX", "RESPONSE_BYTES", "Summary", "inspect", "summarize"]
 
@@ -34,7 +35,7 @@ _Groups: TypeAlias = Mapping[str, Group]
 #: Elements with their page tokens. None ends a step.
 _Elements: TypeAlias = Iterator[tuple[str, Any] | None]
 
-_split: Final = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw, msgspec.Raw]).decode
+_EMPTY: Final = Group()
 _timer: Final = msgspec.msgpack.Decoder(Timer).decode
 
 
@@ -77,11 +78,11 @@ def inspect(groups: _Groups, request: rpc.InspectRequest) -> Steps[rpc.InspectRe
     Raises:
         RpcRejected: NOT_FOUND for an unknown state machine or field, or INVALID_ARGUMENT.
     """
-    machine, schemas = request.machine, groups.get(SCHEMAS, {})
+    machine, schemas = request.machine, groups.get(SCHEMAS, _EMPTY)
     if machine.encode() not in schemas:
         raise _not_found(f"no state machine {machine[:100]!r} is active", sorted(map(bytes.decode, schemas)))
     schema = msgspec.msgpack.decode(schemas[machine.encode()], type=Schema)
-    timers, events = groups.get(machine + TIMERS, {}), groups.get(machine + EVENTS, {})
+    timers, events = groups.get(machine + TIMERS, _EMPTY), groups.get(machine + EVENTS, _EMPTY)
     response = rpc.InspectResponse(version=schema.version, timer_count=len(timers), event_count=len(events))
     limit = min(request.limit or LIMIT_DEFAULT, LIMIT_MAX)
     if request.part not in request.Part.values() or (request.field and request.part != request.FIELDS):
@@ -96,13 +97,17 @@ def inspect(groups: _Groups, request: rpc.InspectRequest) -> Steps[rpc.InspectRe
         page, elements = response.events, _events(events, request.after)
     elif request.field and schema.fields[request.field].kind == TABLE:
         response.fields.append(_field(groups, machine, schema, request.field))
-        page, elements = response.items, _items(groups.get(f"{machine}.{request.field}", {}), request.after)
+        page, elements = (
+            response.items,
+            _items(groups.get(f"{machine}.{request.field}", _EMPTY), request.after),
+        )
     else:
         names = [request.field] if request.field else sorted(schema.fields)
         page = response.fields
         elements = ((name, _field(groups, machine, schema, name)) for name in names if name > request.after)
         if not request.field:
-            yield from _measure([groups.get(name, {}) for name in _groups_of(machine, schema)], response)
+            stored = [groups.get(name, _EMPTY) for name in _groups_of(machine, schema)]
+            response.rows, response.size = sum(map(len, stored)), sum(one.size for one in stored)
     response.next = yield from _fill(page, elements, limit)
     return response
 
@@ -128,33 +133,24 @@ def _fill(page: Any, elements: _Elements, limit: int) -> Steps[str]:
     return ""
 
 
-def _measure(groups: list[Group], response: rpc.InspectResponse) -> Steps[None]:
-    response.rows = sum(map(len, groups))
-    parts = chain(*groups, *(rows.values() for rows in groups))
-    while page := list(islice(parts, 10 * PAGE_KEYS)):
-        response.size += sum(map(len, page))
-        yield
-
-
 def _field(groups: _Groups, machine: str, schema: Schema, name: str) -> rpc.InspectedField:
     if schema.fields[name].kind == TABLE:
         return rpc.InspectedField(
             name=name, is_dict=True, item_count=len(groups.get(f"{machine}.{name}", ()))
         )
-    value, is_cut = preview(groups.get(machine, {}).get(name.encode(), b""))
+    value, is_cut = preview(groups.get(machine, _EMPTY).get(name.encode(), b""))
     return rpc.InspectedField(name=name, value=value, is_cut=is_cut)
 
 
 def _items(rows: Group, after: str) -> _Elements:
-    start, pace = _number(after).to_bytes(8), Pace()
-    for row in rows.values():
-        if row[2:NUMBERED_BYTES] <= start:
-            if pace.add():
-                yield None
-            continue
-        position, stored_value, stored_key = _split(row)
-        (key, is_key_cut), (value, is_cut) = preview(stored_key), preview(stored_value)
-        yield str(position), rpc.InspectedItem(key=key, value=value, is_cut=is_cut or is_key_cut)
+    try:
+        last = bytes.fromhex(after)
+    except ValueError:
+        raise _invalid_token(after) from None
+    pace = Pace()
+    for row_key, row in rows.scan(last + b"\0"):
+        (key, is_key_cut), (value, is_cut) = preview(encode(decode_key(row_key))), preview(row)
+        yield row_key.hex(), rpc.InspectedItem(key=key, value=value, is_cut=is_cut or is_key_cut)
         if pace.add(size=len(row)):
             yield None
 
@@ -185,13 +181,9 @@ def _timers(rows: Group, shift: float, after: str, count: int) -> _Elements:
 
 
 def _events(rows: Group, after: str) -> _Elements:
-    start, pace = _number(after), Pace()
-    for row in reversed(rows.values()):
-        if not after or int.from_bytes(row[2:NUMBERED_BYTES]) < start:
-            event = msgspec.msgpack.decode(row, type=Event)
-            yield str(event.number), rpc.InspectedEvent(number=event.number, type=event.type, data=event.data)
-        elif pace.add():
-            yield None
+    for _, row in rows.scan(stop=event_key(_number(after)) if after else None, reverse=True):
+        event = msgspec.msgpack.decode(row, type=Event)
+        yield str(event.number), rpc.InspectedEvent(number=event.number, type=event.type, data=event.data)
 
 
 def _number(token: str) -> int:

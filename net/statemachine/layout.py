@@ -2,10 +2,10 @@
 
 | Group         | Key                     | Value                                        |
 |---------------|-------------------------|----------------------------------------------|
-| `NAME`        | a field that is no dict | its value                                    |
-| `NAME.FIELD`  | derived from a dict key | [position, value, key]                       |
+| `NAME`        | an ordinary field       | its value                                    |
+| `NAME.FIELD`  | see ``table_keys``      | the value of an item                         |
 | `NAME/timers` | derived from its name   | ``Timer``                                    |
-| `NAME/events` | its number              | [number, class name, JSON]                   |
+| `NAME/events` | its number in 8 bytes   | [number, class name, JSON]                   |
 | `*schemas`    | NAME                    | the active ``schema.Schema``                 |
 | `*sessions`   | see ``sessions``        |                                              |
 | `*time`       | empty                   | ``Time``                                     |
@@ -25,9 +25,25 @@ from tercet.core.lease.deadlines import Deadlines
 from tercet.core.machine_rows import Group, GroupWrites
 
 __all__ = [
-    "EVENTS", "EVENTS_MAX", "EVENT_BYTES_MAX", "NUMBERED_BYTES", "SCHEMAS", "SESSIONS", "TIME", "TIMERS",
-    "Event", "EventLog", "PendingRows", "Rows", "Time", "Timer", "TimerQueue", "Write", "last_number",
-    "numbered", "short_key", "stored_time",
+    "EVENTS",
+    "EVENTS_MAX",
+    "EVENT_BYTES_MAX",
+    "SCHEMAS",
+    "SESSIONS",
+    "TIME",
+    "TIMERS",
+    "Event",
+    "EventLog",
+    "PendingRows",
+    "Rows",
+    "Time",
+    "Timer",
+    "TimerQueue",
+    "Write",
+    "event_key",
+    "last_number",
+    "short_key",
+    "stored_time",
 ]  # fmt: skip
 
 SCHEMAS, SESSIONS, TIME = "*schemas", "*sessions", "*time"
@@ -36,8 +52,6 @@ TIMERS, EVENTS = "/timers", "/events"
 #: The number of events that a state machine retains, and the size of one as JSON.
 EVENTS_MAX: Final = 10_000
 EVENT_BYTES_MAX: Final = 16 << 10
-#: The length of what ``numbered`` returns.
-NUMBERED_BYTES: Final = 10
 _READ_BYTES: Final = 256 << 10  # one read of events stops at this size
 _KEY_BYTES_MAX: Final = 64
 
@@ -82,14 +96,14 @@ def short_key(data: bytes) -> bytes:
     return data if len(data) < _KEY_BYTES_MAX else blake2b(data, digest_size=_KEY_BYTES_MAX).digest()
 
 
-def numbered(number: int) -> bytes:
-    """Return the start of an array of 3 elements whose first is ``number``. Such values sort by number."""
-    return b"\x93\xcf" + number.to_bytes(8)
+def event_key(number: int) -> bytes:
+    """Return the key of the row of an event. Such keys sort by number."""
+    return number.to_bytes(8)
 
 
 def last_number(rows: Group) -> int:
-    """Return the number of the last row in a group of ``numbered`` rows; 0 if there is none."""
-    return int.from_bytes(next(reversed(rows.values()))[2:NUMBERED_BYTES]) if rows else 0
+    """Return the number of the last event in a group; 0 if there is none."""
+    return int.from_bytes(next(reversed(rows), b""))
 
 
 class EventLog:
@@ -104,7 +118,11 @@ class EventLog:
         """Return the next events after ``number``, up to a size limit; none if the next is not retained."""
         found: list[Event] = []
         size = 0
-        while size < _READ_BYTES and (data := self._rows.get(b"%d" % (number + len(found) + 1))):
+        while (
+            number + len(found) < self.last
+            and size < _READ_BYTES
+            and (data := self._rows.get(event_key(number + len(found) + 1)))
+        ):
             found.append(msgspec.msgpack.decode(data, type=Event))
             size += len(data)
         return found
@@ -113,24 +131,24 @@ class EventLog:
 class PendingRows(dict[str, Group]):
     """The leader's rows: the applied ones plus the writes that are not applied yet.
 
-    A group is copied from ``applied`` when it is first used. The copy shares the keys and values.
+    A group is copied from ``applied`` in constant time, and shares the rows that the leader does not write.
     """
 
     def __init__(self, applied: Mapping[str, Group]) -> None:
-        self._applied = applied
+        super().__init__({name: rows.copy() for name, rows in applied.items()})
         self._writes: dict[str, GroupWrites] = {}
 
     def __missing__(self, name: str) -> Group:
-        return self.setdefault(name, self._applied.get(name, {}).copy())
+        return self.setdefault(name, Group())
 
     def write(self, name: str, key: bytes | None, value: bytes | None) -> None:
         """Carry out a ``Write``, and record it for the next entry."""
         writes = self._writes.get(name) or self._writes.setdefault(name, GroupWrites())
         if key is None:
-            self[name], self._writes[name] = {}, GroupWrites(clear=True)
+            self[name], self._writes[name] = Group(), GroupWrites(clear=True)
         elif value is not None:
             self[name][key] = writes.put[key] = value
-        elif self[name].pop(key, None) is not None:
+        elif self[name].discard(key):
             writes.put.pop(key, None)
             writes.delete[key] = None
 

@@ -20,8 +20,8 @@ from .models import type_info
 
 __all__ = ["TABLE", "Schema", "Shape", "shape_of", "stored_schemas", "table_shape"]
 
-#: The kind of a dict field, which has a row per item.
-TABLE: Final = "dict field"
+#: The kind of a ``Table``, which has a row per item.
+TABLE: Final = "table"
 _UNION: Final = "union"
 
 
@@ -53,7 +53,7 @@ class Schema(msgspec.Struct, frozen=True, array_like=True):
 
 def stored_schemas(groups: Mapping[str, Group]) -> dict[str, Schema]:
     """Return the active schema of each state machine."""
-    rows = groups.get(SCHEMAS, {})
+    rows = groups.get(SCHEMAS) or Group()
     return {name.decode(): msgspec.msgpack.decode(data, type=Schema) for name, data in rows.items()}
 
 
@@ -63,16 +63,14 @@ def shape_of(kind: Any) -> Shape:
 
 
 def table_shape(key: Any, value: Any) -> Shape:
-    """Return the shape of a dict field."""
+    """Return the shape of a ``Table``."""
     return Shape(TABLE, {"key": _fixed(shape_of(key)), "value": shape_of(value)})
 
 
 def _fixed(shape: Shape) -> Shape:
-    """Forbid new attributes in a key: they would change the row under which an item is looked up."""
-    parts = {
-        name: replace(_fixed(part), is_optional=part.kind == "value") for name, part in shape.parts.items()
-    }
-    return replace(shape, parts=parts)
+    """Mark the integers in a key. A float cannot replace them, because its row has another key."""
+    parts = {name: _fixed(part) for name, part in shape.parts.items()}
+    return replace(shape, kind="int key" if shape.kind == "int" else shape.kind, parts=parts)
 
 
 def _shape(info: Any, outer: tuple[object, ...]) -> Shape:

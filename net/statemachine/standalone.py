@@ -2,7 +2,7 @@
 
 Each call is a ``Transaction`` on rows, as on a leader, but its exception propagates unchanged and it has no
 limit on time or size. Between calls the fields are ordinary attributes of the instance. Each call encodes and
-decodes all of them, so its cost grows with the state.
+decodes all of them, except for the items of tables.
 """
 
 from __future__ import annotations
@@ -45,6 +45,19 @@ class Standalone:
         self._outside = self._outside or Transaction(self._scope())
         return self._outside
 
+    def load(self, name: str) -> Any:
+        """Return a new copy of a field."""
+        codec = self._definition.tables.get(name)
+        if codec is None:
+            return Transaction(self._scope()).load(name)
+        return codec.open(self._rows[codec.group].copy(), self)
+
+    def _reopen_tables(self, machine: Any) -> None:
+        """Show the current rows in each table. A test may have kept a reference to it."""
+        fields = vars(machine)
+        for name, codec in self._definition.tables.items():
+            fields[name] = codec.open(self._rows[codec.group].copy(), self, fields.get(name))
+
     def call(
         self, machine: Any, method: Method[..., Any], args: Sequence[Any], named: Mapping[str, Any]
     ) -> Any:
@@ -85,14 +98,15 @@ class Standalone:
         finally:
             self.uses_time |= transaction.has_read_time or bool(transaction.timers)
         self._commit(outcome)
-        loader = Transaction(self._scope(), has_plain_dicts=True)
-        vars(machine).update({field: loader.load(field) for field in self._definition.schema.fields})
+        vars(machine).update({field: self.load(field) for field in self._definition.scalars})
+        self._reopen_tables(machine)
         return outcome.result
 
     def _store_fields(self, machine: Any) -> None:
         """Store what the test has done to the instance since the last call."""
         transaction, self._outside = self.outside_calls(), None
-        self._commit(transaction.finish(b"", vars(machine)))
+        self._commit(transaction.finish(b"", vars(machine), owner=self))
+        self._reopen_tables(machine)
 
     def _commit(self, outcome: Outcome) -> None:
         for write in outcome.writes:

@@ -1,306 +1,349 @@
-"""A dict field during one call. Each item is a separate row that is decoded on access.
+"""``tercet.Table``: a field whose items are separate rows, which are decoded on access.
 
-The table never changes the rows. It keeps the call's copies, and ``writes`` returns the rows that differ.
+A table never changes the rows. It keeps the changes of one call, and ``ItemCodec.writes`` returns them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, ItemsView, Iterator, KeysView, MutableMapping, ValuesView
-from decimal import MAX_PREC, Context, Decimal
-from enum import Enum
-from itertools import chain, islice
-from numbers import Integral
-from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import ItemsView, Iterator, KeysView, Mapping, MappingView, MutableMapping, ValuesView
+from copy import deepcopy
+from itertools import islice
+from typing import Any, Final, NoReturn, Self, TypeVar
 
-import msgspec
+from tercet.core.group import Group
 
-from tercet.core.machine_rows import Group
+from .codec import Codec
+from .layout import Write
+from .table_keys import KeyCodec
 
-from .codec import Codec, check_round_trip, encode, field_names
-from .layout import NUMBERED_BYTES, Write, last_number, numbered, short_key
-from .models import reader
+__all__ = ["ItemCodec", "Table"]
 
-__all__ = ["ItemCodec", "Table", "UnloadedItems"]
+K = TypeVar("K")
+V = TypeVar("V")
 
-#: Items that a scan decodes together. It starts with one, because a loop often ends early. Larger pages
-#: are slower: their tuples survive a garbage collection and are scanned again.
-_PAGE_MAX: Final = 128
-_MISSING: Final = object()
-_split: Final = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw, msgspec.Raw]).decode
+_MISSING: Final[Any] = object()
+#: A call cannot change such a value in place, so a table need not remember that it has read it.
+_IMMUTABLE: Final = frozenset({type(None), bool, int, float, str, bytes})
+_SHOWN_MAX: Final = 20  # items in ``repr``
 
 
-def _row_key(key: Any) -> bytes:
-    """Return the key of an item's row. It is the same for keys that are equal."""
-    hash(key)
-    try:
-        return short_key(encode(key if type(key) in (str, int) else _normalized(key)))
-    except (TypeError, ValueError, OverflowError):
-        return encode([None, repr(type(key)), hash(key)])  # no stored item has it, and writing it fails
+class Table(MutableMapping[K, V]):
+    """A field of a state machine for a large collection: a mapping that is ordered by key.
 
+    Each item is stored separately. A call decodes only the items that it reads, and writes only those that
+    it changes, also in place. A lookup, an insertion, a deletion, ``len`` and the first or last item take
+    about the same time at any size. A table starts empty. It is not a ``dict``: pass ``dict(table)`` to code
+    that needs one.
 
-def _normalized(key: Any) -> Any:
-    if type(key) in (str, int) or isinstance(key, Enum):
-        return key
-    # numpy's scalars have no encoding, but they find the items of a built-in dict.
-    if isinstance(key, float):
-        return int(key) if key.is_integer() and abs(key) < 2**63 else float(key)
-    if isinstance(key, str | Integral):
-        return str.__str__(key) if isinstance(key, str) else int(key)
-    if isinstance(key, Decimal):
-        return key.normalize(Context(prec=MAX_PREC)) if key else Decimal(0)
-    if isinstance(key, frozenset):
-        return sorted(encode(_normalized(one)) for one in key)
-    names = field_names(key)
-    if names is not None:
-        tag = key.__struct_config__.tag if isinstance(key, msgspec.Struct) else None  # differs within a union
-        return {tag: [_normalized(getattr(key, name)) for name in sorted(names)]}
-    return [_normalized(one) for one in key] if isinstance(key, tuple) else key
+    A key is an int (64 bits), str, bytes, float, bool, UUID, date, datetime or enum, or a tuple of these, of
+    at most 200 bytes. Enums are ordered by value, and an aware datetime is read back in UTC. Storing another
+    key raises ``TypeError`` or ``ValueError``.
 
+    A loop may change the table. It visits the keys that existed when it began and that still exist.
 
-class ItemCodec:
-    """Converts between the items of a ``dict[key, value]`` and the rows of ``group``."""
+    Example::
 
-    def __init__(self, key: Any, value: Any, name: str, group: str) -> None:
-        self.name = name
-        self.group = group
-        self.key = Codec(key, f"a key of {name}")
-        self.value = Codec(value, name)
-        self.decode_keys = reader(msgspec.msgpack.Decoder, list[tuple[int, msgspec.Raw, key]])
-        self.decode_items = reader(msgspec.msgpack.Decoder, list[tuple[int, value, key]])
+        class Journal(tercet.StateMachine):
+            entries: tercet.Table[int, str]
 
-    def decode(self, decoder: Callable[[bytes], Any], rows: list[bytes]) -> list[tuple[int, Any, Any]]:
-        """Decode rows with ``decode_keys`` or ``decode_items``. Raises ``TypeError``."""
-        try:
-            return decoder(b"".join([b"\xdd", len(rows).to_bytes(4), *rows]))  # type: ignore[no-any-return]
-        except Exception as problem:  # a ``KeyError`` of ``__post_init__`` must not look like a missing key
-            raise TypeError(f"a stored item of {self.name} cannot be read: {problem!r}") from problem
+            @tercet.command
+            def append(self, text: str) -> None:
+                self.entries[next(reversed(self.entries), 0) + 1] = text
 
-    def new_row(self, position: int, key: Any, value: Any) -> bytes:
-        """Return the row of a new item. Raises ``TypeError`` unless it would be read back unchanged."""
-        data = self.value.check(value, self.value.encode(value))
-        return numbered(position) + data + self.key.check(key, self.key.encode(key))
+            @tercet.query
+            def read(self, first: int) -> list[str]:
+                return list(self.entries.values(start=first, stop=first + 100))
 
-    def changed_row(self, row: bytes, value: Any) -> bytes | None:
-        """Return ``row`` with another value; None if it has this value. Raises like ``new_row``."""
-        data = self.value.encode(value)
-        if row.startswith(data, NUMBERED_BYTES):
-            return None
-        _, stored, key = _split(row)
-        # The bytes of an unchanged value can differ: a set has another order, an int is read as a float. A
-        # command that only reads a large dict would then exceed the limit on its writes.
-        if encode(self.value.decode(bytes(stored))) == data:
-            return None
-        return b"".join((row[:NUMBERED_BYTES], self.value.check(value, data), key))
-
-    def replace(self, rows: Group, items: Any) -> list[Write]:
-        """Return the writes that make ``rows`` hold ``items``, which was assigned to the field."""
-        if type(items) not in (dict, Table):
-            check_round_trip(items, {}, self.name)
-        if not items:
-            return [(self.group, None, None)] if rows else []
-        kept: set[bytes] = set()
-        writes: list[Write] = []
-        previous, position = b"", last_number(rows)
-        for key, value in items.items():
-            row_key = _row_key(key)
-            row = rows.get(row_key)
-            if row is not None and row[:NUMBERED_BYTES] > previous:  # it keeps its position
-                kept.add(row_key)
-                data = self.changed_row(row, value)
-            else:
-                position += 1
-                row = data = self.new_row(position, key, value)
-            previous = row[:NUMBERED_BYTES]
-            if data is not None:
-                writes.append((self.group, row_key, data))
-        if not kept:
-            return [(self.group, None, None), *writes]
-        return [*((self.group, key, None) for key in rows if key not in kept), *writes]
-
-
-class UnloadedItems:
-    """Fills the built-in storage of a ``Table``, which has none of the items.
-
-    C code that reads that storage directly, such as msgspec, fails with an error that names this class. The
-    call then runs again with plain dicts (``Transaction.execute``).
+        journal = Journal()
+        journal.append("opened")
+        assert journal.read(1) == ["opened"]
     """
 
-    def __repr__(self) -> str:
-        return "<UnloadedItems>"
+    __slots__ = (
+        "_codec", "_deleted", "_is_cleared", "_order", "_owner", "_rows", "_size", "_unordered", "_values",
+    )  # fmt: skip
 
+    def __init__(self) -> None:
+        """Raise ``TypeError``: only a state machine creates its tables."""
+        raise TypeError(
+            "a Table cannot be created: declare a field without a value, as in orders: "
+            "tercet.Table[str, Order], and empty it with clear()"
+        )
 
-_UNLOADED: Final = {"...": UnloadedItems()}
-
-
-if TYPE_CHECKING:
-    _Dict = object  # type checkers reject the combination of the two bases
-else:
-    _Dict = dict
-
-
-class Table(MutableMapping[Any, Any], _Dict):
-    """A dict whose items are in ``rows``. It is a subclass of ``dict`` for ``isinstance`` and ``json``."""
-
-    def __new__(cls, *arguments: Any) -> Any:
-        """Return a plain dict for ``type(field)(items)``, which is how ``dataclasses.asdict`` copies."""
-        return _Dict.__new__(cls) if len(arguments) > 1 else dict(*arguments)
-
-    def __init__(self, codec: ItemCodec, rows: Group, owner: object) -> None:
-        dict.update(self, _UNLOADED)
-        self.codec = codec
-        self.owner = owner  # the call that has loaded it
+    def _attach(self, codec: ItemCodec, rows: Group, owner: object) -> None:
+        self._codec = codec
+        self._owner = owner
         self._rows = rows
         self._size = len(rows)
         self._is_cleared = False
         # These are indexed by the key of the row.
-        self._values: dict[bytes, Any] = {}  # read or written; the call may mutate them
-        self._deleted: dict[bytes, None] = {}  # stored rows; also those that were inserted again
-        self._new: dict[bytes, Any] = {}  # the inserted keys, in order
-
-    def writes(self) -> list[Write]:
-        """Return the writes of the call. Raises ``TypeError`` for an item that cannot be stored."""
-        codec, group, rows = self.codec, self.codec.group, self._rows
-        writes: list[Write] = [(group, None, None)] if self._is_cleared else []
-        writes += [(group, row_key, None) for row_key in self._deleted]
-        for row_key, value in self._values.items():
-            if row_key not in self._new and (data := codec.changed_row(rows[row_key], value)):
-                writes.append((group, row_key, data))
-        for position, (row_key, key) in enumerate(self._new.items(), last_number(rows) + 1):
-            writes.append((group, row_key, codec.new_row(position, key, self._values[row_key])))
-        return writes
+        self._values: dict[bytes, V] = {}  # written, or read and mutable
+        self._deleted: dict[bytes, None] = {}  # stored rows
+        # A scan reads the keys of ``_order``. Insertions (True) and deletions (False) wait in ``_unordered``
+        # for the next scan, so a call without one copies no node of the group.
+        self._order = rows
+        self._unordered: dict[bytes, bool] = {}
 
     def _has(self, row_key: bytes) -> bool:
-        return row_key in self._values or (row_key in self._rows and row_key not in self._deleted)
+        return row_key in self._values or (
+            row_key not in self._deleted and self._rows.get(row_key) is not None
+        )
 
-    def __contains__(self, key: object) -> bool:
-        return self._has(_row_key(key))
-
-    def __getitem__(self, key: Any) -> Any:
-        row_key = _row_key(key)
+    def _read(self, row_key: bytes) -> V:
+        """Return a value, or ``_MISSING``."""
         value = self._values.get(row_key, _MISSING)
-        if value is _MISSING:
-            if not self._has(row_key):
-                raise KeyError(key)
-            value = self._values[row_key] = self.codec.decode(self.codec.decode_items, [self._rows[row_key]])[
-                0
-            ][1]
+        if value is _MISSING and row_key not in self._deleted:
+            data = self._rows.get(row_key)
+            if data is not None:
+                value = self._codec.read(row_key, data)
+                if type(value) not in _IMMUTABLE:
+                    self._values[row_key] = value
         return value
 
-    def __setitem__(self, key: Any, value: Any) -> None:
-        row_key = _row_key(key)
+    def __contains__(self, key: object) -> bool:
+        return self._has(self._codec.key.find(key))
+
+    def __getitem__(self, key: K) -> V:
+        value = self._read(self._codec.key.find(key))
+        if value is _MISSING:
+            raise KeyError(key)
+        return value
+
+    def __setitem__(self, key: K, value: V) -> None:
+        row_key = self._codec.key.check(key)
         if not self._has(row_key):
-            self._new[row_key] = key
+            self._deleted.pop(row_key, None)
+            self._unordered[row_key] = True
             self._size += 1
         self._values[row_key] = value
 
-    def __delitem__(self, key: Any) -> None:
-        row_key = _row_key(key)
+    def __delitem__(self, key: K) -> None:
+        row_key = self._codec.key.find(key)
         if not self._has(row_key):
             raise KeyError(key)
-        if self._new.pop(row_key, _MISSING) is _MISSING:
+        if row_key in self._rows:
             self._deleted[row_key] = None
         self._values.pop(row_key, None)
+        self._unordered[row_key] = False
         self._size -= 1
 
     def __len__(self) -> int:
         return self._size
 
     def clear(self) -> None:
-        """Remove all items."""
-        self._rows, self._size, self._is_cleared = {}, 0, True
-        self._values, self._deleted, self._new = {}, {}, {}
+        """Remove all items, with one small write."""
+        self._attach(self._codec, Group(), self._owner)
+        self._is_cleared = True
 
-    def _pages(self, decoder: Callable[[bytes], Any], order: Any) -> Iterator[Iterator[tuple[bytes, Any]]]:
-        row_keys, rows, size = order(self._rows), order(self._rows.values()), 1
-        while page := list(islice(rows, size)):
-            yield zip(list(islice(row_keys, size)), self.codec.decode(decoder, page), strict=True)
-            size = min(4 * size, _PAGE_MAX)
-
-    def _scan(self, with_values: bool, order: Any = iter) -> Iterator[tuple[Any, Any]]:
-        """Yield the items in the order of ``iter`` or ``reversed``. Without values, those are None."""
-        size, values, deleted = self._size, self._values, self._deleted
-        decoder = self.codec.decode_items if with_values else self.codec.decode_keys
-        for is_stored in order((True, False)):
-            new = ((row_key, (0, None, key)) for row_key, key in order(self._new.items()))
-            for row_key, (_, value, key) in (
-                chain.from_iterable(self._pages(decoder, order)) if is_stored else new
-            ):
-                if not (row_key in deleted and is_stored):
-                    yield key, values.setdefault(row_key, value) if with_values else None
-                    if self._size != size:
-                        raise RuntimeError("dictionary changed size during iteration")
-
-    def __iter__(self) -> Iterator[Any]:
-        return map(itemgetter(0), self._scan(False))
-
-    def __reversed__(self) -> Iterator[Any]:
-        return map(itemgetter(0), self._scan(False, reversed))
-
-    def keys(self) -> Any:
-        """Return a view of the keys."""
-        return _Keys(self)
-
-    def values(self) -> Any:
-        """Return a view of the values."""
-        return _Values(self)
-
-    def items(self) -> Any:
-        """Return a view of the items."""
-        return _Items(self)
-
-    def popitem(self) -> tuple[Any, Any]:
-        """Remove and return the most recently inserted item."""
+    def popitem(self) -> tuple[K, V]:
+        """Remove and return the item with the highest key. Raises ``KeyError`` if there is none."""
         for key in reversed(self):
             return key, self.pop(key)
-        raise KeyError("popitem(): dictionary is empty")
+        raise KeyError(f"popitem(): {self._codec.name} is empty")
 
-    def copy(self) -> dict[Any, Any]:
-        """Return a plain dict with the same items."""
-        return dict(self._scan(True))
+    def _scan(self, start: bytes | None, stop: bytes | None, reverse: bool) -> Iterator[bytes]:
+        """Return the row keys that are in a range now, including those that are deleted later."""
+        if self._unordered:
+            order = self._order.copy()  # an unfinished scan still reads the previous one
+            for row_key, exists in self._unordered.items():
+                if exists:
+                    order[row_key] = b""
+                else:
+                    order.discard(row_key)
+            self._order, self._unordered = order, {}
+        return (row_key for row_key, _ in self._order.scan(start, stop, reverse))
+
+    def __iter__(self) -> Iterator[K]:
+        return iter(self.keys())
+
+    def __reversed__(self) -> Iterator[K]:
+        return iter(self.keys(reverse=True))
+
+    def keys(
+        self, *, start: K | tuple[Any, ...] | None = None, stop: K | tuple[Any, ...] | None = None,
+        reverse: bool = False,
+    ) -> TableKeys[K]:  # fmt: skip
+        """Return a view of the keys in a range. See ``items``."""
+        return TableKeys(self, start, stop, reverse)
+
+    def values(
+        self, *, start: K | tuple[Any, ...] | None = None, stop: K | tuple[Any, ...] | None = None,
+        reverse: bool = False,
+    ) -> TableValues[V]:  # fmt: skip
+        """Return a view of the values in a range of keys. See ``items``."""
+        return TableValues(self, start, stop, reverse)
+
+    def items(
+        self, *, start: K | tuple[Any, ...] | None = None, stop: K | tuple[Any, ...] | None = None,
+        reverse: bool = False,
+    ) -> TableItems[K, V]:  # fmt: skip
+        """Return a view of the items with ``start <= key < stop``. The ``len`` of a range counts its keys.
+
+        Args:
+            start, stop: None is no bound. For tuple keys, a bound may be shorter: ``("ann",)`` is below
+                every key that starts with ``"ann"``.
+            reverse: Visit the same items from the highest key to the lowest.
+
+        Raises:
+            TypeError, ValueError: A bound cannot be compared with the keys.
+        """
+        return TableItems(self, start, stop, reverse)
 
     def __repr__(self) -> str:
-        return repr(self.copy())
+        shown = [f"{key!r}: {value!r}" for key, value in islice(self.items(), _SHOWN_MAX)]
+        rest = [f"... {self._size - _SHOWN_MAX:,} more"] * (self._size > _SHOWN_MAX)
+        return f"Table({{{', '.join(shown + rest)}}})"
 
-    def __ne__(self, other: object) -> bool:
-        return not self == other
+    def __copy__(self) -> NoReturn:
+        raise TypeError(f"{self._codec.name} is a Table, which has no shallow copy: use dict(table)")
 
-    def __or__(self, other: Any) -> Any:
-        return self.copy() | dict(other)
+    def __deepcopy__(self, memo: dict[int, Any]) -> Self:
+        other = object.__new__(type(self))
+        other._attach(self._codec, self._rows.copy(), None)
+        other._size, other._values = self._size, deepcopy(self._values, memo)
+        other._deleted, other._unordered = self._deleted.copy(), self._unordered.copy()
+        other._order = self._order.copy()
+        return other
 
-    def __ror__(self, other: Any) -> Any:
-        return dict(other) | self.copy()
-
-    def __ior__(self, other: Any) -> Any:
-        self.update(other)
-        return self
-
-    def __reduce_ex__(self, protocol: object) -> tuple[Any, ...]:
-        return dict, (), None, None, self._scan(True)  # a copy is a plain dict
-
-
-class _Keys(KeysView[Any]):
-    _mapping: Table
-
-    def __reversed__(self) -> Iterator[Any]:
-        return reversed(self._mapping)
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(f"{self._codec.name} is a Table, which cannot be pickled: use dict(table)")
 
 
-class _Values(ValuesView[Any]):
-    _mapping: Table
+class _Range(MappingView):
+    """A view of a range of a table. A subclass says what its elements are."""
 
-    def __iter__(self) -> Iterator[Any]:
-        return map(itemgetter(1), self._mapping._scan(True))
+    _mapping: Table[Any, Any]
 
-    def __reversed__(self) -> Iterator[Any]:
-        return map(itemgetter(1), self._mapping._scan(True, reversed))
+    def __init__(self, table: Table[Any, Any], start: Any, stop: Any, reverse: bool) -> None:
+        super().__init__(table)
+        self._start, self._stop = table._codec.key.bound(start), table._codec.key.bound(stop)
+        self._reverse = reverse
+
+    def _row_keys(self, reverse: bool) -> Iterator[bytes]:
+        return filter(self._mapping._has, self._mapping._scan(self._start, self._stop, reverse))
+
+    def _covers(self, key: object) -> bool:
+        row_key = self._mapping._codec.key.find(key)
+        return (self._start or b"") <= row_key and (self._stop is None or row_key < self._stop)
+
+    def __len__(self) -> int:
+        if self._start is None and self._stop is None:
+            return len(self._mapping)
+        return sum(1 for _ in self._mapping._scan(self._start, self._stop, False))
+
+    def __bool__(self) -> bool:
+        return any(self._row_keys(False))
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} of {self._mapping._codec.name}>"
 
 
-class _Items(ItemsView[Any, Any]):
-    _mapping: Table
+class TableKeys(_Range, KeysView[K]):
+    """The result of ``Table.keys``."""
 
-    def __iter__(self) -> Iterator[tuple[Any, Any]]:
-        return self._mapping._scan(True)
+    def __iter__(self) -> Iterator[K]:
+        return map(self._mapping._codec.key.decode, self._row_keys(self._reverse))
 
-    def __reversed__(self) -> Iterator[tuple[Any, Any]]:
-        return self._mapping._scan(True, reversed)
+    def __reversed__(self) -> Iterator[K]:
+        return map(self._mapping._codec.key.decode, self._row_keys(not self._reverse))
+
+    def __contains__(self, key: object) -> bool:
+        return self._covers(key) and key in self._mapping
+
+
+class TableValues(_Range, ValuesView[V]):
+    """The result of ``Table.values``."""
+
+    def __iter__(self) -> Iterator[V]:
+        return map(self._mapping._read, self._row_keys(self._reverse))
+
+    def __reversed__(self) -> Iterator[V]:
+        return map(self._mapping._read, self._row_keys(not self._reverse))
+
+    def __contains__(self, value: object) -> bool:
+        return value in iter(self)
+
+
+class TableItems(_Range, ItemsView[K, V]):
+    """The result of ``Table.items``."""
+
+    def _item(self, row_key: bytes) -> tuple[K, V]:
+        return self._mapping._codec.key.decode(row_key), self._mapping._read(row_key)
+
+    def __iter__(self) -> Iterator[tuple[K, V]]:
+        return map(self._item, self._row_keys(self._reverse))
+
+    def __reversed__(self) -> Iterator[tuple[K, V]]:
+        return map(self._item, self._row_keys(not self._reverse))
+
+    def __contains__(self, item: Any) -> bool:
+        return self._covers(item[0]) and super().__contains__(item)
+
+
+class ItemCodec:
+    """Converts between a ``Table[key, value]`` and the rows of ``group``.
+
+    Raises ``TypeError`` for an unsupported type.
+    """
+
+    def __init__(self, key: Any, value: Any, name: str, group: str) -> None:
+        self.name = name
+        self.group = group
+        self.key = KeyCodec(key, name)
+        self.value = Codec(value, name)
+
+    def open(self, rows: Group, owner: object, reused: object = None) -> Table[Any, Any]:
+        """Return a table of ``rows``, which must not change while it is used.
+
+        Args:
+            owner: Stands for this state of the rows in ``writes``.
+            reused: If this is a table of the same owner, it forgets its changes and is returned.
+        """
+        table: Any = reused if reused is not None and self._is_open(reused, owner) else object.__new__(Table)
+        table._attach(self, rows, owner)
+        return table  # type: ignore[no-any-return]
+
+    def _is_open(self, table: object, owner: object) -> bool:
+        return type(table) is Table and table._codec is self and table._owner is owner
+
+    def read(self, row_key: bytes, data: bytes) -> Any:
+        """Decode the value of a row. Raises ``TypeError``."""
+        try:
+            return self.value.decode(data)
+        except Exception as problem:  # a ``KeyError`` of ``__post_init__`` must not look like a missing key
+            item = f"{self.name}[{self.key.decode(row_key)!r}]"
+            raise TypeError(f"the stored item {item} cannot be read: {problem!r}") from problem
+
+    def writes(self, table: Any, owner: object) -> list[Write]:
+        """Return the writes that store what a call has left in the field.
+
+        Any mapping other than the table that ``owner`` has opened replaces all items.
+
+        Raises:
+            TypeError, ValueError: An item cannot be stored.
+        """
+        group, codec = self.group, self.value
+        if not self._is_open(table, owner):
+            if not isinstance(table, Mapping):
+                raise TypeError(f"{self.name} is a Table, so it cannot hold a {type(table).__name__}")
+            items, table = table, self.open(Group(), owner)
+            table.clear()
+            table.update(items)
+        writes: list[Write] = [(group, None, None)] if table._is_cleared else []
+        if table._deleted:
+            writes += [(group, row_key, None) for row_key in table._deleted]
+        for row_key, value in table._values.items():
+            data, stored = codec.encode(value), table._rows.get(row_key)
+            if stored is None or (data != stored and self._differs(value, data, stored)):
+                writes.append((group, row_key, codec.check(value, data)))
+        return writes
+
+    def _differs(self, value: Any, data: bytes, stored: bytes) -> bool:
+        # The bytes of an unchanged value can differ: a set has another order, an int is read as a float. A
+        # command that only reads a large table would then exceed the limit on its writes.
+        if type(value) in _IMMUTABLE:  # it was assigned
+            return True
+        try:
+            return self.value.encode(self.value.decode(stored)) != data
+        except Exception:  # the call has replaced an item that cannot be read
+            return True

@@ -31,13 +31,13 @@ from .layout import (
     Time,
     Timer,
     Write,
+    event_key,
     last_number,
-    numbered,
     short_key,
 )
 from .models import has_models, reader
 from .schema import TABLE, Schema
-from .table import Table, UnloadedItems
+from .table_keys import decode_key
 
 __all__ = ["Activation", "Outcome", "Scope", "Transaction"]
 
@@ -69,7 +69,6 @@ class Transaction(msgspec.Struct):
     function: Function | None = None
     arguments: str = ""  # JSON
     needs_trial: bool = False  # see ``net.world.UserCall``
-    has_plain_dicts: bool = False  # decode a dict field completely, instead of on access
     has_read_time: bool = False
     timers: dict[str, Timer | None] = {}  # None: cancelled
     events: list[bytes] = []  # rows without their numbers
@@ -94,15 +93,6 @@ class Transaction(msgspec.Struct):
 
     def execute(self) -> Outcome:
         """Run the call, and propagate its exception."""
-        try:
-            return self._execute()
-        except Exception as problem:
-            if self.has_plain_dicts or not _names_unloaded_items(problem):
-                raise
-        self.has_plain_dicts, self.timers, self.events = True, {}, []
-        return self._execute()
-
-    def _execute(self) -> Outcome:
         assert self.function is not None
         machine = self._instance()
         result = self.function.call(machine, self.arguments)
@@ -122,17 +112,19 @@ class Transaction(msgspec.Struct):
         if field is not None:
             return field.codec.decode(rows[definition.name].get(field.row, field.default))
         codec = definition.tables[name]
-        table = Table(codec, rows[codec.group], self)
-        return table.copy() if self.has_plain_dicts else table
+        return codec.open(rows[codec.group], self)
 
-    def finish(self, result: bytes, fields: Mapping[str, Any], replaced: Collection[str] = ()) -> Outcome:
+    def finish(
+        self, result: bytes, fields: Mapping[str, Any], replaced: Collection[str] = (), owner: object = None
+    ) -> Outcome:
         """Return the outcome of a command that has left these values in its instance.
 
         Args:
             replaced: Fields whose rows have another type. They are written completely.
+            owner: What has opened the tables, if not this call.
 
         Raises:
-            TypeError, AttributeError: A value cannot be stored.
+            TypeError, ValueError, AttributeError: A value cannot be stored.
             InvalidCall: The writes are too large.
         """
         definition, rows = self.scope.definition, self.scope.rows
@@ -146,10 +138,8 @@ class Transaction(msgspec.Struct):
                 raise AttributeError(
                     f"self.{name} is not a field: declare it in the class, {name}: ... = ..."
                 )
-            elif type(value) is Table and value.codec is codec and value.owner is self:
-                writes += value.writes()
             else:
-                writes += codec.replace({} if name in replaced else rows[codec.group], value)
+                writes += codec.writes(value, owner or self)
         timers = None
         if self.timers or self.events:
             timers = self.timers.copy()  # a thread that the method has started may still change them
@@ -170,8 +160,8 @@ class Transaction(msgspec.Struct):
         return InvalidCall(
             Status.RESOURCE_EXHAUSTED,
             f"{self.name} writes {size:,} bytes, {largest:,} of them to {field}, but the limit is "
-            f"{self.scope.writes_max:,} (--max-request-bytes). Only a dict field is written item by item: "
-            "keep large data in one, and change it in several commands",
+            f"{self.scope.writes_max:,} (--max-request-bytes). Only a tercet.Table is written item by "
+            "item: keep large data in one, and change it in several commands",
         )
 
     # ---- the time, timers and events
@@ -249,9 +239,9 @@ class Transaction(msgspec.Struct):
             for one, timer in timers.items()
         ]
         for number, event in enumerate(events, last_number(self.scope.rows[name + EVENTS]) + 1):
-            writes.append((name + EVENTS, b"%d" % number, numbered(number) + event))
+            writes.append((name + EVENTS, event_key(number), b"\x93" + encode(number) + event))
             if number > EVENTS_MAX:
-                writes.append((name + EVENTS, b"%d" % (number - EVENTS_MAX), None))
+                writes.append((name + EVENTS, event_key(number - EVENTS_MAX), None))
         return writes
 
 
@@ -260,7 +250,7 @@ class Activation(Transaction):
 
     stored: Schema | None = None  # None: the state machine is new
 
-    def _execute(self) -> Outcome:
+    def execute(self) -> Outcome:
         definition, machine, stored = self.scope.definition, self._instance(), self.stored
         schema, fields = definition.schema, machine.__dict__
         unreadable = schema.unreadable(stored) if stored else {}
@@ -284,20 +274,8 @@ class Activation(Transaction):
         machine, rows = self.scope.definition.name, self.scope.rows
         if stored.fields[name].kind != TABLE:
             return msgspec.msgpack.decode(rows[machine][name.encode()])
-        items = (msgspec.msgpack.decode(row) for row in rows[f"{machine}.{name}"].values())
-        return {_hashable(key): value for _, value, key in items}
-
-
-def _hashable(key: Any) -> Any:
-    parts = key.values() if isinstance(key, dict) else key
-    return tuple(map(_hashable, parts)) if isinstance(key, list | dict) else key
-
-
-def _names_unloaded_items(problem: Exception) -> bool:
-    try:
-        return UnloadedItems.__name__ in str(problem)
-    except Exception:
-        return False
+        items = rows[f"{machine}.{name}"].items()
+        return {decode_key(key): msgspec.msgpack.decode(value) for key, value in items}
 
 
 def _timer_key(name: object) -> bytes:

@@ -19,13 +19,12 @@ from typing import Final
 from tercet.core.auth.store import AuthStore
 from tercet.core.backend_schema import load_machine
 from tercet.core.errors import TercetError
-from tercet.core.machine import Machine
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Applied
 from tercet.net.parts import MemberParts
 
 from ..violation import Checker, Violation
-from .state_diff import describe_difference, describe_rows
+from .state_diff import describe_difference
 
 __all__ = ["INTERVAL_SECONDS", "RestartChecker"]
 
@@ -33,12 +32,6 @@ __all__ = ["INTERVAL_SECONDS", "RestartChecker"]
 INTERVAL_SECONDS: Final = 0.5
 _SPANS_MAX: Final = 16  # number of most recently granted ranges to check
 _KINDS: Final = {0: "read", 1: "write"}
-
-
-def _dicts(machine: Machine) -> dict[str, str]:
-    """Return the key order of each dict in user state machines, which the rows alone do not show."""
-    groups = machine.custom.groups.items()
-    return {f"the key order of {name}": repr(list(rows)) for name, rows in groups if "." in name}
 
 
 class RestartChecker:
@@ -86,12 +79,11 @@ class RestartChecker:
             resident.fetch, resident.fetch_all = own.fetch, own.fetch_all
             machines = {name: machine, "its disk": reloaded}
             snapshots = {where: one.snapshot() for where, one in machines.items()}
-            order = describe_rows({where: _dicts(one) for where, one in machines.items()})
         except (TercetError, OSError):
             return  # a disk fault, which the member will detect itself
         self.compared += 1
-        if order or len(set(snapshots.values())) > 1:
-            place = f"at entry {machine.applied_index}: {describe_difference(snapshots) or order}"
+        if len(set(snapshots.values())) > 1:
+            place = f"at entry {machine.applied_index}: {describe_difference(snapshots)}"
             self.violation = Violation(Checker.DIVERGENCE, "memory equals disk", place, name)
 
     def _compare_permissions(self, name: str, auth: AuthStore) -> None:

@@ -13,6 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from tercet.core.auth.values import Role, User
+from tercet.core.group import Group
 from tercet.core.machine import Alarm, Machine
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Applied
@@ -51,7 +52,7 @@ DIVERGENCES: Final[Mapping[str, Callable[[Machine], object]]] = MappingProxyType
     "v2 index": lambda machine: machine.v2.count(1),
     "v2 keys": lambda machine: machine.v2.tree.put(_NODE, 0),
     "v2 auth": lambda machine: machine.v2.secrets.put(_NODE, 0),
-    "state machine groups": lambda machine: machine.custom.groups.update({_NAME: {b"": b""}}),
+    "state machine groups": lambda machine: machine.custom.groups.update({_NAME: Group({b"": b""})}),
 })  # fmt: skip
 
 

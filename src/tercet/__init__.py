@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from tercet.net.statemachine.base import StateMachine
     from tercet.net.statemachine.declare import command, query
     from tercet.net.statemachine.errors import StateMachineError
+    from tercet.net.statemachine.table import Table
     from tercet.sim.faults.kind import Fault
     from tercet.sim.testbed.host import SimulatedHost
     from tercet.sim.testbed.world import SimulatedWorld
@@ -89,6 +90,7 @@ __all__ = [
     "Subscription",
     "SyncClient",
     "SyncTransaction",
+    "Table",
     "TercetError",
     "Transaction",
     "TxnResult",
@@ -107,6 +109,7 @@ __all__ = [
 _EXPORTS = {
     "core": ("__version__",),
     "net.statemachine.base": ("StateMachine",),
+    "net.statemachine.table": ("Table",),
     "net.statemachine.declare": ("command", "query"),
     "core.errors": ("OutcomeUnknown", "Rejected", "TercetError"),
     "jepsen_like.history.format": ("Operation",),

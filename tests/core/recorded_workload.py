@@ -178,8 +178,8 @@ def _state_machine(machine: Machine) -> Iterator[Request]:
     yield _writes(
         machine, stock=GroupWrites(put=rows), pool=GroupWrites(put=rows), gone=GroupWrites(put=rows)
     )
-    yield _writes(machine, stock=GroupWrites(put={b"tea": b"4"}))  # keeps its position
-    yield _writes(machine, stock=GroupWrites(delete={b"jam": None}, put={b"jam": b"5"}))  # moves last
+    yield _writes(machine, stock=GroupWrites(put={b"tea": b"4"}))
+    yield _writes(machine, stock=GroupWrites(delete={b"jam": None}, put={b"jam": b"5"}))
     yield _writes(machine, stock=GroupWrites(delete={b"oil": None, b"missing": None}))
     yield _writes(machine, pool=GroupWrites(clear=True, put={b"oil": b"6"}), gone=GroupWrites(clear=True))
     yield _writes(machine, pool=GroupWrites(delete={b"oil": None}))  # removes the group

@@ -39,29 +39,39 @@ def machine() -> Machine:
     ids=["other predecessor", "its number in another term", "appended in a later term", "other permissions"],
 )
 def test_writes_from_another_state_have_no_effect(machine: Machine, change: dict[str, Position]) -> None:
-    before = machine.custom.rows()
+    before = list(machine.custom.rows())
     assert machine.apply(entry(machine, GroupWrites(clear=True), **change)).error == STALE_WRITES  # type: ignore[arg-type]
-    assert machine.custom.rows() == before
+    assert list(machine.custom.rows()) == before
     assert machine.apply(entry(machine, GroupWrites(clear=True))).error is None
     assert "m.items" not in machine.custom.groups
 
 
 @pytest.mark.parametrize(
-    ("name", "key"), [("*last", b""), ("a\0b", b""), ("a" * 300, b""), ("a", b"k" * 200)]
+    ("name", "key"), [("*last", b""), ("a\0b", b""), ("a" * 300, b""), ("a", b"k" * 201)]
 )
 def test_writes_that_a_backend_cannot_store_are_rejected(machine: Machine, name: str, key: bytes) -> None:
-    before = machine.custom.rows()
+    before = list(machine.custom.rows())
     assert machine.apply(entry(machine, GroupWrites(put={key: b"1"}), name=name)).error is not None
-    assert machine.custom.rows() == before
+    assert list(machine.custom.rows()) == before
 
 
 def test_large_entry_is_invisible_until_its_last_step_and_to_an_open_snapshot(machine: Machine) -> None:
     rows = {b"%d" % number: b"3" * 10 for number in range(5000)}
-    with machine.custom.snapshot() as groups:
-        steps = machine.begin(entry(machine, GroupWrites(delete={b"a": None}, put=rows)))
-        assert not isinstance(steps, ApplyResult)
-        assert {(len(machine.custom.groups["m.items"]), machine.custom.last) for _ in steps} == {(2, (1, 1))}
-        assert len(machine.custom.groups["m.items"]) == 5001 and groups["m.items"] == {b"b": b"1", b"a": b"2"}
+    groups = machine.custom.groups
+    steps = machine.begin(entry(machine, GroupWrites(delete={b"a": None}, put=rows)))
+    assert not isinstance(steps, ApplyResult)
+    assert {(len(machine.custom.groups["m.items"]), machine.custom.last) for _ in steps} == {(2, (1, 1))}
+    assert len(machine.custom.groups["m.items"]) == 5001 and groups["m.items"] == {b"b": b"1", b"a": b"2"}
+
+
+def test_clear_visits_no_row_and_the_backend_keeps_only_later_writes(machine: Machine) -> None:
+    rows = {b"%d" % number: b"3" for number in range(5000)}
+    machine.apply(entry(machine, GroupWrites(put=rows)))
+    steps = machine.begin(entry(machine, GroupWrites(clear=True, put={b"7": b"new"}), (2, 10), (2, 9)))
+    assert not isinstance(steps, ApplyResult) and not list(steps) and len(machine.changes) == 2
+    machine.apply(entry(machine, GroupWrites(put={b"8": b"later"}), (2, 11), (2, 10)))
+    stored = {key: value for (_, key), value in machine.take_changes().items() if value is not None}
+    assert stored == dict(machine.custom.rows()) and len(stored) == 3
 
 
 def written(export: Export) -> Import:
@@ -71,14 +81,13 @@ def written(export: Export) -> Import:
     return Import(lambda offset, length: data[offset : offset + length], len(data))
 
 
-def test_restored_backup_has_the_same_rows_in_the_same_order(machine: Machine) -> None:
+def test_restored_backup_has_the_same_rows(machine: Machine) -> None:
     saved = written(Export(encode_state(state_of(machine), lambda: ())))
     restored = Machine()
     for bucket, key, value in RestoreJob(written(Export(restored_buckets(saved, []))), (), 1, 1).changes():
         if bucket == BUCKET and value is not None:
             restored.custom.load(key, value)
-    restored.custom.finish_loading()
-    assert list(restored.custom.groups["m.items"]) == [b"b", b"a"]
+    assert list(restored.custom.groups["m.items"]) == [b"a", b"b"]
     assert restored.apply(entry(restored, GroupWrites())).error is None
 
 

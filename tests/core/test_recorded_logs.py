@@ -17,8 +17,9 @@ import pytest
 
 from tercet.core.apply_version import SUPPORTED
 from tercet.core.auth.commands import AUTH_COMMANDS, unwrap
-from tercet.core.command import HEADER
+from tercet.core.command import HEADER, Handled
 from tercet.core.machine import KNOWN_COMMANDS, Command, Machine
+from tercet.core.machine_rows import decode_writes
 from tercet.core.raft.types import Entry, EntryKind, decode_conf_change
 from tercet.core.rpc_errors import RpcError
 from tercet.core.v2.errors import V2Error
@@ -46,7 +47,32 @@ class Step(msgspec.Struct, omit_defaults=True):
     events: list[Any] = []
 
 
-def state_of(machine: Machine) -> dict[str, Any]:
+class Replayed(Machine):
+    """A machine that remembers the order in which rows were inserted, because the logs list them in it.
+
+    That order is not replicated state: a group is ordered by key.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._inserted: dict[str, dict[bytes, None]] = {}
+
+    def _machine_writes(self, payload: bytes) -> Handled:
+        handled = super()._machine_writes(payload)
+        for name, writes in decode_writes(payload).groups.items():
+            kept = [] if writes.clear else self._inserted.get(name, {})
+            self._inserted[name] = dict.fromkeys(
+                [*(one for one in kept if one not in writes.delete), *writes.put]
+            )
+        return handled
+
+    def rows_of(self, name: str) -> list[tuple[bytes, bytes]]:
+        """Return all rows that a group has."""
+        positions = {key: number for number, key in enumerate(self._inserted.get(name, ()))}
+        return sorted(self.custom.groups[name].items(), key=lambda row: positions.get(row[0], -1))
+
+
+def state_of(machine: Replayed) -> dict[str, Any]:
     """Return the replicated state by component, as JSON values."""
     store, v2 = machine.store, machine.v2.dump()
     records = sorted(store.records(), key=lambda record: (record.mod_revision, record.sub))
@@ -58,12 +84,12 @@ def state_of(machine: Machine) -> dict[str, Any]:
         "members": machine.members.dump(),
         "auth": machine.auth.rows(),
         "v2": [v2.nodes, v2.secrets],
-        "machines": {name: list(rows.items()) for name, rows in sorted(machine.custom.groups.items())},
+        "machines": {name: machine.rows_of(name) for name in sorted(machine.custom.groups)},
     }
     return dict(msgspec.json.decode(msgspec.json.encode(state)))
 
 
-def hashes_of(machine: Machine) -> dict[str, str]:
+def hashes_of(machine: Replayed) -> dict[str, str]:
     state = state_of(machine)
     return {name: blake2b(msgspec.json.encode(state[name]), digest_size=4).hexdigest() for name in state}
 
@@ -81,7 +107,7 @@ def code_of(error: RpcError | None) -> str:
     return "" if error is None else error.code.name
 
 
-def step(machine: Machine, entry: Entry) -> bytes:
+def step(machine: Replayed, entry: Entry) -> bytes:
     """Apply an entry and return its line."""
     before = hashes_of(machine)
     outcome = machine.apply(entry)
@@ -99,7 +125,7 @@ def step(machine: Machine, entry: Entry) -> bytes:
 
 
 def record(version: int) -> Iterator[bytes]:
-    machine = Machine()
+    machine = Replayed()
     for entry in entries(machine, version):
         yield step(machine, entry)
     yield msgspec.json.encode(state_of(machine))
@@ -118,7 +144,7 @@ def recorded(request: pytest.FixtureRequest) -> tuple[int, list[bytes]]:
 
 def test_replay_gives_the_recorded_results_and_state(recorded: tuple[int, list[bytes]]) -> None:
     version, (*lines, final) = recorded
-    machine = Machine()
+    machine = Replayed()
     for line in lines:
         expected = msgspec.json.decode(line, type=Step)
         found = msgspec.json.decode(step(machine, expected.entry), type=Step)
@@ -130,7 +156,7 @@ def test_replay_gives_the_recorded_results_and_state(recorded: tuple[int, list[b
 
 def test_every_command_of_the_version_succeeds_in_its_log(recorded: tuple[int, list[bytes]]) -> None:
     version, (*lines, _) = recorded
-    machine = Machine()
+    machine = Replayed()
     machine.apply_version.adopt(version, "the test")
     steps = [msgspec.json.decode(line, type=Step) for line in lines]
     succeeded = {one.command for one in steps if not one.error}

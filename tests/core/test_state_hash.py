@@ -106,7 +106,7 @@ def test_the_apply_version_changes_the_hash() -> None:
 
 def test_every_attribute_of_the_machine_is_hashed_or_declared_local() -> None:
     """Add new replicated state to ``state_hash._sources``. List it here only if members may differ in it."""
-    local = {"counters", "changes", "captures", "purging", "_handlers", "_leases", "_staged"}
+    local = {"counters", "changes", "captures", "purging", "_handlers", "_leases", "_staged", "_earlier"}
     position = {"applied_index", "applied_term"}  # members are compared at the same entry
     read: set[str] = set()
 

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 import trio
 
-from tercet.core import rpc_errors
+from tercet.core import machine_rows, rpc_errors
 from tercet.core.auth.store import IntervalSet
 from tercet.core.lease.deadlines import Deadlines
 from tercet.core.lease.lessor import Lessor
@@ -48,7 +48,6 @@ from tercet.net.node.startup_gate import StartupGate
 from tercet.net.server.services.caller import Caller
 from tercet.net.server.services.concurrency import LockQueue, Waiter
 from tercet.net.statemachine import transaction
-from tercet.net.statemachine.table import Table
 from tercet.sim.faults.catalog import Fault
 
 from ..seeds import Scan
@@ -132,6 +131,19 @@ SECONDS = {
     "tokens": 8.0, "upgrades": 7.0, "monotonic-reads": 6.0,
 }  # fmt: skip
 
+
+def _keep_deleted_rows(patch: pytest.MonkeyPatch) -> None:
+    decode = machine_rows.decode_writes
+
+    def decode_writes(payload: bytes) -> machine_rows.Writes:
+        writes = decode(payload)
+        if "ledger.accounts" in writes.groups:
+            writes.groups["ledger.accounts"].delete = {}
+        return writes
+
+    patch.setattr(machine_rows, "decode_writes", decode_writes)
+
+
 #: For each feature workload, a bug that it must find.
 BUGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "v2-keys": lambda patch: patch.setattr(tree, "is_hidden", lambda _: False),
@@ -140,7 +152,7 @@ BUGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "leases": lambda patch: patch.setattr(Lessor, "detach", lambda *_: None),
     "concurrent-calls": _sort_renewals,
     "client-api": lambda patch: patch.setattr(Key, "missing", Key.exists),
-    "machines": lambda patch: patch.setattr(Table, "__reversed__", Table.__iter__),
+    "machines": _keep_deleted_rows,
     "exactly-once": lambda patch: patch.setattr(transaction.Transaction, "run", _keep_effects),
     "members": lambda patch: patch.setattr(Members, "_check_urls_unused", lambda *_, **__: None),
     "monotonic-reads": lambda patch: patch.setattr(StartupGate, "_has_caught_up", lambda _: True),

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from tercet.core.errors import Rejected
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, query
+from tercet.net.statemachine.table import Table
 
 __all__ = ["Account", "Ledger", "LedgerState"]
 
@@ -24,7 +25,7 @@ class Account:
 
 @dataclass
 class LedgerState:
-    """The whole state. Dicts are stored as lists because their order matters."""
+    """The whole state. Tables are stored as lists because their order matters."""
 
     iteration: int
     total: int
@@ -40,8 +41,8 @@ class Ledger(StateMachine):
 
     iteration: int = 0
     total: int = 0
-    accounts: dict[str, Account]
-    debts: dict[tuple[str, str], float]
+    accounts: Table[str, Account]
+    debts: Table[tuple[str, str], float]
     marks: set[int]
     latest: tuple[str, int] | None = None
     log: list[str]
@@ -57,7 +58,7 @@ class Ledger(StateMachine):
             raise Rejected("a later iteration has started")
         known = len(self.accounts)
         self.accounts.clear()
-        self.debts = {}
+        self.debts.clear()
         self.iteration, self.total, self.latest = iteration, 0, None
         self.marks.clear()
         self.log = []
@@ -97,7 +98,7 @@ class Ledger(StateMachine):
 
     @command
     def close_last(self, iteration: int) -> str | None:
-        """Remove the most recently created account and return its name."""
+        """Remove the account with the highest name and return that name."""
         self._serve(iteration)
         if not self.accounts:
             return None

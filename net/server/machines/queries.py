@@ -18,6 +18,7 @@ import trio
 from tercet.core import rpc_errors
 from tercet.core.auth.authorize import check_call
 from tercet.core.auth.values import READ
+from tercet.core.group import Group
 from tercet.core.rpc_errors import RpcError
 
 from ...call import Client, UnaryCall
@@ -35,6 +36,7 @@ from ...world import World
 
 __all__ = ["Queries"]
 
+_EMPTY: Final = Group()
 _QUERIES_PER_JOB: Final = 64
 _RESULT_BYTES_PER_JOB: Final = 1 << 20
 _POLL_SECONDS: Final = 0.02  # while all waiting clients have a backlog
@@ -143,7 +145,7 @@ class Queries:
         return False
 
     def _has_active_class(self, machine: str) -> bool:
-        row = self._node.machine.custom.groups.get(SCHEMAS, {}).get(machine.encode())
+        row = self._node.machine.custom.groups.get(SCHEMAS, _EMPTY).get(machine.encode())
         known, is_active = self._is_active.get(machine, (None, False))
         if row is not known:
             is_active = (
@@ -155,9 +157,8 @@ class Queries:
 
     async def _run(self, queries: list[_Query]) -> None:
         revision, log, self._is_closed = self._node.machine.revision, CallLog(), False
-        with self._node.machine.custom.snapshot() as groups:
-            job = self._evaluate(queries, defaultdict(dict, groups), log)
-            await self._world.user_code.run(job, self._call_seconds, self._close)
+        job = self._evaluate(queries, defaultdict(Group, self._node.machine.custom.groups), log)
+        await self._world.user_code.run(job, self._call_seconds, self._close)
         log.publish(self._world.probe)
         for query in queries:
             if query.outcome is None:

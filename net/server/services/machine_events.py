@@ -15,6 +15,7 @@ import trio
 
 from tercet.core.auth.authorize import check_call
 from tercet.core.auth.values import READ
+from tercet.core.group import Group
 from tercet.core.machine import Machine
 from tercet.core.mvcc.incremental import Steps
 from tercet.core.rpc_errors import RpcRejected, Status
@@ -81,7 +82,7 @@ class MachineEventService:
 
 
 def _log_of(machine: Machine, name: str) -> EventLog:
-    return EventLog(machine.custom.groups.get(name + EVENTS, {}))
+    return EventLog(machine.custom.groups.get(name + EVENTS) or Group())
 
 
 def _read_events(request: rpc.EventsRequest, machine: Machine) -> Steps[Reply]:

@@ -31,6 +31,5 @@ class MachineInspectService:
 
 def _read_page(request: rpc.InspectRequest, machine: Machine) -> Steps[Reply]:
     revision = machine.revision
-    with machine.custom.snapshot() as groups:
-        response = yield from inspect(groups, request)
+    response = yield from inspect(machine.custom.groups, request)
     return Reply(revision, [response.SerializeToString()])

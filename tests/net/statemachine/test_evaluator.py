@@ -80,8 +80,9 @@ class Order:
 class Shop(tercet.StateMachine):
     count: int = 0
     log: list[str]
-    notes: dict[str, Any]
-    prices: dict[int, float]
+    noted: list[str]
+    notes: tercet.Table[str, Any]
+    prices: tercet.Table[int, float]
 
     @tercet.command
     def add(self) -> int:
@@ -104,6 +105,7 @@ class Shop(tercet.StateMachine):
             self.log.append("x" * size)
         elif size:
             self.notes[name] = "x" * size
+            self.noted.append(name)
         else:
             del self.notes[name]
             self.emit(Sold(10**18))
@@ -125,13 +127,13 @@ class Shop(tercet.StateMachine):
     def total(self, clear: bool) -> float:
         total = sum(self.prices.values())
         if clear:
-            self.prices = {}
+            self.prices.clear()
         return total
 
     @tercet.query
     def read(self) -> list[str]:
         self.count = -1
-        return list(self.notes)
+        return [name for name in self.noted if name in self.notes]
 
 
 @pytest.mark.parametrize("how", FAILURES)
@@ -172,7 +174,7 @@ def test_large_write_is_rejected_with_its_field(field: str) -> None:
     assert failure.code == Status.RESOURCE_EXHAUSTED and f"of them to shop.{field}," in failure.message
 
 
-def test_reading_or_clearing_a_large_dict_is_a_small_write() -> None:
+def test_reading_or_clearing_a_large_table_is_a_small_write() -> None:
     harness = Harness(Shop, writes_max=2000)
     for first in range(0, 2000, 50):
         harness.call("fill", first)

@@ -41,10 +41,10 @@ Tree = msgspec.defstruct("Tree", [("children", "list[Tree]")], module=__name__)
     (list[int], list[Annotated[int, msgspec.Meta(ge=0)]], "declares int(ge=0)"),
     (list[Literal["a", "b"]], list[Literal["a"]], "holds.item.'b' is stored"),
     (list[str], set[str], "holds is stored as list"),
-    (dict[str, int], list[int], "holds is stored as dict field"),
+    (tercet.Table[str, int], list[int], "holds is stored as table"),
     (dict[str, record(USER)], dict[str, record(USER, PRICE[:2])], "holds.value.price is required"),
     (dict[str, record(USER, PRICE)], dict[str, record(USER)], "holds.value.price is stored"),
-    (dict[record(USER, frozen=True), int], dict[record(USER, PRICE, frozen=True), int], "holds.key.price"),
+    (tercet.Table[int, int], tercet.Table[float, int], "holds.key is stored as int"),
 ])  # fmt: skip
 def test_class_that_cannot_read_a_field_is_named_with_the_remedy(old: Any, new: Any, problem: str) -> None:
     stored = definition_of(machine(old)).schema
@@ -80,7 +80,7 @@ class FreeHold:
 class Seats(tercet.StateMachine):
     limit: int = 1
     owner: str = "ann"
-    holds: dict[tuple[int, str], Hold]
+    holds: tercet.Table[tuple[int, str], Hold]
 
     @tercet.command
     def hold(self, seat: str) -> None:
@@ -94,7 +94,7 @@ class Seats(tercet.StateMachine):
 class Priced(tercet.StateMachine, name="seats", version=3):
     limit: str = ""
     owners: list[str]
-    holds: dict[tuple[int, str], PricedHold]
+    holds: tercet.Table[tuple[int, str], PricedHold]
 
     def upgrade(self: Any, version: int) -> None:
         if version == 2:
@@ -113,7 +113,7 @@ def test_upgrade_converts_fields_from_their_stored_values() -> None:
     assert harness.deploy(Priced) == ""
     harness.restart()
     hold = "PricedHold(user='ann', price=5)"
-    assert harness.call("read") == f"'1' ['ann'] {{(1, 'b'): {hold}, (1, 'a'): {hold}}}"
+    assert harness.call("read") == f"'1' ['ann'] Table({{(1, 'a'): {hold}, (1, 'b'): {hold}}})"
     assert b"owner" not in harness.state()["seats"]
 
 
@@ -140,7 +140,7 @@ def test_new_initial_value_does_not_change_the_state() -> None:
 
 def test_result_has_an_attribute_that_was_added_after_the_item_was_stored() -> None:
     class Free(Seats, name="seats"):
-        holds: dict[tuple[int, str], FreeHold]  # type: ignore[assignment]
+        holds: tercet.Table[tuple[int, str], FreeHold]  # type: ignore[assignment]
 
         @tercet.query
         def all(self) -> list[FreeHold]:

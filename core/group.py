@@ -1,0 +1,232 @@
+"""A mapping from bytes to bytes that is ordered by key and can be copied in constant time.
+
+It is a copy-on-write B+ tree, as in LMDB. Copies share their nodes, and a write first copies the shared nodes
+on its path. ``sortedcontainers`` has no such copy, and a member needs one for each entry and each query.
+
+A leaf is a plain dict, which a scan sorts when it reaches it. A node is removed when it is empty, and is
+never merged with another (Johnson and Shasha, "B-trees with inserts and deletes: why free-at-empty is better
+than merge-at-half", 1993).
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import ItemsView, Iterator, Mapping, MutableMapping, ValuesView
+from itertools import chain
+from operator import itemgetter
+from typing import Any, Final, TypeAlias
+
+__all__ = ["Group"]
+
+#: The rows of a leaf, and the children of a branch. A write after a copy copies one node per level.
+NODE_MAX: Final = 64
+
+_Leaf: TypeAlias = dict[bytes, bytes]
+
+
+class _Branch:
+    """``bounds[i]`` is above all keys of ``children[i]``, and not above any key of ``children[i + 1]``."""
+
+    __slots__ = ("bounds", "children")
+
+    def __init__(self, bounds: list[bytes], children: list[_Branch | _Leaf]) -> None:
+        self.bounds = bounds
+        self.children = children
+
+    def copy(self) -> _Branch:
+        return _Branch(self.bounds.copy(), self.children.copy())
+
+
+class Group(MutableMapping[bytes, bytes]):
+    """Rows in the order of their keys. Reading, writing and starting a scan take logarithmic time.
+
+    A group must not change during a scan or while another thread reads it: read a ``copy`` instead.
+    """
+
+    __slots__ = ("_count", "_owned", "_root", "size")
+
+    def __init__(self, rows: Mapping[bytes, bytes] | None = None) -> None:
+        self._root: Any = {}
+        self._count = 0
+        self._owned: set[int] = set()  # the ``id`` of each node that no other group has
+        #: The bytes of all keys and values.
+        self.size = 0
+        if rows:
+            self.update(rows)
+
+    def copy(self) -> Group:
+        """Return an independent group with the same rows, in constant time."""
+        other = Group.__new__(Group)
+        other._root, other._count, other.size = self._root, self._count, self.size
+        other._owned, self._owned = set(), set()
+        return other
+
+    __copy__ = copy
+
+    def __deepcopy__(self, memo: object) -> Group:
+        return self.copy()
+
+    def __repr__(self) -> str:
+        return f"Group({dict(self.scan())})"
+
+    # ---- reading
+
+    def __len__(self) -> int:
+        return self._count
+
+    def get(self, key: bytes, default: Any = None) -> Any:
+        """Return the value of a row, or ``default``."""
+        node = self._root
+        while type(node) is _Branch:
+            node = node.children[bisect_right(node.bounds, key)]
+        return node.get(key, default)
+
+    def __getitem__(self, key: bytes) -> bytes:
+        value: bytes | None = self.get(key)
+        if value is None:
+            raise KeyError(key)
+        return value
+
+    def __contains__(self, key: Any) -> bool:
+        return self.get(key) is not None
+
+    def scan(
+        self, start: bytes | None = None, stop: bytes | None = None, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Return the rows with ``start <= key < stop``, ascending unless ``reverse``. None is no bound."""
+        for leaf in _leaves(self._root, start, stop, reverse):
+            keys = sorted(leaf)
+            first = 0 if start is None else bisect_left(keys, start)
+            keys = keys[first : None if stop is None else bisect_left(keys, stop)]
+            if reverse:
+                keys.reverse()
+            yield from zip(keys, map(leaf.__getitem__, keys), strict=True)
+
+    def __iter__(self) -> Iterator[bytes]:
+        return chain.from_iterable(map(sorted, _leaves(self._root, None, None, False)))
+
+    def __reversed__(self) -> Iterator[bytes]:
+        return map(itemgetter(0), self.scan(reverse=True))
+
+    def items(self) -> ItemsView[bytes, bytes]:
+        """Return a view of the rows."""
+        return _Items(self)
+
+    def values(self) -> ValuesView[bytes]:
+        """Return a view of the values."""
+        return _Values(self)
+
+    def releasing_keys(self) -> Iterator[bytes]:
+        """Return the current keys, in order. The iterator refers only to the rows that it has not reached.
+
+        If the group is dropped meanwhile, its memory is therefore freed one leaf at a time.
+        """
+        return _release([self.copy()._root])
+
+    # ---- writing
+
+    def _own(self, node: Any) -> Any:
+        self._owned.add(id(node))
+        return node
+
+    def _writable_leaf(self, key: bytes, path: list[tuple[_Branch, int]]) -> _Leaf:
+        """Copy the shared nodes that lead to ``key``. ``path`` receives each branch and its child's index."""
+        node, owned = self._root, self._owned
+        if id(node) not in owned:
+            node = self._root = self._own(node.copy())
+        while type(node) is _Branch:
+            children, index = node.children, bisect_right(node.bounds, key)
+            path.append((node, index))
+            node = children[index]
+            if id(node) not in owned:
+                node = children[index] = self._own(node.copy())
+        return node  # type: ignore[no-any-return]
+
+    def __setitem__(self, key: bytes, value: bytes) -> None:
+        path: list[tuple[_Branch, int]] = []
+        leaf = self._root
+        if type(leaf) is _Branch or id(leaf) not in self._owned:
+            leaf = self._writable_leaf(key, path)
+        old = leaf.get(key)
+        leaf[key] = value
+        if old is not None:
+            self.size += len(value) - len(old)
+            return
+        self.size += len(key) + len(value)
+        self._count += 1
+        if len(leaf) > NODE_MAX:
+            self._split(leaf, key, path)
+
+    def _split(self, leaf: _Leaf, added: bytes, path: list[tuple[_Branch, int]]) -> None:
+        keys = sorted(leaf)
+        # Rows that arrive in order, as from a backend, would otherwise leave each leaf half empty.
+        is_appended = added == keys[-1] and all(index == len(one.bounds) for one, index in path)
+        moved = keys[-1:] if is_appended else keys[len(keys) // 2 :]
+        bound, right = moved[0], self._own({key: leaf.pop(key) for key in moved})
+        for branch, index in reversed(path):
+            bounds, children = branch.bounds, branch.children
+            bounds.insert(index, bound)
+            children.insert(index + 1, right)
+            if len(children) <= NODE_MAX:
+                return
+            half = len(children) // 2
+            bound, right = bounds[half - 1], self._own(_Branch(bounds[half:], children[half:]))
+            del bounds[half - 1 :], children[half:]
+        self._root = self._own(_Branch([bound], [self._root, right]))
+
+    def discard(self, key: bytes) -> bool:
+        """Delete a row. Return False if there is none."""
+        if self.get(key) is None:
+            return False
+        path: list[tuple[_Branch, int]] = []
+        leaf = self._writable_leaf(key, path)
+        self.size -= len(key) + len(leaf.pop(key))
+        self._count -= 1
+        if not leaf:
+            for branch, index in reversed(path):
+                self._owned.discard(id(branch.children.pop(index)))
+                if branch.children:
+                    del branch.bounds[max(index - 1, 0)]
+                    break
+            while type(self._root) is _Branch and not self._root.bounds:
+                self._owned.discard(id(self._root))
+                self._root = self._root.children[0]
+        return True
+
+    def __delitem__(self, key: bytes) -> None:
+        if not self.discard(key):
+            raise KeyError(key)
+
+
+def _leaves(node: Any, start: bytes | None, stop: bytes | None, reverse: bool) -> Iterator[_Leaf]:
+    """Yield the leaves that can have keys in the range."""
+    if type(node) is not _Branch:
+        yield node
+        return
+    first = 0 if start is None else bisect_right(node.bounds, start)
+    children = node.children[first : None if stop is None else bisect_left(node.bounds, stop) + 1]
+    for child in reversed(children) if reverse else children:
+        yield from _leaves(child, start, stop, reverse)
+
+
+def _release(waiting: list[Any]) -> Iterator[bytes]:
+    while waiting:
+        node = waiting.pop()
+        if type(node) is _Branch:
+            waiting += reversed(node.children)
+        else:
+            yield from sorted(node)
+
+
+class _Items(ItemsView[bytes, bytes]):
+    _mapping: Group
+
+    def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
+        return self._mapping.scan()
+
+
+class _Values(ValuesView[bytes]):
+    _mapping: Group
+
+    def __iter__(self) -> Iterator[bytes]:
+        return map(itemgetter(1), self._mapping.scan())
