@@ -41,7 +41,7 @@ _PREEMPTION = re.compile(
 )
 _MODES = {str(one.name).lower(): one for one in Preempt}
 #: The share of the runs that also preempt inside Python code, and of those with faults that stall threads.
-_CODE_SHARE, _STALL_SHARE = 0.25, 0.75
+_CODE_SHARE, _STALL_SHARE = 0.2, 0.75
 
 
 class TestPlan(msgspec.Struct, frozen=True):

@@ -48,7 +48,7 @@ __all__ = [
     "FIRST_DESCRIPTOR", "POLLERR", "POLLHUP", "POLLIN", "POLLNVAL", "POLLOUT", "POLLRDHUP",
     "Description", "HostThread", "Kernel", "ProcessState", "WaitQueue", "block",
     "current_kernel", "current_process", "end_call", "machine_of", "os_error", "polling_charge", "report_io",
-    "start_due_faults", "system_call", "until",
+    "start_due_faults", "system_call", "until", "with_slack",
 ]  # fmt: skip
 
 T = TypeVar("T")
@@ -631,6 +631,11 @@ class HostThread:
                     frame.f_trace = _interrupt_handler
             sys.settrace(lambda *_: None)
         raise ProcessDied(self.process.host.name)
+
+
+def with_slack(seconds: float) -> float:
+    """Lengthen a very short timeout to Linux's default timer slack of 50 µs; see prctl(2)."""
+    return 5e-5 if 0 < seconds < 5e-5 else seconds
 
 
 def polling_charge(busy_ns: int) -> float:

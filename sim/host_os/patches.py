@@ -218,6 +218,8 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "threading.Thread.join": threads.join,
     "threading.Thread.is_alive": threads.is_alive,
     "_thread.start_new_thread": threads.start_new_thread,
+    "_thread.interrupt_main": _rejecting("_thread.interrupt_main", "use os.kill(os.getpid(), signal.SIGINT)"),
+    "os.wait os.waitpid os.wait3 os.wait4 os.waitid": threads.wait_for_child,
     "threading.main_thread": threads.main_thread,
     "threading.enumerate": threads.list_threads,
     "threading.active_count": lambda: len(threads.list_threads()),

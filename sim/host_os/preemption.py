@@ -52,9 +52,10 @@ _RATES: Final = (1.0, 0.3, 0.1, 0.03)
 _STALL_MICROSECONDS: Final = 5000
 _ROUNDS: Final = 3  # the seed chooses fewer extra rounds than this
 #: The seed preempts at most this often in a run, and looks at this many events inside Python code.
-_PREEMPTIONS_MAX, _EVENTS_MAX = 1000, 100_000
+_PREEMPTIONS_MAX, _EVENTS_MAX = 1000, 50_000
 _IN_CODE: Final = ("enter-", "after-")
-_WRAPS_CONSTRUCTORS: Final = "tercet.sim.host_os.hashes"
+#: Modules that call the code under test on its own behalf: its main function, and its constructors.
+_WRAPPERS: Final = ("tercet.sim.testbed.host", "tercet.sim.host_os.hashes")
 _imports_in_progress: Final = vars(importlib._bootstrap)["_module_locks"]
 
 
@@ -175,7 +176,11 @@ class Preemptor:
 
     def at_call(self, thread: HostThread, frame: FrameType, call: str) -> None:
         """Visit the site of ``call``, which ``frame`` makes. ``thread`` is the caller, and is preemptible."""
+        if ORIGINS[frame.f_globals.get("__name__")] == TESTED:
+            self._visit(thread, frame, call)
+            return
         inner: FrameType | None = None  # the innermost frame of a library
+        stand_in = frame  # the outermost frame of the simulator below it
         outer: FrameType | None = frame
         while outer is not None and (origin := ORIGINS[outer.f_globals.get("__name__")]) != TESTED:
             if origin == HARNESS:
@@ -183,10 +188,10 @@ class Preemptor:
             if inner is None and origin == LIBRARY:
                 inner = outer
             elif inner is None:
-                call = outer.f_code.co_name
+                stand_in = outer
             outer = outer.f_back
         # One line can reach several calls through a library, and some of them only while a cache is cold.
-        self._visit(thread, outer or inner or frame, call if inner is None else inner.f_code.co_name)
+        self._visit(thread, outer or inner or frame, (inner or stand_in).f_code.co_name)
 
     def watch_code(self, thread: HostThread) -> None:
         """Visit the sites inside Python code from now on, if the run has any. ``thread`` is the caller."""
@@ -216,11 +221,14 @@ class Preemptor:
     def _visit(self, thread: HostThread, frame: FrameType, what: str) -> None:
         if _imports_in_progress and is_importing():  # only the first run in a process would see this visit
             return
-        key = frame.f_code.co_filename, frame.f_lineno, what
+        # Reading ``f_code`` would be slow, because it raises an audit event.
+        key = frame.f_globals.get("__file__") or "script", frame.f_lineno, what
         site = self._sites.get(key) or self._add_site(key)
         site.visits += 1
         count = site.visits_by_thread[thread.key] = site.visits_by_thread.get(thread.key, 0) + 1
-        fault = self._scheduled.get((*thread.key, site.name, count)) if self._scheduled else None
+        if site.visits != site.due and not self._scheduled:
+            return
+        fault = self._scheduled.get((*thread.key, site.name, count))
         if site.visits == site.due:
             site.due = self._next_due(site)
             if fault is None and len(self.fired) < _PREEMPTIONS_MAX:
@@ -277,5 +285,5 @@ def _may_switch(frame: FrameType, what: str) -> bool:
         return False
     modules = (one.f_globals.get("__name__") for one, _ in walk_stack(frame) if one.f_code.co_name != "_main")
     return not what.startswith(_IN_CODE) or all(
-        ORIGINS[module] in (TESTED, LIBRARY) or module == _WRAPS_CONSTRUCTORS for module in modules
+        ORIGINS[module] in (TESTED, LIBRARY) or module in _WRAPPERS for module in modules
     )

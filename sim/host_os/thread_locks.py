@@ -16,21 +16,33 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from enum import Enum, auto
 from functools import partial
 from itertools import takewhile
 from os.path import basename
 from traceback import walk_stack
 from types import BuiltinMethodType, CodeType, FrameType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
+import msgspec
 import trio
 
 from ..engine.engine import seconds_to_ns
 from ..engine.escape_guard import is_guarded_thread
 from ..world.host import CURRENT_PROCESS, Process, ProcessDied
-from .kernel import HostThread, Kernel, WaitQueue, block, current_process, machine_of, start_due_faults, until
-from .preemption import HARNESS, ORIGINS, SIMULATOR, TESTED, locate, tested_frame
+from .kernel import (
+    HostThread,
+    Kernel,
+    WaitQueue,
+    block,
+    current_process,
+    machine_of,
+    start_due_faults,
+    until,
+    with_slack,
+)
+from .preemption import HARNESS, LIBRARY, ORIGINS, SIMULATOR, TESTED, locate, tested_frame
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
@@ -45,37 +57,64 @@ _HURRIES_MAX: Final = 100
 
 _Lock: Any = _thread.LockType
 _RLock: Any = _thread.RLock
-_Queue: Any = queue.SimpleQueue
-_REAL: Final = {kind: dict(vars(kind)) for kind in (_Lock, _RLock, _Queue)}
+#: Each import of ``_queue`` creates a new type, and a test can import a module a second time.
+_QUEUES: Final = tuple(
+    kind for kind in object.__subclasses__() if repr(queue.SimpleQueue) == type.__repr__(kind)
+)
+_REAL: Final = {kind: dict(vars(kind)) for kind in (_Lock, _RLock, *_QUEUES)}
+_acquire_lock, _release_lock = _Lock.acquire, _Lock.release
+_acquire_reentrant, _release_reentrant = _RLock.acquire, _RLock.release
 _THREADING: Final = vars(threading)
-#: The methods of ``Condition`` that use a lock. No thread is preempted there, because a kill would leave a
-#: stale waiter behind in a condition that outlives the run.
-_IN_CONDITION: Final = frozenset({"wait", "notify", "_release_save", "_acquire_restore", "_is_owned"})
+
+
+class _Use(Enum):
+    """How a call of a lock is simulated."""
+
+    REAL = auto()  # not at all
+    SWITCHING = auto()  # the thread may be preempted or killed at the call
+    ATOMIC = auto()  # it may only wait
+    SIGNAL = auto()  # like ``ATOMIC``, for the lock by which ``notify`` wakes a waiter. It has no holder.
+    RESTORING = auto()  # like ``ATOMIC``, at the end of ``Condition.wait``
+
+
+_REAL_USE, _SWITCHING, _ATOMIC, _SIGNAL, _RESTORING = _Use
+#: By the origin of the caller. The simulator's own locks stand in for those in C code.
+_USES: Final = {TESTED: _SWITCHING, LIBRARY: _SWITCHING, SIMULATOR: _ATOMIC, HARNESS: _REAL_USE}
+#: The other functions of ``threading`` manage the real threads. ``wait`` and ``notify`` are atomic, because a
+#: kill would leave a stale waiter behind in a condition that outlives the run.
+_USES_IN_THREADING: Final = {
+    **dict.fromkeys(("Thread.run", "Timer.run", "Condition.__enter__", "Condition.__exit__"), _SWITCHING),
+    **dict.fromkeys(("_RLock.acquire", "_RLock.release"), _SWITCHING),
+    **dict.fromkeys(("Condition.notify", "Condition._is_owned"), _ATOMIC),
+    **dict.fromkeys(("Condition._release_save", "_RLock._release_save"), _ATOMIC),
+    **dict.fromkeys(("Condition._acquire_restore", "_RLock._acquire_restore"), _RESTORING),
+    "Condition.wait": _SIGNAL,
+}
 
 
 class Deadlock(AssertionError):
     """Threads wait for each other in a cycle. The message names the threads, the locks and the lines."""
 
 
-class _Hold(NamedTuple):
+class _Hold(msgspec.Struct, eq=False):
     lock: Any
     thread: HostThread | None  # None: a Trio task
     process: Process | None
-    code: CodeType  # where the lock was acquired
+    file: str | None  # where the lock was acquired
     line: int
-    is_scoped: bool  # the holder is the one that will release it
+    code: CodeType | None  # that called ``acquire``; None for a ``with`` statement, which also releases it
 
 
 class LockTable:
-    """Who holds and who awaits the locks of one run. The keys are the ``id`` of locks and queues."""
+    """Who holds and who awaits the locks of one run."""
 
     def __init__(self, kernel: Kernel) -> None:
         self.kernel = kernel
-        self.held: dict[int, _Hold] = {}
+        self.held: dict[Any, _Hold] = {}
         self.created: WeakKeyDictionary[Any, tuple[str, int]] = WeakKeyDictionary()
         #: The lock or thread that each thread awaits without a timeout.
         self.awaited: dict[HostThread, Any] = {}
-        self._queues: dict[int, WaitQueue] = {}
+        self._queues: dict[int, WaitQueue] = {}  # by the ``id`` of the lock or queue
         self._blocked: dict[HostThread, Callable[[], bool]] = {}  # tells whether the wait is over
         self._wanted: Any = None  # the lock for which a preempted holder continues
         kernel.on_thread_killed = self._release_abandoned
@@ -83,11 +122,13 @@ class LockTable:
     def switch_point(self, caller: FrameType, call: str) -> None:
         """Start the faults that are due, and let the seed preempt the calling thread."""
         kernel, thread = self.kernel, self.kernel.thread
-        if thread is None or not thread.can_be_preempted():  # a dead thread needs its locks to unwind
+        if thread is None:
             return
-        if kernel.due_faults:
+        # A dead thread needs its locks to unwind, so nothing here may raise ``ProcessDied`` again.
+        if kernel.due_faults and thread.can_be_preempted():
             start_due_faults()
-        thread.charge(_FREE_ACQUISITIONS)
+        if call != "release" and thread.can_be_preempted():
+            thread.charge(_FREE_ACQUISITIONS)
         if thread.is_preemptible:
             kernel.preemptor.at_call(thread, caller, call)
 
@@ -102,9 +143,10 @@ class LockTable:
     ) -> bool:
         """Repeat ``attempt``, which has just failed, when the lock or queue changes. False is a timeout."""
         key, thread, clock = id(subject), self.kernel.thread, machine_of(current_process()).clock
-        deadline = None if seconds is None else clock.monotonic_ns() + seconds_to_ns(seconds)
+        is_lock = not isinstance(subject, _QUEUES)
+        deadline = None if seconds is None else clock.monotonic_ns() + seconds_to_ns(with_slack(seconds))
         while True:
-            if key in self.held and self._get_from_other_process(subject, attempt):
+            if is_lock and subject in self.held and self._get_from_other_process(subject, attempt):
                 return True
             left = None if deadline is None else (deadline - clock.monotonic_ns()) / 1e9
             if left is not None and left <= 0:
@@ -112,14 +154,12 @@ class LockTable:
             changed = self._queues.setdefault(key, WaitQueue())
             has_changed = partial(self._has_changed, key, changed)
             if thread is None:
-                block(
-                    f"{type(subject).__name__}.{'get' if type(subject) is _Queue else 'acquire'}", bool, left
-                )
+                block(f"{type(subject).__name__}.{'acquire' if is_lock else 'get'}", bool, left)
             else:
                 state, handles_signals = thread.state, is_interruptible and thread.thread is thread.main
                 try:
                     self._blocked[thread] = has_changed
-                    if left is None and key in self.held:
+                    if left is None and is_lock and subject in self.held:
                         self.begin_wait(thread, subject, is_with)
                     if handles_signals:
                         thread.give_way(until, state.or_signal(has_changed), left, (changed, state.signalled))
@@ -145,8 +185,9 @@ class LockTable:
 
     def released(self, lock: Any) -> None:
         """Record that a lock has become free."""
-        self.held.pop(id(lock), None)
-        self.wake(lock)
+        self.held.pop(lock, None)
+        if self._queues:  # ``id`` is slow, because it raises an audit event
+            self.wake(lock)
         if self._wanted is lock and (thread := self.kernel.thread) is not None and thread.process.alive:
             thread.give_way(trio.lowlevel.checkpoint)
 
@@ -156,7 +197,7 @@ class LockTable:
         A Trio task cannot wait at all. A thread of another process would not share the lock on a real system,
         as with that of a log handler, so a pause of the holder must not stop it.
         """
-        thread, holder = self.kernel.thread, self.held[id(lock)]
+        thread, holder = self.kernel.thread, self.held[lock]
         if thread is not None and holder.process is thread.process:
             return False
         for _ in range(_HURRIES_MAX):
@@ -191,7 +232,7 @@ class LockTable:
         for hold in list(self.held.values()):
             is_unwinding = hold.thread is not None and id(hold.thread.thread) in self.kernel.threads
             if hold.process is not None and not hold.process.alive and not is_unwinding:
-                _force_release(self.held.pop(id(hold.lock)).lock)
+                _force_release(self.held.pop(hold.lock).lock)
                 self.wake(hold.lock)
 
     # -- deadlocks --------------------------------------------------------------------------------
@@ -199,7 +240,7 @@ class LockTable:
     def _chain(self, lock: Any) -> list[_Hold]:
         """Return the hold of ``lock``, that of the lock which its holder awaits, and so on."""
         chain: list[_Hold] = []
-        while (hold := self.held.get(id(lock))) is not None and hold not in chain:
+        while (hold := self.held.get(lock)) is not None and hold not in chain:
             chain.append(hold)
             lock = self.awaited.get(hold.thread) if hold.thread else None
         return chain
@@ -208,7 +249,7 @@ class LockTable:
         subject = self.awaited.get(thread)
         if subject is None or isinstance(subject, HostThread):
             return subject
-        hold = self.held.get(id(subject))
+        hold = self.held.get(subject)
         return None if hold is None else hold.thread
 
     def _cycle(self, first: HostThread) -> list[HostThread]:
@@ -233,9 +274,9 @@ class LockTable:
         subject = self.awaited[thread]
         if isinstance(subject, HostThread) or type(subject) is not _Lock:
             return True
-        hold = self.held[id(subject)]
+        hold = self.held[subject]
         assert hold.thread is not None
-        return hold.is_scoped or any(
+        return hold.code is None or any(
             one.f_code is hold.code and _releases_in_handler(one) for one in _stack(hold.thread)
         )
 
@@ -250,8 +291,8 @@ class LockTable:
         start = f"{thread.process.host.name} {thread.thread.name} waits in {where}"
         if isinstance(subject, HostThread):
             return f"{start} for {blocker.thread.name} to end"
-        hold = self.held[id(subject)]
-        acquired = f"{basename(hold.code.co_filename)}:{hold.line}"
+        hold = self.held[subject]
+        acquired = f"{basename(hold.file or '?')}:{hold.line}"
         return f"{start} for {self._name(subject)}, which {blocker.thread.name} acquired at {acquired}"
 
     def _name(self, lock: Any) -> str:
@@ -296,7 +337,7 @@ def _global_values() -> Iterator[tuple[str, Any]]:
 def _force_release(lock: Any) -> None:
     with suppress(RuntimeError):  # it was released through a method that was bound before the run
         if type(lock) is _Lock:
-            _REAL[_Lock]["release"](lock)
+            _release_lock(lock)
         elif sys.version_info >= (3, 14):  # only the owner can release it
             lock._at_fork_reinit()
         else:
@@ -311,140 +352,139 @@ def current_locks() -> LockTable | None:
     return _table
 
 
-def _table_for(caller: FrameType) -> LockTable | None:
-    """Return the table, or None if the caller needs the real behavior."""
-    if _table is None or not is_guarded_thread() or ORIGINS[caller.f_globals.get("__name__")] == HARNESS:
-        return None
-    if caller.f_globals is _THREADING and caller.f_code.co_name != "run":
-        if not caller.f_code.co_qualname.startswith(("Condition.", "_RLock.")):
-            return None  # the bookkeeping of real threads
-    return _table
+def _use_by(caller: FrameType | None) -> _Use:
+    """Classify a call of a lock. ``caller`` is None if C code calls it as the function of a new thread."""
+    if _table is None or caller is None or not is_guarded_thread():
+        return _REAL_USE
+    if (names := caller.f_globals) is _THREADING:
+        return _USES_IN_THREADING.get(caller.f_code.co_qualname, _REAL_USE)
+    return _USES[ORIGINS[names.get("__name__")]]
 
 
-def _is_switch_point(caller: FrameType) -> bool:
-    if caller.f_globals is _THREADING:
-        return caller.f_code.co_name not in _IN_CONDITION
-    return ORIGINS[caller.f_globals.get("__name__")] != SIMULATOR  # it stands in for a lock in C code
-
-
-def _acquire(table: LockTable, lock: Any, caller: FrameType, seconds: float | None, is_with: bool) -> bool:
-    real = _REAL[_Lock if type(lock) is _Lock else _RLock]["acquire"]
-    kernel, name = table.kernel, caller.f_code.co_name
-    if _is_switch_point(caller):
+def _acquire(lock: Any, caller: FrameType, use: _Use, seconds: float | None, is_with: bool) -> bool:
+    table, is_plain = _table, type(lock) is _Lock
+    assert table is not None
+    real = _acquire_lock if is_plain else _acquire_reentrant
+    if use is _SWITCHING:
         table.switch_point(caller, "acquire")
-    # ``Condition.notify`` wakes a waiter by releasing such a lock, so it has no holder.
-    is_signal = name == "wait" and caller.f_globals is _THREADING
-    is_nested = type(lock) is not _Lock and lock._is_owned()
+    if not is_plain and lock._is_owned():
+        return bool(real(lock))
     if not real(lock, False):
         if seconds == 0:
             return False
-        has_foreign_holder = not (is_signal or id(lock) in table.held or lock in table.created)
+        has_foreign_holder = not (use is _SIGNAL or lock in table.held or lock in table.created)
         if not (has_foreign_holder and real(lock, True, _FOREIGN_SECONDS)):
             # A signal interrupts neither the end of ``Condition.wait`` nor the wait for a lock in C code.
-            is_python = name != "_acquire_restore" and ORIGINS[caller.f_globals.get("__name__")] != SIMULATOR
+            is_python = use in (_SWITCHING, _SIGNAL)
             try:
                 attempt = partial(real, lock, False)
                 if not table.wait(lock, attempt, seconds, is_with, is_interruptible=is_python):
                     return False
             except ProcessDied:
-                if name != "_acquire_restore":
+                if use is not _RESTORING:
                     raise
                 return True  # so that ``Condition.wait`` goes on to remove its waiter
-    if not (is_signal or is_nested):
-        thread, where = kernel.thread, tested_frame(caller)
+    if use is not _SIGNAL:
+        thread, where = table.kernel.thread, tested_frame(caller)
         process = CURRENT_PROCESS.get(None) if thread is None else thread.process
-        is_scoped = is_with or name in ("__enter__", "_acquire_restore")
-        table.held[id(lock)] = _Hold(lock, thread, process, where.f_code, where.f_lineno, is_scoped)
+        is_scoped = is_with or use is _RESTORING or caller.f_code.co_name == "__enter__"
+        file, code = where.f_globals.get("__file__"), None if is_scoped else where.f_code
+        table.held[lock] = _Hold(lock, thread, process, file, where.f_lineno, code)
     return True
-
-
-def _release(table: LockTable, lock: Any, caller: FrameType) -> None:
-    thread = table.kernel.thread
-    if thread is not None and not thread.process.alive:
-        hold = table.held.get(id(lock))
-        if hold is not None and hold.thread is not thread:  # a kill ended its wait inside ``with condition``
-            return
-    _REAL[_Lock if type(lock) is _Lock else _RLock]["release"](lock)
-    if type(lock) is _Lock or not lock._is_owned():
-        table.released(lock)
-        if _is_switch_point(caller):
-            table.switch_point(caller, "release")
 
 
 def _lock_methods(kind: type) -> dict[str, Any]:
     real_acquire, real_release = _REAL[kind]["acquire"], _REAL[kind]["release"]
 
     def acquire(self: Any, blocking: bool = True, timeout: float = -1) -> Any:
-        caller = sys._getframe(1)
-        if (table := _table_for(caller)) is None:
+        caller: Any = sys._getframe().f_back
+        if (use := _use_by(caller)) is _REAL_USE:
             return real_acquire(self, blocking, timeout)
         if timeout != -1:
-            _REAL[_Lock]["acquire"](_thread.allocate_lock(), blocking, timeout)  # validates the arguments
-        return _acquire(table, self, caller, 0 if not blocking else None if timeout == -1 else timeout, False)
+            _acquire_lock(_thread.allocate_lock(), blocking, timeout)  # validates the arguments
+        return _acquire(self, caller, use, 0 if not blocking else None if timeout == -1 else timeout, False)
 
     def __enter__(self: Any) -> Any:
-        caller = sys._getframe(1)
-        table = _table_for(caller)
-        return real_acquire(self) if table is None else _acquire(table, self, caller, None, True)
+        use = _use_by(caller := sys._getframe(1))
+        return real_acquire(self) if use is _REAL_USE else _acquire(self, caller, use, None, True)
 
     def release(self: Any, *_: object) -> None:
-        caller = sys._getframe().f_back  # None if C code calls it as the function of a new thread
-        if caller is None or (table := _table_for(caller)) is None:
+        try:
+            caller: Any = sys._getframe(1)  # faster than ``f_back``
+        except ValueError:
+            caller = None
+        if (use := _use_by(caller)) is _REAL_USE or (table := _table) is None:
             real_release(self)
-        else:
-            _release(table, self, caller)
+            return
+        thread = table.kernel.thread
+        if thread is not None and not thread.process.alive:
+            hold = table.held.get(self)
+            if hold is not None and hold.thread is not thread:  # a kill ended its wait in ``with condition``
+                return
+        real_release(self)
+        if kind is _Lock or not self._is_owned():
+            table.released(self)
+            if (
+                use is _SWITCHING
+                and thread is not None
+                and (thread.is_preemptible or table.kernel.due_faults)
+            ):
+                table.switch_point(caller, "release")
 
     return {"acquire": acquire, "__enter__": __enter__, "release": release, "__exit__": release}
 
 
 def _release_save(self: Any) -> Any:
     state = _REAL[_RLock]["_release_save"](self)
-    if (table := _table_for(sys._getframe(1))) is not None:
-        table.held.pop(id(self), None)
-        table.wake(self)
+    if _use_by(sys._getframe(1)) is not _REAL_USE and _table is not None:
+        _table.held.pop(self, None)
+        _table.wake(self)
     return state
 
 
 def _acquire_restore(self: Any, state: Any) -> None:
-    if (table := _table_for(sys._getframe(1))) is not None:
-        _acquire(table, self, sys._getframe(), None, True)
+    if _use_by(caller := sys._getframe(1)) is not _REAL_USE:
+        _acquire(self, caller, _RESTORING, None, True)
         if not self._is_owned():  # the process is dead
             return
-        _REAL[_RLock]["release"](self)
+        _release_reentrant(self)
     _REAL[_RLock]["_acquire_restore"](self, state)
 
 
-def _put(self: Any, item: Any, block: bool = True, timeout: float | None = None) -> None:
-    caller = sys._getframe().f_back
-    if caller is None or (table := _table_for(caller)) is None:
-        _REAL[_Queue]["put"](self, item)
-        return
-    table.switch_point(caller, "put")
-    _REAL[_Queue]["put"](self, item)
-    table.wake(self)
-    table.switch_point(caller, "put")
+def _queue_methods(kind: Any) -> dict[str, Any]:
+    real_put, real_get = kind.put, kind.get
 
+    def put(self: Any, item: Any, block: bool = True, timeout: float | None = None) -> None:
+        caller: Any = sys._getframe().f_back
+        if _use_by(caller) is _REAL_USE or (table := _table) is None:
+            real_put(self, item)
+            return
+        table.switch_point(caller, "put")
+        real_put(self, item)
+        table.wake(self)
+        table.switch_point(caller, "put")
 
-def _get(self: Any, block: bool = True, timeout: float | None = None) -> Any:
-    caller = sys._getframe().f_back
-    if caller is None or (table := _table_for(caller)) is None:
-        return _REAL[_Queue]["get"](self, block, timeout)
-    if block and timeout is not None and timeout < 0:
-        raise ValueError("'timeout' must be a non-negative number")
-    table.switch_point(caller, "get")
-    if block and _Queue.empty(self):
-        table.wait(self, lambda: not _Queue.empty(self), timeout)
-    return _REAL[_Queue]["get"](self, False)
+    def get(self: Any, block: bool = True, timeout: float | None = None) -> Any:
+        caller: Any = sys._getframe().f_back
+        if _use_by(caller) is _REAL_USE or (table := _table) is None:
+            return real_get(self, block, timeout)
+        if block and timeout is not None and timeout < 0:
+            raise ValueError("'timeout' must be a non-negative number")
+        table.switch_point(caller, "get")
+        if block and kind.empty(self):
+            table.wait(self, lambda: not kind.empty(self), timeout)
+        return real_get(self, False)
 
+    def get_nowait(self: Any) -> Any:
+        return get(self, False)
 
-def _get_nowait(self: Any) -> Any:
-    return _get(self, False)
+    return {"put": put, "put_nowait": put, "get": get, "get_nowait": get_nowait}
 
 
 _METHODS: Final = {
     _Lock: _lock_methods(_Lock),
     _RLock: _lock_methods(_RLock) | {"_release_save": _release_save, "_acquire_restore": _acquire_restore},
-    _Queue: {"put": _put, "put_nowait": _put, "get": _get, "get_nowait": _get_nowait},
+    **{kind: _queue_methods(kind) for kind in _QUEUES},
 }
 
 
@@ -513,6 +553,9 @@ class Lock(metaclass=_LockClass):
 
     def __new__(cls) -> Any:
         return _record_creation(_thread.allocate_lock())
+
+
+Lock.__module__ = threading.Lock.__module__
 
 
 def new_reentrant_lock(*_: object, **__: object) -> Any:

@@ -2,21 +2,31 @@
 
 from __future__ import annotations
 
+import errno
 import threading
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import outcome
 import trio
 
-from .kernel import HostThread, block, current_kernel, current_process, system_call, until
+from .kernel import (
+    HostThread,
+    block,
+    current_kernel,
+    current_process,
+    os_error,
+    system_call,
+    until,
+    with_slack,
+)
 from .thread_locks import current_locks
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
     "is_alive", "join", "list_threads", "main_thread", "run_in_thread", "sleep", "start",
-    "start_new_thread",
+    "start_new_thread", "wait_for_child",
 ]  # fmt: skip
 
 T = TypeVar("T")
@@ -90,6 +100,12 @@ def is_alive(thread: threading.Thread) -> bool:
     return not _has_ended(thread) if id(thread) in current_kernel().threads else _real_is_alive(thread)
 
 
+def wait_for_child(*_: object, **__: object) -> NoReturn:
+    """Stand in for ``os.waitpid`` and its relatives. A simulated process has no children."""
+    system_call()
+    raise os_error(errno.ECHILD)
+
+
 def main_thread() -> threading.Thread:
     """Stand in for ``threading.main_thread``: the first thread of the calling program."""
     thread = current_kernel().thread
@@ -108,4 +124,4 @@ def sleep(seconds: float) -> None:
     system_call()
     if seconds == 0 and (thread := current_kernel().thread) is not None:
         thread.call(trio.lowlevel.checkpoint)
-    block("time.sleep", bool, seconds)
+    block("time.sleep", bool, with_slack(seconds))

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import http.client
 import http.server
 import logging
+import os
 import queue
 import re
 import subprocess
@@ -25,6 +27,7 @@ import trio.lowlevel
 import tercet
 from tercet.jepsen_like.testing.plan import TestPlan, read_plan
 from tercet.jepsen_like.testing.runs import Setup, SimulationResult, run_test
+from tercet.sim.engine.escape_guard import Escape
 from tercet.sim.host_os import watchdog
 from tercet.sim.host_os.preemption import Preempt, Preemptor
 from tercet.sim.host_os.thread_locks import Deadlock
@@ -69,8 +72,19 @@ def test_search_shrinks_a_thread_bug_to_preemptions_that_the_corrected_program_s
     assert_passes(lambda world: world.run_clients(bug, True))
 
 
+def test_main_thread_is_preempted_inside_python_code() -> None:
+    def program() -> None:
+        threading.Thread(target=time.sleep, args=[1]).start()
+        for number in range(20):
+            abs(number)
+
+    results = [play(program, TestPlan(seed, preempt=Preempt.CODE)) for seed in range(5)]
+    assert any(one.site.endswith("after-abs") for result in results for one in result.preemptions)
+
+
 @pytest.mark.parametrize("mode", MODES)
 def test_list_of_fired_preemptions_repeats_the_run(mode: Preempt) -> None:
+    play(use_the_standard_library)  # fills the logger's cache, as the first run of a search does
     for seed in range(5):
         chosen = play(use_the_standard_library, TestPlan(seed, preempt=mode))
         assert read_plan(str(chosen.plan)) == chosen.plan
@@ -79,10 +93,10 @@ def test_list_of_fired_preemptions_repeats_the_run(mode: Preempt) -> None:
 
 
 def test_preemptions_repeat_in_a_new_process_with_cold_caches() -> None:
-    plan = TestPlan(3, preempt=~Preempt.NEVER)
-    play(use_the_standard_library, plan)
-    warm = play(use_the_standard_library, plan)
-    listed = f"t.read_plan({str(TestPlan(3, warm.preemptions))!r})"
+    play(use_the_standard_library)
+    results = [play(use_the_standard_library, TestPlan(seed, preempt=~Preempt.NEVER)) for seed in range(8)]
+    warm = max(results, key=lambda result: len(result.preemptions))
+    listed = f"t.read_plan({str(TestPlan(warm.plan.seed, warm.preemptions))!r})"
     code = f"import {__name__} as t; print(t.play(t.use_the_standard_library, {listed}).digest)"
     root = Path(__file__).parents[__name__.count(".")]
     cold = subprocess.run([sys.executable, "-c", code], cwd=root, capture_output=True, text=True, check=True)
@@ -281,6 +295,19 @@ def test_objects_from_before_the_run_wait_in_virtual_time_and_work_after_a_kill(
     assert len(starts) == 4 and not lock.locked() and reentrant.acquire(False)
 
 
+def test_very_short_waits_last_as_long_as_the_timer_slack() -> None:
+    def program() -> None:
+        time.sleep(1e-9)
+        assert not threading.Event().wait(1e-9)
+
+    assert play(program).seconds == pytest.approx(1e-4)
+
+
+def test_program_has_no_children_and_cannot_interrupt_the_test() -> None:
+    assert isinstance(play(lambda: os.waitpid(-1, os.WNOHANG)).error, ChildProcessError)
+    assert isinstance(play(lambda: _thread.interrupt_main()).error, Escape)
+
+
 # -- hangs ----------------------------------------------------------------------------------------
 
 
@@ -313,7 +340,8 @@ def test_watchdog_lets_no_further_thread_block_after_its_report() -> None:
         get()
 
     with pytest.raises(watchdog.ProgramHung):
-        play(lambda: in_threads(*[wait] * 8), TestPlan(preempt=Preempt.CODE))
+        # The preemption never fires, but makes the threads run under a profile function.
+        play(lambda: in_threads(*[wait] * 8), read_plan("0,preempt:c1/1~absent.py:1:enter-main"))
     assert len(entered) == 1
 
 
