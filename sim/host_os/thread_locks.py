@@ -114,7 +114,7 @@ class LockTable:
         self.created: WeakKeyDictionary[Any, tuple[str, int]] = WeakKeyDictionary()
         #: The lock or thread that each thread awaits without a timeout.
         self.awaited: dict[HostThread, Any] = {}
-        self._queues: dict[int, WaitQueue] = {}  # by the ``id`` of the lock or queue
+        self._queues: dict[int, dict[WaitQueue, Process]] = {}  # the waiters, by the ``id`` of the object
         self._blocked: dict[HostThread, Callable[[], bool]] = {}  # tells whether the wait is over
         self._wanted: Any = None  # the lock for which a preempted holder continues
         kernel.on_thread_killed = self._release_abandoned
@@ -151,7 +151,7 @@ class LockTable:
             left = None if deadline is None else (deadline - clock.monotonic_ns()) / 1e9
             if left is not None and left <= 0:
                 return False
-            changed = self._queues.setdefault(key, WaitQueue())
+            changed = WaitQueue()
             has_changed = partial(self._has_changed, key, changed)
             if thread is None:
                 block(f"{type(subject).__name__}.{'acquire' if is_lock else 'get'}", bool, left)
@@ -159,6 +159,7 @@ class LockTable:
                 state, handles_signals = thread.state, is_interruptible and thread.thread is thread.main
                 try:
                     self._blocked[thread] = has_changed
+                    self._queues.setdefault(key, {})[changed] = thread.process
                     if left is None and is_lock and subject in self.held:
                         self.begin_wait(thread, subject, is_with)
                     if handles_signals:
@@ -168,19 +169,31 @@ class LockTable:
                 finally:
                     del self._blocked[thread]
                     self.awaited.pop(thread, None)
-                    if not changed.waiters and not has_changed():
-                        del self._queues[key]
+                    self._remove_waiter(key, changed)
                 if handles_signals:
                     state.run_signal_handlers()
             if attempt():
                 return True
 
     def _has_changed(self, key: int, changed: WaitQueue) -> bool:
-        return self._queues.get(key) is not changed
+        return changed not in self._queues.get(key, ())
+
+    def _remove_waiter(self, key: int, changed: WaitQueue) -> None:
+        if self._queues.get(key, {}).pop(changed, None) is not None and not self._queues[key]:
+            del self._queues[key]
+
+    def wake_one(self, subject: Any) -> None:
+        """Wake one waiter, which the seed chooses. Each process gets one, because a process can be paused."""
+        by_process: dict[Process, list[WaitQueue]] = {}
+        for changed, process in self._queues.get(key := id(subject), {}).items():
+            by_process.setdefault(process, []).append(changed)
+        for changed in map(self.kernel.io_choices.choice, by_process.values()):
+            self._remove_waiter(key, changed)
+            changed.fire()
 
     def wake(self, subject: Any) -> None:
         """Wake those who wait for a lock or queue."""
-        if (changed := self._queues.pop(id(subject), None)) is not None:
+        for changed in self._queues.pop(id(subject), ()):
             changed.fire()
 
     def released(self, lock: Any) -> None:
@@ -461,7 +474,7 @@ def _queue_methods(kind: Any) -> dict[str, Any]:
             return
         table.switch_point(caller, "put")
         real_put(self, item)
-        table.wake(self)
+        table.wake_one(self)
         table.switch_point(caller, "put")
 
     def get(self: Any, block: bool = True, timeout: float | None = None) -> Any:
@@ -472,7 +485,11 @@ def _queue_methods(kind: Any) -> dict[str, Any]:
             raise ValueError("'timeout' must be a non-negative number")
         table.switch_point(caller, "get")
         if block and kind.empty(self):
-            table.wait(self, lambda: not kind.empty(self), timeout)
+            try:
+                table.wait(self, lambda: not kind.empty(self), timeout)
+            except BaseException:  # from a signal handler; another waiter must take the item
+                table.wake_one(self)
+                raise
         return real_get(self, False)
 
     def get_nowait(self: Any) -> Any:

@@ -6,6 +6,7 @@ import _thread
 import asyncio
 import http.client
 import http.server
+import io
 import logging
 import os
 import queue
@@ -84,7 +85,7 @@ def test_main_thread_is_preempted_inside_python_code() -> None:
 
 @pytest.mark.parametrize("mode", MODES)
 def test_list_of_fired_preemptions_repeats_the_run(mode: Preempt) -> None:
-    play(use_the_standard_library)  # fills the logger's cache, as the first run of a search does
+    play(use_the_standard_library)  # fills caches, as the first run of a search does
     for seed in range(5):
         chosen = play(use_the_standard_library, TestPlan(seed, preempt=mode))
         assert read_plan(str(chosen.plan)) == chosen.plan
@@ -112,7 +113,8 @@ def test_plan_with_a_malformed_preemption_is_rejected(text: str) -> None:
 
 
 def use_the_standard_library() -> None:
-    jobs, log = queue.Queue[int](2), logging.getLogger("threads")
+    jobs, log = queue.Queue[int](2), logging.Logger("threads")
+    log.addHandler(logging.StreamHandler(io.StringIO()))  # pytest's handlers would add calls of locks
 
     def consume() -> int:
         log.warning("consuming")
