@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import ast
 import posixpath
 import sys
 from collections.abc import Iterable, Sequence
 from importlib import import_module
-from importlib.util import module_from_spec, spec_from_file_location
+from importlib.util import find_spec, module_from_spec, spec_from_file_location
+from pathlib import Path
 from types import ModuleType
 
 from tercet.core.command import HEADER, Command
@@ -66,7 +68,13 @@ def _add_to_path(directory: str) -> None:
 
 
 def import_file(source: str) -> ModuleType:
-    """Import a module by file path and add its directory to ``sys.path``."""
+    """Import a module by file path and add its directory to ``sys.path``.
+
+    A module with relative imports is imported as a part of its package, whose directory is added instead.
+    """
+    tree = ast.parse(Path(source).read_bytes(), source)
+    if levels := max((one.level for one in ast.walk(tree) if isinstance(one, ast.ImportFrom)), default=0):
+        return _import_from_package(Path(posixpath.abspath(source)), levels)
     directory, stem = posixpath.dirname(posixpath.abspath(source)), posixpath.basename(source)[:-3]
     _add_to_path(directory)
     name = stem if stem not in sys.modules else f"machine_{stem}"  # do not shadow e.g. queue
@@ -75,6 +83,24 @@ def import_file(source: str) -> ModuleType:
     module = sys.modules[name] = module_from_spec(spec)
     spec.loader.exec_module(module)
     return module
+
+
+def _import_from_package(file: Path, levels: int) -> ModuleType:
+    """Import a file whose relative imports go up by ``levels`` directories, counting its own."""
+    package = file.parents[min(levels, len(file.parents)) - 1]
+    while package != package.parent and (package.parent / "__init__.py").exists():
+        package = package.parent
+    parts = file.with_suffix("").relative_to(package.parent).parts
+    name = ".".join(parts).removesuffix(".__init__")
+    _add_to_path(str(package.parent))
+    spec = None if "." in package.name else find_spec(package.name)
+    places = (spec and spec.submodule_search_locations) or ()
+    if not any(package.samefile(one) for one in places):
+        raise ValueError(
+            f"{file.name} has relative imports, but the name {package.name} does not import its package "
+            f"{package}: rename that directory, or use absolute imports"
+        )
+    return import_module(name)
 
 
 def _class_in(module: ModuleType, name: str) -> type[StateMachine]:

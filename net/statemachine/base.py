@@ -9,10 +9,14 @@ from __future__ import annotations
 
 import re
 import sys
+from abc import ABCMeta
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, ClassVar, ParamSpec, Self, TypeVar
 
-from .declare import Field, Method
+from .class_checks import members_of
+from .declare import Field, Method, is_in_call
+from .definition import Definition, UnresolvedType, definition_of
 from .standalone import Standalone
 from .transaction import Transaction
 
@@ -23,10 +27,24 @@ E = TypeVar("E")
 
 _EMPTY: dict[str, Callable[[], Any]] = {"dict": dict, "list": list, "set": set, "Table": lambda: None}
 _CONTAINER = re.compile(r"(?:<class ')?(?:[\w.]+\.(?=Table))?(dict|list|set|Table)\b")
+_CLASS_VARIABLE = re.compile(r"(?:ForwardRef\()?'?(?:\w+\.)?ClassVar\b")
 _NAME = re.compile(r"[a-z][a-z0-9_-]{0,99}")
 
 
-class StateMachine:
+class _MachineClass(ABCMeta):
+    """Keeps calls from storing state in their class. It extends ``ABCMeta`` to allow abstract mixins."""
+
+    def __setattr__(cls, name: str, value: Any) -> None:
+        # Python and its libraries keep caches in special attributes, such as ``__annotations__``.
+        if not name.startswith("__") and name != "_abc_impl" and is_in_call():
+            raise TypeError(
+                f"{cls.__name__}.{name} = ... would change the class on one member only: declare a field, "
+                f"{name}: ... = ..., and assign self.{name}"
+            )
+        super().__setattr__(name, value)
+
+
+class StateMachine(metaclass=_MachineClass):
     """Base class of replicated state machines.
 
     Class arguments:
@@ -69,6 +87,7 @@ class StateMachine:
 
     def __new__(cls) -> Self:
         """Create a standalone instance, for tests."""
+        definition_of(cls)
         machine = super().__new__(cls)
         machine._transaction = machine._alone = None
         return machine
@@ -81,26 +100,13 @@ class StateMachine:
             raise ValueError(f"{cls.machine_name!r} is not a valid state machine name: use a-z, 0-9, - and _")
         if not 1 <= version < 1 << 31:
             raise ValueError(f"{cls.__name__}: version must be a positive integer, got {version!r}")
-        annotations = _annotations(cls)
-        for field, value in list(vars(cls).items()):
+        for value in vars(cls).values():
             if isinstance(value, Method):
                 value.machine = cls.machine_name
-            elif field not in annotations and isinstance(value, dict | list | set) and field[:2] != "__":
-                raise TypeError(
-                    f"{cls.__name__}.{field} is a mutable class variable and would not be replicated: "
-                    f"annotate it, e.g. {field}: {type(value).__name__}[...], to make it part of the state"
-                )
-        for field, kind in annotations.items():
-            if "ClassVar" in str(kind):
-                continue
-            container = _CONTAINER.match(str(kind))
-            if field in vars(cls):
-                default = vars(cls)[field]
-            elif container is not None:
-                default = _EMPTY[container[1]]()
-            else:
-                raise TypeError(f"{cls.__name__}.{field} needs an initial value: {field}: {kind} = ...")
-            setattr(cls, field, Field(field, default))
+        _declare_fields(cls)
+        # A type that follows the class in its module cannot be checked yet. The first use checks it.
+        with suppress(UnresolvedType):
+            Definition(cls)
 
     def upgrade(self, version: int) -> None:
         """Migrate the state from the previous version to ``version``. Override this in a new version.
@@ -136,7 +142,7 @@ class StateMachine:
     def emit(self, event: object) -> None:
         """Publish an event to subscribers (``Client.subscribe``), unless the command fails.
 
-        The event is an instance of a dataclass or a ``msgspec.Struct``, of at most 16 KiB as JSON.
+        The event is an instance of a dataclass, a Struct or a Pydantic model, of at most 16 KiB as JSON.
         """
         self._current().emit(event)
 
@@ -164,6 +170,32 @@ class StateMachine:
         if self._alone is None:
             self._alone = Standalone(type(self))
         return self._alone
+
+
+def _declare_fields(cls: type) -> None:
+    """Make a ``Field`` of each annotation of the class and of its plain base classes, such as mixins."""
+    annotations: dict[str, Any] = {}
+    for base in reversed(cls.__mro__):
+        if base is not StateMachine:
+            annotations |= _annotations(base)
+    members = members_of(cls)
+    for field, kind in annotations.items():
+        if _CLASS_VARIABLE.match(str(kind)) or isinstance(members.get(field), Field):
+            continue
+        if field in vars(StateMachine) or field in _annotations(StateMachine):
+            raise TypeError(
+                f"{cls.__name__}.{field} would hide an attribute of StateMachine: rename the field"
+            )
+        container = _CONTAINER.match(str(kind))
+        if field in members:
+            default = members[field]
+        elif container is not None:
+            default = _EMPTY[container[1]]()
+        else:
+            raise TypeError(f"{cls.__name__}.{field} needs an initial value: {field}: {kind} = ...")
+        # A mixin may annotate a property or a method that another class provides.
+        if field in _annotations(cls) or not hasattr(type(default), "__get__"):
+            setattr(cls, field, Field(field, default))
 
 
 def _annotations(cls: type) -> dict[str, Any]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import fields, is_dataclass
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Any, Final
 
 import msgspec
@@ -39,21 +39,31 @@ class Codec:
         name: Names the values in error messages.
     """
 
-    __slots__ = ("_validate", "decode", "name", "plain")
+    __slots__ = ("_has_open_records", "_validate", "decode", "name", "plain")
 
     def __init__(self, kind: Any, name: str) -> None:
         self.name = name
         self.decode: Callable[[bytes], Any] = reader(msgspec.msgpack.Decoder, kind)
         self._validate = reader(msgspec.msgpack.Decoder, kind, validate=True) if has_models(kind) else None
+        #: Whether the type has a class whose instances accept attributes that are not fields.
+        self._has_open_records = any(
+            isinstance(one, types.DataclassType | types.StructType)
+            and one.cls.__dictoffset__
+            and not hasattr(one.cls, "model_fields")  # Pydantic rejects them
+            for one in type_parts(kind)
+        )
         #: The type itself if it is a primitive that needs no check; otherwise None.
         self.plain = kind if kind in (int, str, bytes, bool, float) else None
 
     def encode(self, value: Any) -> bytes:
         """Encode a value without ``check``. Raises ``TypeError`` if it has no encoding."""
         try:
-            return encode(value)
+            data = encode(value)
+            # An attribute that is not a field leaves the encoding unchanged, so no caller would check it.
+            needs_check = self._has_open_records and _has_other_attributes(value)
         except _ERRORS as problem:
             raise TypeError(f"{self.name} cannot be stored: {problem}") from None
+        return self.check(value, data) if needs_check else data
 
     def check(self, value: Any, data: bytes) -> bytes:
         """Return ``data``, the encoding of ``value``. Raises ``TypeError`` unless it decodes to it."""
@@ -99,6 +109,9 @@ def check_round_trip(value: Any, decoded: Any, what: str, *, convert: bool = Fal
     except RecursionError:
         raise TypeError(f"{what} is nested more than {NESTING_MAX} levels deep") from None
     if found is not None:
+        if type(found[0]) is type(found[1]) and (lost := _lost_attribute(*found)):
+            kind = type(found[0]).__name__
+            raise TypeError(f"{what} would lose the attribute {lost}: declare it as a field of {kind}")
         before, after = (f"{repr(one)[:80]} ({type(one).__name__})" for one in found)
         raise TypeError(
             f"{what} holds {before}, which would be read back as {after}: declare its exact type, "
@@ -121,7 +134,7 @@ def _difference(value: Any, decoded: Any, convert: bool, levels: int) -> tuple[A
         return None if value == decoded or (value != value and decoded != decoded) else (value, decoded)
     if not levels:
         raise RecursionError
-    if len(ours) != len(theirs):
+    if len(ours) != len(theirs) or (kind not in _CONVERTIBLE and _lost_attribute(value, decoded)):
         return value, decoded
     if isinstance(value, set | frozenset):  # pair each element with its equal
         equal = dict(zip(theirs, theirs, strict=True))
@@ -132,6 +145,33 @@ def _difference(value: Any, decoded: Any, convert: bool, levels: int) -> tuple[A
         if found := _difference(one, other, convert, levels - 1):
             return found
     return None
+
+
+def _other_attributes(value: Any) -> list[str]:
+    """Return the attributes of a record that are neither fields nor values of a ``cached_property``."""
+    attributes = getattr(value, "__dict__", None)
+    names = field_names(value) if attributes else None
+    if attributes is None or names is None or tuple(attributes) == names:
+        return []
+    others = [one for one in attributes if one not in names and not one.startswith("__")]
+    return [one for one in others if not isinstance(getattr(type(value), one, None), cached_property)]
+
+
+def _has_other_attributes(value: Any) -> bool:
+    if _other_attributes(value):
+        return True
+    return any(_has_other_attributes(one) for one in _parts(value) or () if type(one) not in EXACT_IN_JSON)
+
+
+def _lost_attribute(value: Any, decoded: Any) -> str:
+    """Return an attribute that is not a field, unless ``__post_init__`` has derived it again; else ""."""
+    for name in _other_attributes(value):
+        if name not in vars(decoded):
+            return name
+        ours, theirs = vars(value)[name], vars(decoded)[name]
+        if type(ours).__eq__ is not object.__eq__ and ours != theirs:  # a helper object equals only itself
+            return name
+    return ""
 
 
 def _parts(value: Any) -> Sequence[Any] | None:

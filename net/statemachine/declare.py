@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from copy import copy, deepcopy
 from functools import wraps
 from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
-from types import MethodType
+from types import FrameType, MethodType
 from typing import Any, ClassVar, Concatenate, Generic, ParamSpec, TypeVar, overload
 
-__all__ = ["Field", "Method", "command", "query"]
+__all__ = ["Field", "Method", "command", "is_in_call", "query"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -99,6 +100,17 @@ class query(Method[P, R]):
     is_query = True
 
 
+def is_in_call() -> bool:
+    """Return whether a command, a query or ``upgrade`` is running in this thread.
+
+    This searches the stack, so that an ordinary call does not pay for setting a flag.
+    """
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and frame.f_globals.get("__name__") != f"{__package__}.transaction":
+        frame = frame.f_back
+    return frame is not None
+
+
 class Field:
     """A state field and its initial value."""
 
@@ -109,6 +121,10 @@ class Field:
     def __get__(self, machine: Any, owner: type) -> Any:
         """Decode the value on first access and cache it in the instance."""
         if machine is None:
+            if is_in_call():
+                raise TypeError(
+                    f"{owner.__name__}.{self.name} is only the initial value: use self.{self.name}"
+                )
             return self.default
         transaction = machine._transaction
         if transaction is not None:

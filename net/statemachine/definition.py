@@ -14,6 +14,7 @@ from msgspec.structs import asdict, astuple
 
 from tercet.core.rpc_errors import Status
 
+from .class_checks import check_class, members_of
 from .codec import EXACT_IN_JSON, Codec, check_models, check_round_trip, fill_defaults, to_json, type_parts
 from .declare import Field, Method
 from .errors import InvalidCall
@@ -21,7 +22,7 @@ from .models import has_models, reader
 from .schema import Schema, Shape, shape_of, table_shape
 from .table import ItemCodec, Table
 
-__all__ = ["RESULT_BYTES_MAX", "Definition", "Function", "Scalar", "definition_of"]
+__all__ = ["RESULT_BYTES_MAX", "Definition", "Function", "Scalar", "UnresolvedType", "definition_of"]
 
 #: The size of a result as JSON.
 RESULT_BYTES_MAX: Final = 16 << 20
@@ -32,6 +33,10 @@ _NO_JSON_KEYS: Final = (
 )  # fmt: skip
 
 
+class UnresolvedType(TypeError):
+    """An annotation names a type that is not defined, or not yet."""
+
+
 class Function:
     """A method that is called with JSON: a list of positional arguments or an object of named ones."""
 
@@ -40,7 +45,7 @@ class Function:
         self.name = method.name
         self.is_query = method.is_query
         self.description = cleandoc(method.__doc__ or "")
-        hints = _hints(function, function.__qualname__)
+        hints = get_type_hints(function, include_extras=True)
         names = list(signature(function).parameters.values())[1:]
         fields: list[Any] = []
         for one in names:
@@ -144,6 +149,14 @@ class Definition:
     """One state machine class: its ``scalars``, its ``tables`` and its ``methods``."""
 
     def __init__(self, machine: type[Any]) -> None:
+        try:
+            check_class(machine)
+            self._inspect(machine)
+        except NameError as problem:
+            text = f"cannot resolve a type annotation ({problem}); define the type at module level"
+            raise UnresolvedType(f"{machine.__name__}: {text}") from None
+
+    def _inspect(self, machine: type[Any]) -> None:
         self.machine = machine
         self.name: str = machine.machine_name
         self.description = cleandoc(machine.__doc__ or "")
@@ -151,8 +164,8 @@ class Definition:
         self.scalars: dict[str, Scalar] = {}
         self.tables: dict[str, ItemCodec] = {}
         self.methods: dict[str, Function] = {}
-        hints, shapes = _hints(machine, machine.__name__), {}
-        members = {name: value for base in reversed(machine.__mro__) for name, value in vars(base).items()}
+        hints, shapes = get_type_hints(machine, include_extras=True), {}
+        members = members_of(machine)
         for name, value in members.items():
             if isinstance(value, Method):
                 self.methods[name] = Function(value)
@@ -201,23 +214,10 @@ def definition_of(machine: Any) -> Definition:
     """Validate a class and return its definition. Raises ``TypeError`` with the problem and a fix."""
     if not (isinstance(machine, type) and hasattr(machine, "machine_version")):
         raise TypeError(f"expected a subclass of tercet.StateMachine, got {machine!r}")
-    if machine.__init__ is not object.__init__:  # type: ignore[misc]
-        raise TypeError(
-            f"{machine.__name__} has an __init__ (@dataclass generates one too), which would hide the stored "
-            "state: set initial values in the class, as in value: int = 0"
-        )
     return _cached(machine)
 
 
 _cached: Final[Callable[[Any], Definition]] = lru_cache(Definition)  # simulations need it for every world
-
-
-def _hints(owner: Any, name: str) -> dict[str, Any]:
-    try:
-        return get_type_hints(owner, include_extras=True)
-    except NameError as problem:
-        text = f"{name}: cannot resolve a type annotation ({problem}); define the type at module level"
-        raise TypeError(text) from None
 
 
 def _reader(

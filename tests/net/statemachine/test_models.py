@@ -69,7 +69,7 @@ class Order(BaseModel):
 
 
 class Shop(tercet.StateMachine):
-    orders: dict[int, Order]
+    orders: tercet.Table[int, Order]
     last: Order | str = "none"
 
     @tercet.command

@@ -1,0 +1,172 @@
+"""Find state that a state machine class would keep outside its fields, where it is not replicated.
+
+Such state lives in the process of one member. A unit test and the simulator cannot reveal that, because all
+their instances share one class. So the class is rejected, with a message that says what to write.
+"""
+
+from __future__ import annotations
+
+import dis
+from collections.abc import Iterator, Mapping
+from datetime import date, time, timedelta, tzinfo
+from enum import Enum
+from functools import cached_property
+from inspect import signature, unwrap
+from logging import Logger
+from numbers import Number
+from pathlib import PurePath
+from re import Pattern
+from types import BuiltinFunctionType, FunctionType, MappingProxyType, ModuleType
+from typing import Any, Final, get_origin
+from uuid import UUID
+
+import msgspec
+
+from .codec import field_names
+from .declare import Field, Method
+from .models import reader
+
+__all__ = ["check_class", "members_of"]
+
+#: Values of these types hold no state of an application.
+_CONSTANTS: Final = (
+    type(None), Number, str, bytes, range, date, time, timedelta, tzinfo, UUID, Enum, Pattern, PurePath, type,
+    FunctionType, BuiltinFunctionType, ModuleType, Logger,
+)  # fmt: skip
+#: The attribute in which ``ABCMeta`` keeps its caches.
+_ABC_CACHES: Final = "_abc_impl"
+
+
+def members_of(machine: type) -> dict[str, Any]:
+    """Return the attributes of a class, including inherited ones, without invoking descriptors."""
+    return {name: value for base in reversed(machine.__mro__) for name, value in vars(base).items()}
+
+
+def check_class(machine: type) -> None:
+    """Raise ``TypeError`` if the class or a base class has state that would not be replicated.
+
+    Raises ``NameError`` if an event refers to a class that is not defined yet.
+    """
+    members = members_of(machine)
+    # ``StateMachine`` is the last class that has the slot for the transaction.
+    root = [base for base in machine.__mro__ if "_transaction" in vars(base)][-1]
+    for base in machine.__mro__:
+        if base in (root, object):
+            continue
+        _check_construction(base)
+        for name, value in vars(base).items():
+            where = f"{base.__name__}.{name}"
+            for function in _functions_of(value):
+                _check_function(function, where)
+                if not isinstance(value, staticmethod | classmethod):
+                    _check_body(function, where, members)
+            is_special = name == _ABC_CACHES or (name.startswith("__") and name.endswith("__"))
+            if not is_special and not isinstance(members[name], Field):
+                _check_attribute(value, where)
+
+
+def _check_construction(base: type) -> None:
+    for name in ("__init__", "__new__"):
+        if name in vars(base):
+            raise TypeError(
+                f"{base.__name__} has an {name} (@dataclass generates an __init__ too), which a member "
+                "does not run: set initial values in the class, as in value: int = 0"
+            )
+    if vars(base).get("__slots__"):
+        raise TypeError(
+            f"{base.__name__} has __slots__, whose values would not be replicated: remove it, and declare "
+            "fields, as in value: int = 0"
+        )
+
+
+def _check_attribute(value: Any, where: str) -> None:
+    if isinstance(value, cached_property):
+        raise TypeError(f"{where} is a cached_property, whose value would not be replicated: use @property")
+    if not hasattr(type(value), "__get__") and not _is_constant(value):
+        kind = type(value).__name__ + "[...]" * isinstance(value, dict | list | set)
+        raise TypeError(
+            f"{where} is a mutable class variable and would not be replicated: annotate it without ClassVar, "
+            f"e.g. {where.partition('.')[2]}: {kind}, to make it part of the state. If it never changes, "
+            "use a tuple, a frozenset or a MappingProxyType, or move it out of the class"
+        )
+
+
+def _is_constant(value: Any) -> bool:
+    if isinstance(value, _CONSTANTS) or type(value) is object or get_origin(value) is not None:
+        return True
+    if isinstance(value, tuple | frozenset):
+        return all(map(_is_constant, value))
+    if isinstance(value, MappingProxyType):
+        return all(map(_is_constant, value.values()))
+    return _is_frozen(type(value)) and all(
+        _is_constant(getattr(value, one)) for one in field_names(value) or ()
+    )
+
+
+def _is_frozen(kind: Any) -> bool:
+    options = getattr(kind, "__struct_config__", None) or getattr(kind, "__dataclass_params__", None)
+    return bool(options.frozen if options else getattr(kind, "model_config", {}).get("frozen"))
+
+
+def _functions_of(value: Any) -> Iterator[Any]:
+    """Yield the functions behind an attribute of a class."""
+    if isinstance(value, Method):
+        yield value.function
+    elif isinstance(value, property):
+        yield from filter(None, (value.fget, value.fset))
+    elif isinstance(value, staticmethod | classmethod):
+        # A static method cannot read the state, so it may have a cache.
+        yield unwrap(value.__func__)
+    elif isinstance(value, FunctionType) or hasattr(type(value), "cache_info"):
+        yield value
+
+
+def _check_function(function: Any, where: str) -> None:
+    if hasattr(unwrap(function, stop=lambda one: hasattr(one, "cache_info")), "cache_info"):
+        raise TypeError(
+            f"{where} has a cache, which would not be replicated and would outlive changes of the state: "
+            "remove it, or cache a function outside the class that does not take self"
+        )
+    for one in signature(function).parameters.values() if isinstance(function, FunctionType) else ():
+        if one.default is not one.empty and not _is_constant(one.default):
+            raise TypeError(
+                f"{where}: the default of {one.name} is mutable, so the calls on one member would share it: "
+                f"write {one.name}: ... | None = None"
+            )
+
+
+def _check_body(function: Any, where: str, members: Mapping[str, Any]) -> None:
+    """Check ``self.name = ...`` and ``self.emit(Name(...))``. What this misses fails the command later."""
+    function = unwrap(function)
+    if not isinstance(function, FunctionType) or not function.__code__.co_argcount:
+        return
+    this = function.__code__.co_varnames[0]
+    steps = [one for one in dis.get_instructions(function) if one.opname != "EXTENDED_ARG"]
+    for load, first, second in zip(steps, steps[1:], steps[2:], strict=False):
+        # Since Python 3.13, one instruction can load two variables.
+        loaded = load.argval[-1:] if isinstance(load.argval, tuple) else (load.argval,)
+        if not ("LOAD_FAST" in load.opname or load.opname == "LOAD_DEREF") or loaded != (this,):
+            continue
+        if first.opname == "STORE_ATTR":
+            _check_assignment(first.argval, where, members)
+        elif (first.opname, second.opname) == ("COPY", "LOAD_ATTR"):  # as in self.name += 1
+            _check_assignment(second.argval, where, members)
+        elif first.argval == "emit" and second.opname == "LOAD_GLOBAL":
+            _check_event(function.__globals__.get(second.argval), where)
+
+
+def _check_assignment(name: str, where: str, members: Mapping[str, Any]) -> None:
+    is_descriptor = hasattr(type(members.get(name)), "__get__")  # such as a field or a property
+    if not is_descriptor and (name.startswith("_") or name in members):
+        raise TypeError(
+            f"{where} assigns self.{name}, which is not a field and would not be replicated: declare it in "
+            f"the class, {name}: ... = ..., or use a local variable"
+        )
+
+
+def _check_event(kind: Any, where: str) -> None:
+    if isinstance(kind, type):
+        try:
+            reader(msgspec.json.Decoder, kind)
+        except TypeError as problem:
+            raise TypeError(f"{where}: the event {kind.__name__} cannot be sent as JSON: {problem}") from None
