@@ -47,9 +47,7 @@ class Codec:
         self._validate = reader(msgspec.msgpack.Decoder, kind, validate=True) if has_models(kind) else None
         #: Whether the type has a class whose instances accept attributes that are not fields.
         self._has_open_records = any(
-            isinstance(one, types.DataclassType | types.StructType)
-            and one.cls.__dictoffset__
-            and not hasattr(one.cls, "model_fields")  # Pydantic rejects them
+            isinstance(one, types.DataclassType | types.StructType) and one.cls.__dictoffset__
             for one in type_parts(kind)
         )
         #: The type itself if it is a primitive that needs no check; otherwise None.
@@ -169,7 +167,8 @@ def _lost_attribute(value: Any, decoded: Any) -> str:
         if name not in vars(decoded):
             return name
         ours, theirs = vars(value)[name], vars(decoded)[name]
-        if type(ours).__eq__ is not object.__eq__ and ours != theirs:  # a helper object equals only itself
+        # An instance of a class without ``__eq__``, such as a lock, equals only itself.
+        if any("__eq__" in vars(one) for one in type(ours).__mro__[:-1]) and ours != theirs:
             return name
     return ""
 

@@ -83,6 +83,10 @@ def reader(decoder: Any, kind: Any, *, validate: bool = False) -> Callable[[Any]
     for one in walk(type_info(kind)):
         if isinstance(one, types.CustomType) and one.cls is not object:
             raise TypeError(_unsupported(one.cls))
+        if isinstance(one, types.DataclassType) and hasattr(one.cls, "__attrs_attrs__"):
+            for field in one.fields:
+                if field.name.startswith("_"):  # msgspec does not encode it
+                    raise TypeError(f"{one.cls.__name__}.{field.name} would be lost: make it public")
     if not has_models(kind):
         return decoder(kind).decode  # type: ignore[no-any-return]
     wire = _WireTypes(validate)
@@ -160,6 +164,12 @@ class _Attribute(NamedTuple):
     factory: Any = msgspec.NODEFAULT
     encode_name: str | None = None
 
+    def as_field(self) -> Any:
+        """Return the declaration of this field in a Struct."""
+        if self.factory is msgspec.NODEFAULT:
+            return msgspec.field(default=self.default, name=self.encode_name)
+        return msgspec.field(default_factory=self.factory, name=self.encode_name)
+
 
 def _attributes(cls: Any) -> list[_Attribute]:
     if is_model(cls):
@@ -171,10 +181,9 @@ def _attributes(cls: Any) -> list[_Attribute]:
         ]
     hints, found = get_type_hints(cls, include_extras=True), []
     for one in fields(cls):
-        given = (
-            msgspec.NODEFAULT if part is MISSING else part for part in (one.default, one.default_factory)
-        )
-        found.append(_Attribute(one.name, hints[one.name], *given))
+        default = msgspec.NODEFAULT if one.default is MISSING else one.default
+        factory = msgspec.NODEFAULT if one.default_factory is MISSING else one.default_factory
+        found.append(_Attribute(one.name, hints[one.name], default, factory))
     return found
 
 
@@ -227,6 +236,10 @@ class _WireTypes:
     def of(self, kind: Any, model: Any = None) -> Any:
         """Return the wire type of an annotation. ``model`` is the model whose field has it, if any."""
         origin, arguments = get_origin(kind), get_args(kind)
+        if kind is sys.modules["pydantic"].JsonValue:
+            return Any
+        if origin is Literal and model is not None and isinstance(arguments[0], Enum):
+            return type(arguments[0])  # msgspec has no such literals; the model checks the value
         if origin is None and _aliased(kind):
             return self.of(_aliased(kind), model)
         if origin is Annotated:
@@ -277,14 +290,7 @@ class _WireTypes:
                 else _Attribute(*one[:2], msgspec.UNSET)
                 for one in attributes
             ]
-        declared = [
-            (
-                one.name,
-                Any,
-                msgspec.field(default=one.default, default_factory=one.factory, name=one.encode_name),
-            )  # type: ignore[call-overload]
-            for one in attributes
-        ]
+        declared = [(one.name, Any, one.as_field()) for one in attributes]
         struct = msgspec.defstruct(cls.__name__, declared, kw_only=True, frozen=True, **options)
         self._structs[cls, tag_field] = struct
         self.origins[struct] = _Origin(cls, tag)
@@ -350,7 +356,7 @@ def _validated(cls: Any, values: dict[str, Any]) -> Any:
 
 
 def _constructed(cls: Any, values: dict[str, Any]) -> Any:
-    """Return an instance without validation. Only an ordinary ``__post_init__`` runs, as in msgspec."""
+    """Return an instance without validation. Only ``__post_init__`` runs, as in msgspec."""
     if issubclass(cls, msgspec.Struct):
         return cls(**values)
     instance = object.__new__(cls)
@@ -365,6 +371,6 @@ def _constructed(cls: Any, values: dict[str, Any]) -> Any:
         return instance
     for name, value in values.items():
         object.__setattr__(instance, name, value)
-    if hasattr(instance, "__post_init__") and not is_model(cls):
+    if hasattr(instance, "__post_init__"):
         instance.__post_init__()
     return instance

@@ -11,6 +11,7 @@ from enum import Enum
 from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
 from uuid import UUID, uuid4
 
+import attrs
 import msgspec
 import pydantic
 import pytest
@@ -124,6 +125,7 @@ def test_model_round_trips_through_a_timer_in_a_unit_test() -> None:
 
 @pytest.mark.parametrize(("name", "value", "output"), [
     ("count", 0, "Order.count: Input should be greater than 0"),
+    ("_note", "x", "would lose the attribute _note"),
     ("count", "2", "does not have its declared type"),
     ("item", "Tea", "'Tea', which a validator changes to 'tea'"),
 ])  # fmt: skip
@@ -193,6 +195,11 @@ class Page(BaseModel, Generic[T]):
     items: list[T]
 
 
+class Small(BaseModel):
+    size: Literal[Size.SMALL] = Size.SMALL
+    notes: pydantic.JsonValue = None
+
+
 class Tagged(msgspec.Struct, tag=True, rename="camel", array_like=True):
     the_card: Card
 
@@ -200,6 +207,7 @@ class Tagged(msgspec.Struct, tag=True, rename="camel", array_like=True):
 @pytest.mark.parametrize(("kind", "value"), [
     (dict[str, list[Seat]], {"a": [Seat(1)]}),
     (frozenset[Point], frozenset({Point(at=(1, Decimal("2.0")))})),
+    (Small, Small(notes={"a": [1]})),
     (Page[Card], Page[Card](items=[Card(number="1")])),
     (list[Annotated[Card | Cash, Field(discriminator="kind")]], [Cash(), Card(number="1")]),
     (tuple[Tagged, Parcel], (Tagged(Card(number="1")), Parcel(Cash()))),
@@ -245,6 +253,7 @@ def a_model(kind: Any, **config: Any) -> Any:
     (a_model(pydantic.HttpUrl), "the type HttpUrl is not supported: use numbers, str"),
     (pydantic.RootModel[int], "declare the type of its root"),
     (Card | Doubled, r"Card \| Doubled needs a discriminator"),
+    (attrs.make_class("Hidden", ["_seen"]), r"Hidden\._seen would be lost"),
     (Pair, "the model Card cannot be in a NamedTuple"),
     (pydantic.PositiveInt, "only in a model"),
 ])  # fmt: skip
