@@ -72,7 +72,7 @@ nav:
       - Synchronous client: sync-client.md
       - Replicated state machines: state-machines.md
       - Sessions, timers and events: state-machine-features.md
-      - Inspection, metrics and backups: state-machine-operations.md
+      - Inspection, maintenance, metrics and backups: state-machine-operations.md
       - Embed a member: embed.md
       - Examples:
           - Overview: examples/README.md

@@ -225,6 +225,16 @@ _MAKE: Final[Mapping[str, _Make]] = {
         limit=rng.randrange(3),
         after=rng.choice(("", "1", "1.5/61")),
     ),
+    "/tercetpb.Machines/Export": lambda aim, rng: machines_pb2.ExportRequest(
+        machine=_machine_call(aim, rng).machine
+    ),
+    "/tercetpb.Machines/Manage": lambda aim, rng: machines_pb2.ManageRequest(
+        kind=rng.choice(machines_pb2.ManageRequest.Kind.values()),
+        id=rng.randrange(3),
+        machine="imported",
+        schema=b"\x92\x01\x80",  # version 1, no fields
+        rows=[machines_pb2.MachineRow(key=aim.key, value=b"fuzz")],
+    ),
     "/tercetpb.Machines/List": lambda aim, rng: machines_pb2.ListMachinesRequest(),
     "/tercetpb.Machines/ResetTime": lambda aim, rng: machines_pb2.ResetTimeRequest(),
     "/grpc.health.v1.Health/Check": lambda aim, rng: health_pb2.HealthCheckRequest(service=aim.user),

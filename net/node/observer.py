@@ -12,6 +12,7 @@ from tercet.core.command import HEADER, ApplyResult, Command
 from tercet.core.machine import Machine, command_of
 from tercet.core.raft.types import Entry, EntryKind
 
+from ..statemachine.operations import OPERATIONS_MARK, logged_changes
 from ..telemetry.admin_log import ADMIN_COMMANDS, AdminLog
 from ..telemetry.metrics import Histogram, histogram_of
 from ..world import World
@@ -30,6 +31,7 @@ _OPERATIONS: Final = {
 _CONF_CHANGE: Final = EntryKind.CONF_CHANGE
 _AS_USER: Final = int(Command.AS_USER)
 _PUT: Final = int(Command.PUT)
+_MACHINE_WRITES: Final = int(Command.MACHINE_WRITES)
 
 
 class ApplyObserver:
@@ -53,6 +55,9 @@ class ApplyObserver:
         durations.observe(self._now() - started)
         if success and kind in ADMIN_COMMANDS:
             self._admin_log.record(entry.index, data, machine.alarms)
+        elif success and data[0] == _MACHINE_WRITES and OPERATIONS_MARK in data:
+            for message, fields in logged_changes(data[HEADER.size :]):
+                self._probe.log("info", message, **fields, index=entry.index)
 
     def on_puts(self, count: int, seconds: float) -> None:
         """Record ``count`` successful puts that took ``seconds`` together."""

@@ -49,6 +49,8 @@ def check_classes(definitions: Sequence[Definition], machine: Machine, log: Iter
         is_writes = entry.kind != EntryKind.CONF_CHANGE and entry.data[:1] == bytes([Command.MACHINE_WRITES])
         if is_writes and entry.index > machine.applied_index and SCHEMAS.encode() in entry.data:
             writes = decode_writes(entry.data[HEADER.size :])
+            for name in writes.groups[SCHEMAS].delete if SCHEMAS in writes.groups else ():
+                schemas.pop(name.decode(), None)
             schemas |= stored_schemas({name: group.put for name, group in writes.groups.items()})
     for one in definitions:
         if one.name in schemas and (problem := one.problem_with(schemas[one.name])):

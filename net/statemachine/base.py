@@ -17,6 +17,7 @@ from typing import Any, ClassVar, ParamSpec, Self, TypeVar
 from .class_checks import members_of
 from .declare import Field, Method, is_in_call
 from .definition import Definition, UnresolvedType, definition_of
+from .layout import MACHINE_NAME
 from .standalone import Standalone
 from .transaction import Transaction
 
@@ -28,7 +29,6 @@ E = TypeVar("E")
 _EMPTY: dict[str, Callable[[], Any]] = {"dict": dict, "list": list, "set": set, "Table": lambda: None}
 _CONTAINER = re.compile(r"(?:<class ')?(?:[\w.]+\.(?=Table))?(dict|list|set|Table)\b")
 _CLASS_VARIABLE = re.compile(r"(?:ForwardRef\()?'?(?:\w+\.)?ClassVar\b")
-_NAME = re.compile(r"[a-z][a-z0-9_-]{0,99}")
 
 
 class _MachineClass(ABCMeta):
@@ -96,7 +96,7 @@ class StateMachine(metaclass=_MachineClass):
         super().__init_subclass__(**rest)
         cls.machine_name = name or re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "_", cls.__name__).strip("_").lower()
         cls.machine_version = version
-        if not _NAME.fullmatch(cls.machine_name):
+        if not MACHINE_NAME.fullmatch(cls.machine_name):
             raise ValueError(f"{cls.machine_name!r} is not a valid state machine name: use a-z, 0-9, - and _")
         if not 1 <= version < 1 << 31:
             raise ValueError(f"{cls.__name__}: version must be a positive integer, got {version!r}")

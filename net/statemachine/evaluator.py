@@ -14,7 +14,8 @@ from typing import Final
 import msgspec
 
 from tercet.core.machine_rows import MachineRows, Writes
-from tercet.core.rpc_errors import NO_SPACE, Status
+from tercet.core.rpc_errors import NO_SPACE, RpcRejected, Status
+from tercet.core.wire.proto.machines_pb2 import ManageRequest
 
 from ..world import Interrupted
 from .call_log import CallLog, Job, unknown_method
@@ -23,6 +24,7 @@ from .codec import encode
 from .definition import RESULT_BYTES_MAX, Definition
 from .errors import RESPONSE_FULL, Failure
 from .layout import EVENTS, TIME, TIMERS, PendingRows, Time, TimerQueue, Write, stored_time
+from .lifecycle import Lifecycle
 from .requests import Action, Calls, Request
 from .schema import stored_schemas
 from .sessions import Sessions
@@ -77,7 +79,8 @@ class Batch(msgspec.Struct):
 class Evaluator:
     """The state of a leader: the rows ``applied``, plus the writes of the entries that it has evaluated.
 
-    If one of those entries does not take effect, the leader must replace the evaluator.
+    If one of those entries does not take effect, the leader must replace the evaluator. It must also do so,
+    once they are applied, if ``lifecycle.has_changed_schemas``.
 
     Args:
         writes_max: The bytes that one call may write.
@@ -96,6 +99,7 @@ class Evaluator:
         self._clock = clock
         self._rows = PendingRows(applied.groups)
         self._large_fields: set[tuple[str, bytes]] = set()  # for which the log has a warning
+        self.lifecycle = Lifecycle(self._rows)
         self._sessions: Sessions | None = None
         self._timers: dict[str, TimerQueue] = {}
         self._overdue: dict[str, set[str]] = {}  # timers that the previous leader may have started
@@ -118,6 +122,8 @@ class Evaluator:
         if self.next_timer is not None and self.next_timer <= batch.time.elapsed:
             for name in sorted(self._served):
                 yield from self._fire_timers(batch, name)
+        if self.lifecycle.has_work:
+            self.lifecycle.advance()
         for progress in batch.requests:
             batch.started += 1
             yield from self._serve(batch, progress, sessions)
@@ -152,6 +158,8 @@ class Evaluator:
         else:
             self.schemas[definition.name] = definition.schema
             self._served.add(definition.name)
+            if stored is None:
+                self.lifecycle.record_initial_state(definition.name)
             self.next_timer = 0.0
 
     def _timers_of(self, machine: str) -> TimerQueue:
@@ -195,6 +203,8 @@ class Evaluator:
         request, outcomes = progress.request, progress.outcomes
         if request.action == Action.OPEN_SESSION:
             sessions.open(request.user.name, request.groups[0].session, self.time.elapsed)
+        elif request.action == Action.MANAGE:
+            outcomes.append([self._manage(batch, request)])
         elif request.action == Action.RESET_TIME:
             self.time = Time(self.time.elapsed, max(0.0, self.time.elapsed - batch.wall))
         else:
@@ -209,6 +219,17 @@ class Evaluator:
                     ):
                         return
         progress.is_complete = True
+
+    def _manage(self, batch: Batch, request: Request) -> bytes | Failure:
+        # The later requests were admitted while their state machine, which may now be gone, was served.
+        batch.close()
+        message = ManageRequest.FromString(request.message)
+        try:
+            response = self.lifecycle.serve(message, request.user.name, batch.room, self.time.shift)
+        except RpcRejected as error:
+            batch.exceeds_quota |= error is NO_SPACE
+            return Failure(error.code, error.message)
+        return response.SerializeToString()
 
     def _run_calls(self, batch: Batch, progress: Progress, calls: Calls, sessions: Sessions) -> Job:
         user, outcomes, scope = progress.request.user.name, progress.outcomes[-1], self._scope(calls.machine)

@@ -19,6 +19,7 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 
 from .codec import encode
 from .layout import EVENTS, SCHEMAS, TIMERS, Event, Timer, event_key, stored_time
+from .operations import require_stored
 from .preview import preview, preview_json, shorten
 from .schema import TABLE, Schema
 from .table_keys import decode_key
@@ -76,12 +77,11 @@ def inspect(groups: _Groups, request: rpc.InspectRequest) -> Steps[rpc.InspectRe
     """Return the response to an ``Inspect`` request. ``groups`` must not change between the steps.
 
     Raises:
-        RpcRejected: NOT_FOUND for an unknown state machine or field, or INVALID_ARGUMENT.
+        RpcRejected: NOT_FOUND for an unknown state machine or field, INVALID_ARGUMENT, or the error of
+            an unfinished import, renaming or deletion.
     """
-    machine, schemas = request.machine, groups.get(SCHEMAS, _EMPTY)
-    if machine.encode() not in schemas:
-        raise _not_found(f"no state machine {machine[:100]!r} is active", sorted(map(bytes.decode, schemas)))
-    schema = msgspec.msgpack.decode(schemas[machine.encode()], type=Schema)
+    machine = request.machine
+    schema = msgspec.msgpack.decode(require_stored(groups, machine), type=Schema)
     timers, events = groups.get(machine + TIMERS, _EMPTY), groups.get(machine + EVENTS, _EMPTY)
     response = rpc.InspectResponse(version=schema.version, timer_count=len(timers), event_count=len(events))
     limit = min(request.limit or LIMIT_DEFAULT, LIMIT_MAX)

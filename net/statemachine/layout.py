@@ -8,6 +8,9 @@
 | `NAME/events` | its number in 8 bytes   | [number, class name, JSON]                   |
 | `*schemas`    | NAME                    | the active ``schema.Schema``                 |
 | `*sessions`   | see ``sessions``        |                                              |
+| `*operations` | NAME                    | ``operations.Operation``                     |
+| `*completed`  | empty                   | the IDs of the last completed operations     |
+| `*initial`    | NAME                    | a digest of its rows when it was created     |
 | `*time`       | empty                   | ``Time``                                     |
 
 Nothing here needs the class of a state machine.
@@ -15,6 +18,7 @@ Nothing here needs the class of a state machine.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from hashlib import blake2b
 from typing import Final, TypeAlias
@@ -25,9 +29,13 @@ from tercet.core.lease.deadlines import Deadlines
 from tercet.core.machine_rows import Group, GroupWrites
 
 __all__ = [
+    "COMPLETED",
     "EVENTS",
     "EVENTS_MAX",
     "EVENT_BYTES_MAX",
+    "INITIAL",
+    "MACHINE_NAME",
+    "OPERATIONS",
     "SCHEMAS",
     "SESSIONS",
     "TIME",
@@ -47,6 +55,9 @@ __all__ = [
 ]  # fmt: skip
 
 SCHEMAS, SESSIONS, TIME = "*schemas", "*sessions", "*time"
+OPERATIONS, COMPLETED, INITIAL = "*operations", "*completed", "*initial"
+#: A name has no "." or "/", so the name of a group shows to which state machine it belongs.
+MACHINE_NAME: Final = re.compile(r"[a-z][a-z0-9_-]{0,99}")
 #: These follow the name of a state machine.
 TIMERS, EVENTS = "/timers", "/events"
 #: The number of events that a state machine retains, and the size of one as JSON.

@@ -24,7 +24,7 @@ from typing import Any, Final
 
 import msgspec
 
-__all__ = ["CUT", "PREVIEW_BYTES", "preview", "preview_json", "shorten"]
+__all__ = ["CUT", "PREVIEW_BYTES", "complete_json", "preview", "preview_json", "shorten"]
 
 #: Stands where the rest of a value is omitted.
 CUT: Final = "...(cut)"
@@ -49,13 +49,18 @@ _FORMATS: Final[dict[int, tuple[str, int, int]]] = {
 }
 
 
-def preview(data: bytes | msgspec.Raw) -> tuple[str, bool]:
+def preview(data: bytes | msgspec.Raw, budget: int = PREVIEW_BYTES) -> tuple[str, bool]:
     """Return valid JSON for any input, and whether a part is omitted. Malformed input is omitted entirely."""
-    reader = _Reader(memoryview(data))
+    reader = _Reader(memoryview(data), budget)
     try:
         return msgspec.json.encode(reader.read(_DEPTH_MAX)).decode(), reader.is_cut
     except (LookupError, msgspec.DecodeError):
         return json.dumps(CUT), True
+
+
+def complete_json(data: bytes) -> str:
+    """Like ``preview``, but without a limit on the size or the work."""
+    return preview(data, (len(data) + 1) * (_ELEMENT_BYTES + 1))[0]
 
 
 def preview_json(text: str) -> tuple[str, bool]:
@@ -70,10 +75,10 @@ def shorten(text: str) -> str:
 
 
 class _Reader:
-    def __init__(self, data: memoryview) -> None:
+    def __init__(self, data: memoryview, budget: int) -> None:
         self._data = data
         self._offset = 0
-        self._budget = PREVIEW_BYTES
+        self._budget = budget
         self.is_cut = False
 
     def read(self, depth: int) -> Any:

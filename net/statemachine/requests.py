@@ -27,6 +27,7 @@ class Action(IntEnum):
     CALL = 0
     OPEN_SESSION = 1  # its only ``Calls`` names a method and the ID of the new session
     RESET_TIME = 2
+    MANAGE = 3  # its ``message`` is a ``ManageRequest``, and its only outcome a ``ManageResponse``
 
 
 class Calls(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -48,6 +49,7 @@ class Request(msgspec.Struct, frozen=True, array_like=True, gc=False):
     size: int  # an estimate of its memory, in bytes
     is_retry: bool = False  # an earlier attempt got no response
     action: Action = Action.CALL
+    message: bytes = b""
 
 
 class Response(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -752,6 +752,216 @@ class MethodInfo(_message.Message):
 Global___MethodInfo: _TypeAlias = MethodInfo  # noqa: Y015
 
 @_typing.final
+class MachineRow(_message.Message):
+    """A stored row of a state machine."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    group: _builtins.str
+    """what follows the name of the state machine: "", ".FIELD", "/timers", ..."""
+    key: _builtins.bytes
+    value: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        group: _builtins.str = ...,
+        key: _builtins.bytes = ...,
+        value: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "key", b"key", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MachineRow: _TypeAlias = MachineRow  # noqa: Y015
+
+@_typing.final
+class ExportRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MACHINE_FIELD_NUMBER: _builtins.int
+    machine: _builtins.str
+    def __init__(
+        self,
+        *,
+        machine: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["machine", b"machine"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExportRequest: _TypeAlias = ExportRequest  # noqa: Y015
+
+@_typing.final
+class ExportResponse(_message.Message):
+    """The first response has no rows, and the others have only rows."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SCHEMA_FIELD_NUMBER: _builtins.int
+    ROW_COUNT_FIELD_NUMBER: _builtins.int
+    TIME_SHIFT_FIELD_NUMBER: _builtins.int
+    ROWS_FIELD_NUMBER: _builtins.int
+    schema: _builtins.bytes
+    row_count: _builtins.int
+    time_shift: _builtins.float
+    """the seconds by which ResetTime has set the time back"""
+    @_builtins.property
+    def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___MachineRow]: ...
+    def __init__(
+        self,
+        *,
+        schema: _builtins.bytes = ...,
+        row_count: _builtins.int = ...,
+        time_shift: _builtins.float = ...,
+        rows: _abc.Iterable[Global___MachineRow] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["row_count", b"row_count", "rows", b"rows", "schema", b"schema", "time_shift", b"time_shift"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExportResponse: _TypeAlias = ExportResponse  # noqa: Y015
+
+@_typing.final
+class ManageRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Kind:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _KindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[ManageRequest._Kind.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        UNSPECIFIED: ManageRequest._Kind.ValueType  # 0
+        IMPORT: ManageRequest._Kind.ValueType  # 1
+        RENAME: ManageRequest._Kind.ValueType  # 2
+        DELETE: ManageRequest._Kind.ValueType  # 3
+
+    class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
+    UNSPECIFIED: ManageRequest.Kind.ValueType  # 0
+    IMPORT: ManageRequest.Kind.ValueType  # 1
+    RENAME: ManageRequest.Kind.ValueType  # 2
+    DELETE: ManageRequest.Kind.ValueType  # 3
+
+    KIND_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    HAS_STARTED_FIELD_NUMBER: _builtins.int
+    MACHINE_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    REPLACE_FIELD_NUMBER: _builtins.int
+    SCHEMA_FIELD_NUMBER: _builtins.int
+    ROW_COUNT_FIELD_NUMBER: _builtins.int
+    TIME_SHIFT_FIELD_NUMBER: _builtins.int
+    CHECKSUM_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    ROWS_FIELD_NUMBER: _builtins.int
+    IS_LAST_FIELD_NUMBER: _builtins.int
+    kind: Global___ManageRequest.Kind.ValueType
+    id: _builtins.int
+    """random and not 0; the same in all requests of one operation"""
+    has_started: _builtins.bool
+    """an earlier request has succeeded, so this one must not start the operation again"""
+    machine: _builtins.str
+    """RENAME: the new name"""
+    source: _builtins.str
+    """RENAME: the old name"""
+    replace: _builtins.bool
+    """IMPORT and RENAME: first delete the data that "machine" has"""
+    schema: _builtins.bytes
+    """The other fields are for IMPORT. The request that starts it has no rows.
+    these three as in ExportResponse
+    """
+    row_count: _builtins.int
+    time_shift: _builtins.float
+    checksum: _builtins.str
+    """identifies the data: a new ID with the same checksum resumes an unfinished import"""
+    size: _builtins.int
+    """of all keys and values, in bytes"""
+    offset: _builtins.int
+    """the number of rows before "rows", which are ignored unless it equals rows_stored"""
+    is_last: _builtins.bool
+    """make the state available after these rows"""
+    @_builtins.property
+    def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___MachineRow]:
+        """at most 1,000"""
+
+    def __init__(
+        self,
+        *,
+        kind: Global___ManageRequest.Kind.ValueType = ...,
+        id: _builtins.int = ...,
+        has_started: _builtins.bool = ...,
+        machine: _builtins.str = ...,
+        source: _builtins.str = ...,
+        replace: _builtins.bool = ...,
+        schema: _builtins.bytes = ...,
+        row_count: _builtins.int = ...,
+        time_shift: _builtins.float = ...,
+        checksum: _builtins.str = ...,
+        size: _builtins.int = ...,
+        offset: _builtins.int = ...,
+        rows: _abc.Iterable[Global___MachineRow] | None = ...,
+        is_last: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "has_started", b"has_started", "id", b"id", "is_last", b"is_last", "kind", b"kind", "machine", b"machine", "offset", b"offset", "replace", b"replace", "row_count", b"row_count", "rows", b"rows", "schema", b"schema", "size", b"size", "source", b"source", "time_shift", b"time_shift"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ManageRequest: _TypeAlias = ManageRequest  # noqa: Y015
+
+@_typing.final
+class ManageResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    IS_DONE_FIELD_NUMBER: _builtins.int
+    IS_DELETING_FIELD_NUMBER: _builtins.int
+    ROWS_LEFT_FIELD_NUMBER: _builtins.int
+    ROWS_STORED_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    is_done: _builtins.bool
+    is_deleting: _builtins.bool
+    """the earlier rows of the name are being deleted, so an import must wait"""
+    rows_left: _builtins.int
+    """to delete or, afterwards, to move from the old name"""
+    rows_stored: _builtins.int
+    """imported or moved so far"""
+    @_builtins.property
+    def header(self) -> _rpc_pb2.ResponseHeader: ...
+    @_builtins.property
+    def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """the IDs of the members that have a class for the name"""
+
+    def __init__(
+        self,
+        *,
+        header: _rpc_pb2.ResponseHeader | None = ...,
+        is_done: _builtins.bool = ...,
+        is_deleting: _builtins.bool = ...,
+        rows_left: _builtins.int = ...,
+        rows_stored: _builtins.int = ...,
+        members: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "is_deleting", b"is_deleting", "is_done", b"is_done", "members", b"members", "rows_left", b"rows_left", "rows_stored", b"rows_stored"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ManageResponse: _TypeAlias = ManageResponse  # noqa: Y015
+
+@_typing.final
 class ResetTimeRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

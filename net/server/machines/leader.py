@@ -127,6 +127,7 @@ class Leader:
             self._time_row = groups[TIME][b""]
             self.rollout.clock.observe(stored_time(groups).elapsed, self._world.clock.monotonic())
             self.rollout.wake()
+            self.rollout.warn_about_missing_classes()
         if self._evaluator is None and self.rollout.clock.offset is not None:
             self._waker.wake()
 
@@ -160,6 +161,13 @@ class Leader:
             return None
         if self._in_flight >= ENTRIES_IN_FLIGHT or (node.alarms and self._has_alarm(rpc.CORRUPT)):
             return None
+        if self._evaluator is not None and self._evaluator.lifecycle.has_changed_schemas:
+            if self._in_flight:
+                return None
+            for pending in (*self._queue, *self._held):
+                if pending.evaluator is self._evaluator:  # its earlier entries have all taken effect
+                    pending.evaluator = None
+            self._evaluator = None
         if self._evaluator is None:
             limit, clock = node.limits.max_request_bytes, self._world.clock.monotonic
             self._evaluator = Evaluator(self._definitions, node.machine.custom, limit, clock)
@@ -172,6 +180,8 @@ class Leader:
         if self._held and self._world.clock.monotonic() >= self._held_until:
             self._queue.extend(self._held)
             self._held = []
+        if evaluator.lifecycle.has_work:
+            return True
         return bool(self._queue or self.rollout.activations) or self._seconds_to_timer(evaluator) <= 0
 
     def _seconds_to_timer(self, evaluator: Evaluator) -> float:
@@ -208,6 +218,8 @@ class Leader:
         denied = [one for one in admitted if one.error is not None]
         requests = [one for one in admitted if one.error is None] if denied else admitted
         schemas, ready, rollout.activations = evaluator.schemas, rollout.activations, []
+        if ready:
+            ready = [one for one in ready if one.name not in evaluator.lifecycle.operations]
         batch = Batch(
             time=rollout.clock.after(evaluator.time, now),
             wall=(rollout.clock.offset or 0.0) + now,
@@ -242,8 +254,13 @@ class Leader:
             self._reject(pending, rpc_errors.NOT_PROPOSED)
             return False
         pending.error = self._authorize(request) if self._node.machine.auth.enabled else None
+        if request.action == Action.MANAGE:
+            evaluator.lifecycle.deployed = self.rollout.deployed()
         for calls in () if pending.error else request.groups:
             if not evaluator.serves(calls.machine):
+                if operation := evaluator.lifecycle.operations.get(calls.machine):
+                    self._reject(pending, operation.rejection(calls.machine))
+                    return False
                 error = self.rollout.rejection(calls.machine, evaluator.schemas.get(calls.machine))
                 if error.code == Status.NOT_FOUND or now >= pending.arrived + WAIT_SECONDS:
                     self._reject(pending, error)
@@ -263,7 +280,7 @@ class Leader:
     def _authorize(self, request: Request) -> RpcError | None:
         """Require WRITE for a command and READ for a query. Either will do for a method that is not known."""
         auth, user = self._node.machine.auth, request.user
-        if request.action == Action.RESET_TIME:
+        if request.action in (Action.RESET_TIME, Action.MANAGE):
             return check_admin(auth, user)
         for calls in request.groups:
             definition = self._definitions.get(calls.machine)
@@ -309,5 +326,6 @@ class Leader:
                     if error == rpc_errors.STALE_WRITES
                     else error or rpc_errors.TIMEOUT,
                 )
-        if self._queue or error or evaluator.next_timer is not None or self.rollout.activations:
+        is_busy = evaluator.lifecycle.has_work or evaluator.lifecycle.has_changed_schemas
+        if self._queue or error or evaluator.next_timer is not None or self.rollout.activations or is_busy:
             self._waker.wake()

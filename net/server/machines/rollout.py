@@ -24,7 +24,9 @@ from ...parts import MemberParts
 from ...statemachine.clock import TOLERANCE_SECONDS, LeaderClock, agreed_offset
 from ...statemachine.definition import Definition
 from ...statemachine.errors import NOT_ANNOUNCED
-from ...statemachine.layout import SCHEMAS, stored_time
+from ...statemachine.layout import OPERATIONS, SCHEMAS, stored_time
+from ...statemachine.lifecycle import Deployed
+from ...statemachine.operations import stored_operations
 from ...statemachine.schema import Schema, stored_schemas
 from ...world import World
 
@@ -85,6 +87,7 @@ class Rollout:
         self._is_urgent = False
         self._transferred_at = -inf
         self._warnings: set[str] = set()  # those that still apply
+        self._seen: set[bytes] = set()  # the names of stored state machines
         self._waker = Waker()
         parts.peer_calls.register(_METHOD, self._announce)
 
@@ -101,11 +104,29 @@ class Rollout:
             self._waker.wake()
 
     def _should_poll(self) -> bool:
-        node = self._node
-        return (
-            bool(self._definitions or self._is_urgent or SCHEMAS in node.machine.custom.groups)
-            and node.is_leader
-        )
+        node, groups = self._node, self._node.machine.custom.groups
+        is_used = bool(self._definitions) or SCHEMAS in groups or OPERATIONS in groups
+        return (is_used or self._is_urgent) and node.is_leader
+
+    def deployed(self) -> dict[str, list[Deployed]]:
+        """Return the classes that the members have announced to this leader, by state machine."""
+        found: dict[str, list[Deployed]] = {}
+        for member_id, classes in sorted(self._classes.items()):
+            for name, one in classes.items():
+                found.setdefault(name, []).append(Deployed(member_id, one.schema, one.has_upgrade))
+        return found
+
+    def warn_about_missing_classes(self) -> None:
+        """Log once for each stored state machine whose class this member lacks."""
+        for key in self._node.machine.custom.groups.get(SCHEMAS, ()):
+            if key not in self._seen:
+                self._seen.add(key)
+                if (name := key.decode()) not in self._definitions:
+                    self._world.probe.log(
+                        "warn", "this member stores a state machine for which it has no class", machine=name,
+                        remedy=f"start it with --machine; if the class was renamed: tercetctl machine rename "
+                        f"{name} NEW; if the state is obsolete: tercetctl machine delete {name}",
+                    )  # fmt: skip
 
     def record_problem(self, machine: str, text: str) -> None:
         """Record that the activation of a class has failed. Other members then stop counting it."""
@@ -194,6 +215,8 @@ class Rollout:
         self._agree_on_time(voters, is_complete)
         active = stored_schemas(self._node.machine.custom.groups)
         targets = active | self._successors(voters, active)
+        for name in stored_operations(self._node.machine.custom.groups):
+            targets.pop(name, None)
         self.activations = [
             one
             for name, one in self._definitions.items()

@@ -30,6 +30,7 @@ from .kv import KvService
 from .leader_forwarding import LeaderCalls
 from .lease import LeaseService
 from .machine_events import MachineEventService
+from .machine_export import MachineExportService
 from .machine_inspect import MachineInspectService
 from .maintenance import MaintenanceService
 from .metrics import service_samples
@@ -98,6 +99,7 @@ class Services:
             self._machines,
             self._machine_events,
             MachineInspectService(),
+            MachineExportService(node),
             AuthService(node, authenticator, Passwords(world, config.bcrypt_cost), tokens, world.probe),
             ClusterService(world, node, peer_calls, leader, config),
             self._maintenance,

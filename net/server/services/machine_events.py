@@ -22,6 +22,7 @@ from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.node.node import Node
 from tercet.net.statemachine.layout import EVENTS, SCHEMAS, EventLog
+from tercet.net.statemachine.operations import unavailable
 from tercet.net.world import Clock
 
 from ..fanout import Fanout
@@ -53,6 +54,8 @@ class MachineEventService:
         await caller.require(partial(check_call, machine=request.machine, method="@events", kind=READ))
         groups = self._node.machine.custom.groups
         known = {*self._classes, *(name.decode() for name in groups.get(SCHEMAS, ()))}
+        if error := unavailable(groups, request.machine):
+            raise error
         if request.machine not in known:
             names = ", ".join(sorted(known)) or "none"
             text = f"unknown state machine {request.machine[:100]!r}; available: {names}"
@@ -86,6 +89,8 @@ def _log_of(machine: Machine, name: str) -> EventLog:
 
 
 def _read_events(request: rpc.EventsRequest, machine: Machine) -> Steps[Reply]:
+    if error := unavailable(machine.custom.groups, request.machine):  # an operation began during the wait
+        raise error
     log = _log_of(machine, request.machine)
     response = rpc.EventsResponse(first=log.first, last=log.last)
     for event in () if request.only_last else log.after(request.after):

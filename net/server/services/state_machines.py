@@ -28,6 +28,7 @@ from tercet.net.server.machines.queries import Queries
 from tercet.net.server.machines.router import Router
 from tercet.net.statemachine.definition import Definition
 from tercet.net.statemachine.errors import Failure
+from tercet.net.statemachine.operations import stored_operations
 from tercet.net.statemachine.requests import CALLS_MAX, Action, Calls, Done, Request, Response
 from tercet.net.statemachine.schema import Schema, stored_schemas
 from tercet.net.storage.quota import Quota
@@ -45,7 +46,7 @@ _OVERHEAD_BYTES: Final = 512  # of a queued request
 
 
 class MachineService:
-    """``tercetpb.Machines`` of one member, except ``Events`` and ``Inspect``."""
+    """``tercetpb.Machines`` of one member, except ``Events``, ``Export`` and ``Inspect``."""
 
     def __init__(
         self, world: World, parts: MemberParts, config: MemberConfig, responses: ResponseWriter,
@@ -146,6 +147,19 @@ class MachineService:
         """Set the replicated time back to the clocks of the members."""
         return Reply((await self._submit(caller, Action.RESET_TIME, [])).revision)
 
+    @unary("/tercetpb.Machines/Manage", access=Access.ADMIN)
+    async def manage(self, request: rpc.ManageRequest, caller: Caller) -> Reply:
+        """Start or continue an import, a renaming or a deletion (``statemachine.lifecycle``)."""
+        # Only the transport limits the size: a row that a call has written may fill a request by itself.
+        message = request.SerializeToString()
+        queued = Request(
+            caller.user, [], len(message) + _OVERHEAD_BYTES, action=Action.MANAGE, message=message
+        )
+        response: Response = await wait_for(partial(self._router.submit, queued, caller.call.deadline))
+        if isinstance(outcome := response.groups[0][0], Failure):
+            raise RpcRejected(Status(outcome.code), outcome.message)
+        return Reply(response.revision, [outcome])
+
     async def _submit(self, caller: Caller, action: Action, groups: list[Calls]) -> Response:
         request = self._request(caller.call, caller.user, groups, action=action)
         return await wait_for(partial(self._router.submit, request, caller.call.deadline))
@@ -154,7 +168,13 @@ class MachineService:
     async def list(self, request: Message, caller: Caller) -> rpc.ListMachinesResponse:
         """List the state machines that are active, and those whose classes this member has."""
         active = stored_schemas(self._node.machine.custom.groups)
-        machines = [self._describe(name, active.get(name)) for name in {**self._definitions, **active}]
+        operations = stored_operations(self._node.machine.custom.groups)
+        names = dict.fromkeys((*self._definitions, *active))
+        names |= {name: None for name, one in operations.items() if one.kind != "renamed"}
+        machines = [self._describe(name, active.get(name)) for name in names]
+        for one in machines:
+            if one.name in operations:
+                one.problem = operations[one.name].rejection(one.name).message
         return rpc.ListMachinesResponse(machines=machines)
 
     def _describe(self, name: str, active: Schema | None) -> rpc.MachineInfo:

@@ -105,7 +105,17 @@ _REQUESTS: dict[str, list[Message]] = {
 #: Need a login; tested with a state machine in tests/net/client/test_state_machines.py.
 _MACHINES = {
     f"tercetpb.Machines/{name}"
-    for name in ("Call", "CallMany", "List", "OpenSession", "Events", "Inspect", "ResetTime")
+    for name in (
+        "Call",
+        "CallMany",
+        "List",
+        "OpenSession",
+        "Events",
+        "Inspect",
+        "ResetTime",
+        "Export",
+        "Manage",
+    )
 }
 #: Open to anonymous callers: they reveal no key, value, user or role.
 _OPEN = {"etcdserverpb.Auth/AuthStatus", "etcdserverpb.Auth/Authenticate"}

@@ -14,7 +14,7 @@ from ..context import Context
 from ..output import write, write_error
 from ..printers.printer import unsupported
 
-__all__ = ["events", "reset_time", "show", "timers"]
+__all__ = ["events", "is_json", "reset_time", "show", "timers"]
 
 
 def show(context: Context) -> None:
@@ -83,14 +83,15 @@ def reset_time(context: Context) -> None:
     context.require(
         not context.arguments, "machine reset-time takes no arguments: all state machines share the time"
     )
-    is_json = _is_json(context)
+    as_json = is_json(context)
     call_once(
         context.settings(), "/tercetpb.Machines/ResetTime", rpc.ResetTimeRequest(), rpc.ResetTimeResponse
     )
-    write("{}\n" if is_json else "OK\n")
+    write("{}\n" if as_json else "OK\n")
 
 
-def _is_json(context: Context) -> bool:
+def is_json(context: Context) -> bool:
+    """Return whether ``-w json`` is given. Raises ``Failure`` for a format other than that or simple."""
     if context.printer.format not in ("simple", "json"):
         raise unsupported(context.printer.format)
     return context.printer.format == "json"
@@ -104,7 +105,7 @@ def _inspect(context: Context, **selection: Any) -> rpc.InspectResponse:
 
 
 def _print(context: Context, found: rpc.InspectResponse, document: dict[str, Any], lines: list[str]) -> None:
-    if _is_json(context):
+    if is_json(context):
         write(json.dumps({**document, "next": found.next}, separators=(",", ":")) + "\n")
         return
     write("".join(f"{line}\n" for line in lines))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tercet.net.flags.goflags.parser import Flag, text_flag
+from tercet.net.flags.goflags.parser import Flag, bool_flag, text_flag
 
 from .command import Command
 
@@ -14,13 +14,14 @@ _PAGING: Final = (
     text_flag("after", "continue after this token, which the previous page has printed"),
     Flag("limit", "int", 100, "maximum number of results, 1 to 1000"),
 )
+_REPLACE: Final = bool_flag("replace", "first delete the data that the target name already has")
 
 MACHINE: Final = Command(
     "machine <subcommand>",
-    "Inspects user state machines",
+    "Inspects and manages user state machines",
     long=(
-        "Inspects user state machines on any member, without running their code. This requires read\n"
-        "permission on the prefix machine/NAME/. Use -w json for scripts.\n\n"
+        "Inspects and manages user state machines on any member, without running their code. Inspecting\n"
+        "requires read permission on the prefix machine/NAME/. Use -w json for scripts.\n\n"
         "'tercetctl call' lists the state machines and calls their methods."
     ),
     children=(
@@ -44,6 +45,51 @@ MACHINE: Final = Command(
         Command(
             "events <name>", "Lists the retained events, newest first", "commands.machine:events",
             flags=_PAGING, one_argument=True, is_ours=True,
+        ),
+        Command(
+            "export <name> <file>",
+            "Saves one consistent and complete state to a file",
+            "commands.machine_lifecycle:export",
+            long=(
+                "Saves the fields, tables, timers, events and schema of a state machine as JSON Lines with\n"
+                "a checksum. Calls continue meanwhile. Requires the root role."
+            ),
+            is_ours=True,
+        ),
+        Command(
+            "import <file> [name]",
+            "Loads an exported state, by default under its exported name",
+            "commands.machine_lifecycle:import_",
+            long=(
+                "Verifies a file of 'machine export' and loads it. The state machine is unavailable until\n"
+                "the import ends. Run the command again to finish an interrupted import, or abandon it with\n"
+                "'machine delete'. Requires the root role."
+            ),
+            flags=(_REPLACE,),
+            is_ours=True,
+        ),
+        Command(
+            "rename <old> <new>",
+            "Gives a stored state a new name",
+            "commands.machine_lifecycle:rename",
+            long=(
+                "Gives a stored state a new name. It is unavailable meanwhile, and calls to the old name\n"
+                "fail from then on. Permissions are not changed. Requires the root role."
+            ),
+            flags=(_REPLACE,),
+            is_ours=True,
+        ),
+        Command(
+            "delete <name>",
+            "Deletes a stored state, or abandons an import",
+            "commands.machine_lifecycle:delete",
+            long=(
+                "Deletes the fields, tables, timers and events of a state machine, also in a full database.\n"
+                "If its class is still deployed, it starts again with its initial values.\n"
+                "Requires the root role."
+            ),
+            flags=(bool_flag("yes", "do not ask for confirmation"),),
+            is_ours=True,
         ),
         Command(
             "reset-time",

@@ -1,0 +1,289 @@
+"""``machine export``, ``import``, ``rename`` and ``delete``. These commands are Tercet extensions."""
+
+from __future__ import annotations
+
+import json
+import secrets
+import signal
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import BinaryIO, Final, TypeAlias
+
+from rich.console import Console
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
+
+from tercet.core.errors import TercetError
+from tercet.core.rpc_errors import TOO_MANY_REQUESTS, RpcError, Status
+from tercet.core.wire.proto import machines_pb2 as rpc
+from tercet.net.client.rpc.errors import ConnectionLost, NotProcessed, RequestTimedOut, Unreachable
+from tercet.net.statemachine.export_file import DamagedExport, ExportReader, ExportWriter
+from tercet.net.statemachine.lifecycle import ROWS_MAX, SUPERSEDED
+
+from ..blocking_client import BlockingClient
+from ..calls import report_error
+from ..connect import connect
+from ..context import Context
+from ..errors import BAD_ARGS, ERROR, INTERRUPTED, INVALID_INPUT, IO, Failure
+from ..files import PartFile, reason
+from ..output import write, write_error
+from ..settings import Settings
+from .machine import is_json
+
+__all__ = ["delete", "export", "import_", "rename"]
+
+#: For how long a command that has started repeats a failing request, for example during an election.
+RETRY_SECONDS: Final = 30.0
+_POLL_SECONDS: Final = 0.1
+_REQUEST_BYTES: Final = 256 << 10
+#: Every command calls this first, so that it gives up on an unreachable cluster after ``--command-timeout``.
+_LIST: Final = "/tercetpb.Machines/List"
+
+#: Shows the activity, and how many of how many rows are done.
+_Show: TypeAlias = Callable[[str, int, int], None]
+
+
+@contextmanager
+def _progress_bar() -> Iterator[_Show]:
+    """Draw a bar on standard error if that is a terminal. Meanwhile, SIGINT raises instead of exiting."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    columns = TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn()
+    is_terminal = sys.stderr is not None and sys.stderr.isatty()
+    with Progress(*columns, console=Console(stderr=True), transient=True, disable=not is_terminal) as bar:
+        task = bar.add_task("connecting", total=None)
+
+        def show(activity: str, done: int, total: int) -> None:
+            if activity != bar.tasks[0].description:
+                bar.reset(task, description=activity)
+            bar.update(task, completed=done, total=total)
+
+        try:
+            yield show
+        except* KeyboardInterrupt:
+            raise Failure(INTERRUPTED, "interrupted; nothing was changed") from None
+
+
+def _report(context: Context, document: dict[str, object], *lines: str) -> None:
+    write((json.dumps(document, separators=(",", ":")) if is_json(context) else "\n".join(lines)) + "\n")
+
+
+def _message(error: TercetError) -> str:
+    if isinstance(error, DamagedExport):
+        return str(error)
+    return error.message if isinstance(error, RpcError) else report_error(error)
+
+
+# ---- export
+
+
+def export(context: Context) -> None:
+    """Run ``machine export NAME FILE``."""
+    context.require(len(context.arguments) == 2, "machine export needs NAME and FILE")
+    name, path = context.arguments
+    is_json(context)
+    settings = context.settings()
+    with _progress_bar() as show:
+        rows = context.run(_export, settings, name, path, show)
+    _report(context, {"machine": name, "rows": rows}, f"Exported {name} to {path} (rows: {rows})")
+
+
+async def _export(settings: Settings, name: str, path: str, show: _Show) -> int:
+    file, writer = PartFile(path), ExportWriter(name)
+    try:
+        async with connect(settings) as client:
+            await client.call(_LIST, rpc.ListMachinesRequest(), bytes, idempotent=True)
+            call = (await client.connection()).start("/tercetpb.Machines/Export", client.metadata)
+            call.send(rpc.ExportRequest(machine=name).SerializeToString(), end=True)
+            while (message := await call.receive()) is not None:
+                file.write(writer.add(rpc.ExportResponse.FromString(message)))
+                show("exporting", writer.rows, writer.row_count or 0)
+        file.write(writer.finish())
+        file.finish()
+        return writer.rows
+    except TercetError as error:
+        advice = "" if writer.row_count is None else f"; {path} was not written: run the command again"
+        raise Failure(ERROR, _message(error) + advice) from None
+    finally:
+        file.close()
+
+
+# ---- operations on the leader
+
+
+class _Operation:
+    """Sends the requests of one operation. All of them are safe to repeat."""
+
+    def __init__(self, client: BlockingClient, request: rpc.ManageRequest, show: _Show) -> None:
+        self.request = request
+        self._client = client
+        self._show = show
+        self._totals: dict[str, int] = {}
+        request.id = secrets.randbits(64) | 1
+
+    def send(self) -> rpc.ManageResponse:
+        """Send ``request`` until it gets a response. Raises ``TercetError``."""
+        deadline = time.monotonic() + RETRY_SECONDS
+        while True:
+            try:
+                response = self._client.call("/tercetpb.Machines/Manage", self.request, rpc.ManageResponse)
+            except TercetError as error:
+                if not _is_transient(error) or time.monotonic() >= deadline:
+                    raise
+                time.sleep(_POLL_SECONDS)
+            else:
+                self.request.has_started = True
+                return response
+
+    def wait(self, *, until_done: bool) -> rpc.ManageResponse:
+        """Poll until the operation is done or, without ``until_done``, has deleted the earlier rows."""
+        while True:
+            response = self.send()
+            if response.is_done or not (until_done or response.is_deleting):
+                return response
+            activity = "deleting" if response.is_deleting else "renaming"
+            total = self._totals.setdefault(activity, response.rows_left + response.rows_stored)
+            self._show(activity, total - response.rows_left, total)
+            time.sleep(_POLL_SECONDS)
+
+
+def _is_transient(error: TercetError) -> bool:
+    if isinstance(error, RpcError):
+        return error.code in (Status.UNAVAILABLE, Status.DEADLINE_EXCEEDED) or error == TOO_MANY_REQUESTS
+    return isinstance(error, ConnectionLost | NotProcessed | RequestTimedOut | Unreachable)
+
+
+@contextmanager
+def _operation(
+    context: Context, request: rpc.ManageRequest, show: _Show, advice: str
+) -> Iterator[_Operation]:
+    """Yield an operation. If it may be left unfinished, the error ends with ``advice``."""
+    with BlockingClient(context.settings()) as client:
+        client.call(_LIST, rpc.ListMachinesRequest(), rpc.ListMachinesResponse)
+        try:
+            yield _Operation(client, request, show)
+        except TercetError as error:
+            text = _message(error)
+            is_open = (request.has_started or _is_transient(error)) and text != SUPERSEDED.message
+            ending = f"\n{advice}" if is_open else ""
+            raise Failure(ERROR, text + ending) from None
+        except KeyboardInterrupt:
+            raise Failure(INTERRUPTED, f"interrupted\n{advice}") from None
+
+
+def _class_note(name: str, response: rpc.ManageResponse) -> list[str]:
+    return [] if response.members else [f"No member has a class for {name} yet: deploy one with --machine."]
+
+
+def import_(context: Context) -> None:
+    """Run ``machine import FILE [NAME]``."""
+    context.require(len(context.arguments) in (1, 2), "machine import needs FILE [NAME]")
+    path = context.arguments[0]
+    is_json(context)
+    context.settings()  # may ask for a password, which must precede the bar
+    try:
+        with open(path, "rb") as file, _progress_bar() as show:
+            request = _verify(file, path, show)
+            name = request.machine = context.arguments[1] if context.arguments[1:] else request.machine
+            request.replace = context.flag("replace")
+            advice = (
+                f"If the import has started, {name} is unavailable. To finish it, run this command again. "
+                f"To abandon it: tercetctl machine delete {name}"
+            )
+            file.seek(0)
+            with _operation(context, request, show, advice) as operation:
+                response = _send_rows(operation, ExportReader(file), show)
+    except OSError as problem:
+        raise Failure(IO, f"read {path}: {reason(problem)}") from None
+    text = f"Imported {name} from {path} (rows: {request.row_count})"
+    _report(context, {"machine": name, "rows": request.row_count}, text, *_class_note(name, response))
+
+
+def _verify(file: BinaryIO, path: str, show: _Show) -> rpc.ManageRequest:
+    """Read the whole file, and return the request that starts its import."""
+    try:
+        reader, size = ExportReader(file), 0
+        for number, (_, key, value) in enumerate(reader.rows()):
+            size += len(key) + len(value)
+            if number % ROWS_MAX == 0:
+                show("verifying", number, reader.row_count)
+    except DamagedExport as problem:
+        raise Failure(INVALID_INPUT, f"cannot import {path}: {problem}. Nothing was changed") from None
+    return rpc.ManageRequest(
+        kind=rpc.ManageRequest.IMPORT, machine=reader.machine, schema=reader.schema, checksum=reader.checksum,
+        row_count=reader.row_count, size=size, time_shift=reader.time_shift,
+    )  # fmt: skip
+
+
+def _send_rows(operation: _Operation, reader: ExportReader, show: _Show) -> rpc.ManageResponse:
+    request, size = operation.request, 0
+    request.offset = stored = operation.wait(until_done=False).rows_stored
+    request.ClearField("schema")
+    for number, (group, key, value) in enumerate(reader.rows()):
+        if number < stored:
+            continue  # an interrupted command has sent this row
+        size += len(key) + len(value)
+        if request.rows and (len(request.rows) == ROWS_MAX or size > _REQUEST_BYTES):
+            request.offset, size = operation.send().rows_stored, len(key) + len(value)
+            del request.rows[:]
+            show("importing", number, request.row_count)
+        request.rows.add(group=group, key=key, value=value)
+    if reader.checksum != request.checksum:
+        raise DamagedExport("the file has changed during the import")
+    request.is_last = True
+    return operation.send()
+
+
+def rename(context: Context) -> None:
+    """Run ``machine rename OLD NEW``."""
+    context.require(len(context.arguments) == 2, "machine rename needs the OLD and the NEW name")
+    old, new = context.arguments
+    is_json(context)
+    context.settings()
+    request = rpc.ManageRequest(
+        kind=rpc.ManageRequest.RENAME, machine=new, source=old, replace=context.flag("replace")
+    )
+    advice = (
+        "If the renaming has started, the cluster finishes it by itself. Check with: "
+        f"tercetctl machine show {new}. To undo it afterwards: tercetctl machine rename {new} {old}"
+    )
+    with _progress_bar() as show, _operation(context, request, show, advice) as operation:
+        response = operation.wait(until_done=True)
+    _report(
+        context, {"machine": new, "former_name": old}, f"Renamed {old} to {new}", *_class_note(new, response),
+        f"Clients and subscribers must use the new name. Permissions on machine/{old}/ were not changed: "
+        f"grant them on machine/{new}/.",
+    )  # fmt: skip
+
+
+def delete(context: Context) -> None:
+    """Run ``machine delete NAME``."""
+    context.require(len(context.arguments) == 1, "machine delete needs NAME")
+    name = context.arguments[0]
+    is_json(context)
+    context.settings()
+    if not context.flag("yes"):
+        _confirm(name)
+    request = rpc.ManageRequest(kind=rpc.ManageRequest.DELETE, machine=name)
+    advice = (
+        "If the deletion has started, the cluster finishes it by itself. "
+        f"Check with: tercetctl machine show {name}"
+    )
+    with _progress_bar() as show, _operation(context, request, show, advice) as operation:
+        members = [f"{one:x}" for one in operation.wait(until_done=True).members]
+    lines = [f"Deleted {name}"]
+    if members:
+        lines.append(
+            f"Its class is still deployed on {', '.join(members)}. While a majority has it, {name} starts "
+            "again with its initial values. To remove it for good, restart those members without its "
+            "--machine flag, and delete it again."
+        )
+    _report(context, {"machine": name, "members_with_class": members}, *lines)
+
+
+def _confirm(name: str) -> None:
+    if sys.stdin is None or not sys.stdin.isatty():
+        raise Failure(BAD_ARGS, f"deleting {name} cannot be undone: confirm it with --yes")
+    write_error(f"This deletes all fields, timers and events of {name} for good. Type its name to confirm: ")
+    if sys.stdin.readline().strip() != name:
+        raise Failure(INTERRUPTED, "nothing was deleted")

@@ -1,0 +1,71 @@
+"""The ``Export`` RPC: all rows of a user state machine at one log index, from any member."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from functools import partial
+from typing import Final
+
+import trio
+
+from tercet.core.machine_rows import Group
+from tercet.core.rpc_errors import TOO_MANY_REQUESTS
+from tercet.core.wire.proto import machines_pb2 as rpc
+from tercet.net.node.future import wait_for
+from tercet.net.node.node import Node
+from tercet.net.statemachine.layout import stored_time
+from tercet.net.statemachine.operations import groups_of, require_stored
+
+from .caller import StreamCaller
+from .declare import Access, server_stream
+
+__all__ = ["MachineExportService", "export_messages"]
+
+#: Concurrent exports. Each keeps the old version of the rows that change meanwhile.
+EXPORTS_MAX: Final = 4
+_MESSAGE_ROWS: Final = 1000
+_MESSAGE_BYTES: Final = 256 << 10
+
+
+class MachineExportService:
+    """``tercetpb.Machines/Export`` of one member."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._exports = 0
+
+    @server_stream("/tercetpb.Machines/Export", access=Access.ADMIN)
+    async def export(self, request: rpc.ExportRequest, caller: StreamCaller) -> None:
+        """Stream a linearizable snapshot of the rows, as fast as the client reads it."""
+        await wait_for(partial(self._node.read_index, deadline=None))
+        caller.recheck()
+        if self._exports >= EXPORTS_MAX:
+            raise TOO_MANY_REQUESTS.with_traceback(None)
+        self._exports += 1
+        try:
+            for message in export_messages(self._node.machine.custom.groups, request.machine):
+                await caller.send(message.SerializeToString())
+                await trio.lowlevel.checkpoint()
+        finally:
+            self._exports -= 1
+
+
+def export_messages(groups: Mapping[str, Group], machine: str) -> Iterator[rpc.ExportResponse]:
+    """Yield the schema and then the rows. Raises ``RpcRejected`` if the state machine is not available."""
+    names = groups_of(machine, groups)
+    yield rpc.ExportResponse(
+        schema=require_stored(groups, machine),
+        row_count=sum(len(groups[name]) for name in names),
+        time_shift=stored_time(groups).shift,
+    )
+    message, size = rpc.ExportResponse(), 0
+    for name in names:
+        suffix = name.removeprefix(machine)
+        for key, value in groups[name].items():
+            message.rows.add(group=suffix, key=key, value=value)
+            size += len(key) + len(value)
+            if len(message.rows) == _MESSAGE_ROWS or size >= _MESSAGE_BYTES:
+                yield message
+                message, size = rpc.ExportResponse(), 0
+    if message.rows:
+        yield message

@@ -1,0 +1,109 @@
+"""The stored record of an import, a renaming or a deletion (``lifecycle``), which any member can read.
+
+While a name has an ``Operation``, it has no active schema and no class is activated for it. Calls, timers and
+readers all require the schema, so none of them sees the rows that the operation has left so far.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final, Literal
+
+import msgspec
+
+from tercet.core.machine_rows import Group, decode_writes
+from tercet.core.rpc_errors import RpcRejected, Status
+
+from .layout import OPERATIONS, SCHEMAS
+
+__all__ = [
+    "OPERATIONS_MARK", "Operation", "groups_of", "logged_changes", "require_stored", "stored_operations",
+    "unavailable",
+]  # fmt: skip
+
+#: Occurs in every entry that starts or ends an operation.
+OPERATIONS_MARK: Final = OPERATIONS.encode()
+
+
+class Operation(msgspec.Struct, frozen=True, array_like=True):
+    """What is happening to a name. "renamed" marks the former name of a state, and never ends by itself."""
+
+    kind: Literal["import", "rename", "renamed", "delete"]
+    id: int  # chosen by the client
+    user: str  # who has requested it; "": auth was disabled
+    other: str = ""  # rename: the former name; renamed: the new name
+    schema: bytes = b""  # import, rename: the row that becomes the active schema at the end
+    checksum: str = ""  # import: identifies the file
+    is_deleting: bool = False  # the earlier rows of this name are still being deleted
+
+    def rejection(self, machine: str) -> RpcRejected:
+        """Return the error for a request that needs the state machine."""
+        if self.kind == "renamed":
+            return RpcRejected(
+                Status.NOT_FOUND,
+                f"the state machine {machine} was renamed to {self.other}: use that name. To start a new "
+                f"state machine with the old name: tercetctl machine delete {machine}",
+            )
+        if self.kind == "import":
+            text = (
+                f"is being imported. If tercetctl has stopped, finish with 'tercetctl machine import FILE "
+                f"{machine}' and the same file, or abandon it with 'tercetctl machine delete {machine}'"
+            )
+        else:
+            action = "being deleted" if self.kind == "delete" else f"receiving the state of {self.other}"
+            text = f"is {action}. The cluster finishes this by itself: try again later"
+        return RpcRejected(Status.FAILED_PRECONDITION, f"the state machine {machine} {text}")
+
+
+_decode: Final = msgspec.msgpack.Decoder(Operation).decode
+
+
+def stored_operations(groups: Mapping[str, Group]) -> dict[str, Operation]:
+    """Return the operation of each name that has one."""
+    rows = groups.get(OPERATIONS)
+    return {name.decode(): _decode(data) for name, data in rows.items()} if rows else {}
+
+
+def unavailable(groups: Mapping[str, Group], machine: str) -> RpcRejected | None:
+    """Return the error for a name that has an operation; None if it has none."""
+    rows = groups.get(OPERATIONS)
+    data = rows.get(machine.encode()) if rows else None
+    return None if data is None else _decode(data).rejection(machine)
+
+
+def require_stored(groups: Mapping[str, Group], machine: str) -> bytes:
+    """Return the row of the active schema. Raises ``RpcRejected`` with the reason if there is none."""
+    schemas: Mapping[bytes, bytes] = groups.get(SCHEMAS) or {}
+    if (row := schemas.get(machine.encode())) is not None:
+        return row
+    names = ", ".join(sorted(map(bytes.decode, schemas))) or "none"
+    raise unavailable(groups, machine) or RpcRejected(
+        Status.NOT_FOUND, f"no state machine {machine[:100]!r} is active; available: {names}"
+    )
+
+
+def groups_of(machine: str, names: Iterable[str]) -> list[str]:
+    """Return those of the groups ``names`` that belong to a state machine, sorted."""
+    prefixes = f"{machine}.", f"{machine}/"
+    return sorted(name for name in names if name == machine or name.startswith(prefixes))
+
+
+def logged_changes(payload: bytes) -> Iterator[tuple[str, dict[str, object]]]:
+    """Yield the message and the fields of each log line for an applied ``MACHINE_WRITES`` entry."""
+    writes = decode_writes(payload).groups.get(OPERATIONS)
+    if writes is None:
+        return
+    for name, data in writes.put.items():
+        operation = _decode(data)
+        fields: dict[str, object] = {"machine": name.decode()}
+        if operation.user:
+            fields["requested-by"] = operation.user
+        if operation.is_deleting:
+            yield "deleting a state machine", fields
+        elif operation.kind == "import":
+            yield "importing a state machine", {**fields, "sha256": operation.checksum}
+        elif operation.kind == "rename":
+            yield "renaming a state machine", {**fields, "former-name": operation.other}
+    for name in writes.delete:
+        if name not in writes.put:
+            yield "finished deleting, importing or renaming a state machine", {"machine": name.decode()}
