@@ -363,7 +363,7 @@ class Machine:
         return b"", ()
 
     def _machine_writes(self, payload: bytes) -> Handled:
-        return self.custom.apply(payload, self.applied_term, self.auth.active_revision)
+        return self.custom.apply(payload, self.applied_term, self.auth.active_revision, self.store.latest)
 
     def _v2_write(self, payload: bytes) -> Handled:
         """Apply a v2 write. The waiting request reads its result from the store's newest event."""

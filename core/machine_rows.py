@@ -6,6 +6,7 @@ neither the class nor the Python version of the leader. Redis (since 7.0) and Co
 
 Writes are valid only for the state from which they were computed. An entry therefore names that state: the
 entry before it, its term, and the revision of the permissions. If any of them differs, it has no effect.
+Nor has it if a lock was lost on which one of its commands depends (``Fence``).
 
 A group that has been published in ``MachineRows.groups`` never changes: an entry writes to a copy, which
 shares most nodes with it (``core.group``). Any thread can therefore read one while entries are applied.
@@ -21,12 +22,13 @@ import msgspec
 from .command import Handled
 from .group import Group
 from .mvcc.incremental import Pace, Steps, finish
-from .mvcc.record import Delta
+from .mvcc.record import Delta, Record
 from .rpc_errors import STALE_WRITES, undecodable
 
 __all__ = [
     "BUCKET",
     "KEY_BYTES_MAX",
+    "Fence",
     "Group",
     "GroupWrites",
     "MachineRows",
@@ -56,13 +58,30 @@ class GroupWrites(msgspec.Struct, array_like=True, gc=False):
     put: dict[_Key, bytes] = {}
 
 
-class Writes(msgspec.Struct, frozen=True, array_like=True):
+class Fence(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The key of a lock, as its holder has created it."""
+
+    key: bytes
+    create_revision: int
+    lease: int
+
+    def holds(self, latest: Callable[[bytes], Record | None]) -> bool:
+        """Return whether the lock is held. ``latest`` is ``Store.latest``."""
+        record = latest(self.key)
+        return record is not None and (record.create_revision, record.lease) == (
+            self.create_revision,
+            self.lease,
+        )
+
+
+class Writes(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The payload of a ``MACHINE_WRITES`` entry."""
 
     position: Position
     previous: Position
     auth_revision: int  # at which the calls were authorized; 0: auth was disabled
     groups: dict[str, GroupWrites]
+    fences: list[Fence] = []
 
 
 _DECODER: Final = msgspec.msgpack.Decoder(Writes)
@@ -104,14 +123,20 @@ class MachineRows:
         # A deposed leader forwards its unsent proposals to its successor, which appends them in a later term.
         return writes.position[0] == term and writes.previous == self.last
 
-    def apply(self, payload: bytes, term: int, auth_revision: int) -> Handled:
+    def apply(
+        self, payload: bytes, term: int, auth_revision: int, latest: Callable[[bytes], Record | None]
+    ) -> Handled:
         """Apply an entry of ``term``. A large one takes steps, and readers see no change before the last.
+
+        ``latest`` is ``Store.latest``.
 
         Raises:
             RpcError: STALE_WRITES, or the payload is malformed. Nothing has changed.
         """
         writes = decode_writes(payload)
         if not self.follows(writes, term) or writes.auth_revision != auth_revision:
+            raise STALE_WRITES.with_traceback(None)
+        if writes.fences and not all(one.holds(latest) for one in writes.fences):
             raise STALE_WRITES.with_traceback(None)
         writes.groups[_LAST] = GroupWrites(put={b"": msgspec.msgpack.encode(writes.position)})
         steps = self._apply(writes)

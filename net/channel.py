@@ -7,6 +7,7 @@ accept. Data that would overflow the buffer is rejected, and the caller drops it
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -17,7 +18,7 @@ from .world import Connection
 if TYPE_CHECKING:  # clients also use channels and should not import the peer protocol
     from tercet.core.wire.peer import Frame, FrameDecoder
 
-__all__ = ["PENDING_BYTES_MAX", "Channel", "Identity", "read_frames", "until_error"]
+__all__ = ["PENDING_BYTES_MAX", "RESPONSE_CHANNEL", "Channel", "Identity", "read_frames", "until_error"]
 
 RECEIVE_BYTES: Final = 256 << 10
 #: Bytes buffered per connection before further messages are dropped: a full window of appends and the
@@ -44,6 +45,11 @@ class Channel:
         self._pending_bytes = 0
         self._sending = False
         self._more = trio.Event()
+
+    @property
+    def pending_bytes(self) -> int:
+        """The bytes that were accepted, but not yet passed to the connection."""
+        return self._pending_bytes
 
     def send(self, data: bytes) -> bool:
         """Accept all of ``data`` without blocking, or return False if the buffer is full.
@@ -80,6 +86,10 @@ class Channel:
                 await self.connection.send_all(data)
                 self._pending_bytes -= len(data)
             self._sending = False
+
+
+#: In the handler of a peer call: the channel that will carry its response.
+RESPONSE_CHANNEL: Final[ContextVar[Channel]] = ContextVar("response_channel")
 
 
 async def read_frames(connection: Connection, decoder: FrameDecoder) -> list[Frame]:

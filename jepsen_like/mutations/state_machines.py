@@ -65,10 +65,17 @@ def _known_if_applied(self: Sessions, name: str, calls: Calls) -> dict[int, byte
 
 async def _send_without_session(
     self: CommandSender, command: tuple[str, str], arguments: str, number: int, sequence: int,
-    deadline: float, unknown_outcome: TercetError | None,
+    deadline: float, unknown_outcome: TercetError | None, options: Any,
 ) -> Any:  # fmt: skip
     return await _send(
-        self, command, arguments, 0 if unknown_outcome else number, sequence, deadline, unknown_outcome
+        self,
+        command,
+        arguments,
+        0 if unknown_outcome else number,
+        sequence,
+        deadline,
+        unknown_outcome,
+        options,
     )
 
 

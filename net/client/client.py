@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, AnyStr, ParamSpec, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, AnyStr, ParamSpec, TypeVar, TypeVarTuple, cast, overload
 
 import trio
 
@@ -23,7 +23,7 @@ from .recipes.queue import Queue
 from .recipes.registry import Registry
 from .rpc.client import RpcClient
 from .rpc.values import Compare, Member, Put, Status
-from .state_machines import Subscription, call_machine
+from .state_machines import NamedSubscription, Subscription, call_machine
 from .transaction import Transaction, run_transaction
 from .txn_builder import TxnOp, TxnResult, run_txn
 from .values import KeyValue, Listing
@@ -31,7 +31,7 @@ from .watch import WatchStream
 
 if TYPE_CHECKING:
     from tercet.net.statemachine.base import StateMachine
-    from tercet.net.statemachine.declare import Method
+    from tercet.net.statemachine.declare import ByPosition, Method
 
     from .bridges.asyncio_bridge import AsyncioScope
 
@@ -39,6 +39,7 @@ __all__ = ["Client"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
+Ts = TypeVarTuple("Ts")
 Result = TypeVar("Result")
 
 
@@ -47,7 +48,8 @@ class Client:
 
     Any number of tasks may share a client. Keys and values are ``str`` or ``bytes``, and results have the
     same type as the key that was passed in. Reads are linearizable: a read observes every write acknowledged
-    before it started.
+    before it started. With ``serializable=True``, the connected member responds from its own state instead.
+    That needs no quorum, but the result may be stale, and older than that of an earlier read.
 
     A failed request raises ``Rejected`` if it had no effect, and ``OutcomeUnknown`` if a write may have been
     applied or may still be applied.
@@ -162,14 +164,14 @@ class Client:
             raise Conflict(f"{decode(put.key)!r} is not at revision {if_revision}; read it again and retry")
         return revision
 
-    async def get(self, key: AnyStr) -> AnyStr | None:
+    async def get(self, key: AnyStr, *, serializable: bool = False) -> AnyStr | None:
         """Return the value of a key, or None if the key does not exist."""
-        found = await self.entry(key)
+        found = await self.entry(key, serializable=serializable)
         return None if found is None else found.value
 
-    async def entry(self, key: AnyStr) -> KeyValue[AnyStr] | None:
+    async def entry(self, key: AnyStr, *, serializable: bool = False) -> KeyValue[AnyStr] | None:
         """Return a key's value with its revisions, version and lease, or None if the key does not exist."""
-        rows = await self.range(key)
+        rows = await self.range(key, serializable=serializable)
         return rows[0] if rows else None
 
     async def range(
@@ -180,6 +182,7 @@ class Client:
         limit: int = 0,
         revision: int = 0,
         after: AnyStr | None = None,
+        serializable: bool = False,
     ) -> Listing[AnyStr]:
         """Read one key, or all keys with a prefix.
 
@@ -190,6 +193,7 @@ class Client:
             revision: Read the keys as of this revision; 0: the latest revision.
             after: With ``prefix``, skip the keys up to and including this one. To read the next page, pass
                 the last key and the ``revision`` of the previous page.
+            serializable: Read the connected member's own state, which needs no quorum but may be stale.
 
         Returns:
             The keys and their values, sorted by key.
@@ -197,21 +201,24 @@ class Client:
         Raises:
             Rejected: ``revision`` has been compacted or is in the future.
         """
-        return await read_range(self._client, key, prefix, limit, revision, after)
+        return await read_range(self._client, key, prefix, limit, revision, after, serializable)
 
-    def pages(self, *, prefix: AnyStr, size: int = 1000, revision: int = 0) -> Pages[AnyStr]:
+    def pages(
+        self, *, prefix: AnyStr, size: int = 1000, revision: int = 0, serializable: bool = False
+    ) -> Pages[AnyStr]:
         """Read all keys with a prefix in pages, all at one revision.
 
         Args:
             prefix: Read all keys that start with this; "" selects every key.
             size: The maximum number of keys in a page, >= 1.
             revision: Read the keys as of this revision; 0: the latest one when the first page is read.
+            serializable: Read the connected member's own state, which needs no quorum but may be stale.
 
         Returns:
             An async iterator over at least one ``Listing``, in key order. It raises ``Rejected`` if the
             revision is compacted before the last page. After another error or a cancellation, it can resume.
         """
-        return Pages(self._client, prefix, size, revision)
+        return Pages(self._client, prefix, size, revision, serializable)
 
     async def delete(
         self, key: AnyStr | None = None, *, prefix: AnyStr | None = None, idempotent: bool = False
@@ -418,13 +425,29 @@ class Client:
         """Return the status of the connected member, including its leader. This needs no quorum."""
         return await self._client.status()
 
+    # A ParamSpec cannot be combined with more keyword parameters. In a call with an option, a type checker
+    # therefore checks positional arguments, but not named ones.
+    # fmt: off
     @overload
-    async def call(self, method: Method[P, R], *args: P.args, **kwargs: P.kwargs) -> R: ...
-
+    async def call(self, method: Method[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
     @overload
-    async def call(self, method: str, *args: Any, **kwargs: Any) -> Any: ...
-
-    async def call(self, method: Method[..., Any] | str, *args: Any, **kwargs: Any) -> Any:
+    async def call(
+        self, method: ByPosition[*Ts, R], /, *args: *Ts, held: LockHandle | None = None,
+        idempotency_key: str | None = None, serializable: bool = False,
+    ) -> R: ...
+    @overload
+    async def call(self, method: Method[..., R], /, *, held: LockHandle | None, **kwargs: Any) -> R: ...
+    @overload
+    async def call(self, method: Method[..., R], /, *, idempotency_key: str | None, **kwargs: Any) -> R: ...
+    @overload
+    async def call(self, method: Method[..., R], /, *, serializable: bool, **kwargs: Any) -> R: ...
+    @overload
+    async def call(self, method: str, /, *args: Any, **kwargs: Any) -> Any: ...
+    # fmt: on
+    async def call(
+        self, method: Any, /, *args: Any, held: LockHandle | None = None, idempotency_key: str | None = None,
+        serializable: bool = False, **kwargs: Any,
+    ) -> Any:  # fmt: skip
         """Call a method of a user-defined state machine, as in ``await db.call(Counter.add, 3)``.
 
         A command is applied exactly once: the client retries it across lost connections and leader changes
@@ -433,6 +456,12 @@ class Client:
         Args:
             method: A command or query of the class, or its name, such as ``"counter.add"``.
             args: The method's positional arguments.
+            held: For a command: apply it only if this lock, leadership or job is still held.
+            idempotency_key: For a command: 1 to 256 bytes that identify it, such as the ID of a request. For
+                24 hours, a call of this user with the same key gets the stored result or ``Rejected``, and
+                applies nothing. None: every call is a new command.
+            serializable: For a query: read the connected member's own state, which needs no quorum but may
+                be stale.
             kwargs: The method's keyword arguments.
 
         Returns:
@@ -441,27 +470,56 @@ class Client:
         Raises:
             Rejected: The call is invalid or was not sent, or the method raised ``Rejected``. A subclass keeps
                 its class and attributes. The state is unchanged.
+            Conflict: ``held`` was lost. The state is unchanged.
             StateMachineError: The method raised another exception. The state is unchanged.
             OutcomeUnknown: No attempt got a response in time. The command is applied at most once.
+            SessionExpired: The command has run before, but its outcome is no longer stored.
             TypeError: An argument would reach the method as another value. Nothing was sent.
         """
-        return await call_machine(self._client, method, args, kwargs)
+        return await call_machine(
+            self._client,
+            method,
+            args,
+            kwargs,
+            held=held,
+            idempotency_key=idempotency_key,
+            serializable=serializable,
+        )
 
+    # fmt: off
+    @overload
     def subscribe(
-        self, machine: type[StateMachine] | str, kind: type[R], /, *others: type[R], since: int | None = None
-    ) -> Subscription[R]:
+        self, machine: type[StateMachine] | str, kind: type[R], /, *others: type[R],
+        since: int | None = None,
+    ) -> Subscription[R]: ...
+    @overload
+    def subscribe(
+        self, machine: type[StateMachine] | str, kind: type[R], /, *others: type[R], name: str,
+        since: int | None = None, ttl: int = 5,
+    ) -> NamedSubscription[R]: ...
+    # fmt: on
+    def subscribe(
+        self, machine: type[StateMachine] | str, kind: type[R], /, *others: type[R], name: str | None = None,
+        since: int | None = None, ttl: int = 5,
+    ) -> Subscription[R]:  # fmt: skip
         """Subscribe to the events that the commands of a state machine emit.
 
         Args:
             machine: The class of the state machine, or its name.
             kind: The class of the events to deliver.
             others: More such classes. Events of other classes are skipped.
-            since: Deliver the events after this number; 0: all events. None: only future events.
+            name: Store the position in the cluster under this name; see ``NamedSubscription``. It has 1 to 64
+                letters, digits and the characters ``_.-``. None: the cluster stores nothing.
+            since: Deliver the events after this number; 0: all events. None: only future events. With
+                ``name``, it applies only to a new subscription, and None means all retained events.
+            ttl: With ``name``: seconds until the next consumer takes over if this one dies or is cut off.
 
         Returns:
-            An async iterator of ``(number, event)``, without gaps or duplicates. It raises ``EventsLost`` if
-            it falls behind the latest 10,000 events.
+            An async iterator of ``(number, event)``, without gaps or duplicates. Without ``name``, it raises
+            ``EventsLost`` if it falls behind the latest 10,000 events.
         """
+        if name is not None:
+            return NamedSubscription(self._client, machine, (kind, *others), since, name, ttl)
         return Subscription(self._client, machine, (kind, *others), since)
 
     def leadership(self) -> LeadershipChanges:

@@ -18,6 +18,7 @@ async def read_range(
     limit: int,
     revision: int,
     after: AnyStr | None,
+    serializable: bool,
 ) -> Listing[AnyStr]:
     """Read one page; see ``Client.range``."""
     (start, end), read = span_of(key, prefix)
@@ -27,7 +28,7 @@ async def read_range(
         if prefix is None:
             raise TypeError("after=... continues a listing: pass prefix=... instead of a key")
         start = max(start, encode(after) + b"\0")
-    found = await client.get(start, range_end=end, limit=limit, revision=revision)
+    found = await client.get(start, range_end=end, limit=limit, revision=revision, serializable=serializable)
     rows = tuple(key_value_of(row, read) for row in found.kvs)
     return Listing(rows, revision or found.header.revision, found.more)
 
@@ -35,12 +36,15 @@ async def read_range(
 class Pages(Generic[AnyStr]):
     """An async iterator over the pages of a prefix; see ``Client.pages``."""
 
-    def __init__(self, client: RpcClient, prefix: AnyStr, size: int, revision: int) -> None:
+    def __init__(
+        self, client: RpcClient, prefix: AnyStr, size: int, revision: int, serializable: bool
+    ) -> None:
         if size < 1:
             raise ValueError(f"size must be at least 1, got {size}")
         self._client = client
         self._prefix: AnyStr = prefix
         self._size = size
+        self._serializable = serializable
         self._revision = revision
         self._after: AnyStr | None = None
         self._more = True
@@ -51,7 +55,9 @@ class Pages(Generic[AnyStr]):
     async def __anext__(self) -> Listing[AnyStr]:
         if not self._more:
             raise StopAsyncIteration
-        page = await read_range(self._client, None, self._prefix, self._size, self._revision, self._after)
+        page = await read_range(
+            self._client, None, self._prefix, self._size, self._revision, self._after, self._serializable
+        )
         self._revision, self._more = page.revision, page.more
         self._after = page[-1].key if page else None
         return page

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from types import TracebackType
 from typing import Any, Final, Generic, Self, TypeVar
 
 import msgspec
@@ -15,39 +17,49 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.statemachine.arguments import arguments_to_json, encode_arguments, json_reader
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import Method
-from tercet.net.statemachine.errors import NOT_ANNOUNCED, error_of
+from tercet.net.statemachine.errors import NOT_ANNOUNCED, NOT_HELD, error_of
 from tercet.net.statemachine.models import reader
+from tercet.net.statemachine.subscriptions import check_name, method_of
 
+from .conflict import Conflict
+from .encoding import decode
+from .lease import check_ttl
 from .observe import is_transient
+from .recipes.mutex import LockHandle, WaitQueue
 from .rpc.client import RpcClient
 from .rpc.errors import Unreachable, rpc_error
 from .rpc.retry import RETRY_SECONDS
 
-__all__ = ["EVENTS", "EventsLost", "Subscription", "call_machine"]
+__all__ = ["EVENTS", "SUBSCRIPTION", "EventsLost", "NamedSubscription", "Subscription", "call_machine"]
 
 E = TypeVar("E")
 
 EVENTS: Final = "/tercetpb.Machines/Events"
+SUBSCRIPTION: Final = "/tercetpb.Machines/Subscription"
 
 
 async def call_machine(
-    client: RpcClient, method: Method[..., Any] | str, args: Sequence[Any], named: Mapping[str, Any]
-) -> Any:
+    client: RpcClient, method: Method[..., Any] | str, args: Sequence[Any], named: Mapping[str, Any], *,
+    held: LockHandle | None = None, idempotency_key: str | None = None, serializable: bool = False,
+) -> Any:  # fmt: skip
     """Call a method, given as an object or as ``machine.method``, and return its result.
 
     Raises ``Unreachable``, which callers can retry, while no majority has started with the class.
     """
     if not isinstance(method, Method) and not (isinstance(method, str) and "." in method):
         raise TypeError(f"expected a command or query such as Counter.add, or its name, got {method!r}")
+    options = None
+    if held is not None or idempotency_key is not None or serializable:
+        options = _options(held, idempotency_key, serializable)
     outcome: str | rpc.CallFailure
     try:
         if isinstance(method, Method):
             function = method.function
             arguments = encode_arguments(function, args, named)
             if method.is_query:
-                outcome = await client.commands.query((method.machine, method.name), arguments)
+                outcome = await client.commands.query((method.machine, method.name), arguments, options)
             else:
-                outcome = await client.commands.call((method.machine, method.name), arguments)
+                outcome = await client.commands.call((method.machine, method.name), arguments, options)
             if isinstance(outcome, str):
                 return json_reader(function, "return")(outcome)
             module = function.__module__
@@ -56,7 +68,10 @@ async def call_machine(
             if args and named:
                 raise TypeError(f"{method}: pass the arguments either all by name or all by position")
             arguments = arguments_to_json(named or args).decode()
-            outcome = await client.commands.call((name, method_name), arguments, batch=False)
+            if serializable:  # the cluster rejects a command with this option, so a retry needs no session
+                outcome = await client.commands.query((name, method_name), arguments, options)
+            else:
+                outcome = await client.commands.call((name, method_name), arguments, options, batch=False)
             if isinstance(outcome, str):
                 return msgspec.json.decode(outcome)
             module = ""
@@ -64,7 +79,27 @@ async def call_machine(
         if error.code == Status.FAILED_PRECONDITION and NOT_ANNOUNCED in error.message:
             raise Unreachable(error.message) from error
         raise
+    if held is not None and outcome.cause == rpc.CallFailure.NOT_HELD:
+        raise Conflict(f"{decode(held.key)!r} is no longer held at revision {held.revision}")
     raise error_of(outcome, module) or rpc_error(outcome.code, outcome.message)
+
+
+def _options(held: LockHandle | None, idempotency_key: str | None, serializable: bool) -> rpc.CallRequest:
+    if idempotency_key is not None and not isinstance(idempotency_key, str):
+        raise TypeError(f"idempotency_key must be a str, got {idempotency_key!r}")
+    if idempotency_key == "":
+        raise ValueError("idempotency_key must not be empty; pass None for a call without a key")
+    return rpc.CallRequest(
+        held=None if held is None else _held(held),
+        idempotency_key=idempotency_key or "",
+        serializable=serializable,
+    )
+
+
+def _held(held: LockHandle) -> rpc.Held:
+    if not hasattr(held, "revision"):
+        raise TypeError(f"held must be the handle of a lock, a leadership or a job, got {held!r}")
+    return rpc.Held(key=held.key, create_revision=held.revision, lease=held.lease.id)
 
 
 class EventsLost(Rejected):
@@ -196,3 +231,138 @@ class Subscription(Generic[E]):
             one for one in enumerate(response.events, after + 1) if one[1].type in self._decoders
         )
         self._after = after + len(response.events)
+
+
+class NamedSubscription(Subscription[E]):
+    """A subscription whose position the cluster stores. It has one consumer at a time.
+
+    ``Client.subscribe`` returns one for a ``name``. Entering ``async with`` waits for this consumer's turn.
+    Like the body of a lock, the body is cancelled and ``LeaseLost`` is raised if it loses its turn. The next
+    consumer gets every event that was not acknowledged, so each is delivered at least once.
+
+    Example::
+
+        from dataclasses import dataclass
+
+        @dataclass
+        class Sold:
+            item: str
+
+        class Shop(tercet.StateMachine):
+            @tercet.command
+            def buy(self, item: str) -> None:
+                self.emit(Sold(item))
+
+        async with tercet.member("n1", data_dir="n1.data", machines=[Shop]) as db:
+            await db.call(Shop.buy, "tea")
+            async with db.subscribe(Shop, Sold, name="receipts") as sales:
+                number, sale = await anext(sales)
+                print("sending a receipt for", sale.item)
+                await sales.acknowledge(number)
+    """
+
+    def __init__(
+        self, client: RpcClient, machine: type[StateMachine] | str, types: Sequence[type[E]],
+        since: int | None, name: str, ttl: int,
+    ) -> None:  # fmt: skip
+        super().__init__(client, machine, types, since)
+        check_name(name)
+        check_ttl(ttl)
+        self._name, self._since, self._ttl = name, since, ttl
+        self._after = None
+        self._held: LockHandle | None = None
+        self._turn: AbstractAsyncContextManager[None] | None = None
+        self._delivered = 0  # the number of the last delivered event
+        self._acknowledged = 0
+
+    async def __aenter__(self) -> Self:
+        """Wait until no other consumer is active, and continue at the stored position.
+
+        Raises:
+            Rejected: The state machine is unknown, a permission is missing, or a new subscription cannot
+                start at ``since``.
+        """
+        if self._turn is not None:
+            raise RuntimeError("this subscription is already open: call db.subscribe for another consumer")
+        self._turn = self._take_turn()
+        try:
+            await self._turn.__aenter__()
+        except BaseException:
+            self._turn = None
+            raise
+        return self
+
+    async def __aexit__(  # type: ignore[override]
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        turn, self._turn = self._turn, None
+        assert turn is not None
+        await turn.__aexit__(kind, error, trace)
+
+    @asynccontextmanager
+    async def _take_turn(self) -> AsyncIterator[None]:
+        lock = WaitQueue(self._client, f"machine/{self._machine}/{method_of(self._name)}")
+        async with lock.hold(b"", self._ttl, None) as held:
+            self._held = held
+            try:
+                position = await self._send(rpc.SubscriptionRequest.OPEN, self._since)
+                self._after = self._delivered = self._acknowledged = position
+                yield
+            finally:
+                self._held = None
+                self._fetched.clear()
+
+    async def __anext__(self) -> tuple[int, E]:
+        """Return the next event and its number. Raises as ``Subscription`` and as ``acknowledge``."""
+        self._require_turn().check()
+        self._delivered, event = await super().__anext__()
+        return self._delivered, event
+
+    async def acknowledge(self, number: int) -> None:
+        """Record that the events up to ``number`` are processed, so that no consumer gets them again.
+
+        It waits while the cluster is unreachable, until the consumer loses its turn.
+
+        Args:
+            number: The number of a delivered event.
+
+        Raises:
+            Conflict: This consumer has lost its turn. The next one may get these events again.
+            Rejected: The subscription was removed.
+            ValueError: That event has not been delivered.
+        """
+        self._require_turn()
+        if not 0 <= number <= self._delivered:
+            raise ValueError(
+                f"cannot acknowledge event {number}: the last delivered one is {self._delivered}"
+            )
+        self._acknowledged = await self._send(rpc.SubscriptionRequest.ACKNOWLEDGE, number)
+
+    async def _fetch(self) -> None:
+        # Events of other classes are never delivered, and would otherwise count as a backlog forever.
+        if self._delivered <= self._acknowledged < (self._after or 0):
+            self._acknowledged = await self._send(rpc.SubscriptionRequest.ACKNOWLEDGE, self._after)
+        await super()._fetch()
+
+    def _require_turn(self) -> LockHandle:
+        if self._held is None:
+            raise RuntimeError("use a named subscription inside `async with db.subscribe(...) as events:`")
+        return self._held
+
+    async def _send(self, action: rpc.SubscriptionRequest.Action.ValueType, position: int | None) -> int:
+        """Change the subscription, and return its stored position."""
+        held, read = self._require_turn(), rpc.SubscriptionResponse.FromString
+        request = rpc.SubscriptionRequest(
+            machine=self._machine, name=self._name, action=action, held=_held(held), position=position or 0,
+            from_oldest=position is None,
+        )  # fmt: skip
+        while True:
+            try:
+                return (await self._client.call(SUBSCRIPTION, request, read, idempotent=True)).position
+            except TercetError as error:
+                if isinstance(error, RpcRejected) and error.message == NOT_HELD.message:
+                    raise Conflict(f"this consumer of {self._name!r} has lost its turn") from None
+                if not is_transient(error) and NOT_ANNOUNCED not in str(error):
+                    raise
+            held.check()
+            await self._client.world.clock.sleep(RETRY_SECONDS)

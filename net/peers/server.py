@@ -40,7 +40,7 @@ from tercet.core.wire.peer import (
     encode,
 )
 
-from ..channel import PENDING_BYTES_MAX, Channel, Identity, read_frames, until_error
+from ..channel import PENDING_BYTES_MAX, RESPONSE_CHANNEL, Channel, Identity, read_frames, until_error
 from ..world import Connection, World
 from .pings import Pongs
 from .v2_stats import Traffic
@@ -300,6 +300,7 @@ class _Calls:
         self._nursery.start_soon(self._run, call)
 
     async def _run(self, call: Call) -> None:
+        RESPONSE_CHANNEL.set(self._channel)
         try:
             payload = await self._handler(call.method, call.payload)
             response = CallResponse(call.number, 0, "", payload)

@@ -6,14 +6,19 @@ import sys
 from collections.abc import Callable
 from copy import copy, deepcopy
 from functools import wraps
-from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
+from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction, signature
 from types import FrameType, MethodType
-from typing import Any, ClassVar, Concatenate, Generic, ParamSpec, TypeVar, overload
+from typing import Any, ClassVar, Concatenate, Generic, ParamSpec, Protocol, TypeVar, TypeVarTuple, overload
 
-__all__ = ["Field", "Method", "command", "is_in_call", "query"]
+__all__ = ["ByPosition", "Field", "Method", "command", "is_in_call", "query"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
+Ts = TypeVarTuple("Ts")
+Result = TypeVar("Result", covariant=True)
+
+#: The keyword arguments that ``Client.call`` does not pass on to the method.
+_CALL_OPTIONS = ("held", "idempotency_key", "serializable")
 
 
 class Method(Generic[P, R]):
@@ -30,6 +35,12 @@ class Method(Generic[P, R]):
                 f"{function.__qualname__}: a {kind} cannot be async or yield, because it must not block "
                 "other calls: write a plain def, and wait in the client"
             )
+        for name in signature(function).parameters:
+            if name in _CALL_OPTIONS:
+                raise TypeError(
+                    f"{function.__qualname__}: rename the parameter {name}, because db.call(..., {name}=...) "
+                    "is an option of the call and does not reach the method"
+                )
         self.function = function
         self.name = function.__name__
         self.machine = ""
@@ -59,6 +70,14 @@ class Method(Generic[P, R]):
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.machine}.{self.name}>"
+
+
+class ByPosition(Protocol[*Ts, Result]):
+    """For type checkers: a ``Method`` that can be called with the positional arguments ``Ts``."""
+
+    @property
+    def function(self) -> Callable[[Any, *Ts], Result]:
+        """The undecorated method."""
 
 
 class command(Method[P, R]):

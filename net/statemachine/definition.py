@@ -55,7 +55,15 @@ class Function:
                 )
             kind = hints.get(one.name, Any)
             fields.append((one.name, kind) if one.default is one.empty else (one.name, kind, one.default))
-        self._names = [one.name for one in names]
+        self.parameters = [one.name for one in names]
+        self.parameters_with_sets = {
+            one.name
+            for one in names
+            if any(
+                isinstance(part, types.SetType | types.FrozenSetType)
+                for part in type_parts(hints.get(one.name, Any))
+            )
+        }
         self._by_position = all(one.kind is not Parameter.KEYWORD_ONLY for one in names)
         in_order, by_name = (
             msgspec.defstruct(
@@ -127,9 +135,9 @@ class Function:
         """Describe the error in an argument list by parameter name; return "" if it is not a list."""
         try:
             given = msgspec.json.decode(arguments, type=list[msgspec.Raw])
-            if len(given) > len(self._names):
-                return f"got {len(given)} arguments, at most {len(self._names)} expected"
-            self._by_name(to_json(dict(zip(self._names, given, strict=False))))
+            if len(given) > len(self.parameters):
+                return f"got {len(given)} arguments, at most {len(self.parameters)} expected"
+            self._by_name(to_json(dict(zip(self.parameters, given, strict=False))))
         except msgspec.ValidationError as problem:
             return str(problem)
         except (msgspec.DecodeError, RecursionError):

@@ -19,8 +19,8 @@ from tercet.core.rpc_errors import RpcError, RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 
 __all__ = [
-    "NOT_ANNOUNCED", "RESPONSE_FULL", "Failure", "InvalidCall", "Outcomes", "StateMachineError", "describe",
-    "error_of", "unexpected",
+    "NOT_ANNOUNCED", "NOT_HELD", "RESPONSE_FULL", "Failure", "InvalidCall", "Outcomes", "StateMachineError",
+    "describe", "error_of", "size_of", "unexpected",
 ]  # fmt: skip
 
 #: Part of the rejection of a call that may succeed once more members have started.
@@ -81,6 +81,15 @@ class Failure(msgspec.Struct, frozen=True, array_like=True):
 
 #: The JSON result or the failure of each call of a group.
 Outcomes: TypeAlias = list[bytes | Failure]
+#: The failure of a call whose lock was lost.
+NOT_HELD: Final = Failure(Status.FAILED_PRECONDITION, "the lock is no longer held", rpc.CallFailure.NOT_HELD)
+
+
+def size_of(outcome: bytes | Failure) -> int:
+    """Return about how many bytes an outcome takes in a response."""
+    if isinstance(outcome, bytes):
+        return len(outcome)
+    return len(outcome.message.encode()) + len(outcome.exception.encode())
 
 
 def unexpected(message: str) -> Failure:

@@ -7,13 +7,13 @@ outcome. The job may run in another thread while the member goes on, so it touch
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from math import inf
 from typing import Final
 
 import msgspec
 
-from tercet.core.machine_rows import MachineRows, Writes
+from tercet.core.machine_rows import Fence, MachineRows, Writes
 from tercet.core.rpc_errors import NO_SPACE, RpcRejected, Status
 from tercet.core.wire.proto.machines_pb2 import ManageRequest
 
@@ -21,13 +21,15 @@ from ..world import Interrupted
 from .call_log import CallLog, Job, unknown_method
 from .clock import TOLERANCE_SECONDS
 from .codec import encode
-from .definition import RESULT_BYTES_MAX, Definition
-from .errors import RESPONSE_FULL, Failure
+from .definition import RESULT_BYTES_MAX, Definition, Function
+from .errors import NOT_HELD, RESPONSE_FULL, Failure, size_of
+from .idempotency import IdempotencyKeys, KeyedCall
 from .layout import EVENTS, TIME, TIMERS, PendingRows, Time, TimerQueue, Write, stored_time
 from .lifecycle import Lifecycle
-from .requests import Action, Calls, Request
+from .requests import Action, Calls, Options, Request
 from .schema import stored_schemas
 from .sessions import Sessions
+from .subscriptions import change_subscription
 from .transaction import Activation, Outcome, Scope, Transaction
 
 __all__ = ["ENTRY_BYTES", "Batch", "Evaluator", "Progress"]
@@ -47,13 +49,15 @@ _RESPONSE_FULL: Final = Failure(Status.RESOURCE_EXHAUSTED, RESPONSE_FULL)
 class Progress:
     """A request and the outcomes so far. A long request spans several entries."""
 
-    __slots__ = ("is_complete", "outcomes", "request", "result_bytes")
+    __slots__ = ("has_lost_lock", "is_complete", "is_full", "outcomes", "request", "result_bytes")
 
     def __init__(self, request: Request) -> None:
         self.request = request
         self.outcomes: list[list[bytes | Failure]] = []  # for each group that has been started
         self.result_bytes = 0
         self.is_complete = False
+        self.is_full = False  # there is no memory for more results, so the remaining calls are not run
+        self.has_lost_lock = False  # ``Options.held`` does not hold in the applied state
 
 
 class Batch(msgspec.Struct):
@@ -101,6 +105,8 @@ class Evaluator:
         self._large_fields: set[tuple[str, bytes]] = set()  # for which the log has a warning
         self.lifecycle = Lifecycle(self._rows)
         self._sessions: Sessions | None = None
+        self._fences: list[Fence] = []  # of the next entry
+        self._keys_expire_at = 0.0
         self._timers: dict[str, TimerQueue] = {}
         self._overdue: dict[str, set[str]] = {}  # timers that the previous leader may have started
         self._blocked_until: dict[str, float] = {}  # the first timer of a state machine cannot run now
@@ -117,6 +123,8 @@ class Evaluator:
         self.time = batch.time
         self._sessions = sessions = self._sessions or Sessions(self._rows)
         sessions.expire(batch.time.elapsed)
+        if batch.time.elapsed >= self._keys_expire_at:
+            self._expire_keys(batch.time.elapsed)
         for definition in batch.activations:
             yield from self._activate(batch, definition)
         if self.next_timer is not None and self.next_timer <= batch.time.elapsed:
@@ -139,12 +147,18 @@ class Evaluator:
         """Return the writes since the last entry. ``number`` must exceed all that this term has used."""
         self._rows.write(TIME, b"", encode(self.time))
         previous, self.last = self.last, (term, number)
-        return Writes(self.last, previous, auth_revision, self._rows.take_writes())
+        fences, self._fences = self._fences, []
+        return Writes(self.last, previous, auth_revision, self._rows.take_writes(), fences)
 
     @property
     def has_writes(self) -> bool:
         """Whether there are writes since the last entry."""
         return self._rows.has_writes
+
+    def _expire_keys(self, now: float) -> None:
+        """Take one step. While expired keys remain, every entry takes another."""
+        has_more = any(IdempotencyKeys(self._rows, name).expire(now) for name in sorted(self._served))
+        self._keys_expire_at = now if has_more else now + 1
 
     def _scope(self, machine: str) -> Scope:
         return Scope(self._definitions[machine], self._rows, self.time, self._writes_max)
@@ -205,6 +219,8 @@ class Evaluator:
             sessions.open(request.user.name, request.groups[0].session, self.time.elapsed)
         elif request.action == Action.MANAGE:
             outcomes.append([self._manage(batch, request)])
+        elif request.options is not None and request.options.subscription is not None:
+            outcomes.append([self._change_subscription(batch, progress, request.options)])
         elif request.action == Action.RESET_TIME:
             self.time = Time(self.time.elapsed, max(0.0, self.time.elapsed - batch.wall))
         else:
@@ -238,32 +254,85 @@ class Evaluator:
         first, errors, began = len(outcomes), 0, self._clock()
         for position in range(first, len(calls.arguments)):
             found: bytes | Failure
-            if position in known:
-                found = known[position]
+            if progress.is_full or progress.result_bytes > RESULT_BYTES_MAX:
+                # The session does not store this failure, so the call can be sent again unchanged.
+                found = known[position] = _RESPONSE_FULL
+            elif position in known:
+                found, decoded = known[position], 0
+                if isinstance(found, bytes):
+                    found, decoded = sessions.outcome(found, calls.sequences[position])
+                self._count(batch, max(decoded, size_of(found)))
             elif function is None:
                 found = unknown_method(scope.definition, calls.method)
-            elif progress.result_bytes > RESULT_BYTES_MAX:
-                found = _RESPONSE_FULL
+            elif (options := progress.request.options) is not None:
+                found = yield from self._run_with_options(batch, progress, scope, function, options)
+                errors += type(found) is Failure
             else:
                 call = Transaction(scope, function, calls.arguments[position], progress.request.is_retry)
                 outcome = yield call
                 found = self._commit(batch, call, outcome) or outcome.result  # type: ignore[union-attr]
                 errors += type(found) is Failure
             outcomes.append(found)
-            progress.result_bytes += len(found) if type(found) is bytes else 0
+            progress.result_bytes += len(found) if type(found) is bytes else size_of(found)
             if batch.is_closed:
                 break
         sequences, fresh = calls.sequences[first : len(outcomes)], outcomes[first:]
         if known:
             positions = [one for one in range(first, len(outcomes)) if one not in known]
             sequences, fresh = (
-                [calls.sequences[one] for one in positions],
+                [calls.sequences[one] for one in positions] if calls.session else [],
                 [outcomes[one] for one in positions],
             )
         if fresh and calls.session:
             sessions.record(user, calls, sequences, fresh, self.time.elapsed)
         if fresh and function is not None:
             batch.log.count(calls.machine, function.name, len(fresh), errors, self._clock() - began)
+
+    def _run_with_options(
+        self, batch: Batch, progress: Progress, scope: Scope, function: Function, options: Options
+    ) -> Generator[Transaction, Outcome | Interrupted, bytes | Failure]:
+        request, calls = progress.request, progress.request.groups[0]
+        if options.serializable and not function.is_query:
+            text = f"{calls.method} is a command: only a query can be serializable"
+            return Failure(Status.INVALID_ARGUMENT, text)
+        if function.is_query and (options.held or options.idempotency_key):
+            text = f"{calls.method} is a query: only a command takes a lock or an idempotency key"
+            return Failure(Status.INVALID_ARGUMENT, text)
+        keys, keyed = IdempotencyKeys(self._rows, calls.machine), None
+        if options.idempotency_key:
+            keyed = KeyedCall(request.user.name, options.idempotency_key, function, calls)
+            # Before the lock is checked: the command may have been applied while the lock was still held.
+            if (stored := keys.find(keyed)) is not None:
+                self._count(batch, size_of(stored))
+                return stored
+        if not self._require_lock(batch, progress, options):
+            return NOT_HELD
+        call = Transaction(scope, function, calls.arguments[0], request.is_retry)
+        outcome = yield call
+        found: bytes | Failure = self._commit(batch, call, outcome) or outcome.result  # type: ignore[union-attr]
+        if keyed is not None:
+            self._count(batch, keys.record(keyed, found, self.time.elapsed))
+        return found
+
+    def _change_subscription(self, batch: Batch, progress: Progress, options: Options) -> bytes | Failure:
+        assert options.subscription is not None
+        if not self._require_lock(batch, progress, options):
+            return NOT_HELD
+        machine = progress.request.groups[0].machine
+        found = change_subscription(self._rows, machine, options.subscription, options.held)
+        return found if isinstance(found, Failure) else b"%d" % found
+
+    def _require_lock(self, batch: Batch, progress: Progress, options: Options) -> bool:
+        """Make the entry depend on the lock of a request, if it has one. Return False if that was lost."""
+        if options.held is not None and not progress.has_lost_lock:
+            self._fences.append(options.held)
+            self._count(batch, len(options.held.key))
+        return not progress.has_lost_lock
+
+    def _count(self, batch: Batch, size: int) -> None:
+        batch.size += size
+        if batch.size >= ENTRY_BYTES:
+            batch.is_closed = True
 
     def _commit(
         self, batch: Batch, call: Transaction, outcome: Outcome | Interrupted, freed: float = 0

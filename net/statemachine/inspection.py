@@ -18,10 +18,11 @@ from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 
 from .codec import encode
-from .layout import EVENTS, SCHEMAS, TIMERS, Event, Timer, event_key, stored_time
+from .layout import EVENTS, SCHEMAS, TIMERS, Event, Timer, event_key, last_number, stored_time
 from .operations import require_stored
 from .preview import preview, preview_json, shorten
 from .schema import TABLE, Schema
+from .subscriptions import SUBSCRIPTIONS, positions
 from .table_keys import decode_key
 
 __all__ = ["LIMIT_DEFAULT", "LIMIT_MAX", "RESPONSE_BYTES", "Summary", "inspect", "summarize"]
@@ -106,6 +107,9 @@ def inspect(groups: _Groups, request: rpc.InspectRequest) -> Steps[rpc.InspectRe
         page = response.fields
         elements = ((name, _field(groups, machine, schema, name)) for name in names if name > request.after)
         if not request.field:
+            subscriptions = positions(groups.get(machine + SUBSCRIPTIONS, {}))
+            for position, name in sorted(subscriptions, key=lambda one: one[1]):
+                response.subscriptions.add(name=name, position=position, lag=last_number(events) - position)
             stored = [groups.get(name, _EMPTY) for name in _groups_of(machine, schema)]
             response.rows, response.size = sum(map(len, stored)), sum(one.size for one in stored)
     response.next = yield from _fill(page, elements, limit)

@@ -9,16 +9,22 @@ from typing import Final, TypeAlias
 import msgspec
 
 from tercet.core.auth.values import Identity
+from tercet.core.machine_rows import Fence
 from tercet.core.rpc_errors import RpcError
 
 from .errors import Outcomes
 
-__all__ = ["CALLS_MAX", "QUEUED_BYTES_MAX", "Action", "Calls", "Done", "Request", "Response"]
+__all__ = [
+    "CALLS_MAX", "HELD_KEY_BYTES_MAX", "IDEMPOTENCY_KEY_BYTES_MAX", "QUEUED_BYTES_MAX", "Action", "Calls",
+    "Done", "Options", "Request", "Response", "SubscriptionChange",
+]  # fmt: skip
 
 #: Calls per request.
 CALLS_MAX: Final = 1024
 #: The total ``Request.size`` that may wait for the leader on one member.
 QUEUED_BYTES_MAX: Final = 64 << 20
+HELD_KEY_BYTES_MAX: Final = 4096
+IDEMPOTENCY_KEY_BYTES_MAX: Final = 256
 
 
 class Action(IntEnum):
@@ -41,6 +47,25 @@ class Calls(msgspec.Struct, frozen=True, array_like=True, gc=False):
     first_pending: int = 0
 
 
+class SubscriptionChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A change of a named subscription. The fields are those of ``tercetpb.SubscriptionRequest``."""
+
+    name: str
+    action: int
+    position: int | None  # None: before the oldest retained event
+
+
+class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The options of a request with a single call. The fields are those of ``tercetpb.CallRequest``."""
+
+    held: Fence | None = None
+    idempotency_key: str = ""
+    serializable: bool = False
+    subscription: SubscriptionChange | None = (
+        None  # takes the place of the method; its result is the position
+    )
+
+
 class Request(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A request of an authenticated user. The leader authorizes it."""
 
@@ -50,6 +75,7 @@ class Request(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_retry: bool = False  # an earlier attempt got no response
     action: Action = Action.CALL
     message: bytes = b""
+    options: Options | None = None
 
 
 class Response(msgspec.Struct, frozen=True, array_like=True, gc=False):

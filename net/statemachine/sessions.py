@@ -25,7 +25,7 @@ from .errors import Failure
 from .layout import SESSIONS, PendingRows
 from .requests import Calls
 
-__all__ = ["COMMANDS_MAX", "IDLE_SECONDS", "SESSIONS_MAX", "Sessions"]
+__all__ = ["COMMANDS_MAX", "DROPPED", "IDLE_SECONDS", "ROW_BYTES_MAX", "SESSIONS_MAX", "Sessions"]
 
 #: A session expires after this much replicated time without a command.
 IDLE_SECONDS: Final = 600
@@ -44,7 +44,7 @@ _MISNUMBERED: Final = Failure(
     Status.INVALID_ARGUMENT, "a session needs one distinct sequence number per call"
 )
 _EXPIRED: Final = Failure(Status.ABORTED, "the client session has expired", rpc.CallFailure.SESSION_EXPIRED)
-_DROPPED: Final = Failure(
+DROPPED: Final = Failure(
     Status.ABORTED,
     "the command was processed, but its result is no longer stored",
     rpc.CallFailure.RESULT_DROPPED,
@@ -90,6 +90,7 @@ class Sessions:
         self._rows = rows
         self._users: dict[str, _User] = {}
         self._expired_at = 0.0
+        self._decoded: tuple[bytes, dict[int, bytes | Failure]] = b"", {}  # the last row, by sequence
         sessions: dict[int, _Session] = {}
         results = []
         for key, data in rows[SESSIONS].items():
@@ -127,7 +128,7 @@ class Sessions:
                     self._close_oldest(user)
 
     def known(self, name: str, calls: Calls) -> dict[int, bytes | Failure]:
-        """Return the outcomes of the calls that must not be evaluated, by position."""
+        """Return the calls that must not be evaluated, by position: a failure, or a row for ``outcome``."""
         session, sequences = self._user(name).sessions.get(calls.session), calls.sequences
         is_numbered = len(set(sequences)) == len(sequences) == len(calls.arguments)
         if session is None or not is_numbered:
@@ -135,16 +136,21 @@ class Sessions:
         known: dict[int, bytes | Failure] = {}
         if min(sequences, default=0) >= session.floor and session.row_of.keys().isdisjoint(sequences):
             return known
-        stored: dict[int, bytes | Failure] = {}
         for position, sequence in enumerate(sequences):
             if sequence in session.row_of:
-                if sequence not in stored:
-                    row = self._load(session.row_of[sequence])
-                    stored |= zip(row.sequences, row.outcomes or [_DROPPED] * len(row.sequences), strict=True)
-                known[position] = stored[sequence]
+                known[position] = session.row_of[sequence]
             elif sequence < session.floor:
                 known[position] = _EXPIRED
         return known
+
+    def outcome(self, key: bytes, sequence: int) -> tuple[bytes | Failure, int]:
+        """Return the stored outcome of a ``known`` call, and the number of bytes that were decoded for it."""
+        data, size = self._rows[SESSIONS][key], 0
+        if self._decoded[0] is not data:
+            row, size = self._load(key), len(data)
+            outcomes = row.outcomes or [DROPPED] * len(row.sequences)
+            self._decoded = data, dict(zip(row.sequences, outcomes, strict=True))
+        return self._decoded[1][sequence], size
 
     def record(
         self, name: str, calls: Calls, sequences: list[int], outcomes: list[bytes | Failure], now: float

@@ -37,9 +37,13 @@ from .layout import (
 )
 from .models import has_models, reader
 from .schema import TABLE, Schema
+from .subscriptions import UNACKNOWLEDGED_MAX, slowest
 from .table_keys import decode_key
 
 __all__ = ["Activation", "Outcome", "Scope", "Transaction"]
+
+#: A command deletes at most this many more old events than it emits.
+_BACKLOG_PER_CALL = 16
 
 
 class Scope(msgspec.Struct, frozen=True):
@@ -238,11 +242,31 @@ class Transaction(msgspec.Struct):
             (name + TIMERS, _timer_key(one), None if timer is None else encode(timer))
             for one, timer in timers.items()
         ]
-        for number, event in enumerate(events, last_number(self.scope.rows[name + EVENTS]) + 1):
+        last = last_number(self.scope.rows[name + EVENTS])
+        for number, event in enumerate(events, last + 1):
             writes.append((name + EVENTS, event_key(number), b"\x93" + encode(number) + event))
-            if number > EVENTS_MAX:
-                writes.append((name + EVENTS, event_key(number - EVENTS_MAX), None))
+        if events and last + len(events) > EVENTS_MAX:
+            expired = self._expired_events(last, len(events))
+            writes += [(name + EVENTS, event_key(number), None) for number in expired]
         return writes
+
+    def _expired_events(self, last: int, count: int) -> range:
+        """Return the numbers of the events to delete when ``count`` are emitted after the event ``last``."""
+        name, rows = self.scope.definition.name, self.scope.rows
+        first = last - len(rows[name + EVENTS]) + 1
+        # After a subscription has caught up, its backlog is deleted over many commands.
+        end = min(last + count - EVENTS_MAX + 1, first + count + _BACKLOG_PER_CALL)
+        if (found := slowest(rows, name)) is not None:
+            position, subscription = found
+            if last + count - position > UNACKNOWLEDGED_MAX:
+                raise InvalidCall(
+                    Status.RESOURCE_EXHAUSTED,
+                    f"{self.name} cannot emit events, because the subscription {subscription!r} has not "
+                    f"acknowledged {last - position:,}, and the limit is {UNACKNOWLEDGED_MAX:,}: run its "
+                    f"consumer, or run tercetctl machine unsubscribe {name} {subscription}",
+                )
+            end = min(end, position + 1)
+        return range(first, end)
 
 
 class Activation(Transaction):

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from tercet.net.client.recipes.registry import Registry
     from tercet.net.client.rpc.errors import ClusterRestored, Compacted, SessionExpired, Unreachable
     from tercet.net.client.rpc.values import Member, Status
-    from tercet.net.client.state_machines import EventsLost, Subscription
+    from tercet.net.client.state_machines import EventsLost, NamedSubscription, Subscription
     from tercet.net.client.sync import SyncClient, SyncTransaction, connect_sync
     from tercet.net.client.transaction import Transaction
     from tercet.net.client.txn_builder import Key, Prefix, TxnResult
@@ -72,6 +72,7 @@ __all__ = [
     "LockHandle",
     "Member",
     "MemberStopped",
+    "NamedSubscription",
     "NotAcquired",
     "Observer",
     "Operation",
@@ -118,7 +119,7 @@ _EXPORTS = {
     "jepsen_like.testing.simulate": ("simulate",),
     "net.client.rpc.errors": ("ClusterRestored", "Compacted", "SessionExpired", "Unreachable"),
     "net.client.leadership": ("Leadership",),
-    "net.client.state_machines": ("EventsLost", "Subscription"),
+    "net.client.state_machines": ("EventsLost", "NamedSubscription", "Subscription"),
     "net.statemachine.errors": ("StateMachineError",),
     "net.client.connect": ("connect",),
     "net.client.conflict": ("Conflict",),

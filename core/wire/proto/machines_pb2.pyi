@@ -31,6 +31,8 @@ class CallRequest(_message.Message):
     SESSION_FIELD_NUMBER: _builtins.int
     INLINE_FAILURE_FIELD_NUMBER: _builtins.int
     IS_RETRY_FIELD_NUMBER: _builtins.int
+    HELD_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     machine: _builtins.str
     """e.g. "counter" """
     method: _builtins.str
@@ -38,14 +40,20 @@ class CallRequest(_message.Message):
     arguments: _builtins.str
     """JSON: a list of the arguments in order, [1], or an object of them by name, {"n": 1}; empty: none."""
     serializable: _builtins.bool
-    """For queries: read the member's own state, which may be stale."""
+    """For queries: read the member's own state, which may be stale. A command is rejected."""
     inline_failure: _builtins.bool
     """Report a failure of the method in CallResponse.failure, with details, instead of as a gRPC status."""
     is_retry: _builtins.bool
     """An earlier attempt got no response. The member first checks that the call does not block or stop it."""
+    idempotency_key: _builtins.str
+    """For commands: at most 256 bytes. A later call of this user with the same key gets the stored outcome."""
     @_builtins.property
     def session(self) -> Global___Session:
         """For commands: apply the call at most once."""
+
+    @_builtins.property
+    def held(self) -> Global___Held:
+        """For commands: apply the call only if this lock is held at its position in the log."""
 
     def __init__(
         self,
@@ -57,14 +65,44 @@ class CallRequest(_message.Message):
         session: Global___Session | None = ...,
         inline_failure: _builtins.bool = ...,
         is_retry: _builtins.bool = ...,
+        held: Global___Held | None = ...,
+        idempotency_key: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "session", b"session"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "inline_failure", b"inline_failure", "is_retry", b"is_retry", "machine", b"machine", "method", b"method", "serializable", b"serializable", "session", b"session"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "held", b"held", "idempotency_key", b"idempotency_key", "inline_failure", b"inline_failure", "is_retry", b"is_retry", "machine", b"machine", "method", b"method", "serializable", b"serializable", "session", b"session"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CallRequest: _TypeAlias = CallRequest  # noqa: Y015
+
+@_typing.final
+class Held(_message.Message):
+    """The key of a lock. It is held while it has this create revision and this lease. Requires read permission on it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    CREATE_REVISION_FIELD_NUMBER: _builtins.int
+    LEASE_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    """at most 4,096 bytes"""
+    create_revision: _builtins.int
+    lease: _builtins.int
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        create_revision: _builtins.int = ...,
+        lease: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_revision", b"create_revision", "key", b"key", "lease", b"lease"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Held: _TypeAlias = Held  # noqa: Y015
 
 @_typing.final
 class Session(_message.Message):
@@ -254,6 +292,8 @@ class CallFailure(_message.Message):
         """the cluster no longer knows whether an earlier attempt was applied"""
         RESULT_DROPPED: CallFailure._Cause.ValueType  # 3
         """an earlier attempt was applied, but its result is no longer stored"""
+        NOT_HELD: CallFailure._Cause.ValueType  # 4
+        """the lock in CallRequest.held was lost"""
 
     class Cause(_Cause, metaclass=_CauseEnumTypeWrapper): ...
     REJECTED: CallFailure.Cause.ValueType  # 0
@@ -264,6 +304,8 @@ class CallFailure(_message.Message):
     """the cluster no longer knows whether an earlier attempt was applied"""
     RESULT_DROPPED: CallFailure.Cause.ValueType  # 3
     """an earlier attempt was applied, but its result is no longer stored"""
+    NOT_HELD: CallFailure.Cause.ValueType  # 4
+    """the lock in CallRequest.held was lost"""
 
     POSITION_FIELD_NUMBER: _builtins.int
     CODE_FIELD_NUMBER: _builtins.int
@@ -385,6 +427,91 @@ class EventsResponse(_message.Message):
 Global___EventsResponse: _TypeAlias = EventsResponse  # noqa: Y015
 
 @_typing.final
+class SubscriptionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Action:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _ActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[SubscriptionRequest._Action.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        OPEN: SubscriptionRequest._Action.ValueType  # 0
+        """make the holder of the lock the only consumer, and create the subscription if necessary"""
+        ACKNOWLEDGE: SubscriptionRequest._Action.ValueType  # 1
+        """the consumer has processed all events up to position"""
+        REMOVE: SubscriptionRequest._Action.ValueType  # 2
+        """needs no lock"""
+
+    class Action(_Action, metaclass=_ActionEnumTypeWrapper): ...
+    OPEN: SubscriptionRequest.Action.ValueType  # 0
+    """make the holder of the lock the only consumer, and create the subscription if necessary"""
+    ACKNOWLEDGE: SubscriptionRequest.Action.ValueType  # 1
+    """the consumer has processed all events up to position"""
+    REMOVE: SubscriptionRequest.Action.ValueType  # 2
+    """needs no lock"""
+
+    MACHINE_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
+    HELD_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    FROM_OLDEST_FIELD_NUMBER: _builtins.int
+    machine: _builtins.str
+    name: _builtins.str
+    """1 to 64 letters, digits and the characters _ . -"""
+    action: Global___SubscriptionRequest.Action.ValueType
+    position: _builtins.int
+    """The number of an event. With OPEN, a new subscription starts after it, unless from_oldest is set."""
+    from_oldest: _builtins.bool
+    """with OPEN: a new subscription starts with the oldest retained event"""
+    @_builtins.property
+    def held(self) -> Global___Held:
+        """consumers take turns with the lock machine/NAME/@subscriptions/SUBSCRIPTION"""
+
+    def __init__(
+        self,
+        *,
+        machine: _builtins.str = ...,
+        name: _builtins.str = ...,
+        action: Global___SubscriptionRequest.Action.ValueType = ...,
+        held: Global___Held | None = ...,
+        position: _builtins.int = ...,
+        from_oldest: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["held", b"held"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "from_oldest", b"from_oldest", "held", b"held", "machine", b"machine", "name", b"name", "position", b"position"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SubscriptionRequest: _TypeAlias = SubscriptionRequest  # noqa: Y015
+
+@_typing.final
+class SubscriptionResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    position: _builtins.int
+    """the number of the last acknowledged event"""
+    @_builtins.property
+    def header(self) -> _rpc_pb2.ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: _rpc_pb2.ResponseHeader | None = ...,
+        position: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "position", b"position"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SubscriptionResponse: _TypeAlias = SubscriptionResponse  # noqa: Y015
+
+@_typing.final
 class MachineEvent(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -478,6 +605,7 @@ class InspectResponse(_message.Message):
     TIMERS_FIELD_NUMBER: _builtins.int
     EVENTS_FIELD_NUMBER: _builtins.int
     NEXT_FIELD_NUMBER: _builtins.int
+    SUBSCRIPTIONS_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """the active one"""
     rows: _builtins.int
@@ -498,6 +626,10 @@ class InspectResponse(_message.Message):
     def timers(self) -> _containers.RepeatedCompositeFieldContainer[Global___InspectedTimer]: ...
     @_builtins.property
     def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___InspectedEvent]: ...
+    @_builtins.property
+    def subscriptions(self) -> _containers.RepeatedCompositeFieldContainer[Global___InspectedSubscription]:
+        """by name; only for FIELDS without a field"""
+
     def __init__(
         self,
         *,
@@ -512,10 +644,11 @@ class InspectResponse(_message.Message):
         timers: _abc.Iterable[Global___InspectedTimer] | None = ...,
         events: _abc.Iterable[Global___InspectedEvent] | None = ...,
         next: _builtins.str = ...,
+        subscriptions: _abc.Iterable[Global___InspectedSubscription] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["event_count", b"event_count", "events", b"events", "fields", b"fields", "header", b"header", "items", b"items", "next", b"next", "rows", b"rows", "size", b"size", "timer_count", b"timer_count", "timers", b"timers", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["event_count", b"event_count", "events", b"events", "fields", b"fields", "header", b"header", "items", b"items", "next", b"next", "rows", b"rows", "size", b"size", "subscriptions", b"subscriptions", "timer_count", b"timer_count", "timers", b"timers", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -613,6 +746,33 @@ class InspectedTimer(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___InspectedTimer: _TypeAlias = InspectedTimer  # noqa: Y015
+
+@_typing.final
+class InspectedSubscription(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    LAG_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    position: _builtins.int
+    """the number of the last acknowledged event"""
+    lag: _builtins.int
+    """the number of later events"""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        position: _builtins.int = ...,
+        lag: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lag", b"lag", "name", b"name", "position", b"position"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InspectedSubscription: _TypeAlias = InspectedSubscription  # noqa: Y015
 
 @_typing.final
 class InspectedEvent(_message.Message):

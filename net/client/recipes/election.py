@@ -81,9 +81,12 @@ class Election(Generic[AnyStr]):
         async with self._queue.hold(encode(value), ttl, wait) as held:
             yield LeaderHandle(held, self._client)
 
-    async def leader(self) -> KeyValue[AnyStr] | None:
-        """Return the current leader's key and published value, or None if there is no leader."""
-        return (await self._load_leader())[0]
+    async def leader(self, *, serializable: bool = False) -> KeyValue[AnyStr] | None:
+        """Return the current leader's key and published value, or None if there is no leader.
+
+        With ``serializable``, the connected member responds without a quorum, and may be stale.
+        """
+        return (await self._load_leader(serializable))[0]
 
     def leaders(self) -> Observer[KeyValue[AnyStr] | None]:
         """Return an async iterator over the current leader and every later one.
@@ -92,8 +95,10 @@ class Election(Generic[AnyStr]):
         """
         return Observer(self._client, prefix_span(self._queue.prefix), self._load_leader)
 
-    async def _load_leader(self) -> tuple[KeyValue[AnyStr] | None, int]:
+    async def _load_leader(self, serializable: bool = False) -> tuple[KeyValue[AnyStr] | None, int]:
         start, end = prefix_span(self._queue.prefix)
-        found = await self._client.get(start, range_end=end, sort_order="ascend", sort_target="create")
+        found = await self._client.get(
+            start, range_end=end, sort_order="ascend", sort_target="create", serializable=serializable
+        )
         first = next((row for row in found.kvs if is_contender(start, row)), None)
         return None if first is None else key_value_of(first, self._read), found.header.revision

@@ -71,10 +71,15 @@ class Queue(Generic[AnyStr]):
         ticket = await self._client.txn((), [Put(self._name)], idempotent=True)
         await self._client.put(self._jobs + b"%016x" % ticket.header.revision, encode(value))
 
-    async def size(self) -> int:
-        """Return the number of unfinished jobs, including those that are claimed."""
+    async def size(self, *, serializable: bool = False) -> int:
+        """Return the number of unfinished jobs, including those that are claimed.
+
+        With ``serializable``, the connected member responds without a quorum, and may be stale.
+        """
         start, end = prefix_span(self._jobs)
-        return (await self._client.get(start, range_end=end, count_only=True)).count
+        return (
+            await self._client.get(start, range_end=end, count_only=True, serializable=serializable)
+        ).count
 
     @asynccontextmanager
     async def take(self, *, ttl: int = 5) -> AsyncIterator[Job[AnyStr]]:

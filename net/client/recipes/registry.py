@@ -102,17 +102,20 @@ class Registry(Generic[AnyStr]):
         key = self._prefix + encode(instance)
         return Registration(self._client, key, encode(metadata or value), ttl, monitor, report).hold()
 
-    async def instances(self) -> dict[AnyStr, AnyStr]:
-        """Return a dictionary that maps the name of each live instance to its value."""
-        return (await self._load_instances())[0]
+    async def instances(self, *, serializable: bool = False) -> dict[AnyStr, AnyStr]:
+        """Return a dictionary that maps the name of each live instance to its value.
+
+        With ``serializable``, the connected member responds without a quorum, and may be stale.
+        """
+        return (await self._load_instances(serializable))[0]
 
     def changes(self) -> Observer[dict[AnyStr, AnyStr]]:
         """Return an async iterator that yields ``instances()`` now and after every change."""
         return Observer(self._client, prefix_span(self._prefix), self._load_instances)
 
-    async def _load_instances(self) -> tuple[dict[AnyStr, AnyStr], int]:
+    async def _load_instances(self, serializable: bool = False) -> tuple[dict[AnyStr, AnyStr], int]:
         start, end = prefix_span(self._prefix)
-        found = await self._client.get(start, range_end=end)
+        found = await self._client.get(start, range_end=end, serializable=serializable)
         cut = len(self._prefix)
         rows = {self._read(row.key[cut:]): self._read(row.value) for row in found.kvs}
         return rows, found.header.revision

@@ -68,27 +68,31 @@ class CommandSender:
         self._opening = trio.Lock()
         self._suspects: set[tuple[str, str]] = set()  # methods whose last call got no response
 
-    async def query(self, method: tuple[str, str], arguments: str) -> str | rpc.CallFailure:
+    async def query(
+        self, method: tuple[str, str], arguments: str, options: rpc.CallRequest | None = None
+    ) -> str | rpc.CallFailure:
         """Call a query, and return its result as JSON or its failure. It is retried within the timeout."""
         client = self._client
         deadline = client.world.clock.monotonic() + client.request_timeout
         try:
-            return await self._attempt(method, arguments)
+            return await self._attempt(method, arguments, options)
         except TercetError as error:
             left = deadline - client.world.clock.monotonic()
             if left <= 0 or not (isinstance(error, OutcomeUnknown) or error == LEADER_CHANGED):
                 raise
-        return await self._attempt(method, arguments, timeout=left, idempotent=True)
+        return await self._attempt(method, arguments, options, timeout=left, idempotent=True)
 
     async def _attempt(
-        self, method: tuple[str, str], arguments: str, number: int = 0, sequence: int = 0,
-        timeout: float | None = None, idempotent: bool = False,
+        self, method: tuple[str, str], arguments: str, options: rpc.CallRequest | None, number: int = 0,
+        sequence: int = 0, timeout: float | None = None, idempotent: bool = False,
     ) -> str | rpc.CallFailure:  # fmt: skip
         """Send one call, in the session ``number`` unless that is 0."""
         request = rpc.CallRequest(
             machine=method[0], method=method[1], arguments=arguments, inline_failure=True,
             is_retry=idempotent or method in self._suspects,
         )  # fmt: skip
+        if options is not None:
+            request.MergeFrom(options)
         self._session.identify(request.session, number, [sequence])
         try:
             response = await self._client.call(
@@ -102,13 +106,19 @@ class CommandSender:
         return response.failure if response.HasField("failure") else response.result
 
     async def call(
-        self, command: tuple[str, str], arguments: str, *, batch: bool = True
+        self,
+        command: tuple[str, str],
+        arguments: str,
+        options: rpc.CallRequest | None = None,
+        *,
+        batch: bool = True,
     ) -> str | rpc.CallFailure:
         """Call a method, and return its result as JSON or its failure.
 
         Args:
             command: The names of the state machine and the method.
             arguments: The JSON arguments, as in a ``CallRequest``.
+            options: More fields of the ``CallRequest``. A batch cannot carry them.
             batch: False if the method may be a query, which needs no log entry on its own.
 
         Raises:
@@ -117,7 +127,7 @@ class CommandSender:
             OutcomeUnknown: There was no response within the client's timeout.
         """
         client, session = self._client, self._session
-        left = client.request_timeout
+        left, batch = client.request_timeout, batch and options is None
         deadline = client.world.clock.monotonic() + left
         while True:
             if not session.id:
@@ -145,7 +155,7 @@ class CommandSender:
                             raise
                 if outcome is None:
                     outcome, unknown_outcome = await self._send(
-                        command, arguments, number, sequence, deadline, unknown_outcome
+                        command, arguments, number, sequence, deadline, unknown_outcome, options
                     )
             finally:
                 del session.pending[sequence]
@@ -172,7 +182,7 @@ class CommandSender:
 
     async def _send(
         self, command: tuple[str, str], arguments: str, number: int, sequence: int, deadline: float,
-        unknown_outcome: TercetError | None,
+        unknown_outcome: TercetError | None, options: rpc.CallRequest | None,
     ) -> tuple[str | rpc.CallFailure, TercetError | None]:  # fmt: skip
         """Send a call individually until it has an outcome.
 
@@ -190,7 +200,7 @@ class CommandSender:
                 self._suspects.add(command)
             try:
                 return await self._attempt(
-                    command, arguments, number, sequence, left * share
+                    command, arguments, options, number, sequence, left * share
                 ), unknown_outcome
             except OutcomeUnknown as error:
                 if not number:

@@ -97,6 +97,7 @@ ROUTES: Final[Mapping[str, str]] = {
     "/election/resign": _ELECTION + "Resign",
     "/machine/call": "/tercetpb.Machines/Call",
     "/machine/events": "/tercetpb.Machines/Events",
+    "/machine/subscription": "/tercetpb.Machines/Subscription",
     "/machine/session": "/tercetpb.Machines/OpenSession",
     "/machine/inspect": "/tercetpb.Machines/Inspect",
     "/machine/list": "/tercetpb.Machines/List",

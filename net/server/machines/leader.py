@@ -5,22 +5,26 @@ One task evaluates the queued requests into an entry, and goes on with the next 
 entry has taken effect: until then it may rest on writes or permissions that never commit.
 
 If an entry has no effect, the later ones have none either (``core.machine_rows``). The leader drops its
-pending writes, and evaluates the requests again.
+pending writes, and evaluates the requests again. This includes an entry with a command whose lock was lost
+after its evaluation: the second evaluation sees the loss, and rejects only that command.
+
+A result cannot be discarded once its command has run. The leader therefore does not start a request whose
+recipient has a backlog, and ends a batch of calls early when its results cannot be held.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from math import inf
-from typing import Final
+from typing import Final, Protocol
 
 import msgspec
 import trio
 
 from tercet.core import rpc_errors
-from tercet.core.auth.authorize import check_admin, check_call
+from tercet.core.auth.authorize import check_admin, check_call, check_keys
 from tercet.core.auth.values import READ, WRITE
 from tercet.core.command import ApplyResult, Command
 from tercet.core.rpc_errors import RpcError, RpcRejected, Status
@@ -37,24 +41,45 @@ from ...storage.quota import Quota
 from ...world import World
 from .rollout import Rollout
 
-__all__ = ["Leader"]
+__all__ = ["BACKLOG", "Leader", "Recipient"]
 
 ENTRIES_IN_FLIGHT: Final = 4
 #: How long a request waits for its state machine to become active here.
 WAIT_SECONDS: Final = 2.0
+#: Beyond this total of results in the leader's memory, a request with several calls runs no further call.
+PARTIAL_BYTES_MAX: Final = 32 << 20
+#: A request was not started, because its recipient is behind. It can be submitted again.
+BACKLOG: Final = RpcRejected(Status.RESOURCE_EXHAUSTED, "earlier results have not been delivered yet")
+_LOCK_WAIT_SECONDS: Final = 1.0  # for the revision that has created a lock
 _REQUESTS_PER_ENTRY: Final = 256
 _POLL_SECONDS: Final = 0.05  # while requests are waiting
 _TIMER_SECONDS_MIN: Final = 0.001  # bounds the rate of entries if a timer keeps setting itself
 _TIMER_SECONDS_MAX: Final = 1.0
 
 
+class Recipient(Protocol):
+    """Whoever gets the results of a request: a client or a follower."""
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether so many of its results are in memory that no more should be produced."""
+
+
 class _Pending(Progress):
     """A request that the leader has accepted. ``done`` is None once it has been called."""
 
-    __slots__ = ("arrived", "deadline", "done", "entries", "error", "evaluator")
+    __slots__ = (
+        "arrived", "counted", "deadline", "done", "entries", "error", "evaluator", "on_results", "recipient",
+    )  # fmt: skip
 
-    def __init__(self, request: Request, arrived: float, deadline: float, done: Done) -> None:
+    def __init__(
+        self, request: Request, arrived: float, deadline: float, done: Done, recipient: Recipient,
+        on_results: Callable[[int], None] | None,
+    ) -> None:  # fmt: skip
         super().__init__(request)
+        self.recipient = recipient
+        self.on_results = on_results
+        self.counted = 0  # its part of ``Leader._partial_bytes``
         self.arrived = arrived  # monotonic seconds
         self.deadline = deadline
         self.done: Done | None = done
@@ -92,17 +117,25 @@ class Leader:
         self._held: list[_Pending] = []  # waiting for a state machine to become active
         self._held_until = 0.0
         self._queued_bytes = 0
+        self._partial_bytes = 0
         self._time_row: bytes | None = None
         node.on_applied.append(self._on_applied)
         node.on_soft_state.append(self._on_new_state)
 
-    def submit(self, request: Request, deadline: float, done: Done) -> None:
-        """Queue a request, and call ``done`` once. NOT_LEADER means that it had no effect."""
+    def submit(
+        self, request: Request, deadline: float, done: Done, recipient: Recipient,
+        on_results: Callable[[int], None] | None = None,
+    ) -> None:  # fmt: skip
+        """Queue a request, and call ``done`` once. NOT_LEADER and BACKLOG mean that it had no effect.
+
+        ``on_results`` receives the size of new results in bytes, as soon as they exist.
+        """
         if self._queued_bytes + request.size > QUEUED_BYTES_MAX:
             done(rpc_errors.TOO_MANY_REQUESTS)
             return
         self._queued_bytes += request.size
-        self._queue.append(_Pending(request, self._world.clock.monotonic(), deadline, done))
+        now = self._world.clock.monotonic()
+        self._queue.append(_Pending(request, now, deadline, done, recipient, on_results))
         if self._in_flight < ENTRIES_IN_FLIGHT:
             self._waker.wake()
 
@@ -110,6 +143,7 @@ class Leader:
         done, pending.done = pending.done, None
         if done is not None:
             self._queued_bytes -= pending.request.size
+            self._partial_bytes -= pending.counted
             done(outcome)
 
     def _reject(self, pending: _Pending, error: RpcError) -> None:
@@ -235,6 +269,9 @@ class Leader:
             self._queue.extendleft(reversed(requests))  # so that they get a response if the member stops
         started = [self._queue.popleft() for _ in range(batch.started)]
         self._queue.extend(one for one in started if not one.is_complete)  # last, so that others get a turn
+        for pending in started:
+            if pending.on_results is not None or not pending.is_complete:
+                self._count_results(pending)
         self._report(batch)
         if started or denied or evaluator.has_writes:
             self._number = max(self._number, evaluator.last[1]) + 1
@@ -246,6 +283,13 @@ class Leader:
             self._quota.count(len(payload))
             node.propose_internal(Command.MACHINE_WRITES, payload, partial(self._on_result, evaluator, parts))
 
+    def _count_results(self, pending: _Pending) -> None:
+        if pending.done is not None:
+            size, pending.counted = pending.result_bytes - pending.counted, pending.result_bytes
+            self._partial_bytes += size
+            if pending.on_results is not None:
+                pending.on_results(size)
+
     def _admit(self, pending: _Pending, evaluator: Evaluator, now: float) -> bool:
         """Authorize a request and return True if it goes into the next entry. Otherwise fail or hold it."""
         request = pending.request
@@ -253,9 +297,16 @@ class Leader:
         if pending.done is None or pending.deadline <= now or pending.evaluator not in (None, evaluator):
             self._reject(pending, rpc_errors.NOT_PROPOSED)
             return False
+        if pending.entries:
+            pending.is_full = pending.recipient.is_behind or self._partial_bytes > PARTIAL_BYTES_MAX
+        elif pending.recipient.is_behind:
+            self._finish(pending, BACKLOG)
+            return False
         pending.error = self._authorize(request) if self._node.machine.auth.enabled else None
         if request.action == Action.MANAGE:
             evaluator.lifecycle.deployed = self.rollout.deployed()
+        if request.options is not None and pending.error is None and not self._check_lock(pending, now):
+            return False
         for calls in () if pending.error else request.groups:
             if not evaluator.serves(calls.machine):
                 if operation := evaluator.lifecycle.operations.get(calls.machine):
@@ -277,11 +328,35 @@ class Leader:
                 return False
         return True
 
+    def _check_lock(self, pending: _Pending, now: float) -> bool:
+        """Record whether the lock of a request was lost. If that is unknown, hold it and return False."""
+        options, machine = pending.request.options, self._node.machine
+        if options is None or options.held is None:
+            return True
+        if options.held.create_revision <= machine.revision:
+            pending.has_lost_lock = not options.held.holds(machine.store.latest)
+            return True
+        # A follower can apply the creation of the lock, and respond to its client, before the leader does.
+        if now >= pending.arrived + _LOCK_WAIT_SECONDS:
+            self._reject(pending, rpc_errors.FUTURE_REVISION)
+        else:
+            self._held.append(pending)
+            self._held_until = now + _POLL_SECONDS
+        return False
+
     def _authorize(self, request: Request) -> RpcError | None:
         """Require WRITE for a command and READ for a query. Either will do for a method that is not known."""
         auth, user = self._node.machine.auth, request.user
         if request.action in (Action.RESET_TIME, Action.MANAGE):
             return check_admin(auth, user)
+        if (options := request.options) is not None:
+            if options.held is not None and (error := check_keys(auth, user, options.held.key, b"", READ)):
+                return error
+            if options.subscription is not None:
+                machine, method = request.groups[0].machine, request.groups[0].method
+                return check_call(auth, user, machine, method, WRITE) or check_call(
+                    auth, user, machine, "@events", READ
+                )
         for calls in request.groups:
             definition = self._definitions.get(calls.machine)
             function = definition.methods.get(calls.method) if definition else None

@@ -59,13 +59,13 @@ class Queries:
     """The queries of one member.
 
     Args:
-        forward: Receives a query that this member's class cannot serve, with its deadline and callback.
+        forward: Receives a query that this member cannot serve, with its deadline, callback and client.
         call_seconds: The time limit of one query.
     """
 
     def __init__(
         self, world: World, parts: MemberParts, definitions: Mapping[str, Definition],
-        forward: Callable[[Request, float | None, Done], None], call_seconds: float,
+        forward: Callable[[Request, float | None, Done, Client], None], call_seconds: float,
     ) -> None:  # fmt: skip
         self._world = world
         self._node = parts.node
@@ -138,7 +138,7 @@ class Queries:
         if error is not None:
             query.done(error)
         elif not self._has_active_class(calls.machine):
-            self._forward(query.request, query.call.deadline, query.done)
+            self._forward(query.request, query.call.deadline, query.done, query.call.client)
         elif not query.call.responded:
             return True
         query.release()

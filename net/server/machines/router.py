@@ -2,6 +2,9 @@
 
 A request is sent again only after a response that shows that it had no effect. After any other failure, only
 the client can retry it safely, with its session.
+
+The memory of results is bounded by backpressure. A request waits here while its client has unread responses.
+The leader returns forwarded requests unstarted while it holds too many results for followers.
 """
 
 from __future__ import annotations
@@ -16,22 +19,26 @@ import trio
 from tercet.core import rpc_errors
 from tercet.core.rpc_errors import RpcError, RpcRejected, RpcUnknown, Status
 
+from ...channel import RESPONSE_CHANNEL, Channel
 from ...common.wakeup import Waker
 from ...parts import MemberParts
 from ...statemachine.requests import QUEUED_BYTES_MAX, Done, Request, Response
 from ...world import Clock
-from .leader import Leader
+from .leader import BACKLOG, Leader, Recipient
 
 __all__ = ["Router"]
 
 _METHOD: Final = "machine_calls"
 _RETRY_SECONDS: Final = 0.02
+_SEND_AGAIN: Final = (rpc_errors.NOT_LEADER, rpc_errors.NO_LEADER, BACKLOG)
 _FORWARDS_MAX: Final = 128  # in flight; the leader accepts 256 calls per peer
 _FORWARD_BYTES: Final = 1 << 20
-_RESPONSE_BYTES_MAX: Final = 48 << 20  # must fit into a frame
+#: The leader starts no forwarded request while it holds more results for followers. One entry can add one
+#: result of the maximum size, and a response still fits into a frame.
+FORWARDED_RESULT_BYTES: Final = 8 << 20
 
-#: A request, its deadline in monotonic seconds, and its callback.
-_Waiting: TypeAlias = tuple[Request, float, Done]
+#: A request, its deadline in monotonic seconds, its callback, and its client.
+_Waiting: TypeAlias = tuple[Request, float, Done, Recipient]
 
 
 class _Error(msgspec.Struct, frozen=True):
@@ -46,6 +53,34 @@ _decode_requests: Final = msgspec.msgpack.Decoder(list[Request]).decode
 _decode_responses: Final = msgspec.msgpack.Decoder(list[tuple[Response | None, _Error | None]]).decode
 
 
+class _Total(msgspec.Struct):
+    size: int = 0  # bytes
+
+
+class _Forwarded:
+    """The results of one forwarded batch on the leader. ``held`` counts those of all batches."""
+
+    def __init__(self, held: _Total, channel: Channel | None) -> None:
+        self._held = held
+        self._channel = channel
+        self._size = 0
+        self._is_open = True
+
+    @property
+    def is_behind(self) -> bool:
+        unsent = 0 if self._channel is None else self._channel.pending_bytes
+        return self._held.size + unsent > FORWARDED_RESULT_BYTES
+
+    def add(self, size: int) -> None:
+        if self._is_open:  # otherwise the follower has disconnected, and the results are discarded
+            self._size += size
+            self._held.size += size
+
+    def close(self) -> None:
+        self._held.size -= self._size
+        self._is_open = False
+
+
 class Router:
     """Routes the requests that one member receives, and serves those that followers forward to it."""
 
@@ -57,16 +92,17 @@ class Router:
         self._queue: deque[_Waiting] = deque()
         self._queued_bytes = 0
         self._forwards = 0
-        self._should_pause = False  # the last attempt has not reached a leader
+        self._held_results = _Total()
+        self._should_pause = False  # the last attempt has not reached a leader, or must wait for memory
         self._waker = Waker()
         parts.peer_calls.register(_METHOD, self._serve)
 
-    def submit(self, request: Request, deadline: float | None, done: Done) -> None:
+    def submit(self, request: Request, deadline: float | None, done: Done, client: Recipient) -> None:
         """Call ``done`` once. ``deadline`` is in monotonic seconds, and is capped by the request timeout."""
         latest = self._clock.monotonic() + self._node.limits.request_timeout
-        waiting = request, latest if deadline is None else min(deadline, latest), done
+        waiting = request, latest if deadline is None else min(deadline, latest), done, client
         if self._node.is_leader:
-            self._leader.submit(request, waiting[1], partial(self._on_outcome, waiting))
+            self._leader.submit(request, waiting[1], partial(self._on_outcome, waiting), client)
         elif self._queued_bytes + request.size > QUEUED_BYTES_MAX:
             done(rpc_errors.TOO_MANY_REQUESTS)
         else:
@@ -78,7 +114,7 @@ class Router:
         self._waker.wake()
 
     def _on_outcome(self, waiting: _Waiting, outcome: Response | RpcError) -> None:
-        if isinstance(outcome, RpcError) and outcome in (rpc_errors.NOT_LEADER, rpc_errors.NO_LEADER):
+        if isinstance(outcome, RpcError) and outcome in _SEND_AGAIN:
             self._should_pause = True
             self._enqueue(waiting)
         else:
@@ -105,26 +141,31 @@ class Router:
                         self._forwards += 1
                         nursery.start_soon(self._forward, node.leader_id, batch)
         finally:
-            for _, _, done in self._queue:
+            for _, _, done, _ in self._queue:
                 done(rpc_errors.STOPPED)
 
     def _take(self, size: int) -> list[_Waiting]:
         """Remove requests with about ``size`` bytes, and fail those that have expired on the way."""
-        batch, now = [], self._clock.monotonic()
+        batch, behind, now = [], [], self._clock.monotonic()
         while self._queue and (size > 0 or self._queue[0][1] <= now):
-            request, deadline, done = waiting = self._queue.popleft()
+            request, deadline, done, client = waiting = self._queue.popleft()
             self._queued_bytes -= request.size
             if deadline <= now:
                 done(rpc_errors.NOT_PROPOSED)
+            elif client.is_behind:
+                behind.append(waiting)
             else:
                 batch.append(waiting)
                 size -= request.size
+        for waiting in behind:
+            self._should_pause = True
+            self._enqueue(waiting)
         return batch
 
     async def _forward(self, leader_id: int, batch: list[_Waiting]) -> None:
         outcomes: list[Response | RpcError] = [rpc_errors.STOPPED] * len(batch)
         try:
-            payload = msgspec.msgpack.encode([request for request, _, _ in batch])
+            payload = msgspec.msgpack.encode([waiting[0] for waiting in batch])
             data = await self._parts.peer_calls.call_member(
                 leader_id, _METHOD, payload, self._node.limits.request_timeout
             )
@@ -154,24 +195,21 @@ class Router:
                 finished.set()
 
         deadline = self._clock.monotonic() + self._node.limits.request_timeout
-        for position, request in enumerate(requests):
-            self._leader.submit(request, deadline, partial(done, position))
-        if requests:
-            await finished.wait()
-        parts, size = [], 0
-        for position in range(len(requests)):
-            data = _encode(outcomes[position])
-            size += len(data)
-            parts.append(msgspec.Raw(data if size <= _RESPONSE_BYTES_MAX else _encode(rpc_errors.TIMEOUT)))
-        return msgspec.msgpack.encode(parts)
+        results = _Forwarded(self._held_results, RESPONSE_CHANNEL.get(None))
+        try:
+            for position, request in enumerate(requests):
+                self._leader.submit(request, deadline, partial(done, position), results, results.add)
+            if requests:
+                await finished.wait()
+        finally:
+            results.close()
+        return msgspec.msgpack.encode([_sendable(outcomes.pop(one)) for one in range(len(requests))])
 
 
-def _encode(outcome: Response | RpcError) -> bytes:
+def _sendable(outcome: Response | RpcError) -> tuple[Response | None, _Error | None]:
     if isinstance(outcome, RpcError):
-        return msgspec.msgpack.encode(
-            (None, _Error(outcome.code, outcome.message, isinstance(outcome, RpcRejected)))
-        )
-    return msgspec.msgpack.encode((outcome, None))
+        return None, _Error(outcome.code, outcome.message, isinstance(outcome, RpcRejected))
+    return outcome, None
 
 
 def _rpc_error(error: _Error | None) -> RpcError:

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from tercet.core import rpc_errors
 from tercet.core.auth.values import Identity
+from tercet.core.machine_rows import Fence
 from tercet.core.rpc_errors import RpcError, RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.core.wire.varint import encode_varint
@@ -29,8 +30,20 @@ from tercet.net.server.machines.router import Router
 from tercet.net.statemachine.definition import Definition
 from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.operations import stored_operations
-from tercet.net.statemachine.requests import CALLS_MAX, Action, Calls, Done, Request, Response
+from tercet.net.statemachine.requests import (
+    CALLS_MAX,
+    HELD_KEY_BYTES_MAX,
+    IDEMPOTENCY_KEY_BYTES_MAX,
+    Action,
+    Calls,
+    Done,
+    Options,
+    Request,
+    Response,
+    SubscriptionChange,
+)
 from tercet.net.statemachine.schema import Schema, stored_schemas
+from tercet.net.statemachine.subscriptions import check_name, method_of
 from tercet.net.storage.quota import Quota
 from tercet.net.world import World
 
@@ -77,8 +90,13 @@ class MachineService:
             call, self._authenticator.identify(call), [_calls(message, [message.arguments])], message.is_retry
         )
         respond = partial(self._respond, call, partial(_call_response, message.inline_failure))
-        if not self._is_query(message):
-            self._router.submit(request, call.deadline, respond)
+        is_for_leader = not self._is_query(message)
+        if message.idempotency_key or message.HasField("held"):
+            request, is_for_leader = replace(request, options=_options(message)), True
+        elif message.serializable:
+            request = replace(request, options=Options(serializable=True))
+        if is_for_leader:
+            self._router.submit(request, call.deadline, respond, call.client)
         elif message.serializable:
             self._queries.submit(call, request, respond)
         else:
@@ -107,9 +125,8 @@ class MachineService:
                 Status.INVALID_ARGUMENT, f"a batch must have 1 to {CALLS_MAX} calls, got {count}"
             )
         respond = partial(self._respond, call, _call_many_response)
-        self._router.submit(
-            self._request(call, self._authenticator.identify(call), groups), call.deadline, respond
-        )
+        request = self._request(call, self._authenticator.identify(call), groups)
+        self._router.submit(request, call.deadline, respond, call.client)
 
     def _respond(
         self, call: UnaryCall, encode: Callable[[Response], bytes | Failure], outcome: Response | RpcError
@@ -155,14 +172,41 @@ class MachineService:
         queued = Request(
             caller.user, [], len(message) + _OVERHEAD_BYTES, action=Action.MANAGE, message=message
         )
-        response: Response = await wait_for(partial(self._router.submit, queued, caller.call.deadline))
+        response = await self._route(caller.call, queued)
         if isinstance(outcome := response.groups[0][0], Failure):
             raise RpcRejected(Status(outcome.code), outcome.message)
         return Reply(response.revision, [outcome])
 
-    async def _submit(self, caller: Caller, action: Action, groups: list[Calls]) -> Response:
-        request = self._request(caller.call, caller.user, groups, action=action)
-        return await wait_for(partial(self._router.submit, request, caller.call.deadline))
+    @unary("/tercetpb.Machines/Subscription", access=Access.USER)
+    async def subscription(
+        self, request: rpc.SubscriptionRequest, caller: Caller
+    ) -> rpc.SubscriptionResponse:
+        """Open, advance or remove a named subscription."""
+        check_name(request.name)
+        if request.action not in request.Action.values():
+            raise RpcRejected(Status.INVALID_ARGUMENT, "the action must be OPEN, ACKNOWLEDGE or REMOVE")
+        is_oldest = request.from_oldest and request.action == request.OPEN
+        options = Options(
+            None if request.action == request.REMOVE else _fence(request.held),
+            subscription=SubscriptionChange(
+                request.name, request.action, None if is_oldest else request.position
+            ),
+        )
+        groups = [Calls(request.machine, method_of(request.name), [])]
+        outcome = (await self._submit(caller, Action.CALL, groups, options)).groups[0][0]
+        if isinstance(outcome, Failure):
+            raise RpcRejected(Status(outcome.code), outcome.message)
+        return rpc.SubscriptionResponse(position=int(outcome))
+
+    async def _submit(
+        self, caller: Caller, action: Action, groups: list[Calls], options: Options | None = None
+    ) -> Response:
+        call = caller.call
+        request = replace(self._request(call, caller.user, groups, action=action), options=options)
+        return await self._route(call, request)
+
+    async def _route(self, call: UnaryCall, request: Request) -> Response:
+        return await wait_for(lambda done: self._router.submit(request, call.deadline, done, call.client))
 
     @unary("/tercetpb.Machines/List", access=Access.USER)
     async def list(self, request: Message, caller: Caller) -> rpc.ListMachinesResponse:
@@ -201,6 +245,21 @@ def _calls(message: rpc.CallRequest | rpc.Calls, arguments: list[str]) -> Calls:
     return Calls(
         message.machine, message.method, arguments, session.id, session.sequences[:], session.first_pending
     )
+
+
+def _options(message: rpc.CallRequest) -> Options:
+    if len(message.idempotency_key.encode()) > IDEMPOTENCY_KEY_BYTES_MAX:
+        text = f"an idempotency key can have at most {IDEMPOTENCY_KEY_BYTES_MAX} bytes"
+        raise RpcRejected(Status.INVALID_ARGUMENT, text)
+    held = _fence(message.held) if message.HasField("held") else None
+    return Options(held, message.idempotency_key, message.serializable)
+
+
+def _fence(held: rpc.Held) -> Fence:
+    if not 0 < len(held.key) <= HELD_KEY_BYTES_MAX or held.create_revision <= 0:
+        text = f"held needs the key of a lock, of 1 to {HELD_KEY_BYTES_MAX} bytes, and its create revision"
+        raise RpcRejected(Status.INVALID_ARGUMENT, text)
+    return Fence(held.key, held.create_revision, held.lease)
 
 
 def _call_response(inline_failure: bool, response: Response) -> bytes | Failure:

@@ -111,6 +111,7 @@ _MACHINES = {
         "List",
         "OpenSession",
         "Events",
+        "Subscription",
         "Inspect",
         "ResetTime",
         "Export",

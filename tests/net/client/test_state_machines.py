@@ -99,6 +99,7 @@ def test_anonymous_client_learns_nothing_about_state_machines() -> None:
         ("Call", machines_pb2.CallRequest(machine="counter", method="add", arguments="[]")),
         ("OpenSession", machines_pb2.CallRequest(machine="counter", method="ad")),
         ("Events", machines_pb2.EventsRequest(machine="count")),
+        ("Subscription", machines_pb2.SubscriptionRequest(machine="count", name="a", action="REMOVE")),
         ("CallMany", unknown_method),
         ("ResetTime", machines_pb2.ResetTimeRequest()),
     ]

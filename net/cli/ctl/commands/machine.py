@@ -14,7 +14,7 @@ from ..context import Context
 from ..output import write, write_error
 from ..printers.printer import unsupported
 
-__all__ = ["events", "is_json", "reset_time", "show", "timers"]
+__all__ = ["events", "is_json", "reset_time", "show", "timers", "unsubscribe"]
 
 
 def show(context: Context) -> None:
@@ -35,9 +35,21 @@ def show(context: Context) -> None:
             f"{name}  (version: {found.version}, size: {size_text(found.size)}, rows: {found.rows}, "
             f"timers: {found.timer_count}, events: {found.event_count})",
             *(f"  {one.name} = {one.value or f'dict (items: {one.item_count})'}" for one in found.fields),
+            *(
+                f"  subscription {one.name}  (position: {one.position}, lag: {one.lag})"
+                for one in found.subscriptions
+            ),
+        ]
+        subscriptions = [
+            {"name": one.name, "position": one.position, "lag": one.lag} for one in found.subscriptions
         ]
         fields = [_field(one) for one in found.fields]
-        _print(context, found, {"version": found.version, **totals, "fields": fields}, lines)
+        _print(
+            context,
+            found,
+            {"version": found.version, **totals, "fields": fields, "subscriptions": subscriptions},
+            lines,
+        )
     elif found.fields and not found.fields[0].is_dict:
         _print(context, found, _field(found.fields[0]), [found.fields[0].value])
     else:
@@ -76,6 +88,15 @@ def events(context: Context) -> None:
     listed = [{"number": one.number, "type": one.type, "data": json.loads(one.data)} for one in found.events]
     lines = [f"{one.number}  {one.type} {one.data}" for one in found.events]
     _print(context, found, {"count": found.event_count, "events": listed}, lines)
+
+
+def unsubscribe(context: Context) -> None:
+    """Run ``machine unsubscribe NAME SUBSCRIPTION``."""
+    context.require(len(context.arguments) == 2, "machine unsubscribe needs NAME SUBSCRIPTION")
+    (machine, name), as_json = context.arguments, is_json(context)
+    request = rpc.SubscriptionRequest(machine=machine, name=name, action=rpc.SubscriptionRequest.REMOVE)
+    call_once(context.settings(), "/tercetpb.Machines/Subscription", request, rpc.SubscriptionResponse)
+    write("{}\n" if as_json else "OK\n")
 
 
 def reset_time(context: Context) -> None:

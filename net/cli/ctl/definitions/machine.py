@@ -47,6 +47,17 @@ MACHINE: Final = Command(
             flags=_PAGING, one_argument=True, is_ours=True,
         ),
         Command(
+            "unsubscribe <name> <subscription>",
+            "Removes a named subscription",
+            "commands.machine:unsubscribe",
+            long=(
+                "Removes a named subscription and its position, so that its unacknowledged events are no\n"
+                "longer retained. Stop its consumers first: the next one would create it again.\n"
+                "'machine show' lists the subscriptions."
+            ),
+            is_ours=True,
+        ),
+        Command(
             "export <name> <file>",
             "Saves one consistent and complete state to a file",
             "commands.machine_lifecycle:export",

@@ -1,0 +1,103 @@
+"""Named subscriptions: the stored positions of the consumers of events.
+
+The group ``NAME/subscriptions`` has one row for each. It names the lock of the consumer that has opened the
+subscription last. Only that consumer can move the position, and only while it holds the lock.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+
+from tercet.core.machine_rows import Fence, Group
+from tercet.core.rpc_errors import RpcRejected, Status
+from tercet.core.wire.proto import machines_pb2 as rpc
+
+from .errors import NOT_HELD, Failure
+from .layout import EVENTS, EventLog, PendingRows, Rows
+from .requests import SubscriptionChange
+
+__all__ = [
+    "SUBSCRIPTIONS", "SUBSCRIPTIONS_MAX", "UNACKNOWLEDGED_MAX", "change_subscription", "check_name",
+    "method_of", "positions", "slowest",
+]  # fmt: skip
+
+#: This follows the name of a state machine.
+SUBSCRIPTIONS: Final = "/subscriptions"
+#: Named subscriptions per state machine.
+SUBSCRIPTIONS_MAX: Final = 100
+#: A command is rejected if its events would leave a subscription with more unacknowledged ones.
+UNACKNOWLEDGED_MAX: Final = 100_000
+_NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
+
+
+class _Subscription(msgspec.Struct, array_like=True):
+    position: int  # the number of the last acknowledged event
+    consumer: Fence
+
+
+_decode: Final = msgspec.msgpack.Decoder(_Subscription).decode
+
+
+def check_name(name: str) -> None:
+    """Raise ``RpcRejected`` (INVALID_ARGUMENT) unless a subscription can have this name."""
+    if not _NAME.fullmatch(name):
+        raise RpcRejected(
+            Status.INVALID_ARGUMENT,
+            "the name of a subscription must have 1 to 64 letters, digits and the characters _ . -, and "
+            f"cannot start with . or -: got {name[:100]!r}",
+        )
+
+
+def method_of(name: str) -> str:
+    """Return what stands for a subscription in the key ``machine/NAME/METHOD`` of its permission and lock."""
+    return f"@subscriptions/{name}"
+
+
+def positions(rows: Group) -> Iterator[tuple[int, str]]:
+    """Yield the position and the name of each subscription in a group."""
+    return ((_decode(data).position, name.decode()) for name, data in rows.items())
+
+
+def slowest(rows: Rows, machine: str) -> tuple[int, str] | None:
+    """Return the lowest position and the name of its subscription; None if there is no subscription."""
+    group = rows[machine + SUBSCRIPTIONS]
+    return min(positions(group)) if group else None
+
+
+def change_subscription(
+    rows: PendingRows, machine: str, change: SubscriptionChange, held: Fence | None
+) -> int | Failure:
+    """Carry out a change, and return the position. The caller has checked that ``held`` is held."""
+    group, key, log = machine + SUBSCRIPTIONS, change.name.encode(), EventLog(rows[machine + EVENTS])
+    stored = _decode(rows[group][key]) if key in rows[group] else None
+    position = log.first - 1 if change.position is None else change.position
+    if stored is None:
+        if change.action != rpc.SubscriptionRequest.OPEN:
+            names = ", ".join(sorted(map(bytes.decode, rows[group]))) or "none"
+            text = f"{machine} has no subscription {change.name!r}; available: {names}"
+            return Failure(Status.NOT_FOUND, text[:2000])
+        if len(rows[group]) >= SUBSCRIPTIONS_MAX:
+            text = f"{machine} already has {SUBSCRIPTIONS_MAX} named subscriptions: remove one"
+            return Failure(Status.RESOURCE_EXHAUSTED, text)
+        if not log.first - 1 <= position <= log.last:
+            text = f"a subscription of {machine} can start after event {log.first - 1} to {log.last}"
+            return Failure(Status.OUT_OF_RANGE, f"{text}, not after {position}")
+    elif change.action == rpc.SubscriptionRequest.REMOVE:
+        rows.write(group, key, None)
+        return stored.position
+    elif change.action == rpc.SubscriptionRequest.OPEN:
+        position = stored.position
+    elif stored.consumer != held:
+        return NOT_HELD
+    elif position > log.last:
+        text = f"cannot acknowledge event {position}: the last event of {machine} is {log.last}"
+        return Failure(Status.OUT_OF_RANGE, text)
+    else:
+        position = max(position, stored.position)  # a delayed retry must not move it back
+    assert held is not None
+    rows.write(group, key, msgspec.msgpack.encode(_Subscription(position, held)))
+    return position

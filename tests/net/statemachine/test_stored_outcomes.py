@@ -1,0 +1,106 @@
+"""The outcomes that idempotency keys and sessions store, and their limits."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+import tercet
+from tercet.core.auth.values import Identity
+from tercet.net.statemachine import evaluator, idempotency
+from tercet.net.statemachine.errors import RESPONSE_FULL, Failure
+from tercet.net.statemachine.evaluator import Progress
+from tercet.net.statemachine.requests import Action, Calls, Options, Request
+from tercet.net.statemachine.sessions import DROPPED
+
+from .harness import Harness
+
+
+class Desk(tercet.StateMachine):
+    count: int = 0
+
+    @tercet.command
+    def add(self) -> int:
+        self.count += 1
+        return self.count
+
+    @tercet.command
+    def tag(self, tags: set[str], order: list[int]) -> int:
+        return self.add()
+
+    @tercet.command
+    def report(self, size: int) -> str:
+        return str(self.add()).ljust(size)
+
+    @tercet.command
+    def need(self, declared: bool) -> int:
+        if not self.count:
+            raise tercet.Rejected("empty") if declared else KeyError("bug")
+        return self.count
+
+
+def keyed(harness: Harness, key: str, method: str = "add", arguments: str = "", user: str = "") -> Any:
+    calls = Calls("desk", method, [arguments])
+    progress = Progress(Request(Identity(user, 0), [calls], 0, options=Options(idempotency_key=key)))
+    harness.run(progress)
+    found = progress.outcomes[0][0]
+    return found if isinstance(found, Failure) else json.loads(found)
+
+
+def test_key_returns_its_outcome_under_a_new_leader_and_only_for_the_same_call() -> None:
+    harness = Harness(Desk)
+    assert keyed(harness, "a", "tag", '[["x","y"],[1,2]]') == 1
+    harness.restart()
+    assert keyed(harness, "a", "tag", '{"order": [1, 2], "tags": ["y", "x"]}') == 1
+    assert "used with other arguments" in keyed(harness, "a", "tag", '[["x","y"],[2,1]]').message
+    assert "used with the command tag" in keyed(harness, "a").message
+    assert keyed(harness, "a", user="ann") == 2
+
+
+def test_key_stores_a_declared_rejection_but_not_a_bug() -> None:
+    harness = Harness(Desk)
+    rejected = keyed(harness, "a", "need", "[true]")
+    assert "KeyError" in keyed(harness, "b", "need", "[false]").message
+    harness.call("add")
+    assert keyed(harness, "a", "need", "[true]") == rejected
+    assert keyed(harness, "b", "need", "[false]") == 1
+
+
+def test_keys_expire_in_bounded_steps_and_leave_no_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(idempotency, "_STEP_KEYS", 2)
+    harness = Harness(Desk)
+    for number in range(5):
+        keyed(harness, f"{number}", user=f"{number % 2}")
+    harness.time += idempotency.RETENTION_SECONDS - 1
+    assert keyed(harness, "0", user="0") == 1
+    harness.time += 1
+    for left in (3, 1, 0):
+        harness.run()
+        assert len(harness.state().get("desk/keys", ())) == left
+    assert list(harness.state()) == ["desk"]
+
+
+def test_limits_of_a_user_drop_its_oldest_outcomes_and_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(idempotency, "KEYS_MAX", 3)
+    monkeypatch.setattr(idempotency, "OUTCOME_BYTES_MAX", 250)
+    harness = Harness(Desk)
+    other = keyed(harness, "a", "report", "[100]", user="ann")
+    results = [keyed(harness, key, "report", "[100]") for key in "abc"]
+    assert [keyed(harness, key, "report", "[100]") for key in "abc"] == [DROPPED, *results[1:]]
+    assert keyed(harness, "d") == 5 and keyed(harness, "a") == 6
+    assert keyed(harness, "a", "report", "[100]", user="ann") == other
+
+
+def test_repeated_retries_count_toward_the_result_limit_of_a_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(evaluator, "RESULT_BYTES_MAX", 2500)
+    harness = Harness(Desk)
+    harness.request(Calls("desk", "report", [], 7), action=Action.OPEN_SESSION)
+    first, second = (Calls("desk", "report", ["[1000]"], 7, [sequence], 1) for sequence in (1, 2))
+    harness.request(first)
+    progress = Progress(Request(Identity("", 0), [*[first] * 10, second], 0))
+    harness.run(progress)
+    failures = [one.message for (one,) in progress.outcomes if isinstance(one, Failure)]
+    assert failures == [RESPONSE_FULL] * 8
+    assert [harness.request(one)[0].strip() for one in (first, second)] == ["1", "2"]
