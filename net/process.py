@@ -109,7 +109,7 @@ def _run(
             return 1
     raise_open_files_limit()
     try:
-        world = member_world(config, environment)
+        world = member_world(config, environment, owns_process=True)
     except UnsupportedPlatform as problem:
         sys.stderr.write(f"tercet: {problem}\n")
         return 1

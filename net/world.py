@@ -382,8 +382,8 @@ class UserCall(Protocol):
     def name(self) -> str: ...
 
     @property
-    def needs_trial(self) -> bool:
-        """Whether it may have blocked or stopped another member, and should first run where it cannot."""
+    def attempt(self) -> str:
+        """The name of this attempt if it is counted (``net.statemachine.attempts``); else ""."""
 
     def run(self) -> object:
         """Run the call and return its outcome. Never raises."""
@@ -406,11 +406,15 @@ class UserCode(Protocol):
     """Runs the code of user state machines."""
 
     async def run(self, job: UserJob, seconds: float, close: Callable[[], None]) -> None:
-        """Run a job to its end, and each of its calls for at most ``seconds``. This need not be a checkpoint.
+        """Run a job to its end, and each of its calls for at most ``seconds`` of CPU time.
 
         The job may run in another thread while other tasks go on, so it must not touch their state. ``close``
-        may be called from any thread, and makes the job end after its current call.
+        may be called from any thread, and makes the job end after its current call. This need not be a
+        checkpoint.
         """
+
+    def has_stopped_in(self, attempt: str) -> bool | None:
+        """Return whether a process of this member ended during a ``UserCall.attempt``; None while it runs."""
 
 
 class InlineUserCode:
@@ -422,6 +426,10 @@ class InlineUserCode:
         with suppress(StopIteration):
             while True:
                 outcome = job.send(outcome).run()
+
+    def has_stopped_in(self, attempt: str) -> bool | None:
+        """As in ``UserCode``. Nothing is recorded, so this is never true."""
+        return False
 
 
 class Probe(Protocol):

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Generator, Iterable
 from concurrent.futures import Future, ProcessPoolExecutor
 from multiprocessing import get_context, parent_process
 from typing import TypeVar
-
-from tercet.net.common.portable import can_fork
 
 __all__ = ["parallel_map"]
 
@@ -43,7 +42,7 @@ def parallel_map(function: Callable[[T], R], items: Iterable[T], jobs: int) -> G
     The processes inherit any planted bug. ``items`` may be infinite. Closing the generator cancels the
     queued items and waits for the running ones. On macOS and Windows, this process computes the items.
     """
-    if not can_fork():
+    if not _can_fork():
         yield from map(function, items)
         return
     pending: deque[Future[R]] = deque()
@@ -57,3 +56,8 @@ def parallel_map(function: Callable[[T], R], items: Iterable[T], jobs: int) -> G
             yield pending.popleft().result()
     finally:
         pool.shutdown(cancel_futures=True)
+
+
+def _can_fork() -> bool:
+    """Return whether a forked child may keep running Python. On macOS, system libraries crash in one."""
+    return sys.platform != "darwin" and hasattr(os, "fork")

@@ -33,6 +33,7 @@ NOT_DRIVERS = {
     "net/real/bind_errors.py",
     "net/real/thread_pool.py",
     "net/real/user_code.py",
+    "net/real/watchdog.py",
     "net/tls/authority.py",
     "net/tls/load_pem.py",
     "net/tls/commands.py",

@@ -236,6 +236,9 @@ _MAKE: Final[Mapping[str, _Make]] = {
         rows=[machines_pb2.MachineRow(key=aim.key, value=b"fuzz")],
     ),
     "/tercetpb.Machines/List": lambda aim, rng: machines_pb2.ListMachinesRequest(),
+    "/tercetpb.Machines/ChangeTimers": lambda aim, rng: machines_pb2.ChangeTimersRequest(
+        machine="counter", names=["timer"], cancel=rng.random() < 0.5
+    ),
     "/tercetpb.Machines/ResetTime": lambda aim, rng: machines_pb2.ResetTimeRequest(),
     "/grpc.health.v1.Health/Check": lambda aim, rng: health_pb2.HealthCheckRequest(service=aim.user),
     "/grpc.health.v1.Health/List": lambda aim, rng: health_pb2.HealthListRequest(),

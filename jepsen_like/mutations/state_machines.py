@@ -15,9 +15,10 @@ from tercet.net.node.node import Node
 from tercet.net.server.machines.leader import Leader
 from tercet.net.server.machines.queries import Queries
 from tercet.net.statemachine.errors import Failure
-from tercet.net.statemachine.layout import SESSIONS, Timer, TimerQueue
+from tercet.net.statemachine.layout import SESSIONS, Timer
 from tercet.net.statemachine.requests import Calls
 from tercet.net.statemachine.sessions import Sessions
+from tercet.net.statemachine.timers import TimerQueue, _due_key
 from tercet.net.statemachine.transaction import Transaction
 
 from .mutation import Mutation, replaced
@@ -80,7 +81,7 @@ async def _send_without_session(
 
 
 def _remove_from_index(self: TimerQueue, timer: Timer) -> int:
-    self.deadlines.drop(timer.name)
+    self._rows[self._due].pop(_due_key(timer), None)  # without a write for the next entry
     return 0
 
 

@@ -33,7 +33,6 @@ __all__ = [
     "after_fork",
     "allocate",
     "block_signals",
-    "can_fork",
     "cpu_seconds",
     "exited_child",
     "has_record_lock",
@@ -345,11 +344,6 @@ def unblock_signals(numbers: Iterable[int]) -> None:
     """Deliver signals that ``block_signals`` defers."""
     if hasattr(_signal, "pthread_sigmask"):
         _signal.pthread_sigmask(_signal.SIG_UNBLOCK, numbers)
-
-
-def can_fork() -> bool:
-    """Return whether a forked child may keep running Python. On macOS, system libraries crash in one."""
-    return sys.platform != "darwin" and hasattr(_os, "fork")
 
 
 def require_native_threads() -> None:

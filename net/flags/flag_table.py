@@ -442,7 +442,7 @@ _OTHER = (
         "500ms",
         "Tercet",
         _USED,
-        "Interrupt and reject a longer state machine call.",
+        "Interrupt and reject a state machine call after this CPU time.",
     ),
     Flag("trace", _T, "", "Tercet", _USED, "Record every step of the Raft core in this file."),
     Flag("reported-version", _T, ETCD_VERSION, "Tercet", _USED, "etcd version to report and to behave as."),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
+from pathlib import Path
 
 from prometheus_client import ProcessCollector
 
@@ -14,14 +15,22 @@ from ..telemetry.metrics import Metrics
 from ..telemetry.runtime_metrics import runtime_samples
 from ..world import World
 from .disk import working_directory
-from .user_code import ThreadedUserCode
+from .user_code import WALL_FACTOR, ThreadedUserCode
+from .watchdog import Watchdog
 from .world import real_world
 
 __all__ = ["member_world"]
 
+_BLOCKED_SECONDS_MIN = 2.0
 
-def member_world(config: MemberConfig, environment: Mapping[str, str] | None = None) -> World:
+
+def member_world(
+    config: MemberConfig, environment: Mapping[str, str] | None = None, *, owns_process: bool = False
+) -> World:
     """Create a member's world from its configuration. ``environment`` defaults to the process's.
+
+    Args:
+        owns_process: Whether the member ends the process if a state machine call blocks the interpreter.
 
     Raises:
         OSError: A log output file cannot be opened.
@@ -40,7 +49,9 @@ def member_world(config: MemberConfig, environment: Mapping[str, str] | None = N
         directory=working_directory(),  # a state machine or an embedding program may change it
     )
     if config.machines:
-        world = replace(world, user_code=ThreadedUserCode())
+        seconds = max(_BLOCKED_SECONDS_MIN, WALL_FACTOR * config.machine_call_timeout)
+        attempts = Path(working_directory() or "", config.data_dir, "attempts")
+        world = replace(world, user_code=ThreadedUserCode(attempts, Watchdog(seconds, exits=owns_process)))
     metrics = getattr(world.probe, "metrics", None)
     if isinstance(metrics, Metrics):
         ProcessCollector(registry=metrics.registry)

@@ -6,15 +6,16 @@ job, which costs two context switches, and goes on with other work during a long
 
 A call that exceeds its limit is abandoned: the job continues in a new thread, so it does not matter whether
 the call sleeps, waits for a lock or catches the interrupt. Only a C function that holds the GIL still blocks
-the member. So that its caller cannot block the next member too, a retry first runs in a forked process.
+the member (``watchdog``). The limit is on the CPU time of the call, so that a throttled host fails no call.
+
+While a counted attempt runs (``net.statemachine.attempts``), an empty file has its name. The file remains if
+the process ends. It needs no fsync, because a call does not cut the power.
 """
 
 from __future__ import annotations
 
 import ctypes
 import os
-import select
-import signal
 import sys
 import threading
 import time
@@ -22,19 +23,22 @@ import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
+from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import Any, Final, NoReturn
+from typing import Final
 
 import trio
 
-from ..common.portable import can_fork
 from ..world import Interrupted, UserCall, UserJob
+from .watchdog import Watchdog
 
-__all__ = ["ThreadedUserCode", "raise_in_thread"]
+__all__ = ["WALL_FACTOR", "ThreadedUserCode", "raise_in_thread"]
 
 #: The event loop blocks for this long. Then the job should end soon, and the loop polls for that.
 BLOCK_SECONDS: Final = 0.01
 _POLL_SECONDS: Final = 0.002
+#: The limit on the wall time of a call, as a multiple of that on its CPU time.
+WALL_FACTOR: Final = 10
 #: One poll counts for at most this long, so that a paused process does not use up the limit of a call.
 _CHARGE_SECONDS_MAX: Final = 0.1
 #: A method is rejected while this many of its abandoned calls are still running.
@@ -42,8 +46,7 @@ ABANDONED_MAX: Final = 16
 _INTERRUPT_SECONDS: Final = 0.1  # between interrupts of an abandoned call
 _INTERRUPTS_MAX: Final = 5
 _IDLE_SECONDS: Final = 10.0  # after which a worker exits
-_TRIAL_SECONDS: Final = 0.1  # after which a trial starts no further call
-_TRIAL_CALL_SECONDS_MAX: Final = 10.0  # caps the limit of a call in a trial
+_ATTEMPT_FILES_MAX: Final = 64  # each is left by one end of the process
 _STACK_FRAMES: Final = 20
 
 
@@ -66,12 +69,9 @@ class TimeLimitExceeded(SystemExit):
 class _Run:
     """The state of one job, shared by the event loop and the worker."""
 
-    def __init__(self, job: UserJob, seconds: float, close: Callable[[], None]) -> None:
+    def __init__(self, job: UserJob, seconds: float) -> None:
         self.job = job
         self.seconds = seconds
-        self.close = close
-        self.verified: int | None = None  # further calls that have passed the trial; None: no trial
-        self.trial_failure: Interrupted | None = None  # of the call after those
         self.error: BaseException | None = None  # of the job itself
         self.finished = threading.Lock()
         self.finished.acquire()
@@ -88,10 +88,13 @@ class _Worker(threading.Thread):
         self.interrupts = 0
         self.is_abandoned = self.is_done = False
         self._owner = owner
+        self._clock = 0  # the ID of its CPU clock
         self._released = threading.Event()  # no further interrupt will be sent
 
     def run(self) -> None:
         pid = os.getpid()
+        if sys.platform == "linux":
+            self._clock = time.pthread_getcpuclockid(threading.get_ident())
         try:
             while self._serve():
                 pass
@@ -116,14 +119,15 @@ class _Worker(threading.Thread):
         try:
             while True:
                 call = run.job.send(outcome)
-                needs_check = call.needs_trial or run.verified is not None or owner.abandoned
-                if not (needs_check and (outcome := owner.rejection(run, call))):
+                if not ((call.attempt or owner.abandoned) and (outcome := owner.begin(call))):
                     running.append(call)
                     outcome = call.run()
                     try:
                         running.pop()
                     except IndexError:
                         return False
+                    if call.attempt:
+                        owner.end(call)
         except StopIteration:
             pass
         except BaseException as error:
@@ -133,6 +137,12 @@ class _Worker(threading.Thread):
         owner.idle.append(self)
         run.finished.release()
         return True
+
+    def cpu_seconds(self) -> float:
+        """Return the CPU time of this thread, which has not ended; on macOS, that of the process."""
+        if sys.platform == "linux":
+            return time.clock_gettime(self._clock)
+        return time.process_time()
 
     def interrupt(self) -> None:
         """Interrupt the abandoned call until it has ended or is suspended."""
@@ -154,21 +164,28 @@ def _install_fork_hook() -> None:
 
 
 class ThreadedUserCode:
-    """The production ``UserCode``."""
+    """The production ``UserCode``.
 
-    def __init__(self) -> None:
+    Args:
+        directory: For the files of running attempts. It is created when it is first needed.
+    """
+
+    def __init__(self, directory: Path, watchdog: Watchdog) -> None:
         _install_fork_hook()
+        self._directory = directory
+        self._watchdog = watchdog
+        self._attempt = ""  # that is running
         self.idle: list[_Worker] = []
         self.abandoned: list[tuple[str, _Worker]] = []  # with the name of the call
 
     async def run(self, job: UserJob, seconds: float, close: Callable[[], None]) -> None:
         """As in ``UserCode``."""
-        run = _Run(job, seconds, close)
+        run = _Run(job, seconds)
+        self._watchdog.enter()
         worker = self._start(run, None)
         try:
             if not run.finished.acquire(timeout=BLOCK_SECONDS):
-                if run.verified is None:
-                    close()
+                close()
                 while worker is not None and (interrupted := await self._watch(run, worker)):
                     close()
                     worker = self._start(run, interrupted)
@@ -179,21 +196,30 @@ class ThreadedUserCode:
                 if self._abandon(worker):
                     break
             raise
+        finally:
+            self._watchdog.leave()
         if run.error is not None:
             raise run.error
 
     async def _watch(self, run: _Run, worker: _Worker) -> Interrupted | None:
         """Return None when the job has ended, or abandon the worker if a call exceeds its limit."""
         watched: list[UserCall] = []
-        spent, polled = 0.0, time.monotonic()
+        cpu_before, wall, polled = 0.0, 0.0, time.monotonic()
         while True:
             await trio.sleep(_POLL_SECONDS)
             if run.finished.acquire(blocking=False):
                 return None
             current, before, polled = worker.running[:1], polled, time.monotonic()
-            is_same = current and watched and current[0] is watched[0]
-            watched, spent = current, spent + min(polled - before, _CHARGE_SECONDS_MAX) if is_same else 0.0
-            if spent >= run.seconds:
+            try:
+                cpu = worker.cpu_seconds() if current else 0.0
+            except OSError:  # the process was paused, and the worker has ended its job and exited since
+                continue
+            if not (current and watched and current[0] is watched[0]):
+                watched, cpu_before, wall = current, cpu, 0.0
+                continue
+            wall += min(polled - before, _CHARGE_SECONDS_MAX)
+            is_busy = cpu - cpu_before >= run.seconds
+            if is_busy or wall >= WALL_FACTOR * run.seconds:
                 frame = sys._current_frames().get(worker.ident or 0)
                 # A running frame has no line number at some jump instructions.
                 lines = [
@@ -203,7 +229,10 @@ class ThreadedUserCode:
                     stack = traceback.StackSummary.extract(
                         iter(lines), limit=_STACK_FRAMES, lookup_lines=False
                     )
-                    reason = f"was interrupted after {run.seconds:g} s (--machine-call-timeout)"
+                    spent = (
+                        f"{run.seconds:g} s of CPU time (" if is_busy else f"{wall:.1f} s ({WALL_FACTOR} x "
+                    )
+                    reason = f"was interrupted after {spent}--machine-call-timeout)"
                     places = (
                         f'  File "{one.filename}", line {one.lineno}, in {one.name}' for one in stack[::-1]
                     )
@@ -216,6 +245,8 @@ class ThreadedUserCode:
         except IndexError:
             return False
         worker.is_abandoned = True
+        if call.attempt:
+            self.end(call)
         self.abandoned.append((call.name, worker))
         try:
             threading.Thread(target=worker.interrupt, name="interrupt a call", daemon=True).start()
@@ -241,74 +272,36 @@ class ThreadedUserCode:
         worker.inbox.put((run, outcome))
         return worker
 
-    def rejection(self, run: _Run, call: UserCall) -> Interrupted | None:
-        """Return why a call must not run; None if it may. This is called in the worker."""
-        # A closed job can go on: an entry takes one request after an overdue timer has used up the trial.
-        if call.needs_trial and (run.verified is None or run.verified < (run.trial_failure is None)):
-            run.verified = 0
-            run.verified, run.trial_failure = _trial(run, call)
-        if run.verified is not None:
-            run.verified -= 1
-            if run.verified < (run.trial_failure is None):
-                run.close()  # the trial has not reached the calls after this one
-            if run.verified == -1 and run.trial_failure is not None:
-                return run.trial_failure
+    def has_stopped_in(self, attempt: str) -> bool | None:
+        """As in ``UserCode``."""
+        if attempt == self._attempt:
+            return None
+        return attempt.isalnum() and os.path.exists(self._directory / attempt)
+
+    def begin(self, call: UserCall) -> Interrupted | None:
+        """Prepare for a call, in the worker. Return why it must not run; None if it may."""
         for one in [one for one in self.abandoned if not one[1].is_alive()]:
             with suppress(ValueError):
                 self.abandoned.remove(one)
         if sum(name == call.name for name, _ in self.abandoned) >= ABANDONED_MAX:
             reason = f"was not run, because {ABANDONED_MAX} interrupted calls of it have not ended"
             return Interrupted(reason, has_run=False)
+        if call.attempt:
+            self._attempt = call.attempt
+            try:
+                self._directory.mkdir(exist_ok=True)
+                for old in sorted(self._directory.iterdir(), key=os.path.getmtime)[:-_ATTEMPT_FILES_MAX]:
+                    old.unlink()
+                (self._directory / call.attempt).touch()
+            except OSError as problem:
+                self._attempt = ""
+                return Interrupted(
+                    f"was not run, because its attempt was not recorded: {problem}", has_run=False
+                )
         return None
 
-
-def _trial(run: _Run, call: UserCall) -> tuple[int, Interrupted | None]:
-    """Run the rest of a job in a child process. Return how many calls passed, and why the next did not."""
-    seconds = min(run.seconds, _TRIAL_CALL_SECONDS_MAX)
-    if not can_fork():
-        return sys.maxsize, None
-    descriptors: tuple[int, ...] = ()
-    try:
-        reader, writer = descriptors = os.pipe()
-        pid = os.fork()
-    except OSError:  # no descriptor or no memory; the calls are probably harmless
-        for one in descriptors:
-            os.close(one)
-        return sys.maxsize, None
-    if not pid:
-        _run_in_child(run, call, writer, seconds)
-    os.close(writer)
-    poller, received, milliseconds = select.poll(), b"", 4000 * (_TRIAL_SECONDS + seconds)
-    poller.register(reader, select.POLLIN)
-    while not received.endswith(b"\n") and poller.poll(milliseconds) and (data := os.read(reader, 4096)):
-        received += data
-    os.close(reader)
-    with suppress(OSError):
-        os.kill(pid, signal.SIGKILL)
-        os.waitpid(pid, 0)
-    reason = "did not return in a trial run, and may have blocked or stopped another member"
-    return received.count(b"."), None if received.endswith(b"\n") else Interrupted(reason)
-
-
-def _run_in_child(run: _Run, call: Any, writer: int, seconds: float) -> NoReturn:
-    try:
-        signal.set_wakeup_fd(-1)
-        signal.signal(signal.SIGALRM, signal.SIG_DFL)  # the kernel ends the process, whatever holds the GIL
-        signal.setitimer(signal.ITIMER_REAL, _TRIAL_SECONDS + 2 * seconds)
-        # If this thread can run, the member can interrupt the call. It may even return there: a call that
-        # uses a thread pool or a lock can wait forever here, because a child has no other threads.
-        with suppress(RuntimeError):
-            threading.Timer(_TRIAL_SECONDS + seconds, os.write, (writer, b".\n")).start()
-        pid, began = os.getpid(), time.monotonic()
-        with suppress(StopIteration):
-            while True:
-                outcome = call.run()
-                if os.getpid() != pid:
-                    os._exit(0)
-                os.write(writer, b".")
-                if time.monotonic() > began + _TRIAL_SECONDS:
-                    break
-                call = run.job.send(outcome)
-        os.write(writer, b"\n")
-    finally:
-        os._exit(0)
+    def end(self, call: UserCall) -> None:
+        """Record that a counted attempt has returned or was interrupted."""
+        with suppress(OSError):
+            (self._directory / call.attempt).unlink()
+        self._attempt = ""

@@ -12,6 +12,7 @@ import sys
 from abc import ABCMeta
 from collections.abc import Callable
 from contextlib import suppress
+from decimal import Context, getcontext
 from typing import Any, ClassVar, ParamSpec, Self, TypeVar
 
 from .class_checks import members_of
@@ -84,6 +85,7 @@ class StateMachine(metaclass=_MachineClass):
 
     machine_name: ClassVar[str]
     machine_version: ClassVar[int]
+    __decimal_context__: ClassVar[Context]  # every call gets a copy
 
     def __new__(cls) -> Self:
         """Create a standalone instance, for tests."""
@@ -96,6 +98,8 @@ class StateMachine(metaclass=_MachineClass):
         super().__init_subclass__(**rest)
         cls.machine_name = name or re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "_", cls.__name__).strip("_").lower()
         cls.machine_version = version
+        cls.__decimal_context__ = getcontext().copy()
+        cls.__decimal_context__.clear_flags()
         if not MACHINE_NAME.fullmatch(cls.machine_name):
             raise ValueError(f"{cls.machine_name!r} is not a valid state machine name: use a-z, 0-9, - and _")
         if not 1 <= version < 1 << 31:
@@ -130,8 +134,9 @@ class StateMachine(metaclass=_MachineClass):
         """Schedule a command of this state machine, as in ``self.set_timer("job/7", 30, self.retry, 7)``.
 
         The command is applied exactly once, when the replicated time has advanced by ``delay`` >= 0 seconds,
-        also across restarts and leader changes. If it raises, it is rolled back, logged and not repeated.
-        This replaces a timer with the same ``name``.
+        also across restarts and leader changes. If it raises ``tercet.Rejected``, it is rolled back and the
+        timer ends. After any other failure, it is retried with backoff, and then suspended until an operator
+        retries or cancels it. This replaces a timer with the same ``name``.
         """
         self._current().set_timer(name, delay, method, args, kwargs)
 
@@ -154,7 +159,11 @@ class StateMachine(metaclass=_MachineClass):
         return self._current().last_event()
 
     def advance_time(self, seconds: float) -> None:
-        """In a unit test, advance ``now`` and fire the timers that become due. Propagates their errors."""
+        """In a unit test, advance ``now`` and fire the timers that become due.
+
+        The first error of a timer propagates, and leaves the time at that timer. As in a cluster, the timer
+        is then retried later or suspended, unless the error is a ``tercet.Rejected``.
+        """
         self._standalone().advance(self, seconds)
 
     def emitted_events(self, kind: type[E], /, *others: type[E]) -> list[E]:

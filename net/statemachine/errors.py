@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from traceback import walk_tb
-from typing import Any, Final, TypeAlias, get_type_hints
+from typing import Any, Final, TypeAlias, TypeGuard, get_type_hints
 
 import msgspec
 
@@ -20,7 +20,7 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 
 __all__ = [
     "NOT_ANNOUNCED", "NOT_HELD", "RESPONSE_FULL", "Failure", "InvalidCall", "Outcomes", "StateMachineError",
-    "describe", "error_of", "size_of", "unexpected",
+    "describe", "error_of", "is_declared", "size_of", "unexpected",
 ]  # fmt: skip
 
 #: Part of the rejection of a call that may succeed once more members have started.
@@ -71,6 +71,11 @@ class Failure(msgspec.Struct, frozen=True, array_like=True):
     cause: int = 0
     exception: str = ""
 
+    @property
+    def is_declared(self) -> bool:
+        """Whether the method has raised ``tercet.Rejected``."""
+        return self.code == Status.FAILED_PRECONDITION and self.cause == rpc.CallFailure.REJECTED
+
     def to_message(self, position: int = 0) -> rpc.CallFailure:
         """Return the wire form."""
         cause: Any = self.cause
@@ -97,6 +102,12 @@ def unexpected(message: str) -> Failure:
     return Failure(Status.FAILED_PRECONDITION, _plain(message), rpc.CallFailure.UNEXPECTED)
 
 
+def is_declared(problem: BaseException) -> TypeGuard[Rejected]:
+    """Return whether an exception of a method is a deliberate rejection."""
+    # The status of a nested RPC is not this call's: a client would take UNAVAILABLE as a reason to retry.
+    return isinstance(problem, Rejected) and not isinstance(problem, RpcError)
+
+
 def describe(problem: BaseException, function: Callable[..., Any]) -> tuple[Failure, str]:
     """Return the failure for an exception of ``function``, and its traceback if it is unexpected, else "".
 
@@ -109,8 +120,7 @@ def describe(problem: BaseException, function: Callable[..., Any]) -> tuple[Fail
         text = _plain(str(problem)) or kind
     except Exception as reason:
         text = f"(its text cannot be formatted: {type(reason).__name__})"
-    # The status of a nested RPC is not this call's: a client would take UNAVAILABLE as a reason to retry.
-    if isinstance(problem, Rejected) and not isinstance(problem, RpcError):
+    if is_declared(problem):
         try:
             return Failure(Status.FAILED_PRECONDITION, _plain(text), exception=_declared(problem)), ""
         except (TypeError, ValueError, RecursionError) as reason:

@@ -18,30 +18,36 @@ from tercet.core.rpc_errors import NO_SPACE, RpcRejected, Status
 from tercet.core.wire.proto.machines_pb2 import ManageRequest
 
 from ..world import Interrupted
+from .attempts import GIVEN_UP, Attempts, Decision, Suspect, suspect
 from .call_log import CallLog, Job, unknown_method
 from .clock import TOLERANCE_SECONDS
 from .codec import encode
 from .definition import RESULT_BYTES_MAX, Definition, Function
-from .errors import NOT_HELD, RESPONSE_FULL, Failure, size_of
+from .errors import NOT_HELD, RESPONSE_FULL, Failure, size_of, unexpected
 from .idempotency import IdempotencyKeys, KeyedCall
-from .layout import EVENTS, TIME, TIMERS, PendingRows, Time, TimerQueue, Write, stored_time
+from .layout import ATTEMPTS, EVENTS, TIME, PendingRows, Time, Timer, Write, stored_time
 from .lifecycle import Lifecycle
 from .requests import Action, Calls, Options, Request
 from .schema import stored_schemas
 from .sessions import Sessions
 from .subscriptions import change_subscription
+from .timers import TimerQueue
 from .transaction import Activation, Outcome, Scope, Transaction
 
-__all__ = ["ENTRY_BYTES", "Batch", "Evaluator", "Progress"]
+__all__ = ["ENTRIES_IN_FLIGHT", "ENTRY_BYTES", "Batch", "Evaluator", "Progress"]
 
 #: An entry takes no further call once its writes and results have this size.
 ENTRY_BYTES: Final = 256 << 10
 #: An ordinary field above this size causes a warning, long before a call exceeds the limit on its writes.
 LARGE_FIELD_BYTES: Final = 64 << 10
+#: Entries that a leader replicates at the same time.
+ENTRIES_IN_FLIGHT: Final = 4
 #: Timers of one state machine per entry, so that they leave room for calls.
 TIMERS_PER_ENTRY: Final = 256
 #: A timer that needs space in a full database, or a thread, is retried after this many seconds.
 _BLOCKED_SECONDS: Final = 1.0
+_ANSWER_POLL_SECONDS: Final = 0.05  # while a timer waits for the member that made its last attempt
+_TIMER_ACTIONS: Final = (Action.RETRY_TIMERS, Action.CANCEL_TIMERS)
 _NO_SPACE: Final = Failure(NO_SPACE.code, NO_SPACE.message)
 _RESPONSE_FULL: Final = Failure(Status.RESOURCE_EXHAUSTED, RESPONSE_FULL)
 
@@ -49,7 +55,7 @@ _RESPONSE_FULL: Final = Failure(Status.RESOURCE_EXHAUSTED, RESPONSE_FULL)
 class Progress:
     """A request and the outcomes so far. A long request spans several entries."""
 
-    __slots__ = ("has_lost_lock", "is_complete", "is_full", "outcomes", "request", "result_bytes")
+    __slots__ = ("has_lost_lock", "is_complete", "is_full", "outcomes", "request", "result_bytes", "waits")
 
     def __init__(self, request: Request) -> None:
         self.request = request
@@ -58,6 +64,7 @@ class Progress:
         self.is_complete = False
         self.is_full = False  # there is no memory for more results, so the remaining calls are not run
         self.has_lost_lock = False  # ``Options.held`` does not hold in the applied state
+        self.waits: Decision | None = None  # why the last evaluation has not run its call, which is a retry
 
 
 class Batch(msgspec.Struct):
@@ -73,6 +80,7 @@ class Batch(msgspec.Struct):
     is_closed: bool = False  # the entry takes no further call
     exceeds_quota: bool = False
     problems: dict[str, str] = {}  # why an activation has failed, by state machine
+    postponed: list[str] = []  # the state machines whose activations wait for their attempts
     log: CallLog = msgspec.field(default_factory=CallLog)
 
     def close(self) -> None:
@@ -89,11 +97,12 @@ class Evaluator:
     Args:
         writes_max: The bytes that one call may write.
         clock: Returns monotonic seconds, for metrics.
+        member: The ID of this member.
     """
 
     def __init__(
         self, definitions: Mapping[str, Definition], applied: MachineRows, writes_max: int,
-        clock: Callable[[], float],
+        clock: Callable[[], float], member: int,
     ) -> None:  # fmt: skip
         self.schemas = stored_schemas(applied.groups)
         self.time = stored_time(applied.groups)
@@ -107,11 +116,15 @@ class Evaluator:
         self._sessions: Sessions | None = None
         self._fences: list[Fence] = []  # of the next entry
         self._keys_expire_at = 0.0
-        self._timers: dict[str, TimerQueue] = {}
-        self._overdue: dict[str, set[str]] = {}  # timers that the previous leader may have started
+        self.attempts = Attempts(self._rows, member)
+        #: The state machines with a timer that is due as soon as ``attempts.replicating`` is cleared.
+        self.waiting_timers: set[str] = set()
+        #: By state machine: the latest due time and the number of timers that an earlier leader may have run.
+        self._overdue: dict[str, tuple[float, int]] = {}
+        self._have_timers_changed = False
         self._blocked_until: dict[str, float] = {}  # the first timer of a state machine cannot run now
         self._served = {name for name, one in definitions.items() if one.schema == self.schemas.get(name)}
-        #: When the next timer is due, as ``Time.elapsed``; None: there is none. 0 until they are indexed.
+        #: When the next timer is due, as ``Time.elapsed``; None: there is none. 0: not known yet.
         self.next_timer: float | None = 0.0 if self._served else None
 
     def serves(self, machine: str) -> bool:
@@ -127,7 +140,8 @@ class Evaluator:
             self._expire_keys(batch.time.elapsed)
         for definition in batch.activations:
             yield from self._activate(batch, definition)
-        if self.next_timer is not None and self.next_timer <= batch.time.elapsed:
+        if self.waiting_timers or (self.next_timer is not None and self.next_timer <= batch.time.elapsed):
+            self.waiting_timers, self._have_timers_changed = set(), True
             for name in sorted(self._served):
                 yield from self._fire_timers(batch, name)
         if self.lifecycle.has_work:
@@ -137,9 +151,14 @@ class Evaluator:
             yield from self._serve(batch, progress, sessions)
             if batch.is_closed:
                 break
-        self.next_timer = None
-        for name, timers in self._timers.items():
-            if (due := timers.deadlines.next_deadline()) is not None:
+        if self._have_timers_changed:
+            self._find_next_timer()
+
+    def _find_next_timer(self) -> None:
+        self.next_timer, self._have_timers_changed = None, False
+        for name in self._served:
+            due = TimerQueue(self._rows, name).next_due()
+            if due is not None and name not in self.waiting_timers:
                 due = max(due, self._blocked_until.get(name, 0.0))
                 self.next_timer = due if self.next_timer is None else min(due, self.next_timer)
 
@@ -165,9 +184,22 @@ class Evaluator:
 
     def _activate(self, batch: Batch, definition: Definition) -> Job:
         stored = self.schemas.get(definition.name)
-        call = Activation(self._scope(definition.name), needs_trial=stored is not None, stored=stored)
+        call = Activation(self._scope(definition.name), stored=stored)
+        upgrade = _upgrade_suspect(definition) if stored is not None and definition.has_upgrade else None
+        if upgrade is not None:
+            decision = self.attempts.decide(upgrade, self.time.elapsed)
+            if decision is Decision.GIVE_UP:
+                batch.problems[definition.name] = f"{call.name} {GIVEN_UP}: change it, or raise the version"
+                return
+            if decision is not Decision.RUN:
+                batch.postponed.append(definition.name)
+                return
+            call.attempt = self.attempts.token(upgrade)
+        outcome = yield call
+        if upgrade is not None:
+            self.attempts.forget(upgrade)
         # Exempt from the quota: in a full database, only the new class can run the commands that free space.
-        if failure := self._commit(batch, call, (yield call), freed=inf):
+        if failure := self._commit(batch, call, outcome, freed=inf):
             batch.problems[definition.name] = failure.message
         else:
             self.schemas[definition.name] = definition.schema
@@ -176,41 +208,100 @@ class Evaluator:
                 self.lifecycle.record_initial_state(definition.name)
             self.next_timer = 0.0
 
-    def _timers_of(self, machine: str) -> TimerQueue:
-        if machine not in self._timers:
-            timers = self._timers[machine] = TimerQueue(self._rows, machine + TIMERS)
-            self._overdue[machine] = set(
-                timers.deadlines.due(self.time.elapsed + TOLERANCE_SECONDS, TIMERS_PER_ENTRY)
-            )
-        return self._timers[machine]
-
     def _fire_timers(self, batch: Batch, machine: str) -> Job:
         """Run each due timer as a command. The same entry removes the timer, so it fires exactly once."""
-        scope, timers, now = self._scope(machine), self._timers_of(machine), self.time.elapsed
+        scope, timers, now = self._scope(machine), TimerQueue(self._rows, machine), self.time.elapsed
+        if machine not in self._overdue:
+            self._suspect_timers(machine)
         for _ in range(TIMERS_PER_ENTRY if self._blocked_until.get(machine, 0.0) <= now else 0):
             if (timer := timers.first_due(now)) is None:
                 return
-            function = scope.definition.methods.get(timer.method)
-            if function is None or function.is_query:
-                # During a deployment, a leader with newer code may have set it. Its row stays.
-                timers.deadlines.drop(timer.name)
-                text = f"the timer {timer.name!r} waits for a leader whose class has this command"
-                batch.log.log(f"{machine}.{timer.method}", text)
-                continue
-            call = Transaction(scope, function, timer.arguments, timer.name in self._overdue[machine])
-            freed, began = timers.remove(timer), self._clock()
-            outcome = yield call
-            failure = self._commit(batch, call, outcome, freed)
-            batch.log.count(machine, function.name, 1, failure is not None, self._clock() - began)
-            if failure is _NO_SPACE or (isinstance(outcome, Interrupted) and not outcome.has_run):
-                timers.put(timer)
-                self._blocked_until[machine] = now + _BLOCKED_SECONDS
+            one = self._as_suspect(machine, timer)
+            decision = Decision.RUN if one is None else self.attempts.decide(one, now)
+            if decision in (Decision.AWAIT_ENTRY, Decision.AWAIT_TURN):
+                self.waiting_timers.add(machine)
                 return
-            self._overdue[machine].discard(timer.name)
+            if decision is Decision.AWAIT_MEMBER:
+                self._blocked_until[machine] = now + _ANSWER_POLL_SECONDS
+                return
+            function = scope.definition.methods.get(timer.method)
+            failure: Failure | None
+            if decision is Decision.GIVE_UP:
+                failure = unexpected(f"{machine}.{timer.method} {GIVEN_UP}")
+            elif function is None or function.is_query:
+                # During a deployment, a leader with newer code may have set it.
+                failure = unexpected(f"the leader's class has no command {timer.method}")
+            else:
+                call = Transaction(scope, function, timer.arguments, self.attempts.token(one) if one else "")
+                freed, began = timers.remove(timer), self._clock()
+                outcome = yield call
+                failure = self._commit(batch, call, outcome, freed)
+                batch.log.count(machine, function.name, 1, failure is not None, self._clock() - began)
+                if failure is _NO_SPACE or (isinstance(outcome, Interrupted) and not outcome.has_run):
+                    timers.put(timer)
+                    if one is not None:
+                        self.attempts.forget(one)
+                    self._blocked_until[machine] = now + _BLOCKED_SECONDS
+                    return
+            if one is not None:
+                self.attempts.forget(one)
+                until, left = self._overdue[machine]
+                self._overdue[machine] = until, left - 1
             if failure is not None:
-                batch.log.log(call.name, f"the timer {timer.name!r} failed: {failure.message}")
+                self._handle_failed_timer(batch, machine, timer, failure, decision is Decision.GIVE_UP)
             if batch.is_closed:
                 return
+
+    def _suspect_timers(self, machine: str) -> None:
+        """Count the attempts of the next timers, which an earlier leader may have run in lost entries."""
+        self._overdue[machine] = self.time.elapsed + TOLERANCE_SECONDS, ENTRIES_IN_FLIGHT * TIMERS_PER_ENTRY
+
+    def _as_suspect(self, machine: str, timer: Timer) -> Suspect | None:
+        """Return None if no earlier leader can have run this timer."""
+        until, left = self._overdue[machine]
+        is_overdue = left > 0 and timer.due <= until
+        if not (is_overdue or self._rows[machine + ATTEMPTS]):
+            return None
+        one = suspect(machine, "timer", timer.name, timer.method, timer.arguments)
+        return one if is_overdue or self.attempts.has(one) else None
+
+    def _handle_failed_timer(
+        self, batch: Batch, machine: str, timer: Timer, failure: Failure, is_given_up: bool
+    ) -> None:
+        if failure.is_declared:
+            result = "has ended"
+        else:
+            timers, now = TimerQueue(self._rows, machine), self.time.elapsed
+            failed = timers.put_failed(timer, now, failure.message, suspend=is_given_up)
+            result = "is suspended" if failed.is_suspended else f"is retried in {failed.due - now:.1f} s"
+            batch.size += len(timer.name) + len(timer.arguments)
+            batch.is_closed |= batch.size >= ENTRY_BYTES
+        text = f"the timer {timer.name!r} failed and {result}: {failure.message}"
+        batch.log.log(f"{machine}.{timer.method}", text)
+
+    def _change_timers(self, batch: Batch, progress: Progress) -> bool:
+        """Retry or cancel timers for an operator, until the entry is full. Return whether all are done."""
+        calls, outcomes = progress.request.groups[0], progress.outcomes
+        if not outcomes:
+            outcomes.append([])
+        timers, self._have_timers_changed = TimerQueue(self._rows, calls.machine), True
+        for name in calls.arguments[len(outcomes[0]) :]:
+            found: bytes | Failure = b"null"
+            if (timer := timers.get(name)) is None:
+                found = Failure(Status.NOT_FOUND, f"{calls.machine} has no timer {name[:100]!r}")
+            elif progress.request.action == Action.CANCEL_TIMERS:
+                timers.remove(timer)
+            elif timer.failures:
+                timers.retry(timer, self.time.elapsed)
+                batch.size += len(timer.name) + len(timer.arguments)
+            else:
+                text = f"the timer {name[:100]!r} has not failed, and must not fire early"
+                found = Failure(Status.FAILED_PRECONDITION, text)
+            outcomes[0].append(found)
+            if batch.size >= ENTRY_BYTES:
+                batch.is_closed = True
+                break
+        return len(outcomes[0]) == len(calls.arguments)
 
     def _serve(self, batch: Batch, progress: Progress, sessions: Sessions) -> Job:
         """Continue a request with at least one call."""
@@ -223,6 +314,9 @@ class Evaluator:
             outcomes.append([self._change_subscription(batch, progress, request.options)])
         elif request.action == Action.RESET_TIME:
             self.time = Time(self.time.elapsed, max(0.0, self.time.elapsed - batch.wall))
+        elif request.action in _TIMER_ACTIONS:
+            if not self._change_timers(batch, progress):
+                return
         else:
             for number in range(max(0, len(outcomes) - 1), len(request.groups)):
                 calls = request.groups[number]
@@ -230,6 +324,8 @@ class Evaluator:
                     outcomes.append([])
                 if len(outcomes[number]) < len(calls.arguments):
                     yield from self._run_calls(batch, progress, calls, sessions)
+                    if progress.waits:
+                        return
                     if batch.is_closed and (
                         len(outcomes[number]) < len(calls.arguments) or request.groups[number + 1 :]
                     ):
@@ -251,6 +347,7 @@ class Evaluator:
         user, outcomes, scope = progress.request.user.name, progress.outcomes[-1], self._scope(calls.machine)
         known = sessions.known(user, calls) if calls.session else {}
         function = scope.definition.methods.get(calls.method)
+        progress.waits = None
         first, errors, began = len(outcomes), 0, self._clock()
         for position in range(first, len(calls.arguments)):
             found: bytes | Failure
@@ -264,11 +361,14 @@ class Evaluator:
                 self._count(batch, max(decoded, size_of(found)))
             elif function is None:
                 found = unknown_method(scope.definition, calls.method)
-            elif (options := progress.request.options) is not None:
-                found = yield from self._run_with_options(batch, progress, scope, function, options)
+            elif progress.request.options is not None or progress.request.is_retry:  # it has only one call
+                single = yield from self._run_single(batch, progress, scope, function)
+                if single is None:
+                    return
+                found = single
                 errors += type(found) is Failure
             else:
-                call = Transaction(scope, function, calls.arguments[position], progress.request.is_retry)
+                call = Transaction(scope, function, calls.arguments[position])
                 outcome = yield call
                 found = self._commit(batch, call, outcome) or outcome.result  # type: ignore[union-attr]
                 errors += type(found) is Failure
@@ -288,10 +388,12 @@ class Evaluator:
         if fresh and function is not None:
             batch.log.count(calls.machine, function.name, len(fresh), errors, self._clock() - began)
 
-    def _run_with_options(
-        self, batch: Batch, progress: Progress, scope: Scope, function: Function, options: Options
-    ) -> Generator[Transaction, Outcome | Interrupted, bytes | Failure]:
+    def _run_single(
+        self, batch: Batch, progress: Progress, scope: Scope, function: Function
+    ) -> Generator[Transaction, Outcome | Interrupted, bytes | Failure | None]:
+        """Run a call that has options or is a retry, and return its outcome; None if it must wait."""
         request, calls = progress.request, progress.request.groups[0]
+        options = request.options or Options()
         if options.serializable and not function.is_query:
             text = f"{calls.method} is a command: only a query can be serializable"
             return Failure(Status.INVALID_ARGUMENT, text)
@@ -307,10 +409,13 @@ class Evaluator:
                 return stored
         if not self._require_lock(batch, progress, options):
             return NOT_HELD
-        call = Transaction(scope, function, calls.arguments[0], request.is_retry)
-        outcome = yield call
-        found: bytes | Failure = self._commit(batch, call, outcome) or outcome.result  # type: ignore[union-attr]
-        if keyed is not None:
+        call, found = Transaction(scope, function, calls.arguments[0]), None
+        if request.is_retry:
+            found = yield from self._run_retry(batch, progress, call)
+        else:
+            outcome = yield call
+            found = self._commit(batch, call, outcome) or outcome.result  # type: ignore[union-attr]
+        if keyed is not None and found is not None:
             self._count(batch, keys.record(keyed, found, self.time.elapsed))
         return found
 
@@ -334,6 +439,27 @@ class Evaluator:
         if batch.size >= ENTRY_BYTES:
             batch.is_closed = True
 
+    def _run_retry(
+        self, batch: Batch, progress: Progress, call: Transaction
+    ) -> Generator[Transaction, Outcome | Interrupted, bytes | Failure | None]:
+        """Run a call that an earlier leader may have run, and return its outcome; None if it must wait."""
+        machine = call.scope.definition.name
+        one = suspect(machine, "call", progress.request.user.name, call.name, call.arguments)
+        decision = self.attempts.decide(one, self.time.elapsed)
+        if decision is Decision.GIVE_UP:
+            batch.log.log(call.name, GIVEN_UP)
+            return unexpected(f"{call.name} {GIVEN_UP}")
+        if decision is not Decision.RUN:
+            progress.waits = decision
+            return None
+        call.attempt = self.attempts.token(one)
+        outcome = yield call
+        self.attempts.forget(one)
+        if isinstance(outcome, Outcome) and outcome.timers:
+            # The earlier leader may have stopped in a timer that this call set, and lost both entries.
+            self._suspect_timers(machine)
+        return self._commit(batch, call, outcome) or outcome.result  # type: ignore[union-attr]
+
     def _commit(
         self, batch: Batch, call: Transaction, outcome: Outcome | Interrupted, freed: float = 0
     ) -> Failure | None:
@@ -344,11 +470,11 @@ class Evaluator:
         elif outcome.size > batch.room and self._needs_space(outcome.writes, batch.room, freed):
             batch.exceeds_quota, failure = True, _NO_SPACE
         else:
-            timers = self._timers_of(call.scope.definition.name) if outcome.timers else None
+            if outcome.timers:
+                TimerQueue(self._rows, call.scope.definition.name).reorder(outcome.timers)
+                self._have_timers_changed = True
             for write in outcome.writes:
                 self._rows.write(*write)
-            if timers is not None and outcome.timers:
-                timers.update(outcome.timers)
             if outcome.size > LARGE_FIELD_BYTES:
                 self._warn_of_large_fields(batch, call.scope.definition, outcome.writes)
             batch.room -= outcome.size
@@ -380,3 +506,13 @@ class Evaluator:
             )
             events, state = (events + growth, state) if name.endswith(EVENTS) else (events, state + growth)
         return state >= 0 and state + events > max(room, 0)
+
+
+def _upgrade_suspect(definition: Definition) -> Suspect:
+    """Identify an upgrade by its code, so that a release which corrects it gets new attempts."""
+    code = getattr(definition.machine.upgrade, "__code__", None)
+    constants = (
+        [repr(one) for one in code.co_consts if isinstance(one, str | bytes | int | float)] if code else []
+    )
+    identity = (code.co_code, code.co_names, constants) if code else ()
+    return suspect(definition.name, "upgrade", definition.schema.version, identity, is_upgrade=True)

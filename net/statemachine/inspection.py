@@ -160,7 +160,7 @@ def _items(rows: Group, after: str) -> _Elements:
 
 
 def _timers(rows: Group, shift: float, after: str, count: int) -> _Elements:
-    """Yield the ``count`` earliest timers. Only the leader has an index, so this scans all of them."""
+    """Yield the ``count`` earliest timers. This scans all of them, because suspended ones have no index."""
     due, _, key = after.partition("/")
     try:
         start = (float(due), bytes.fromhex(key)) if after else None
@@ -180,7 +180,8 @@ def _timers(rows: Group, shift: float, after: str, count: int) -> _Elements:
         name, (arguments, is_cut) = shorten(timer.name), preview_json(timer.arguments)
         yield f"{timer.due!r}/{row_key.hex()}", rpc.InspectedTimer(
             name=name, due_unix_ms=round(min((timer.due - shift) * 1000, _LAST_MS)), method=timer.method,
-            arguments=arguments, is_cut=is_cut or name != timer.name,
+            arguments=arguments, is_cut=is_cut or name != timer.name, failures=timer.failures,
+            error=timer.error, is_suspended=timer.is_suspended,
         )  # fmt: skip
 
 

@@ -5,6 +5,8 @@
 | `NAME`        | an ordinary field       | its value                                    |
 | `NAME.FIELD`  | see ``table_keys``      | the value of an item                         |
 | `NAME/timers` | derived from its name   | ``Timer``                                    |
+| `NAME/due`    | due time, key of a timer| nil; see ``timers``                          |
+| `NAME/attempts` | a hash of a call      | ``attempts.Attempt``                         |
 | `NAME/events` | its number in 8 bytes   | [number, class name, JSON]                   |
 | `*schemas`    | NAME                    | the active ``schema.Schema``                 |
 | `*sessions`   | see ``sessions``        |                                              |
@@ -25,16 +27,18 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from tercet.core.lease.deadlines import Deadlines
 from tercet.core.machine_rows import Group, GroupWrites
 
 __all__ = [
+    "ATTEMPTS",
     "COMPLETED",
+    "DUE",
     "EVENTS",
     "EVENTS_MAX",
     "EVENT_BYTES_MAX",
     "INITIAL",
     "MACHINE_NAME",
+    "NOT_EXPORTED",
     "OPERATIONS",
     "SCHEMAS",
     "SESSIONS",
@@ -46,7 +50,6 @@ __all__ = [
     "Rows",
     "Time",
     "Timer",
-    "TimerQueue",
     "Write",
     "event_key",
     "last_number",
@@ -60,6 +63,9 @@ OPERATIONS, COMPLETED, INITIAL = "*operations", "*completed", "*initial"
 MACHINE_NAME: Final = re.compile(r"[a-z][a-z0-9_-]{0,99}")
 #: These follow the name of a state machine.
 TIMERS, EVENTS = "/timers", "/events"
+DUE, ATTEMPTS = "/due", "/attempts"
+#: An export omits these groups: an import rebuilds the first, and the second names members.
+NOT_EXPORTED: Final = (DUE, ATTEMPTS)
 #: The number of events that a state machine retains, and the size of one as JSON.
 EVENTS_MAX: Final = 10_000
 EVENT_BYTES_MAX: Final = 16 << 10
@@ -86,6 +92,9 @@ class Timer(msgspec.Struct, frozen=True, array_like=True):
     due: float  # a value of ``Time.elapsed``
     method: str
     arguments: str  # JSON
+    failures: int = 0  # of its command
+    error: str = ""  # of the last failure
+    is_suspended: bool = False  # it waits for an operator, since ``due``
 
 
 class Event(msgspec.Struct, frozen=True, array_like=True):
@@ -172,42 +181,3 @@ class PendingRows(dict[str, Group]):
         """Return the writes since the last call, with one write per row."""
         writes, self._writes = self._writes, {}
         return writes
-
-
-class TimerQueue:
-    """An index of the timers in one group by due time. Only the leader has it."""
-
-    def __init__(self, rows: PendingRows, group: str) -> None:
-        self._rows = rows
-        self._group = group
-        self.deadlines = Deadlines[str]()
-        for data in rows[group].values():
-            timer = msgspec.msgpack.decode(data, type=Timer)
-            self.deadlines.set(timer.name, timer.due)
-
-    def update(self, timers: Mapping[str, Timer | None]) -> None:
-        """Index timers whose rows were written. None stands for a cancelled one."""
-        for name, timer in timers.items():
-            if timer is None:
-                self.deadlines.drop(name)
-            else:
-                self.deadlines.set(name, timer.due)
-
-    def first_due(self, now: float) -> Timer | None:
-        """Return the earliest timer that is due, by name among equals; None if there is none."""
-        for name in self.deadlines.due(now, 1):
-            return msgspec.msgpack.decode(self._rows[self._group][short_key(name.encode())], type=Timer)
-        return None
-
-    def remove(self, timer: Timer) -> int:
-        """Delete a timer, and return the size of its row in bytes."""
-        key = short_key(timer.name.encode())
-        size = len(key) + len(self._rows[self._group][key])
-        self.deadlines.drop(timer.name)
-        self._rows.write(self._group, key, None)
-        return size
-
-    def put(self, timer: Timer) -> None:
-        """Store a timer again that was removed."""
-        self.deadlines.set(timer.name, timer.due)
-        self._rows.write(self._group, short_key(timer.name.encode()), msgspec.msgpack.encode(timer))

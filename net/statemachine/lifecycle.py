@@ -12,6 +12,7 @@ import re
 from collections.abc import Mapping
 from hashlib import blake2b
 from itertools import islice
+from math import isfinite
 from typing import Final, NamedTuple
 
 import msgspec
@@ -26,6 +27,7 @@ from .layout import (
     EVENTS,
     INITIAL,
     MACHINE_NAME,
+    NOT_EXPORTED,
     OPERATIONS,
     SCHEMAS,
     TIMERS,
@@ -38,6 +40,7 @@ from .layout import (
 from .operations import Operation, groups_of, require_stored, stored_operations
 from .schema import Schema
 from .table_keys import decode_key
+from .timers import TimerQueue
 
 __all__ = ["ROWS_MAX", "SUPERSEDED", "Deployed", "Lifecycle"]
 
@@ -211,7 +214,7 @@ class Lifecycle:
             raise _invalid(f"a request can have at most {ROWS_MAX} rows")
         groups: dict[str, GroupWrites] = {}
         for row in request.rows:
-            if not _SUFFIX.fullmatch(row.group):
+            if not _SUFFIX.fullmatch(row.group) or row.group in NOT_EXPORTED:
                 raise _invalid(f"{row.group[:100]!r} is not a valid group")
             group = name + row.group
             puts = (groups.get(group) or groups.setdefault(group, GroupWrites())).put
@@ -227,6 +230,9 @@ class Lifecycle:
             raise NO_SPACE.with_traceback(None)
         for group, writes in groups.items():
             for key, value in writes.put.items():
+                if group == name + TIMERS:
+                    timer = msgspec.msgpack.decode(value, type=Timer)
+                    TimerQueue(self._rows, name).reorder({timer.name: timer})
                 self._rows.write(group, key, value)
         if request.offset + len(request.rows) == request.row_count and request.is_last:
             self._finish(name, operation)
@@ -291,7 +297,7 @@ class Lifecycle:
         return [group for group in groups_of(name, self._rows) if self._rows[group]]
 
     def _count(self, name: str) -> int:
-        return sum(len(self._rows[group]) for group in self._groups(name))
+        return sum(len(self._rows[group]) for group in self._groups(name) if not group.endswith(NOT_EXPORTED))
 
 
 def _cost(name: str, rows: int, size: int) -> int:
@@ -314,8 +320,10 @@ def _imported(row: rpc.MachineRow, shift: float) -> bytes:
             timer = msgspec.msgpack.decode(row.value, type=Timer)
             if short_key(timer.name.encode()) != row.key:
                 raise ValueError("its key is not its name")
-            if shift:
-                return _encode(replace(timer, due=timer.due + shift))
+            if not isfinite(timer.due + shift):
+                raise ValueError("its due time is not finite")
+            if shift or timer.due <= 0:
+                return _encode(replace(timer, due=max(0.0, timer.due + shift)))
     except (msgspec.MsgspecError, ValueError, LookupError, OverflowError) as problem:
         raise _invalid(f"the row {row.key[:100]!r} of {row.group} is not valid: {problem}") from None
     return row.value

@@ -34,6 +34,8 @@ class Action(IntEnum):
     OPEN_SESSION = 1  # its only ``Calls`` names a method and the ID of the new session
     RESET_TIME = 2
     MANAGE = 3  # its ``message`` is a ``ManageRequest``, and its only outcome a ``ManageResponse``
+    RETRY_TIMERS = 4  # the ``arguments`` of its only ``Calls`` are the names of timers
+    CANCEL_TIMERS = 5
 
 
 class Calls(msgspec.Struct, frozen=True, array_like=True, gc=False):

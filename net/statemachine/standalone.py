@@ -8,6 +8,7 @@ decodes all of them, except for the items of tables.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from decimal import localcontext
 from typing import Any, Final
 
 import msgspec
@@ -15,8 +16,10 @@ import msgspec
 from .arguments import encode_arguments, json_reader
 from .declare import Method
 from .definition import definition_of
-from .layout import EVENTS, TIMERS, Event, PendingRows, Time, TimerQueue
+from .errors import is_declared
+from .layout import EVENTS, Event, PendingRows, Time
 from .models import reader
+from .timers import TimerQueue
 from .transaction import Outcome, Scope, Transaction
 
 __all__ = ["Standalone"]
@@ -31,7 +34,7 @@ class Standalone:
     def __init__(self, machine: type[Any]) -> None:
         self._definition = definition_of(machine)
         self._rows = PendingRows({})
-        self._timers = TimerQueue(self._rows, self._definition.name + TIMERS)
+        self._timers = TimerQueue(self._rows, self._definition.name)
         self._time = 0.0
         self._outside: Transaction | None = None
         #: Whether a call has read the time or set a timer.
@@ -77,7 +80,12 @@ class Standalone:
                 raise RuntimeError(f"the timer {timer.name!r} keeps firing at one instant: give it a delay")
             self._time = timer.due
             self._timers.remove(timer)
-            self._call(machine, timer.method, timer.arguments)
+            try:
+                self._call(machine, timer.method, timer.arguments)
+            except BaseException as problem:
+                if not is_declared(problem):
+                    self._timers.put_failed(timer, self._time, type(problem).__name__)
+                raise
         self._time = end
 
     def emitted(self, machine: Any, types: Sequence[type]) -> list[Any]:
@@ -94,7 +102,8 @@ class Standalone:
         self._store_fields(machine)
         transaction = Transaction(self._scope(), self._definition.methods[name], arguments)
         try:
-            outcome = transaction.execute()
+            with localcontext():
+                outcome = transaction.execute()
         finally:
             self.uses_time |= transaction.has_read_time or bool(transaction.timers)
         self._commit(outcome)
@@ -109,7 +118,7 @@ class Standalone:
         self._reopen_tables(machine)
 
     def _commit(self, outcome: Outcome) -> None:
+        self._timers.reorder(outcome.timers or {})
         for write in outcome.writes:
             self._rows.write(*write)
         self._rows.take_writes()
-        self._timers.update(outcome.timers or {})

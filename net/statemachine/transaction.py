@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
+from decimal import setcontext
 from functools import lru_cache
 from math import inf, isfinite
 from typing import Any
@@ -72,7 +73,7 @@ class Transaction(msgspec.Struct):
     scope: Scope
     function: Function | None = None
     arguments: str = ""  # JSON
-    needs_trial: bool = False  # see ``net.world.UserCall``
+    attempt: str = ""  # see ``net.world.UserCall``
     has_read_time: bool = False
     timers: dict[str, Timer | None] = {}  # None: cancelled
     events: list[bytes] = []  # rows without their numbers
@@ -96,7 +97,8 @@ class Transaction(msgspec.Struct):
             return Outcome(failure=failure, trace=trace)
 
     def execute(self) -> Outcome:
-        """Run the call, and propagate its exception."""
+        """Run the call, and propagate its exception. This replaces the thread's ``decimal`` context."""
+        setcontext(self.scope.definition.machine.__decimal_context__.copy())
         assert self.function is not None
         machine = self._instance()
         result = self.function.call(machine, self.arguments)

@@ -118,6 +118,16 @@ groups:
             command with `--renew` and copy the files; members reload them without a restart (runbook "Enable TLS").
             Renew the clients' certificates too, which members cannot monitor.
 
+      - alert: TercetTimersSuspended
+        expr: max by (job, machine) (tercet_machine_suspended_timers{job="tercet"}) > 0
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The state machine {{ $labels.machine }} has {{ $value }} suspended timers."
+          description: >-
+            Their commands kept failing, and do not run again by themselves. `tercetctl machine timers` shows the
+            errors. Deploy a fix and run `tercetctl machine retry-timer`, or run `tercetctl machine cancel-timer`.
+
       - alert: TercetBackupMissing
         expr: >-
           time() - max by (job) (tercet_backup_last_success_timestamp_seconds{job="tercet-backup"}) > 3 * 3600

@@ -63,6 +63,10 @@ class SimUserCode:
                     raise RunawayCall
                 _running = None
 
+    def has_stopped_in(self, attempt: str) -> bool | None:
+        """As in ``UserCode``. A simulated process ends only between calls."""
+        return False
+
 
 @contextmanager
 def abort_runaway_calls() -> Iterator[None]:

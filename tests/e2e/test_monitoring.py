@@ -36,6 +36,14 @@ ROOT = Path(__file__).parent.parent.parent
 QUOTA_BYTES = 24 << 20
 SHIPPED = ROOT / "packaging" / "monitoring"
 ALERTS = re.findall(r"- alert: (\w+)", (SHIPPED / "alerts.yml").read_text())
+FAILING = """import tercet
+from tercet.net.statemachine import timers
+timers.TIMER_FAILURES_MAX = 1  # the retries would take minutes
+class Failing(tercet.StateMachine):
+    @tercet.command
+    def run(self, n: int) -> None:
+        self.set_timer("run", 1 // n, self.run, 0)
+"""
 
 
 class Prometheus:
@@ -111,6 +119,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, stuck: Path) -> Iterator[C
     issue_certificate(directory, 31)
     flags = ["--quota-backend-bytes", str(QUOTA_BYTES), *FLAGS, f"--peer-trusted-ca-file={directory}/ca.crt"]
     flags += [f"--peer-cert-file={directory}/peer.crt", f"--peer-key-file={directory}/peer.key"]
+    (directory / "failing.py").write_text(FAILING)
+    flags += ["--machine", f"{directory}/failing.py:Failing"]
     made = Cluster(directory, 3, flags=flags, peer_scheme="https")
     made.members[2].program = ["env", f"STUCK_DISK={stuck}", sys.executable, "-m", "tests.e2e.slow_disk"]
     with made:
@@ -198,6 +208,10 @@ def test_each_alert_fires_on_its_fault(cluster: Cluster, prometheus: Prometheus,
     (prometheus.backups / "new").write_text(stale)
     (prometheus.backups / "new").replace(prometheus.backups / "backup.prom")
     expect("TercetCertificateExpires", "TercetBackupMissing")
+
+    call = {"machine": "failing", "method": "run", "arguments": "[2]"}
+    wait_until("a timer is set", lambda: cluster.members[0].http("/v3/machine/call", call))
+    expect("TercetTimersSuspended")
 
     make_leader(cluster, 0)
     stuck.touch()

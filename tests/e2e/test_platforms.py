@@ -51,7 +51,8 @@ UNIX_MODULES = {
 NOT_ON_WINDOWS = {"trio.lowlevel.FdStream", "trio.open_unix_socket", "select.select", "os.open"}
 #: Modules that manage member processes. They run only after ``require_unix``, but Windows imports them.
 UNIX_ONLY = (
-    "net/cli/cluster/", "net/real/user_code.py", "jepsen_like/real/", "jepsen_like/testing/local_cluster.py",
+    "net/cli/cluster/", "net/real/user_code.py", "net/real/watchdog.py",
+    "jepsen_like/real/", "jepsen_like/testing/local_cluster.py",
 )  # fmt: skip
 #: These use ``os.open`` for text, where newline translation is harmless.
 ALLOWED = {
@@ -182,10 +183,8 @@ def run(directory: Path, program: str, *arguments: str, status: int = 0) -> str:
 @pytest.mark.parametrize("platform", ["darwin", "win32"])
 def test_pretending_hides_linux(platform: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     pretend(platform, monkeypatch, tmp_path)
-    program = (
-        "from tercet.net.common.portable import *; print(HAS_EPOLL, can_fork(), open_files(), memory_usage())"
-    )
-    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "False False [] {}\n"
+    program = "from tercet.net.common.portable import *; print(HAS_EPOLL, open_files(), memory_usage())"
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "False [] {}\n"
 
 
 @pytest.mark.parametrize(

@@ -44,7 +44,7 @@ class CallRequest(_message.Message):
     inline_failure: _builtins.bool
     """Report a failure of the method in CallResponse.failure, with details, instead of as a gRPC status."""
     is_retry: _builtins.bool
-    """An earlier attempt got no response. The member first checks that the call does not block or stop it."""
+    """An earlier attempt got no response. The leader counts this attempt, in case the call stops members."""
     idempotency_key: _builtins.str
     """For commands: at most 256 bytes. A later call of this user with the same key gets the stored outcome."""
     @_builtins.property
@@ -723,6 +723,9 @@ class InspectedTimer(_message.Message):
     METHOD_FIELD_NUMBER: _builtins.int
     ARGUMENTS_FIELD_NUMBER: _builtins.int
     IS_CUT_FIELD_NUMBER: _builtins.int
+    FAILURES_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    IS_SUSPENDED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     due_unix_ms: _builtins.int
     """in replicated time; at most the end of the year 9999"""
@@ -730,6 +733,12 @@ class InspectedTimer(_message.Message):
     arguments: _builtins.str
     """JSON"""
     is_cut: _builtins.bool
+    failures: _builtins.int
+    """of its command so far"""
+    error: _builtins.str
+    """of the last failure"""
+    is_suspended: _builtins.bool
+    """since due_unix_ms; it fires only after ChangeTimers"""
     def __init__(
         self,
         *,
@@ -738,14 +747,72 @@ class InspectedTimer(_message.Message):
         method: _builtins.str = ...,
         arguments: _builtins.str = ...,
         is_cut: _builtins.bool = ...,
+        failures: _builtins.int = ...,
+        error: _builtins.str = ...,
+        is_suspended: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "due_unix_ms", b"due_unix_ms", "is_cut", b"is_cut", "method", b"method", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "due_unix_ms", b"due_unix_ms", "error", b"error", "failures", b"failures", "is_cut", b"is_cut", "is_suspended", b"is_suspended", "method", b"method", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___InspectedTimer: _TypeAlias = InspectedTimer  # noqa: Y015
+
+@_typing.final
+class ChangeTimersRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MACHINE_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    CANCEL_FIELD_NUMBER: _builtins.int
+    machine: _builtins.str
+    cancel: _builtins.bool
+    """false: make them due now, with a new series of retries"""
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """1 to 1,024"""
+
+    def __init__(
+        self,
+        *,
+        machine: _builtins.str = ...,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+        cancel: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "machine", b"machine", "names", b"names"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangeTimersRequest: _TypeAlias = ChangeTimersRequest  # noqa: Y015
+
+@_typing.final
+class ChangeTimersResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    FAILURES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _rpc_pb2.ResponseHeader: ...
+    @_builtins.property
+    def failures(self) -> _containers.RepeatedCompositeFieldContainer[Global___CallFailure]:
+        """the timers that are unchanged, by their positions in the request"""
+
+    def __init__(
+        self,
+        *,
+        header: _rpc_pb2.ResponseHeader | None = ...,
+        failures: _abc.Iterable[Global___CallFailure] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failures", b"failures", "header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangeTimersResponse: _TypeAlias = ChangeTimersResponse  # noqa: Y015
 
 @_typing.final
 class InspectedSubscription(_message.Message):

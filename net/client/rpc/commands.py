@@ -8,7 +8,7 @@ Once an attempt has had an unknown outcome, only the command's own outcome is de
 as a missing leader, reveals nothing about that attempt and is never reported as ``Rejected``.
 
 A call that gets no response may have blocked or stopped its member. Calls of that method are then marked as
-retries, which a member first runs where they can do no harm (``net.real.user_code``).
+retries, whose attempts the leader counts (``net.statemachine.attempts``).
 """
 
 from __future__ import annotations

@@ -101,6 +101,7 @@ ROUTES: Final[Mapping[str, str]] = {
     "/machine/session": "/tercetpb.Machines/OpenSession",
     "/machine/inspect": "/tercetpb.Machines/Inspect",
     "/machine/list": "/tercetpb.Machines/List",
+    "/machine/change-timers": "/tercetpb.Machines/ChangeTimers",
     "/machine/reset-time": "/tercetpb.Machines/ResetTime",
 }
 

@@ -15,7 +15,7 @@ recipient has a backlog, and ends a batch of calls early when its results cannot
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from math import inf
 from typing import Final, Protocol
@@ -32,18 +32,21 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 
 from ...common.wakeup import Waker
 from ...parts import MemberParts
+from ...statemachine.attempts import Decision
 from ...statemachine.call_log import unknown_method
 from ...statemachine.definition import Definition
-from ...statemachine.evaluator import Batch, Evaluator, Progress
-from ...statemachine.layout import TIME, stored_time
+from ...statemachine.evaluator import ENTRIES_IN_FLIGHT, Batch, Evaluator, Progress
+from ...statemachine.layout import SCHEMAS, TIME, stored_time
 from ...statemachine.requests import QUEUED_BYTES_MAX, Action, Done, Request, Response
+from ...statemachine.timers import suspended_count
 from ...storage.quota import Quota
+from ...telemetry.metrics import Sample
 from ...world import World
+from .attempt_checks import AttemptChecks
 from .rollout import Rollout
 
 __all__ = ["BACKLOG", "Leader", "Recipient"]
 
-ENTRIES_IN_FLIGHT: Final = 4
 #: How long a request waits for its state machine to become active here.
 WAIT_SECONDS: Final = 2.0
 #: Beyond this total of results in the leader's memory, a request with several calls runs no further call.
@@ -114,11 +117,15 @@ class Leader:
         self._in_flight = 0  # entries of the evaluator
         self._number = 0  # of the last entry; it is never used again, even if that entry has failed
         self._queue: deque[_Pending] = deque()
-        self._held: list[_Pending] = []  # waiting for a state machine to become active
+        self._held: list[_Pending] = []  # waiting for an activation, or for a member's answer
         self._held_until = 0.0
+        self._suspects: deque[_Pending] = deque()  # retries that wait for an attempt to be replicated
+        self._is_suspect_queued = False  # since the last evaluation
+        self._checks = AttemptChecks(world, parts, lambda: self._evaluator and self._evaluator.attempts)
         self._queued_bytes = 0
         self._partial_bytes = 0
         self._time_row: bytes | None = None
+        world.probe.add_source(self._samples)
         node.on_applied.append(self._on_applied)
         node.on_soft_state.append(self._on_new_state)
 
@@ -138,6 +145,13 @@ class Leader:
         self._queue.append(_Pending(request, now, deadline, done, recipient, on_results))
         if self._in_flight < ENTRIES_IN_FLIGHT:
             self._waker.wake()
+
+    def _samples(self) -> Iterator[Sample]:
+        groups = self._node.machine.custom.groups
+        for name in map(bytes.decode, groups.get(SCHEMAS, ())):
+            yield Sample(
+                "tercet_machine_suspended_timers", suspended_count(groups, name), (("machine", name),)
+            )
 
     def _finish(self, pending: _Pending, outcome: Response | RpcError) -> None:
         done, pending.done = pending.done, None
@@ -167,12 +181,18 @@ class Leader:
 
     async def run(self) -> None:
         """Evaluate until cancelled."""
+        async with trio.open_nursery() as nursery:
+            await self._run(nursery)
+
+    async def _run(self, nursery: trio.Nursery) -> None:
         clock = self._world.clock
         try:
             while True:
                 evaluator = self._current_evaluator()
                 if evaluator is not None and self._has_work(evaluator):
                     await self._evaluate(evaluator)
+                    if evaluator.attempts.questions:
+                        self._checks.start(nursery, evaluator.attempts)
                     if evaluator is not self._evaluator or self._has_work(evaluator):
                         await trio.lowlevel.checkpoint()
                         continue
@@ -184,7 +204,7 @@ class Leader:
                     with clock.timeout(seconds):
                         await self._waker.sleep()
         finally:
-            for pending in (*self._queue, *self._held):
+            for pending in (*self._queue, *self._held, *self._suspects):
                 self._finish(pending, rpc_errors.STOPPED)
 
     def _current_evaluator(self) -> Evaluator | None:
@@ -204,7 +224,7 @@ class Leader:
             self._evaluator = None
         if self._evaluator is None:
             limit, clock = node.limits.max_request_bytes, self._world.clock.monotonic
-            self._evaluator = Evaluator(self._definitions, node.machine.custom, limit, clock)
+            self._evaluator = Evaluator(self._definitions, node.machine.custom, limit, clock, node.member_id)
         return self._evaluator
 
     def _has_alarm(self, kind: int) -> bool:
@@ -214,11 +234,18 @@ class Leader:
         if self._held and self._world.clock.monotonic() >= self._held_until:
             self._queue.extend(self._held)
             self._held = []
+        if self._suspects and not evaluator.attempts.replicating and not self._is_suspect_queued:
+            # The first one runs now, and the second one gets the next attempt in the same entry.
+            turns = [self._suspects.popleft() for _ in range(min(len(self._suspects), 2))]
+            self._queue.extendleft(reversed(turns))
+            self._is_suspect_queued = True
         if evaluator.lifecycle.has_work:
             return True
         return bool(self._queue or self.rollout.activations) or self._seconds_to_timer(evaluator) <= 0
 
     def _seconds_to_timer(self, evaluator: Evaluator) -> float:
+        if evaluator.waiting_timers and not evaluator.attempts.replicating:
+            return 0.0
         if evaluator.next_timer is None:
             return inf
         now = self.rollout.clock.after(evaluator.time, self._world.clock.monotonic()).elapsed
@@ -238,7 +265,8 @@ class Leader:
         """Fail the requests that cannot be evaluated here."""
         if not self._node.is_leader or (self._node.alarms and self._has_alarm(rpc.CORRUPT)):
             waiting, self._queue, self._held = (*self._held, *self._queue), deque(), []
-            for pending in waiting:
+            suspects, self._suspects = self._suspects, deque()
+            for pending in (*suspects, *waiting):
                 self._reject(pending, rpc_errors.CORRUPT if self._node.is_leader else rpc_errors.NOT_LEADER)
         while self._queue and self._queue[0].deadline <= self._world.clock.monotonic():
             self._reject(self._queue.popleft(), rpc_errors.NOT_PROPOSED)
@@ -248,6 +276,7 @@ class Leader:
         node, rollout, now = self._node, self.rollout, self._world.clock.monotonic()
         term, auth_revision = node.term, node.machine.auth.active_revision
         taken = [self._queue.popleft() for _ in range(min(len(self._queue), _REQUESTS_PER_ENTRY))]
+        self._is_suspect_queued = False
         admitted = [one for one in taken if self._admit(one, evaluator, now)]
         denied = [one for one in admitted if one.error is not None]
         requests = [one for one in admitted if one.error is None] if denied else admitted
@@ -268,6 +297,9 @@ class Leader:
         finally:
             self._queue.extendleft(reversed(requests))  # so that they get a response if the member stops
         started = [self._queue.popleft() for _ in range(batch.started)]
+        if waiting := [one for one in started if one.waits]:
+            started = [one for one in started if not one.waits]
+            self._postpone(waiting)
         self._queue.extend(one for one in started if not one.is_complete)  # last, so that others get a turn
         for pending in started:
             if pending.on_results is not None or not pending.is_complete:
@@ -281,7 +313,19 @@ class Leader:
             parts = [(one, one.is_complete or one.error is not None) for one in (*started, *denied)]
             self._in_flight += evaluator is self._evaluator
             self._quota.count(len(payload))
-            node.propose_internal(Command.MACHINE_WRITES, payload, partial(self._on_result, evaluator, parts))
+            done = partial(self._on_result, evaluator, parts, evaluator.attempts.take_written())
+            node.propose_internal(Command.MACHINE_WRITES, payload, done)
+
+    def _postpone(self, waiting: list[_Pending]) -> None:
+        """Keep retries whose attempts cannot run yet. They are in no entry, so they can still be rejected."""
+        for pending in waiting:
+            if pending.waits is Decision.AWAIT_MEMBER:
+                self._held.append(pending)
+                self._held_until = self._world.clock.monotonic() + _POLL_SECONDS
+            elif pending.waits is Decision.AWAIT_ENTRY:
+                self._suspects.appendleft(pending)
+            else:
+                self._suspects.append(pending)
 
     def _count_results(self, pending: _Pending) -> None:
         if pending.done is not None:
@@ -347,7 +391,7 @@ class Leader:
     def _authorize(self, request: Request) -> RpcError | None:
         """Require WRITE for a command and READ for a query. Either will do for a method that is not known."""
         auth, user = self._node.machine.auth, request.user
-        if request.action in (Action.RESET_TIME, Action.MANAGE):
+        if request.action in (Action.RESET_TIME, Action.MANAGE, Action.RETRY_TIMERS, Action.CANCEL_TIMERS):
             return check_admin(auth, user)
         if (options := request.options) is not None:
             if options.held is not None and (error := check_keys(auth, user, options.held.key, b"", READ)):
@@ -371,6 +415,8 @@ class Leader:
         for one in batch.activations:
             if one.name in batch.problems:
                 self.rollout.record_problem(one.name, batch.problems[one.name])
+            elif one.name in batch.postponed:
+                self.rollout.wake(urgent=True)
             else:
                 self._world.probe.log(
                     "info", "activating a state machine", machine=one.name, version=one.schema.version
@@ -379,12 +425,15 @@ class Leader:
             self._quota.raise_alarm(lambda: None)
 
     def _on_result(
-        self, evaluator: Evaluator, parts: list[tuple[_Pending, bool]], outcome: ApplyResult | RpcError
-    ) -> None:
+        self, evaluator: Evaluator, parts: list[tuple[_Pending, bool]], has_attempt: bool,
+        outcome: ApplyResult | RpcError,
+    ) -> None:  # fmt: skip
         """Respond to the requests whose last call is in an entry, or recover from its failure."""
         error = outcome if isinstance(outcome, RpcError) else outcome.error
         if evaluator is self._evaluator:
             self._evaluator, self._in_flight = (None, 0) if error else (evaluator, self._in_flight - 1)
+        if has_attempt and error is None:
+            evaluator.attempts.replicating = ""
         for pending, is_last in parts:
             if error is None and isinstance(outcome, ApplyResult):
                 if pending.error is not None:
@@ -401,6 +450,6 @@ class Leader:
                     if error == rpc_errors.STALE_WRITES
                     else error or rpc_errors.TIMEOUT,
                 )
-        is_busy = evaluator.lifecycle.has_work or evaluator.lifecycle.has_changed_schemas
+        is_busy = has_attempt or evaluator.lifecycle.has_work or evaluator.lifecycle.has_changed_schemas
         if self._queue or error or evaluator.next_timer is not None or self.rollout.activations or is_busy:
             self._waker.wake()

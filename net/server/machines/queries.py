@@ -191,7 +191,7 @@ class Queries:
             calls = query.request.groups[0]
             definition = self._definitions[calls.machine]
             scope, function = Scope(definition, rows, Time()), definition.methods[calls.method]
-            call = Transaction(scope, function, calls.arguments[0], query.request.is_retry)
+            call = Transaction(scope, function, calls.arguments[0])
             began = clock()
             outcome = yield call
             failure = log.failure_in(call, outcome)

@@ -13,7 +13,7 @@ from tercet.core.rpc_errors import TOO_MANY_REQUESTS
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.node.future import wait_for
 from tercet.net.node.node import Node
-from tercet.net.statemachine.layout import stored_time
+from tercet.net.statemachine.layout import NOT_EXPORTED, stored_time
 from tercet.net.statemachine.operations import groups_of, require_stored
 
 from .caller import StreamCaller
@@ -52,7 +52,7 @@ class MachineExportService:
 
 def export_messages(groups: Mapping[str, Group], machine: str) -> Iterator[rpc.ExportResponse]:
     """Yield the schema and then the rows. Raises ``RpcRejected`` if the state machine is not available."""
-    names = groups_of(machine, groups)
+    names = [name for name in groups_of(machine, groups) if not name.endswith(NOT_EXPORTED)]
     yield rpc.ExportResponse(
         schema=require_stored(groups, machine),
         row_count=sum(len(groups[name]) for name in names),

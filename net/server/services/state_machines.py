@@ -90,7 +90,9 @@ class MachineService:
             call, self._authenticator.identify(call), [_calls(message, [message.arguments])], message.is_retry
         )
         respond = partial(self._respond, call, partial(_call_response, message.inline_failure))
-        is_for_leader = not self._is_query(message)
+        # Only the leader can count the attempts of a query that may have stopped another member.
+        is_suspect = message.is_retry and bool(self._node.leader_id or not message.serializable)
+        is_for_leader = is_suspect or not self._is_query(message)
         if message.idempotency_key or message.HasField("held"):
             request, is_for_leader = replace(request, options=_options(message)), True
         elif message.serializable:
@@ -176,6 +178,21 @@ class MachineService:
         if isinstance(outcome := response.groups[0][0], Failure):
             raise RpcRejected(Status(outcome.code), outcome.message)
         return Reply(response.revision, [outcome])
+
+    @unary("/tercetpb.Machines/ChangeTimers", access=Access.ADMIN)
+    async def change_timers(
+        self, request: rpc.ChangeTimersRequest, caller: Caller
+    ) -> rpc.ChangeTimersResponse:
+        """Retry or cancel timers by name. Each succeeds or fails independently."""
+        if not 0 < len(request.names) <= CALLS_MAX:
+            text = f"a request must name 1 to {CALLS_MAX} timers, got {len(request.names)}"
+            raise RpcRejected(Status.INVALID_ARGUMENT, text)
+        action = Action.CANCEL_TIMERS if request.cancel else Action.RETRY_TIMERS
+        response = await self._submit(caller, action, [Calls(request.machine, "", request.names[:])])
+        outcomes = enumerate(response.groups[0])
+        return rpc.ChangeTimersResponse(
+            failures=[one.to_message(number) for number, one in outcomes if isinstance(one, Failure)]
+        )
 
     @unary("/tercetpb.Machines/Subscription", access=Access.USER)
     async def subscription(

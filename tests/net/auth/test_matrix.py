@@ -116,6 +116,7 @@ _MACHINES = {
         "ResetTime",
         "Export",
         "Manage",
+        "ChangeTimers",
     )
 }
 #: Open to anonymous callers: they reveal no key, value, user or role.

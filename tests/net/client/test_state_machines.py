@@ -101,6 +101,7 @@ def test_anonymous_client_learns_nothing_about_state_machines() -> None:
         ("Events", machines_pb2.EventsRequest(machine="count")),
         ("Subscription", machines_pb2.SubscriptionRequest(machine="count", name="a", action="REMOVE")),
         ("CallMany", unknown_method),
+        ("ChangeTimers", machines_pb2.ChangeTimersRequest(machine="counter", names=["a"])),
         ("ResetTime", machines_pb2.ResetTimeRequest()),
     ]
 

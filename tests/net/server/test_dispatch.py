@@ -51,7 +51,7 @@ def test_every_route_has_the_documented_access_rule() -> None:
         assert names[Access.USER_SINCE_3_5] == {"MemberList", "Status"}
         assert names[Access.ADMIN] | names[Access.ADMIN_PLAIN_ERRORS] == {
             "MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote", "Compact", "Downgrade", "ResetTime",
-            "Defragment", "Hash", "HashKV", "MoveLeader", "Snapshot", "Export", "Manage",
+            "Defragment", "Hash", "HashKV", "MoveLeader", "Snapshot", "Export", "Manage", "ChangeTimers",
         }  # fmt: skip
 
     run_in_world(test)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
+from decimal import localcontext
 from math import inf
 from typing import Any
 
@@ -37,6 +38,8 @@ class Harness:
         self.restart()
         name = self.definition.name
         batch = self.run(activations=[] if self.evaluator.serves(name) else [self.definition])
+        while batch.postponed:
+            batch = self.run(activations=[self.definition])
         return batch.problems.get(name, "")
 
     def restart(self) -> None:
@@ -47,19 +50,27 @@ class Harness:
             self.member.custom.load(key, value)
         assert self.member.custom.groups == old.custom.groups
         definitions = {self.definition.name: self.definition}
-        self.evaluator = Evaluator(definitions, self.member.custom, self._writes_max, lambda: 0.0)
+        self.evaluator = Evaluator(definitions, self.member.custom, self._writes_max, lambda: 0.0, 1)
 
     def run(self, *requests: Progress, activations: list[Definition] | None = None) -> Batch:
+        """Evaluate and apply one entry, and further ones while a timer waits for its attempt."""
+        batch = self.run_entry(*requests, activations=activations)
+        while self.evaluator.waiting_timers:
+            batch.exceeds_quota |= self.run_entry().exceeds_quota
+        return batch
+
+    def run_entry(self, *requests: Progress, activations: list[Definition] | None = None) -> Batch:
         """Evaluate and apply one entry."""
         batch = Batch(Time(self.time, self.evaluator.time.shift), 0.0, self.room, requests, activations or [])
         job, outcome = self.evaluator.evaluate(batch), None
-        with suppress(StopIteration):
+        with suppress(StopIteration), localcontext():
             while True:
                 outcome = job.send(outcome).run()  # type: ignore[arg-type]
         term, index = self.member.applied_term, self.member.applied_index + 1
         payload = msgspec.msgpack.encode(self.evaluator.take_entry(term, index, 0))
         entry = Entry(term=term, index=index, data=encode_command(Command.MACHINE_WRITES, 1, index, payload))
         assert self.member.apply(entry).error is None
+        self.evaluator.attempts.replicating = ""
         for (_, key), value in self.member.take_changes().items():
             self.backend.pop(key, None)
             if value is not None:
@@ -71,6 +82,8 @@ class Harness:
     def request(self, calls: Calls, user: str = "", action: Action = Action.CALL) -> list[Any]:
         """Run a request to its end, and return the decoded result or the ``Failure`` of each call."""
         progress = Progress(Request(Identity(user, 0), [calls], 0, action=action))
+        if (due := self.evaluator.next_timer) is not None and due <= self.time:
+            self.run()
         while not progress.is_complete:
             self.run(progress)
         found = progress.outcomes[0] if progress.outcomes else []

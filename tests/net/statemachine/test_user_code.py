@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import os
-import signal
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,6 +15,7 @@ import trio
 
 from tercet.net.real import user_code
 from tercet.net.real.user_code import ThreadedUserCode
+from tercet.net.real.watchdog import Watchdog
 from tercet.net.world import Interrupted, UserJob
 
 LIMIT = 0.05
@@ -26,7 +26,7 @@ AMPLE = 30.0
 @dataclass
 class Call:
     function: Callable[[], object]
-    needs_trial: bool = False
+    attempt: str = ""
     name: str = "m.call"
 
     def run(self) -> object:
@@ -34,6 +34,10 @@ class Call:
             return self.function()
         except BaseException as error:
             return error
+
+
+def new_runner(directory: Path = Path("unused")) -> ThreadedUserCode:
+    return ThreadedUserCode(directory, Watchdog(1000 * 3600, exits=False))
 
 
 async def run(runner: ThreadedUserCode, *calls: Call, seconds: float = LIMIT) -> list[Any]:
@@ -64,7 +68,7 @@ async def wait_until(condition: Callable[[], bool]) -> None:
 
 
 async def test_endless_loop_is_interrupted_while_the_event_loop_runs_and_later_calls_go_on() -> None:
-    runner, ticks = ThreadedUserCode(), []
+    runner, ticks = new_runner(), []
 
     async def tick() -> None:
         while True:
@@ -75,7 +79,7 @@ async def test_endless_loop_is_interrupted_while_the_event_loop_runs_and_later_c
         nursery.start_soon(tick)
         (outcome,) = await run(runner, Call(spin))
         nursery.cancel_scope.cancel()
-    assert "was interrupted after 0.05 s" in outcome.reason and "in spin" in outcome.stack and False in ticks
+    assert "was interrupted after" in outcome.reason and "in spin" in outcome.stack and False in ticks
     assert await run(runner, Call(lambda: 2), seconds=AMPLE) == [2]
     await wait_until(lambda: not any(worker.is_alive() for _, worker in runner.abandoned))
 
@@ -84,7 +88,7 @@ async def test_blocked_call_is_abandoned_and_its_late_result_is_ignored(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(user_code, "ABANDONED_MAX", 2)
-    runner, release = ThreadedUserCode(), threading.Event()
+    runner, release = new_runner(), threading.Event()
     outcomes = await run(runner, *[Call(release.wait)] * 3)
     assert [(type(one), one.has_run) for one in outcomes] == [(Interrupted, True)] * 2 + [
         (Interrupted, False)
@@ -96,7 +100,7 @@ async def test_blocked_call_is_abandoned_and_its_late_result_is_ignored(
 
 
 async def test_call_that_catches_every_interrupt_stops_using_the_cpu() -> None:
-    runner, count = ThreadedUserCode(), [0]
+    runner, count = new_runner(), [0]
 
     def insist() -> None:
         while True:
@@ -114,7 +118,7 @@ async def test_call_that_catches_every_interrupt_stops_using_the_cpu() -> None:
 
 
 async def test_cancellation_interrupts_the_running_call() -> None:
-    runner = ThreadedUserCode()
+    runner = new_runner()
     with trio.move_on_after(0.1):
         await run(runner, Call(spin), seconds=AMPLE)
     await wait_until(lambda: not any(worker.is_alive() for _, worker in runner.abandoned))
@@ -122,25 +126,8 @@ async def test_cancellation_interrupts_the_running_call() -> None:
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 async def test_child_of_a_call_that_forks_exits() -> None:
-    (pid,) = await run(ThreadedUserCode(), Call(os.fork), seconds=AMPLE)
+    (pid,) = await run(new_runner(), Call(os.fork), seconds=AMPLE)
     assert await trio.to_thread.run_sync(os.waitpid, pid, 0) == (pid, 0)
-
-
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-@pytest.mark.parametrize(
-    "harm", [lambda: os._exit(1), lambda: os.kill(os.getpid(), signal.SIGSTOP)], ids=["exit", "stall"]
-)
-async def test_trial_rejects_a_retry_that_would_end_or_stall_the_process(harm: Callable[[], None]) -> None:
-    parent = os.getpid()
-
-    def harmful() -> str:
-        if os.getpid() != parent:
-            harm()
-        return "it ran in the member"
-
-    calls = [Call(one, needs_trial=True) for one in (os.getpid, harmful, os.getpid)]
-    before, rejected, after = await run(ThreadedUserCode(), *calls, seconds=0.5)
-    assert (before, after) == (parent, parent) and "trial run" in rejected.reason
 
 
 async def test_calls_are_rejected_if_no_thread_can_start(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -148,33 +135,13 @@ async def test_calls_are_rejected_if_no_thread_can_start(monkeypatch: pytest.Mon
         raise RuntimeError("can't start new thread")
 
     monkeypatch.setattr(threading.Thread, "start", fail)
-    outcomes = await run(ThreadedUserCode(), Call(time.time), Call(time.time))
+    outcomes = await run(new_runner(), Call(time.time), Call(time.time))
     assert [one.has_run for one in outcomes] == [False, False]
-
-
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-async def test_trial_accepts_a_call_that_waits_for_a_thread_which_the_child_lacks() -> None:
-    with ThreadPoolExecutor(1) as pool:
-        call = Call(lambda: pool.submit(int, "7").result(), needs_trial=True)
-        call.run()
-        assert await run(ThreadedUserCode(), call, seconds=0.5) == [7]
-
-
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-async def test_call_that_follows_in_a_closed_job_gets_its_own_trial() -> None:
-    parent, outcomes = os.getpid(), []
-
-    def job() -> UserJob:  # like an entry with an overdue timer, which still takes one request
-        for _ in range(2):
-            outcomes.append((yield Call(lambda: os.getpid() == parent or os._exit(1), needs_trial=True)))
-
-    await ThreadedUserCode().run(job(), AMPLE, lambda: None)
-    assert [type(one) for one in outcomes] == [Interrupted, Interrupted]
 
 
 async def test_cancelled_job_that_has_ended_leaves_the_next_job_of_its_worker_alone() -> None:
     runner, first, second, started = (
-        ThreadedUserCode(),
+        new_runner(),
         threading.Event(),
         threading.Event(),
         threading.Event(),
@@ -190,13 +157,26 @@ async def test_cancelled_job_that_has_ended_leaves_the_next_job_of_its_worker_al
         first.set()
         while not runner.idle:
             time.sleep(0.001)  # noqa: ASYNC251
-        runner._start(user_code._Run(job(lambda: (started.set(), second.wait())), AMPLE, lambda: None), None)
+        runner._start(user_code._Run(job(lambda: (started.set(), second.wait())), AMPLE), None)
         started.wait()
         nursery.cancel_scope.cancel()
     second.set()
     assert not runner.abandoned
 
 
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-async def test_trial_works_with_a_very_long_limit() -> None:
-    assert await run(ThreadedUserCode(), Call(int, needs_trial=True), seconds=1000 * 3600) == [0]
+async def test_call_that_waits_is_charged_only_its_cpu_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(user_code, "WALL_FACTOR", 1000)
+    assert await run(new_runner(), Call(lambda: time.sleep(4 * LIMIT))) == [None]
+
+
+async def test_only_a_process_that_ends_inside_an_attempt_reports_it(tmp_path: Path) -> None:
+    runner, restarted = new_runner(tmp_path / "attempts"), new_runner(tmp_path / "attempts")
+    call = Call(lambda: (runner.has_stopped_in("a1"), restarted.has_stopped_in("a1")), attempt="a1")
+    assert await run(runner, call, seconds=AMPLE) == [(None, True)]
+    assert isinstance((await run(runner, Call(spin, attempt="a2")))[0], Interrupted)
+    assert [restarted.has_stopped_in(one) for one in ("a1", "a2", "..")] == [False] * 3
+
+
+async def test_attempt_that_cannot_be_recorded_does_not_run(tmp_path: Path) -> None:
+    (outcome,) = await run(new_runner(tmp_path / "missing" / "attempts"), Call(int, attempt="a1"))
+    assert not outcome.has_run

@@ -6,6 +6,7 @@ import json
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.flags.goflags.go_format import size_text
 
@@ -14,7 +15,7 @@ from ..context import Context
 from ..output import write, write_error
 from ..printers.printer import unsupported
 
-__all__ = ["events", "is_json", "reset_time", "show", "timers", "unsubscribe"]
+__all__ = ["cancel_timer", "events", "is_json", "reset_time", "retry_timer", "show", "timers", "unsubscribe"]
 
 
 def show(context: Context) -> None:
@@ -74,12 +75,40 @@ def timers(context: Context) -> None:
     for one in found.timers:
         listed.append({
             "name": one.name, "due": one.due_unix_ms / 1000, "method": one.method,
-            "arguments": json.loads(one.arguments), "is_cut": one.is_cut,
+            "arguments": json.loads(one.arguments), "is_cut": one.is_cut, "failures": one.failures,
+            "error": one.error, "is_suspended": one.is_suspended,
         })  # fmt: skip
         due = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=one.due_unix_ms)
         name = json.dumps(one.name, ensure_ascii=False)  # it may contain control characters
         lines.append(f"{due:%Y-%m-%dT%H:%M:%SZ}  {name}  {one.method} {one.arguments}")
+        if one.failures:
+            state, error = "suspended" if one.is_suspended else "retrying", json.dumps(one.error)
+            lines[-1] += f"  {state} (failures: {one.failures}, last: {error})"
     _print(context, found, {"count": found.timer_count, "timers": listed}, lines)
+
+
+def retry_timer(context: Context) -> None:
+    """Run ``machine retry-timer NAME TIMER...``."""
+    _change_timers(context, "retry-timer", cancel=False)
+
+
+def cancel_timer(context: Context) -> None:
+    """Run ``machine cancel-timer NAME TIMER...``."""
+    _change_timers(context, "cancel-timer", cancel=True)
+
+
+def _change_timers(context: Context, command: str, *, cancel: bool) -> None:
+    context.require(
+        len(context.arguments) > 1,
+        f"machine {command} needs NAME TIMER...; 'machine timers' lists the timers",
+    )
+    as_json, (machine, *names) = is_json(context), context.arguments
+    request = rpc.ChangeTimersRequest(machine=machine, names=names, cancel=cancel)
+    path = "/tercetpb.Machines/ChangeTimers"
+    if failures := call_once(context.settings(), path, request, rpc.ChangeTimersResponse).failures:
+        text = f"{len(failures)} of {len(names)} timers are unchanged: {failures[0].message}"
+        raise RpcRejected(Status(failures[0].code), text)
+    write("{}\n" if as_json else "OK\n")
 
 
 def events(context: Context) -> None:

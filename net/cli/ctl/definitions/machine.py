@@ -39,8 +39,22 @@ MACHINE: Final = Command(
             is_ours=True,
         ),
         Command(
-            "timers <name>", "Lists the pending timers, earliest first", "commands.machine:timers",
+            "timers <name>", "Lists the suspended and pending timers", "commands.machine:timers",
             flags=_PAGING, one_argument=True, is_ours=True,
+        ),
+        Command(
+            "retry-timer <name> <timer>...",
+            "Runs timers that have failed or are suspended again now",
+            "commands.machine:retry_timer",
+            long="Makes timers that have failed due now, with new retries. Requires the root role.",
+            is_ours=True,
+        ),
+        Command(
+            "cancel-timer <name> <timer>...",
+            "Deletes timers without running their commands",
+            "commands.machine:cancel_timer",
+            long="Deletes pending or suspended timers without running them. Requires the root role.",
+            is_ours=True,
         ),
         Command(
             "events <name>", "Lists the retained events, newest first", "commands.machine:events",

@@ -1,0 +1,141 @@
+"""Detect that a state machine call blocks the interpreter, print all stacks, and end a standalone member.
+
+No Python code runs while a C function holds the GIL, so kernel timers and ``faulthandler`` do the work. A
+thread keeps postponing the timer, which therefore expires only if that thread does not get the GIL.
+
+A timer also expires while the process is stopped or frozen. In a standalone member, it therefore only starts
+a second one: its notification function is ``alarm``. A process that was merely paused is running again by
+then, and cancels the alarm. Otherwise ``faulthandler`` handles SIGALRM, and calls the previous handler, which
+is ``_exit``. (The default action would not end the first process of a container.)
+
+An embedded member leaves SIGALRM and ``faulthandler.dump_traceback_later`` to its program. Its timer sends a
+real-time signal, for which ``faulthandler`` only prints.
+
+Sources: timer_create(2), sigevent(3type). Only Linux has these timers.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import faulthandler
+import signal
+import sys
+import threading
+import time
+from typing import Final
+
+__all__ = ["Watchdog"]
+
+#: A standalone member exits if it is still blocked this long after the limit.
+CONFIRM_SECONDS: Final = 2
+_BEAT_SECONDS: Final = 0.1
+_STDERR: Final = 2
+_SIGEV_SIGNAL, _SIGEV_THREAD = 0, 2
+
+
+class _SignalEvent(ctypes.Structure):
+    _fields_ = (
+        ("value", ctypes.c_long), ("signal", ctypes.c_int), ("notify", ctypes.c_int),
+        ("function", ctypes.c_void_p), ("rest", ctypes.c_byte * 64),
+    )  # fmt: skip
+
+
+class Watchdog:
+    """Watches the interpreter while jobs of user code run. It has no timer and no thread in between.
+
+    Args:
+        seconds: How long the interpreter may be blocked.
+        exits: Whether the process belongs to the member, which then exits with status 14 (SIGALRM).
+    """
+
+    def __init__(self, seconds: float, *, exits: bool) -> None:
+        self._seconds = seconds
+        self._exits = exits
+        self._jobs = 0  # that are running
+        self._was_used = False  # since the last beat
+        self._is_armed = False
+        self._lock = threading.Lock()
+
+    def enter(self) -> None:
+        """Record the start of a job. Only the event loop calls this and ``leave``."""
+        self._jobs += 1
+        self._was_used = True
+        if not self._is_armed:
+            self._arm()
+
+    def leave(self) -> None:
+        """Record the end of a job."""
+        self._jobs -= 1
+
+    def _arm(self) -> None:
+        with self._lock:
+            if self._is_armed:
+                return
+            self._is_armed = True
+            if (timer := _Timer.create(self._exits)) is None:
+                return  # for good: this system has no such timer
+            timer.set(self._seconds)
+            try:
+                threading.Thread(target=self._beat, args=(timer,), name="watchdog", daemon=True).start()
+            except RuntimeError:
+                timer.delete()
+                self._is_armed = False
+
+    def _beat(self, timer: _Timer) -> None:
+        while True:
+            time.sleep(_BEAT_SECONDS)
+            timer.set(self._seconds)
+            with self._lock:
+                # Cleared before the test, so that a job which starts now either is seen or arms a new timer.
+                self._is_armed = False
+                if not (self._jobs or self._was_used):
+                    timer.delete()
+                    return
+                self._is_armed, self._was_used = True, False
+
+
+class _Timer:
+    """A POSIX timer on the monotonic clock."""
+
+    def __init__(self, libc: ctypes.CDLL, exits: bool) -> None:
+        self._libc = libc
+        self._exits = exits
+        self._id = ctypes.c_void_p()
+
+    @classmethod
+    def create(cls, exits: bool) -> _Timer | None:
+        """Return a timer that is not set; None if the system does not provide one."""
+        if sys.platform != "linux":
+            return None
+        libc = ctypes.PyDLL(None)
+        if not hasattr(libc, "timer_create"):
+            libc = ctypes.PyDLL("librt.so.1")  # before glibc 2.34
+        if exits:
+            alarm = ctypes.cast(libc.alarm, ctypes.c_void_p)
+            event = _SignalEvent(value=CONFIRM_SECONDS, notify=_SIGEV_THREAD, function=alarm)
+            faulthandler.unregister(signal.SIGALRM)
+            libc.signal(signal.SIGALRM.value, libc._exit)
+            faulthandler.register(signal.SIGALRM, _STDERR, chain=True)
+        else:
+            event = _SignalEvent(signal=signal.SIGRTMAX - 2, notify=_SIGEV_SIGNAL)
+            faulthandler.register(event.signal, _STDERR)
+        timer = cls(libc, exits)
+        failed = libc.timer_create(time.CLOCK_MONOTONIC, ctypes.byref(event), ctypes.byref(timer._id))
+        return None if failed else timer
+
+    def set(self, seconds: float) -> None:
+        """Make the timer expire once after ``seconds``, and cancel an alarm that it has started."""
+        whole, fraction = divmod(min(seconds, 1e9), 1)
+        self._libc.timer_settime(
+            self._id, 0, (ctypes.c_long * 4)(0, 0, int(whole), int(fraction * 1e9)), None
+        )
+        self._cancel_alarm()
+
+    def delete(self) -> None:
+        """Release the timer."""
+        self._libc.timer_delete(self._id)
+        self._cancel_alarm()
+
+    def _cancel_alarm(self) -> None:
+        if self._exits:
+            signal.alarm(0)

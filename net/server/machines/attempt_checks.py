@@ -1,0 +1,69 @@
+"""Ask a member whether it stopped during an attempt that has no outcome (``statemachine.attempts``)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import trio
+
+from tercet.core.rpc_errors import RpcError
+
+from ...parts import MemberParts
+from ...statemachine.attempts import Attempts
+from ...world import World
+
+__all__ = ["ANSWER_SECONDS", "AttemptChecks"]
+
+#: A member that does not answer for this long counts as stopped by the attempt.
+ANSWER_SECONDS: Final = 60.0
+_METHOD: Final = "machine_attempt"
+_RESPONSE_SECONDS: Final = 0.5
+_RETRY_SECONDS: Final = 0.2
+_ANSWERS: Final = {b"stopped": True, b"not stopped": False}
+
+
+class AttemptChecks:
+    """Asks the questions of this member while it leads, and answers those of other leaders.
+
+    Args:
+        current: Returns the attempts of this member's evaluator; None if it has none.
+    """
+
+    def __init__(self, world: World, parts: MemberParts, current: Callable[[], Attempts | None]) -> None:
+        self._world = world
+        self._parts = parts
+        self._current = current
+        self._asking: set[tuple[Attempts, str]] = set()
+        parts.peer_calls.register(_METHOD, self._answer)
+
+    def start(self, nursery: trio.Nursery, attempts: Attempts) -> None:
+        """Start to ask the open questions. No job may be running."""
+        for token, member in attempts.questions.items():
+            if token not in attempts.answers and (attempts, token) not in self._asking:
+                self._asking.add((attempts, token))
+                nursery.start_soon(self._ask, attempts, token, member)
+        attempts.questions.clear()
+
+    async def _ask(self, attempts: Attempts, token: str, member: int) -> None:
+        clock = self._world.clock
+        deadline = clock.monotonic() + ANSWER_SECONDS
+        while self._current() is attempts:
+            answer = _ANSWERS.get(await self._request(token.encode(), member))
+            if answer is not None or clock.monotonic() >= deadline:
+                attempts.answers[token] = answer is not False
+                break
+            await clock.sleep(_RETRY_SECONDS)
+        self._asking.remove((attempts, token))
+
+    async def _request(self, token: bytes, member: int) -> bytes:
+        if member == self._parts.node.member_id:
+            return await self._answer(token)
+        try:
+            return await self._parts.peer_calls.call_member(member, _METHOD, token, _RESPONSE_SECONDS)
+        except RpcError:
+            return b""
+
+    async def _answer(self, token: bytes) -> bytes:
+        has_stopped = self._world.user_code.has_stopped_in(token.decode(errors="replace"))
+        return b"running" if has_stopped is None else b"stopped" if has_stopped else b"not stopped"

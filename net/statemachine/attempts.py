@@ -1,0 +1,146 @@
+"""Count the attempts of calls that may have blocked or stopped an earlier leader (safety rule 9).
+
+A *suspect* is a call that a client retries, a timer that was due when the leader changed, or an upgrade. The
+leader runs one only after an entry with an ``Attempt`` has taken effect. The entry with the outcome deletes
+that row. A leader that finds the row therefore knows of an attempt without an outcome.
+
+An ordinary crash or election also leaves such a row. So the leader asks the member that made the attempt
+whether its process ended inside the call (``UserCode.has_stopped_in``). Only then does the attempt count as a
+failure, or if that member does not respond (``server.machines.attempt_checks``). One attempt is replicated at
+a time, so that a member which stays down does not make other calls fail.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from hashlib import blake2b
+from typing import Final
+
+import msgspec
+
+from .layout import ATTEMPTS, PendingRows
+
+__all__ = ["ATTEMPTS_MAX", "FAILURES_MAX", "GIVEN_UP", "Attempts", "Decision", "Suspect", "suspect"]
+
+#: A suspect is given up after this many attempts that have stopped a member.
+FAILURES_MAX: Final = 2
+#: It is also given up after this many counted attempts without an outcome, whatever the members report. A
+#: call can end the process just after it has returned.
+ATTEMPTS_MAX: Final = 8
+#: Follows the name of such a call in a message.
+GIVEN_UP: Final = "was not run again, because members stopped or were blocked during its earlier attempts"
+_KEPT_SECONDS: Final = 600.0  # an attempt whose caller has not come back
+_REJECTED_SECONDS: Final = 60.0  # retries of equal calls share a rejection for this long
+
+
+class Decision(Enum):
+    """What a leader does with a suspect."""
+
+    RUN = auto()
+    GIVE_UP = auto()
+    AWAIT_ENTRY = auto()  # its attempt is being replicated
+    AWAIT_TURN = auto()  # the attempt of another suspect is being replicated
+    AWAIT_MEMBER = auto()  # the member that made the last attempt has not reported on it
+
+
+class Suspect(msgspec.Struct, frozen=True):
+    """The place of the row of a suspect."""
+
+    group: str
+    key: bytes
+    is_upgrade: bool  # every attempt is counted, and a rejection lasts
+
+
+class Attempt(msgspec.Struct, frozen=True, array_like=True):
+    """The last attempt of a suspect."""
+
+    count: int  # of the attempts in the log
+    failures: int  # earlier attempts that have stopped a member
+    member: int  # 0: the suspect was given up
+    time: float  # a value of ``Time.elapsed``
+    is_upgrade: bool
+
+
+def suspect(machine: str, *identity: object, is_upgrade: bool = False) -> Suspect:
+    """Return the suspect that ``identity``, which msgpack can encode, distinguishes in a state machine."""
+    key = blake2b(msgspec.msgpack.encode(identity), digest_size=16).digest()
+    return Suspect(machine + ATTEMPTS, key, is_upgrade)
+
+
+class Attempts:
+    """The attempts in the rows of one leader. The event loop may use the public attributes during a job."""
+
+    def __init__(self, rows: PendingRows, member: int) -> None:
+        #: The token of the attempt whose entry has not taken effect yet; "": there is none.
+        self.replicating = ""
+        #: The members to ask about attempts, by token.
+        self.questions: dict[str, int] = {}
+        #: Whether the member stopped in an attempt, by token.
+        self.answers: dict[str, bool] = {}
+        self._rows = rows
+        self._member = member
+        self._has_written = False
+        self._own: set[Suspect] = set()  # whose attempts this leader has written
+
+    def has(self, one: Suspect) -> bool:
+        """Return whether a suspect has an attempt without an outcome."""
+        return one.key in self._rows[one.group]
+
+    def token(self, one: Suspect) -> str:
+        """Return the name of the stored attempt of a suspect, in hexadecimal digits."""
+        return blake2b(one.key + self._rows[one.group][one.key], digest_size=16).hexdigest()
+
+    def decide(self, one: Suspect, now: float) -> Decision:
+        """Return what to do with a suspect, and write its next attempt if it is its turn."""
+        if one in self._own and self.has(one):
+            return Decision.AWAIT_ENTRY if self.token(one) == self.replicating else Decision.RUN
+        # The first attempt of a call or a timer is not in the log, and is what makes it a suspect.
+        count, failures = 0, 0 if one.is_upgrade else 1
+        if (last := self._load(one, now)) is not None:
+            if not last.member:
+                return Decision.GIVE_UP
+            if (has_stopped := self.answers.get(self.token(one))) is None:
+                self.questions[self.token(one)] = last.member
+                return Decision.AWAIT_MEMBER
+            count, failures = last.count, last.failures + has_stopped
+        if failures >= FAILURES_MAX or count >= ATTEMPTS_MAX:
+            self._store(one, Attempt(count, failures, 0, now, one.is_upgrade))
+            return Decision.GIVE_UP
+        if self.replicating:
+            return Decision.AWAIT_TURN
+        self._store(one, Attempt(count + 1, failures, self._member, now, one.is_upgrade))
+        self._own.add(one)
+        self.replicating, self._has_written = self.token(one), True
+        return Decision.AWAIT_ENTRY
+
+    def take_written(self) -> bool:
+        """Return whether an attempt was written since the last call.
+
+        The leader clears ``replicating`` when the entry with that attempt has taken effect.
+        """
+        has_written, self._has_written = self._has_written, False
+        return has_written
+
+    def forget(self, one: Suspect) -> None:
+        """Delete the row of a suspect, in the entry that has its outcome."""
+        self._own.discard(one)
+        self._rows.write(one.group, one.key, None)
+
+    def _load(self, one: Suspect, now: float) -> Attempt | None:
+        data = self._rows[one.group].get(one.key)
+        last = None if data is None else _decode(data)
+        return None if last is None or (not last.member and _has_expired(last, now)) else last
+
+    def _store(self, one: Suspect, attempt: Attempt) -> None:
+        for key, data in list(self._rows[one.group].items()):
+            if key != one.key and _has_expired(_decode(data), attempt.time):
+                self.forget(Suspect(one.group, key, False))
+        self._rows.write(one.group, one.key, msgspec.msgpack.encode(attempt))
+
+
+_decode: Final = msgspec.msgpack.Decoder(Attempt).decode
+
+
+def _has_expired(attempt: Attempt, now: float) -> bool:
+    seconds = _KEPT_SECONDS if attempt.member else _REJECTED_SECONDS
+    return not attempt.is_upgrade and now >= attempt.time + seconds

@@ -1,0 +1,97 @@
+"""The stored timers of a state machine. Only running or cancelling a timer removes it.
+
+The group ``NAME/due`` orders the timers by due time, so a new leader builds no index. A suspended timer has
+no row there.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from .layout import DUE, TIMERS, PendingRows, Rows, Timer, short_key
+
+__all__ = ["TIMER_FAILURES_MAX", "TimerQueue", "suspended_count"]
+
+#: A timer is suspended after this many failures, which take about four minutes.
+TIMER_FAILURES_MAX: Final = 20
+_BACKOFF_SECONDS: Final = 0.5  # after the first failure
+_BACKOFF_FACTOR: Final = 1.3
+_ERROR_CHARACTERS_MAX: Final = 300
+_DUE: Final = struct.Struct(">d")  # the bytes of numbers >= 0 sort as the numbers do
+
+_decode: Final = msgspec.msgpack.Decoder(Timer).decode
+
+
+def suspended_count(groups: Rows, machine: str) -> int:
+    """Return the number of suspended timers of a state machine."""
+    return len(groups.get(machine + TIMERS, ())) - len(groups.get(machine + DUE, ()))
+
+
+class TimerQueue:
+    """A view of the timers of one state machine in the leader's rows. Times are ``Time.elapsed``."""
+
+    def __init__(self, rows: PendingRows, machine: str) -> None:
+        self._rows = rows
+        self._timers, self._due = machine + TIMERS, machine + DUE
+
+    def get(self, name: str) -> Timer | None:
+        """Return the timer with this name, also a suspended one; None if there is none."""
+        data = self._rows[self._timers].get(short_key(name.encode()))
+        return None if data is None else _decode(data)
+
+    def next_due(self) -> float | None:
+        """Return when the earliest timer is due; None if all are suspended."""
+        key = next(iter(self._rows[self._due]), None)
+        return None if key is None else float(_DUE.unpack_from(key)[0])
+
+    def first_due(self, now: float) -> Timer | None:
+        """Return the earliest timer that is due; None if there is none. Equal times are ordered by key."""
+        key = next(iter(self._rows[self._due]), None)
+        if key is None or _DUE.unpack_from(key)[0] > now:
+            return None
+        return _decode(self._rows[self._timers][key[_DUE.size :]])
+
+    def reorder(self, timers: Mapping[str, Timer | None]) -> None:
+        """Update the order for timers whose rows are about to be written. None stands for a deleted one."""
+        for name, timer in timers.items():
+            if (old := self.get(name)) is not None:
+                self._rows.write(self._due, _due_key(old), None)
+            if timer is not None and not timer.is_suspended:
+                self._rows.write(self._due, _due_key(timer), b"\xc0")
+
+    def remove(self, timer: Timer) -> int:
+        """Delete a stored timer, and return the size of its row in bytes."""
+        key = short_key(timer.name.encode())
+        size = len(key) + len(self._rows[self._timers][key])
+        self._rows.write(self._due, _due_key(timer), None)
+        self._rows.write(self._timers, key, None)
+        return size
+
+    def put(self, timer: Timer) -> None:
+        """Store a timer, in place of one with the same name."""
+        self.reorder({timer.name: timer})
+        self._rows.write(self._timers, short_key(timer.name.encode()), msgspec.msgpack.encode(timer))
+
+    def put_failed(self, timer: Timer, now: float, error: str, *, suspend: bool = False) -> Timer:
+        """Store a timer whose command has failed, with a later due time or as suspended, and return it."""
+        is_suspended = suspend or timer.failures + 1 >= TIMER_FAILURES_MAX
+        delay = 0.0 if is_suspended else _BACKOFF_SECONDS * _BACKOFF_FACTOR**timer.failures
+        failed = replace(
+            timer, due=now + delay, failures=timer.failures + 1, error=error[:_ERROR_CHARACTERS_MAX],
+            is_suspended=is_suspended,
+        )  # fmt: skip
+        self.put(failed)
+        return failed
+
+    def retry(self, timer: Timer, now: float) -> None:
+        """Make a timer that has failed due now, with a new series of retries."""
+        self.put(replace(timer, due=now, failures=0, error="", is_suspended=False))
+
+
+def _due_key(timer: Timer) -> bytes:
+    return _DUE.pack(timer.due) + short_key(timer.name.encode())
