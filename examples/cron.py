@@ -27,7 +27,7 @@ class DuplicateJob(tercet.Rejected):
 class Cron(tercet.StateMachine):
     """Announces each job until a worker finishes it, at most three times."""
 
-    attempts: dict[str, int]
+    attempts: tercet.Table[str, int]
 
     @tercet.command
     def submit(self, job: str, delay: float) -> None:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from tercet.net.client.state_machines import call_machine
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, query
+from tercet.net.statemachine.table import Table
 from tercet.sim.faults.operator import with_login
 
 from ..history.format import Operation
@@ -29,12 +30,12 @@ _NAMES = ("x", "y")
 class Registers(StateMachine):
     """Integer registers by name, with a write count for each."""
 
-    values: dict[str, int]
+    values: Table[str, int]
     sets: dict[str, int]
 
     @command
     def write(self, name: str, value: int) -> None:
-        """Set a register and move it to the end of the dict."""
+        """Set a register. Deleting its item first covers both kinds of write in one command."""
         self.values.pop(name, None)
         self.values[name] = value
         self.sets[name] = self.sets.get(name, 0) + 1

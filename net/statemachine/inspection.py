@@ -140,7 +140,7 @@ def _fill(page: Any, elements: _Elements, limit: int) -> Steps[str]:
 def _field(groups: _Groups, machine: str, schema: Schema, name: str) -> rpc.InspectedField:
     if schema.fields[name].kind == TABLE:
         return rpc.InspectedField(
-            name=name, is_dict=True, item_count=len(groups.get(f"{machine}.{name}", ()))
+            name=name, is_table=True, item_count=len(groups.get(f"{machine}.{name}", ()))
         )
     value, is_cut = preview(groups.get(machine, _EMPTY).get(name.encode(), b""))
     return rpc.InspectedField(name=name, value=value, is_cut=is_cut)

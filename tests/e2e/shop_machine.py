@@ -22,7 +22,7 @@ class Shop(tercet.StateMachine):
     note: str = "open"
     logo: bytes = b"\x00\xff"
     ratio: float = float("nan")
-    orders: dict[tuple[str, int], Order]
+    orders: tercet.Table[tuple[str, int], Order]
 
     @tercet.command
     def order(self, user: str, item: str, count: int, seconds: float) -> None:

@@ -127,7 +127,7 @@ def test_class_that_cannot_read_the_state_is_rejected_at_startup(tmp_path: Path,
 
 _BUDGET = """import random, sys, uuid, tercet
 class Budget(tercet.StateMachine):
-    orders: dict[int, tuple[float, str, str]]
+    orders: tercet.Table[int, tuple[float, str, str]]
     tags: set[str]
 
     @tercet.command

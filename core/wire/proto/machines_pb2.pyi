@@ -568,7 +568,7 @@ class InspectRequest(_message.Message):
     machine: _builtins.str
     part: Global___InspectRequest.Part.ValueType
     field: _builtins.str
-    """with FIELDS: only this field and, if it is a dict, its items in insertion order"""
+    """with FIELDS: only this field and, if it is a table, its items in key order"""
     limit: _builtins.int
     """of the page; 0: 100; at most 1,000. A page also ends after about 512 KiB."""
     after: _builtins.str
@@ -661,14 +661,14 @@ class InspectedField(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
     IS_CUT_FIELD_NUMBER: _builtins.int
-    IS_DICT_FIELD_NUMBER: _builtins.int
+    IS_TABLE_FIELD_NUMBER: _builtins.int
     ITEM_COUNT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     value: _builtins.str
-    """JSON; empty for a dict field"""
+    """JSON; empty for a table"""
     is_cut: _builtins.bool
     """only the start of the value is shown, up to the mark "...(cut)" """
-    is_dict: _builtins.bool
+    is_table: _builtins.bool
     item_count: _builtins.int
     def __init__(
         self,
@@ -676,12 +676,12 @@ class InspectedField(_message.Message):
         name: _builtins.str = ...,
         value: _builtins.str = ...,
         is_cut: _builtins.bool = ...,
-        is_dict: _builtins.bool = ...,
+        is_table: _builtins.bool = ...,
         item_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_cut", b"is_cut", "is_dict", b"is_dict", "item_count", b"item_count", "name", b"name", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_cut", b"is_cut", "is_table", b"is_table", "item_count", b"item_count", "name", b"name", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -29,6 +29,7 @@ from tercet.net.client.state_machines import EVENTS, Subscription, call_machine
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, query
 from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.table import Table
 
 from ..workload import feature_workload
 from .base import FeatureClient, Indeterminate
@@ -63,7 +64,7 @@ class Undone(Rejected):
 class Meter(StateMachine):
     """A counter for each client."""
 
-    counts: dict[int, int]
+    counts: Table[int, int]
     tickets: set[int]
 
     @command

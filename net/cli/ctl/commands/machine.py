@@ -35,7 +35,7 @@ def show(context: Context) -> None:
         lines = [
             f"{name}  (version: {found.version}, size: {size_text(found.size)}, rows: {found.rows}, "
             f"timers: {found.timer_count}, events: {found.event_count})",
-            *(f"  {one.name} = {one.value or f'dict (items: {one.item_count})'}" for one in found.fields),
+            *(f"  {one.name} = {one.value or f'table (items: {one.item_count})'}" for one in found.fields),
             *(
                 f"  subscription {one.name}  (position: {one.position}, lag: {one.lag})"
                 for one in found.subscriptions
@@ -51,7 +51,7 @@ def show(context: Context) -> None:
             {"version": found.version, **totals, "fields": fields, "subscriptions": subscriptions},
             lines,
         )
-    elif found.fields and not found.fields[0].is_dict:
+    elif found.fields and not found.fields[0].is_table:
         _print(context, found, _field(found.fields[0]), [found.fields[0].value])
     else:
         items = [
@@ -63,7 +63,7 @@ def show(context: Context) -> None:
 
 
 def _field(field: rpc.InspectedField) -> dict[str, Any]:
-    if field.is_dict:
+    if field.is_table:
         return {"name": field.name, "item_count": field.item_count}
     return {"name": field.name, "value": json.loads(field.value), "is_cut": field.is_cut}
 

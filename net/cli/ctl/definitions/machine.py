@@ -27,11 +27,11 @@ MACHINE: Final = Command(
     children=(
         Command(
             "show <name> [field]",
-            "Shows the version, size and fields, or the items of one dict field",
+            "Shows the version, size and fields, or the items of one table",
             "commands.machine:show",
             long=(
                 "Shows the active version, the size and the fields of a state machine. With a field,\n"
-                "shows its value, or the items of a dict in insertion order. Values are JSON, and a long\n"
+                "shows its value, or the items of a table in key order. Values are JSON, and a long\n"
                 "one ends with '...(cut)'.\n\n"
                 "$ machine show counter\n$ machine show counter votes --limit 10"
             ),

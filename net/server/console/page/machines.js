@@ -36,7 +36,7 @@ function machineView(machine) {
     items.hidden = false;
     items.scrollIntoView({ block: "nearest" });
   }
-  const fieldCells = (one) => [one.name, one.is_dict ? h("button", { onclick: () => showItems(one.name) }, plural(one.item_count ?? 0, "item")) : one.value];
+  const fieldCells = (one) => [one.name, one.is_table ? h("button", { onclick: () => showItems(one.name) }, plural(one.item_count ?? 0, "item")) : one.value];
   const timerCells = (one) => [new Date(Number(one.due_unix_ms ?? 0)).toLocaleString(), one.name ?? "", `${one.method} ${one.arguments}`];
   const fields = pagedPanel("Fields", { machine }, ["Name", "Value"], (found) => (found.fields || []).map(fieldCells), (found) => {
     totals.textContent = [`Version ${found.version}`, `${size(found.size ?? 0)} in ${plural(found.rows ?? 0, "row")}`,
