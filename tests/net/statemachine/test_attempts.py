@@ -254,7 +254,10 @@ def test_timer_is_blamed_for_the_crash_of_a_leader_only_if_that_member_stays_dow
             await started[0].wait()
             second = world.leader
             assert second is not None
-            world.crash(second, 5 if comes_back else 100)
+            crash = world.crash(second)
+            await trio.sleep(5)
+            if comes_back:
+                crash.heal()
             await trio.sleep(15)
             assert await db.call(Jobs.read) == (["a"] if comes_back else [])
 
