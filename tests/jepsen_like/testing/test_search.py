@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -226,3 +227,19 @@ def test_one_of_two_programs_is_killed_at_each_of_its_crash_points() -> None:
     with pytest.raises(AssertionError) as caught:
         test()
     assert re.search("kill-process a.* calls rename", caught.value.__notes__[-1])
+
+
+def test_pass_says_that_threads_were_preempted(capsys: pytest.CaptureFixture[str]) -> None:
+    def program(_: list[int]) -> None:
+        lock = threading.Lock()
+
+        def work() -> None:
+            for _ in range(10):
+                with lock:
+                    pass
+
+        threading.Thread(target=work).start()
+        work()
+
+    assert search(program, 10, faults="none") == ""
+    assert capsys.readouterr().err.endswith("faults that fired: preempt\n")
