@@ -36,7 +36,7 @@ ETCD_37 := 3.7.4
 KUBERNETES := 1.34.3
 # The tests that run published packages in the simulator.
 PUBLISHED := tests/sim/host_os/published
-PACKAGE_TESTS ?= servers clusters storage survey
+PACKAGE_TESTS ?= servers clusters storage survey files locks
 # What `make test-pythons` runs, and on which interpreters.
 PYTHONS ?= python3.11 python3.12 python3.13 python3.14
 QUICK_TESTS ?= tests/core tests/net
