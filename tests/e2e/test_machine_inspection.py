@@ -71,7 +71,8 @@ def test_tercetctl_pages_prints_json_and_explains_errors(cluster: Cluster) -> No
     assert 3000 < first["timers"][0]["due"] - time.time() < 3610
     assert '"expire/ann"' in ctl(cluster, f"machine timers shop --after {first['next']}")
     assert ctl(cluster, "machine events shop --limit 1").endswith("Continue with --after 2\n")
-    assert json.loads(ctl(cluster, "machine show shop orders --after 1 -w json")) == {
+    after = json.loads(ctl(cluster, "machine show shop orders --limit 1 -w json"))["next"]
+    assert json.loads(ctl(cluster, f"machine show shop orders --after {after} -w json")) == {
         "name": "orders", "item_count": 2, "next": "",
         "items": [{"key": ["bob", 2], "value": {"item": "jam", "count": 3}, "is_cut": False}],
     }  # fmt: skip
