@@ -15,6 +15,7 @@ from tercet.net.node.node import Node
 from tercet.net.server.machines.leader import Leader
 from tercet.net.server.machines.queries import Queries
 from tercet.net.statemachine.errors import Failure
+from tercet.net.statemachine.evaluator import Evaluator
 from tercet.net.statemachine.layout import SESSIONS, Timer
 from tercet.net.statemachine.requests import Calls
 from tercet.net.statemachine.sessions import Sessions
@@ -28,6 +29,7 @@ __all__ = ["MUTATIONS"]
 _send = CommandSender._send
 _fetch = Subscription._fetch
 _effects = Transaction._effects
+_init = Evaluator.__init__
 _known = Sessions.known
 _propose = Node.propose_internal
 _evaluate = Queries._evaluate
@@ -53,9 +55,17 @@ def _query_pending_rows(self: Queries, queries: Any, rows: Any, log: Any) -> Any
     return _evaluate(self, queries, rows if evaluator is None else evaluator._rows, log)
 
 
-def _known_if_applied(self: Sessions, name: str, calls: Calls) -> dict[int, bytes | Failure]:
+def _init_with_applied_sessions(self: Evaluator, definitions: Any, applied: MachineRows, *rest: Any) -> None:
+    _init(self, definitions, applied, *rest)
+    self._sessions = sessions = Sessions(self._rows)
+    vars(sessions)["known"] = partial(_known_if_applied, sessions, applied)
+
+
+def _known_if_applied(
+    self: Sessions, rows: MachineRows, name: str, calls: Calls
+) -> dict[int, bytes | Failure]:
     known, session = _known(self, name, calls), self._user(name).sessions.get(calls.session)
-    applied = self._rows._applied.get(SESSIONS, {})
+    applied = rows.groups.get(SESSIONS, ())
     for position, sequence in enumerate(calls.sequences):
         if session is not None and (key := session.row_of.get(sequence)) and key not in applied:
             session.rows = [row for row in session.rows if row[1] != key]
@@ -139,7 +149,7 @@ MUTATIONS = (
         "Ongaro's thesis, section 6.3",
         "The leader recognizes a retry only if the entry of the first attempt is applied.",
         "a retry that reaches the leader while the first attempt is being replicated",
-        Sessions, "known", _known_if_applied,
+        Evaluator, "__init__", _init_with_applied_sessions,
     ),
     _mutation(
         "retry-without-session",

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, MappingView, MutableMapping, ValuesView
 from copy import deepcopy
 from itertools import islice
+from operator import itemgetter
 from typing import Any, Final, NoReturn, Self, TypeVar
 
 from tercet.core.group import Group
@@ -24,6 +25,7 @@ V = TypeVar("V")
 _MISSING: Final[Any] = object()
 #: A call cannot change such a value in place, so a table need not remember that it has read it.
 _IMMUTABLE: Final = frozenset({type(None), bool, int, float, str, bytes})
+_row_key, _value = itemgetter(0), itemgetter(1)
 _SHOWN_MAX: Final = 20  # items in ``repr``
 
 
@@ -95,9 +97,13 @@ class Table(MutableMapping[K, V]):
         if value is _MISSING and row_key not in self._deleted:
             data = self._rows.get(row_key)
             if data is not None:
-                value = self._codec.read(row_key, data)
-                if type(value) not in _IMMUTABLE:
-                    self._values[row_key] = value
+                value = self._decode(row_key, data)
+        return value
+
+    def _decode(self, row_key: bytes, data: bytes) -> V:
+        value: V = self._codec.read(row_key, data)
+        if type(value) not in _IMMUTABLE:
+            self._values[row_key] = value
         return value
 
     def __contains__(self, key: object) -> bool:
@@ -141,8 +147,10 @@ class Table(MutableMapping[K, V]):
             return key, self.pop(key)
         raise KeyError(f"popitem(): {self._codec.name} is empty")
 
-    def _scan(self, start: bytes | None, stop: bytes | None, reverse: bool) -> Iterator[bytes]:
-        """Return the row keys that are in a range now, including those that are deleted later."""
+    def _scan(
+        self, start: bytes | None, stop: bytes | None, reverse: bool, with_values: bool = False
+    ) -> Iterator[tuple[bytes, V]]:
+        """Return the row keys that are in a range now. ``with_values`` adds the value to each."""
         if self._unordered:
             order = self._order.copy()  # an unfinished scan still reads the previous one
             for row_key, exists in self._unordered.items():
@@ -151,7 +159,20 @@ class Table(MutableMapping[K, V]):
                 else:
                     order.discard(row_key)
             self._order, self._unordered = order, {}
-        return (row_key for row_key, _ in self._order.scan(start, stop, reverse))
+        return self._remaining(self._order.scan(start, stop, reverse), self._rows, with_values)
+
+    def _remaining(
+        self, rows: Iterator[tuple[bytes, bytes]], stored: Group, with_values: bool
+    ) -> Iterator[tuple[bytes, V]]:
+        """Skip the items that have been deleted since the scan began. An inserted item has no data."""
+        for row_key, data in rows:
+            if row_key in self._values:
+                yield row_key, self._values[row_key]
+            elif self._rows is not stored:  # after ``clear``, or after a call in a unit test
+                if self._has(row_key):
+                    yield row_key, self._read(row_key)
+            elif data and row_key not in self._deleted:
+                yield row_key, self._decode(row_key, data) if with_values else _MISSING
 
     def __iter__(self) -> Iterator[K]:
         return iter(self.keys())
@@ -219,8 +240,8 @@ class _Range(MappingView):
         self._start, self._stop = table._codec.key.bound(start), table._codec.key.bound(stop)
         self._reverse = reverse
 
-    def _row_keys(self, reverse: bool) -> Iterator[bytes]:
-        return filter(self._mapping._has, self._mapping._scan(self._start, self._stop, reverse))
+    def _scan(self, reverse: bool, with_values: bool = False) -> Iterator[tuple[bytes, Any]]:
+        return self._mapping._scan(self._start, self._stop, reverse, with_values)
 
     def _covers(self, key: object) -> bool:
         row_key = self._mapping._codec.key.find(key)
@@ -229,10 +250,10 @@ class _Range(MappingView):
     def __len__(self) -> int:
         if self._start is None and self._stop is None:
             return len(self._mapping)
-        return sum(1 for _ in self._mapping._scan(self._start, self._stop, False))
+        return sum(1 for _ in self._scan(False))
 
     def __bool__(self) -> bool:
-        return any(self._row_keys(False))
+        return any(self._scan(False))
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {self._mapping._codec.name}>"
@@ -242,10 +263,10 @@ class TableKeys(_Range, KeysView[K]):
     """The result of ``Table.keys``."""
 
     def __iter__(self) -> Iterator[K]:
-        return map(self._mapping._codec.key.decode, self._row_keys(self._reverse))
+        return map(self._mapping._codec.key.decode, map(_row_key, self._scan(self._reverse)))
 
     def __reversed__(self) -> Iterator[K]:
-        return map(self._mapping._codec.key.decode, self._row_keys(not self._reverse))
+        return map(self._mapping._codec.key.decode, map(_row_key, self._scan(not self._reverse)))
 
     def __contains__(self, key: object) -> bool:
         return self._covers(key) and key in self._mapping
@@ -255,10 +276,10 @@ class TableValues(_Range, ValuesView[V]):
     """The result of ``Table.values``."""
 
     def __iter__(self) -> Iterator[V]:
-        return map(self._mapping._read, self._row_keys(self._reverse))
+        return map(_value, self._scan(self._reverse, True))
 
     def __reversed__(self) -> Iterator[V]:
-        return map(self._mapping._read, self._row_keys(not self._reverse))
+        return map(_value, self._scan(not self._reverse, True))
 
     def __contains__(self, value: object) -> bool:
         return value in iter(self)
@@ -267,14 +288,15 @@ class TableValues(_Range, ValuesView[V]):
 class TableItems(_Range, ItemsView[K, V]):
     """The result of ``Table.items``."""
 
-    def _item(self, row_key: bytes) -> tuple[K, V]:
-        return self._mapping._codec.key.decode(row_key), self._mapping._read(row_key)
+    def _items(self, reverse: bool) -> Iterator[tuple[K, V]]:
+        decode = self._mapping._codec.key.decode
+        return ((decode(row_key), value) for row_key, value in self._scan(reverse, True))
 
     def __iter__(self) -> Iterator[tuple[K, V]]:
-        return map(self._item, self._row_keys(self._reverse))
+        return self._items(self._reverse)
 
     def __reversed__(self) -> Iterator[tuple[K, V]]:
-        return map(self._item, self._row_keys(not self._reverse))
+        return self._items(not self._reverse)
 
     def __contains__(self, item: Any) -> bool:
         return self._covers(item[0]) and super().__contains__(item)

@@ -90,7 +90,7 @@ def test_rolling_upgrade_then_new_member_joins_from_snapshot() -> None:
 
     sim.run(main)
     assert sim.failures == []
-    rows = [node.machine.custom.rows() for node in cluster.nodes.values()]
+    rows = [list(node.machine.custom.rows()) for node in cluster.nodes.values()]
     assert len(rows) == 4 and rows.count(rows[0]) == 4
 
 

@@ -9,14 +9,14 @@ from __future__ import annotations
 import random
 import uuid
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field, make_dataclass
 from datetime import datetime
 from decimal import Decimal
 from enum import IntEnum
 from fractions import Fraction
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, get_origin
 
 import msgspec
 import trio
@@ -122,6 +122,10 @@ def dict_of(key: Kind, value: Kind) -> Kind:
     return dict[key[0], value[0]], st.dictionaries(key[1], value[1], max_size=3)  # type: ignore[valid-type]
 
 
+def table_of(key: Kind, value: Kind) -> Kind:
+    return tercet.Table[key[0], value[0]], dict_of(key, value)[1]  # type: ignore[valid-type]
+
+
 def record_of(part: Kind, is_struct: bool) -> Kind:
     kind: Any = (msgspec.defstruct if is_struct else make_dataclass)(
         "Record", [("part", part[0]), ("extra", int, 0)]
@@ -140,7 +144,7 @@ KINDS = st.recursive(
     max_leaves=3,
 )
 FIELDS = st.dictionaries(
-    st.sampled_from("abc"), KINDS | st.builds(dict_of, st.sampled_from(KEYS), KINDS), min_size=1
+    st.sampled_from("abc"), KINDS | st.builds(table_of, st.sampled_from(KEYS[:-1]), KINDS), min_size=1
 )
 
 
@@ -151,10 +155,12 @@ class Event:
 
 def put_inside(target: Any, value: Any, depth: int) -> None:
     """Change a container in place, as deep inside as it goes."""
-    parts = list(target.values()) if isinstance(target, dict) else target if isinstance(target, list) else []
+    parts = (
+        list(target.values()) if isinstance(target, Mapping) else target if isinstance(target, list) else []
+    )
     if depth and (parts or hasattr(target, "part")):
         put_inside(parts[0] if parts else target.part, value, depth - 1)
-    elif isinstance(target, dict):
+    elif isinstance(target, dict | tercet.Table):
         target[next(iter(target), value)] = value
     elif isinstance(target, list | set):
         (target.append if isinstance(target, list) else target.add)(value)
@@ -235,7 +241,9 @@ def build(
     def upgrade(self: Any, _: int) -> None:
         vars(self).update(deepcopy(reset))
 
-    namespace = {name: {} if isinstance(value, dict) else value for name, value in defaults.items()}
+    namespace = {
+        name: one for name, one in defaults.items() if get_origin(fields[name][0]) is not tercet.Table
+    }
     namespace |= {"run": tercet.command(run), "read": tercet.query(read), "upgrade": upgrade}
     namespace["__annotations__"] = {name: kind for name, (kind, _) in fields.items()}
     return type("Generated", (tercet.StateMachine,), namespace, version=version)

@@ -228,6 +228,16 @@ def test_table_that_is_not_a_typed_field_is_rejected_with_the_class(kind: Any) -
         definition_of(holder(kind))
 
 
+def test_scan_follows_commands_and_clear_that_run_during_it() -> None:
+    cache = Cache()
+    cache.fill(5)
+    scan = iter(cache.items.items())
+    assert next(scan) == (0, 0) and cache.drain(2, "first") == 3 and next(scan) == (2, 0)
+    cache.items.clear()
+    cache.items[4] = 7
+    assert list(scan) == [(4, 7)]
+
+
 def test_shorter_tuple_bounds_a_range() -> None:
     items = holder(tercet.Table[tuple[str, int], int])().items
     items.update({("an", 9): 0, ("ann", -1): 1, ("ann", 7): 2, ("ann\0", 0): 3})
