@@ -142,7 +142,8 @@ class _Worker(threading.Thread):
         """Return the CPU time of this thread, which has not ended; on macOS, that of the process."""
         if sys.platform == "linux":
             return time.clock_gettime(self._clock)
-        return time.process_time()
+        else:
+            return time.process_time()
 
     def interrupt(self) -> None:
         """Interrupt the abandoned call until it has ended or is suspended."""

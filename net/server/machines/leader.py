@@ -121,7 +121,9 @@ class Leader:
         self._held_until = 0.0
         self._suspects: deque[_Pending] = deque()  # retries that wait for an attempt to be replicated
         self._is_suspect_queued = False  # since the last evaluation
-        self._checks = AttemptChecks(world, parts, lambda: self._evaluator and self._evaluator.attempts)
+        self._checks = AttemptChecks(
+            world, parts, lambda: self._evaluator.attempts if self._evaluator else None
+        )
         self._queued_bytes = 0
         self._partial_bytes = 0
         self._time_row: bytes | None = None
