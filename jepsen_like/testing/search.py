@@ -61,6 +61,8 @@ _FIRST_CRASH_SHARE: Final = 0.7
 _AFTER_LAST_CALL_MS: Final = 5  # longer than an fsync
 _OTHER_SEEDS: Final = 5
 _SHRINK_RUNS: Final = 60  # for each pass
+#: A run that polls until the time limit takes seconds, and shrinking makes hundreds of runs.
+_SHRINK_CPU_SECONDS: Final = 60.0
 #: With more preemptions left, ``_with_fewer_faults`` would take too many runs.
 _PREEMPTIONS_TO_MOVE: Final = 8
 
@@ -346,9 +348,12 @@ def shrink(run: RunPlan, result: SimulationResult) -> SimulationResult:
     """Return a run with as few and as weak faults as were found to raise the same type of error."""
     assert result.error is not None
     smallest, kind = result, type(only_leaf(result.error))
+    deadline = time.process_time() + _SHRINK_CPU_SECONDS
 
     def fails(plan: TestPlan) -> bool:
         nonlocal smallest
+        if time.process_time() > deadline:
+            return False
         other = run(plan)
         if other.error is None or type(only_leaf(other.error)) is not kind:
             return False

@@ -333,3 +333,10 @@ def test_long_timeline_keeps_early_faults_and_the_calls_that_contradict_each_oth
     assert ">    99.000  test  read() -> 7 at 100.000" in lines
     assert "      0.000        fault: pause c1" in lines
     assert len(lines) < 80
+
+
+def test_shrinking_makes_no_run_after_its_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tercet.jepsen_like.testing.search._SHRINK_CPU_SECONDS", -1.0)
+    plan = TestPlan(7, (Fault(0, "pause", 9, ("c1",)),))
+    failed = SimulationResult(plan=plan, error=ValueError(), digest="", seconds=1, hosts=("c1",), timeline=[])
+    assert shrink(lambda plan: pytest.fail("a run was made"), failed) is failed
