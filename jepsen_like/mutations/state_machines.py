@@ -16,7 +16,7 @@ from tercet.net.server.machines.leader import Leader
 from tercet.net.server.machines.queries import Queries
 from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.evaluator import Evaluator
-from tercet.net.statemachine.layout import SESSIONS, Timer
+from tercet.net.statemachine.layout import SESSIONS, TIMERS, Timer
 from tercet.net.statemachine.requests import Calls
 from tercet.net.statemachine.sessions import Sessions
 from tercet.net.statemachine.timers import TimerQueue, _due_key
@@ -28,7 +28,7 @@ __all__ = ["MUTATIONS"]
 
 _send = CommandSender._send
 _fetch = Subscription._fetch
-_effects = Transaction._effects
+_set_timer = Transaction.set_timer
 _init = Evaluator.__init__
 _known = Sessions.known
 _propose = Node.propose_internal
@@ -95,13 +95,9 @@ def _remove_from_index(self: TimerQueue, timer: Timer) -> int:
     return 0
 
 
-def _keep_replaced_timers(self: Transaction, timers: Any, events: Any) -> list[Any]:
-    rows = self.scope.rows
-    return [
-        one
-        for one in _effects(self, timers, events)
-        if not (one[0].endswith("/timers") and one[2] and one[1] in rows[one[0]])
-    ]
+def _keep_replaced_timer(self: Transaction, name: str, *rest: Any) -> None:
+    if name.encode() not in self.scope.rows[self.scope.definition.name + TIMERS]:
+        _set_timer(self, name, *rest)
 
 
 async def _fetch_from_now_after_reconnect(self: Subscription[Any]) -> None:
@@ -168,9 +164,9 @@ MUTATIONS = (
     _mutation(
         "replaced-timer-keeps-row",
         "a blind round of planted bugs",
-        "Setting a timer again changes the leader's index, but not the row of the timer.",
+        "Setting a timer again does not change its row, so it fires at its first time.",
         "a timer that is replaced before it fires",
-        Transaction, "_effects", _keep_replaced_timers,
+        Transaction, "set_timer", _keep_replaced_timer,
     ),
     _mutation(
         "subscription-resumes-from-now",

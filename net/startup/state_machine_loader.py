@@ -13,6 +13,7 @@ from types import ModuleType
 
 from tercet.core.command import HEADER, Command
 from tercet.core.errors import Rejected
+from tercet.core.group import Group
 from tercet.core.machine import Machine
 from tercet.core.machine_rows import decode_writes
 from tercet.core.raft.types import Entry, EntryKind
@@ -51,7 +52,7 @@ def check_classes(definitions: Sequence[Definition], machine: Machine, log: Iter
             writes = decode_writes(entry.data[HEADER.size :])
             for name in writes.groups[SCHEMAS].delete if SCHEMAS in writes.groups else ():
                 schemas.pop(name.decode(), None)
-            schemas |= stored_schemas({name: group.put for name, group in writes.groups.items()})
+            schemas |= stored_schemas({name: Group(group.put) for name, group in writes.groups.items()})
     for one in definitions:
         if one.name in schemas and (problem := one.problem_with(schemas[one.name])):
             raise Rejected(problem)

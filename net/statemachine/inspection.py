@@ -107,7 +107,7 @@ def inspect(groups: _Groups, request: rpc.InspectRequest) -> Steps[rpc.InspectRe
         page = response.fields
         elements = ((name, _field(groups, machine, schema, name)) for name in names if name > request.after)
         if not request.field:
-            subscriptions = positions(groups.get(machine + SUBSCRIPTIONS, {}))
+            subscriptions = positions(groups.get(machine + SUBSCRIPTIONS, _EMPTY))
             for position, name in sorted(subscriptions, key=lambda one: one[1]):
                 response.subscriptions.add(name=name, position=position, lag=last_number(events) - position)
             stored = [groups.get(name, _EMPTY) for name in _groups_of(machine, schema)]

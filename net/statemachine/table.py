@@ -282,7 +282,7 @@ class TableValues(_Range, ValuesView[V]):
         return map(_value, self._scan(not self._reverse, True))
 
     def __contains__(self, value: object) -> bool:
-        return value in iter(self)
+        return any(one is value or one == value for one in self)
 
 
 class TableItems(_Range, ItemsView[K, V]):
