@@ -444,7 +444,7 @@ class Client:
     @overload
     async def call(self, method: str, /, *args: Any, **kwargs: Any) -> Any: ...
     # fmt: on
-    async def call(
+    async def call(  # type: ignore[misc]
         self, method: Any, /, *args: Any, held: LockHandle | None = None, idempotency_key: str | None = None,
         serializable: bool = False, **kwargs: Any,
     ) -> Any:  # fmt: skip

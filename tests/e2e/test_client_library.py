@@ -384,3 +384,12 @@ def test_sync_client_runs_transactions_locks_and_watches_from_threads(cluster: C
             list(pool.map(work, range(8)))
         assert [changes.next(TIMEOUT).value for _ in range(8)] == list("12345678")
         assert db.get("sync/optimistic") == "8"
+
+
+async def test_serializable_reads_return_the_members_state(cluster: Cluster) -> None:
+    async with tercet.connect(cluster.members[0].endpoint, timeout=TIMEOUT) as db:
+        await db.put("local/a", "1")  # this member has applied what it acknowledges
+        assert await db.get("local/a", serializable=True) == "1"
+        assert [page.as_dict() async for page in db.pages(prefix="local/", serializable=True)] == [
+            {"local/a": "1"}
+        ]

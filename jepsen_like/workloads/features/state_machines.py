@@ -15,6 +15,7 @@ from tercet.net.statemachine.definition import definition_of
 
 from ..workload import feature_workload
 from .base import FeatureClient
+from .call_options import Gate, check_call_options
 from .exactly_once import Meter, run_exactly_once
 from .ledger import Ledger, LedgerState
 
@@ -32,7 +33,7 @@ _NAMES: Final = ("ann", "bob", "cy", "ößi", "")
         "A state machine with every field type returns the same results and errors as a local "
         "instance. Includes `exactly-once`."
     ),
-    options={"machines": (definition_of(Ledger), definition_of(Meter))},
+    options={"machines": (definition_of(Ledger), definition_of(Meter), definition_of(Gate))},
 )
 async def run_machines(feature: FeatureClient) -> None:
     """Run one iteration, after one of the ``exactly-once`` workload."""
@@ -43,6 +44,7 @@ async def run_machines(feature: FeatureClient) -> None:
         await comparison.step()
     await comparison.compare()
     feature.deferred_check = comparison.compare
+    await check_call_options(feature)
 
 
 class _Comparison:

@@ -211,6 +211,32 @@ def test_named_subscription_has_one_consumer_and_delivers_unacknowledged_events_
     with_cluster(test, size=3, options=OPTIONS)
 
 
+def test_waiting_consumer_takes_over_when_the_active_one_is_killed() -> None:
+    seen: list[tuple[str, int]] = []
+
+    async def stalls(db: tercet.Client) -> None:
+        async with db.subscribe(Till, Added, name="mail") as events:
+            await events.acknowledge((await anext(events))[0])
+            seen.append(("first", (await anext(events))[0]))
+            await trio.sleep_forever()
+
+    async def test(setting: ClusterEnv) -> None:
+        async with setting.connect() as db:
+            for _ in range(3):
+                await db.call(Till.add)
+            setting.start("consumer", stalls)
+            while not seen:
+                await trio.sleep(0.1)
+            setting.sim.kill("consumer")
+            setting.sim.kill(setting.cluster.leader() or "")
+            await trio.sleep(3)
+            async with db.subscribe(Till, Added, name="mail") as events:
+                seen.append(("second", (await anext(events))[0]))
+        assert seen == [("first", 2), ("second", 2)]
+
+    with_cluster(test, size=3, options=OPTIONS)
+
+
 def test_unacknowledged_events_are_retained_until_commands_are_rejected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -64,10 +64,10 @@ class Counter(tercet.StateMachine):
 OPTIONS = {"machines": (definition_of(Counter),)}
 
 
-@pytest.mark.parametrize("block", range(6))
+@pytest.mark.parametrize("block", range(8))
 def test_guide_example_runs(block: int) -> None:
     blocks = re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)
-    assert len(blocks) == 6
+    assert len(blocks) == 8
     run_snippet(GUIDE.name, blocks[block])
 
 
