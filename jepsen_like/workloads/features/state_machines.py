@@ -126,7 +126,8 @@ class _Comparison:
         found = await self.everything()
         order = [name for name, _ in found.accounts if name in names]
         self.feature.check_equal("the paid accounts", sorted(order), names)
-        for name in order:
+        # A table is ordered by key, so the state shows only which of the calls was the last.
+        for name in sorted(order, key=lambda one: (one, 1) == found.latest):
             Ledger.pay.function(self.reference, self.iteration, name, 1)
         self.feature.check_equal("the state", found, self.reference.everything())
 
