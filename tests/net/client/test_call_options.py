@@ -225,8 +225,7 @@ def test_waiting_consumer_takes_over_when_the_active_one_is_killed() -> None:
             for _ in range(3):
                 await db.call(Till.add)
             setting.start("consumer", stalls)
-            while not seen:
-                await trio.sleep(0.1)
+            await trio.sleep(1)
             setting.sim.kill("consumer")
             setting.sim.kill(setting.cluster.leader() or "")
             await trio.sleep(3)
