@@ -82,9 +82,17 @@ class Watchdog:
                 self._is_armed = False
 
     def _beat(self, timer: _Timer) -> None:
+        beat, extra_beats = time.monotonic(), 0
         while True:
             time.sleep(_BEAT_SECONDS)
+            before, beat = beat, time.monotonic()
             timer.set(self._seconds)
+            if time.monotonic() - before >= self._seconds / 2:
+                # After a pause, the thread that starts the alarm may run later than this one.
+                extra_beats = round(CONFIRM_SECONDS / _BEAT_SECONDS)
+            if extra_beats:
+                extra_beats -= 1
+                continue
             with self._lock:
                 # Cleared before the test, so that a job which starts now either is seen or arms a new timer.
                 self._is_armed = False

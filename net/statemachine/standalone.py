@@ -102,7 +102,7 @@ class Standalone:
         self._store_fields(machine)
         transaction = Transaction(self._scope(), self._definition.methods[name], arguments)
         try:
-            with localcontext():
+            with localcontext(self._definition.machine.__decimal_context__):
                 outcome = transaction.execute()
         finally:
             self.uses_time |= transaction.has_read_time or bool(transaction.timers)

@@ -84,7 +84,11 @@ class Transaction(msgspec.Struct):
         return f"{self.scope.definition.name}.{self.function.name if self.function else 'upgrade'}"
 
     def run(self) -> Outcome:
-        """Run the call. Never raises: any exception, also in formatting another one, becomes a failure."""
+        """Run the call. Never raises: any exception, also in formatting another one, becomes a failure.
+
+        This replaces the ``decimal`` context of the thread or task.
+        """
+        setcontext(self.scope.definition.machine.__decimal_context__.copy())
         try:
             return self.execute()
         except BaseException as problem:
@@ -97,8 +101,7 @@ class Transaction(msgspec.Struct):
             return Outcome(failure=failure, trace=trace)
 
     def execute(self) -> Outcome:
-        """Run the call, and propagate its exception. This replaces the thread's ``decimal`` context."""
-        setcontext(self.scope.definition.machine.__decimal_context__.copy())
+        """Run the call, and propagate its exception."""
         assert self.function is not None
         machine = self._instance()
         result = self.function.call(machine, self.arguments)
