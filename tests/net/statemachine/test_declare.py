@@ -12,6 +12,7 @@ import pytest
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, query
 from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.table import Table
 
 
 class Bank(StateMachine):
@@ -37,8 +38,9 @@ def test_state_machine_works_standalone() -> None:
 
 @pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated lazily since Python 3.14")
 def test_field_may_name_a_class_that_is_defined_later() -> None:
-    source = "class Shop(StateMachine):\n    items: dict[str, Item]\n@dataclass\nclass Item:\n    name: str"
+    source = "class Shop(StateMachine):\n    items: Table[str, Item]\n@dataclass\nclass Item:\n    name: str"
     names: dict[str, Any] = {"StateMachine": StateMachine, "dataclass": dataclass, "__name__": __name__}
+    names["Table"] = Table
     exec(compile(source, "shop.py", "exec", dont_inherit=True), names)
     assert list(definition_of(names["Shop"]).tables) == ["items"]
 
