@@ -219,6 +219,13 @@ _MAKE: Final[Mapping[str, _Make]] = {
     "/tercetpb.Machines/Events": lambda aim, rng: machines_pb2.EventsRequest(
         machine=_machine_call(aim, rng).machine, after=rng.randrange(3), wait_ms=rng.randrange(2)
     ),
+    "/tercetpb.Machines/Subscription": lambda aim, rng: machines_pb2.SubscriptionRequest(
+        machine=_machine_call(aim, rng).machine,
+        name="fuzz",
+        action=rng.choice(machines_pb2.SubscriptionRequest.Action.values()),
+        held=machines_pb2.Held(key=aim.key, create_revision=rng.randrange(3)),
+        position=rng.randrange(3),
+    ),
     "/tercetpb.Machines/Inspect": lambda aim, rng: machines_pb2.InspectRequest(
         machine=_machine_call(aim, rng).machine,
         part=rng.choice(machines_pb2.InspectRequest.Part.values()),
