@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from tercet.core.machine_rows import GroupWrites, Writes, decode_writes
+from tercet.core.machine_rows import Group, GroupWrites, Writes, decode_writes
 from tercet.core.rpc_errors import NO_SPACE, RpcError, RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 
@@ -39,6 +39,7 @@ from .layout import (
 )
 from .operations import Operation, groups_of, require_stored, stored_operations
 from .schema import Schema
+from .subscriptions import SUBSCRIPTIONS, positions
 from .table_keys import decode_key
 from .timers import TimerQueue
 
@@ -193,7 +194,8 @@ class Lifecycle:
             )
 
     def _has_data(self, name: str) -> bool:
-        if name.encode() not in self._rows[SCHEMAS] or not (count := self._count(name)):
+        count = sum(len(self._rows[group]) for group in self._data_groups(name))
+        if name.encode() not in self._rows[SCHEMAS] or not count:
             return False
         initial = self._rows[INITIAL].get(name.encode())
         # The count comes first, so that no more rows are hashed than one activation has written.
@@ -201,10 +203,14 @@ class Lifecycle:
 
     def _digest(self, name: str) -> bytes:
         """Return the number of rows in 8 bytes, followed by their hash."""
-        digest = blake2b(digest_size=16)
-        for group in self._groups(name):
+        digest, groups = blake2b(digest_size=16), self._data_groups(name)
+        for group in groups:
             digest.update(_encode((group, list(self._rows[group].items()))))
-        return self._count(name).to_bytes(8) + digest.digest()
+        return sum(len(self._rows[group]) for group in groups).to_bytes(8) + digest.digest()
+
+    def _data_groups(self, name: str) -> list[str]:
+        # A consumer that is deployed together with a renamed class subscribes before any command has run.
+        return [group for group in self._groups(name) if not group.endswith((SUBSCRIPTIONS, *NOT_EXPORTED))]
 
     def _import(self, request: rpc.ManageRequest, operation: Operation, room: float, shift: float) -> None:
         name = request.machine
@@ -314,6 +320,8 @@ def _imported(row: rpc.MachineRow, shift: float) -> bytes:
         if row.group == EVENTS:
             if event_key(msgspec.msgpack.decode(row.value, type=Event).number) != row.key:
                 raise ValueError("its key is not its number")
+        elif row.group == SUBSCRIPTIONS:
+            next(positions(Group({row.key: row.value})))
         elif row.group.startswith("."):
             decode_key(row.key)
         elif row.group == TIMERS:

@@ -256,6 +256,24 @@ def test_delete_works_in_a_full_database_and_a_deployed_class_starts_again() -> 
     with_cluster(test, options=options(Votes))
 
 
+def test_target_with_only_a_subscription_is_overwritten_and_timers_keep_their_wall_time() -> None:
+    async def test(setting: ClusterEnv) -> None:
+        async with setting.connect() as db:
+            await db.call(Votes.schedule, 100)
+            first, rows = await export(db, "votes")
+            with trio.move_on_after(1):
+                async with db.subscribe(Ballots, Added, name="mailer") as events:
+                    await anext(events)
+            assert "/subscriptions" in {row.group for row in (await export(db, "ballots"))[1]}
+            # In a cluster whose time was set back by 90 s, the same row is due 90 s earlier in Unix time.
+            await send_rows(db, importing(first, "ballots", time_shift=90), rows)
+            assert await db.call(Ballots.counts) == [0, 0, 0]
+            await trio.sleep(15)
+            assert (await db.call(Ballots.counts), await db.call(Votes.counts)) == ([0, 0, 1], [0, 0, 0])
+
+    with_cluster(test, options=options(Votes, Ballots))
+
+
 def test_members_without_any_class_import_warn_and_delete() -> None:
     async def test(setting: ClusterEnv) -> None:
         first = ExportResponse(schema=encode(definition_of(Votes).schema), row_count=12)

@@ -121,12 +121,15 @@ class _Operation:
         self._totals: dict[str, int] = {}
         request.id = secrets.randbits(64) | 1
 
-    def send(self) -> rpc.ManageResponse:
-        """Send ``request`` until it gets a response. Raises ``TercetError``."""
+    def send(self, part: rpc.ManageRequest | None = None) -> rpc.ManageResponse:
+        """Send ``request``, with the fields of ``part``, until it gets a response. Raises ``TercetError``."""
+        # Rows go into a new message, because protobuf frees their memory only with the whole message.
+        message = rpc.ManageRequest() if part is None else part
+        message.MergeFrom(self.request)
         deadline = time.monotonic() + RETRY_SECONDS
         while True:
             try:
-                response = self._client.call("/tercetpb.Machines/Manage", self.request, rpc.ManageResponse)
+                response = self._client.call("/tercetpb.Machines/Manage", message, rpc.ManageResponse)
             except TercetError as error:
                 if not _is_transient(error) or time.monotonic() >= deadline:
                     raise
@@ -217,21 +220,21 @@ def _verify(file: BinaryIO, path: str, show: _Show) -> rpc.ManageRequest:
 
 def _send_rows(operation: _Operation, reader: ExportReader, show: _Show) -> rpc.ManageResponse:
     request, size = operation.request, 0
-    request.offset = stored = operation.wait(until_done=False).rows_stored
+    stored = operation.wait(until_done=False).rows_stored
+    part = rpc.ManageRequest(offset=stored)
     request.ClearField("schema")
     for number, (group, key, value) in enumerate(reader.rows()):
         if number < stored:
             continue  # an interrupted command has sent this row
         size += len(key) + len(value)
-        if request.rows and (len(request.rows) == ROWS_MAX or size > _REQUEST_BYTES):
-            request.offset, size = operation.send().rows_stored, len(key) + len(value)
-            del request.rows[:]
+        if part.rows and (len(part.rows) == ROWS_MAX or size > _REQUEST_BYTES):
+            part, size = rpc.ManageRequest(offset=operation.send(part).rows_stored), len(key) + len(value)
             show("importing", number, request.row_count)
-        request.rows.add(group=group, key=key, value=value)
+        part.rows.add(group=group, key=key, value=value)
     if reader.checksum != request.checksum:
         raise DamagedExport("the file has changed during the import")
-    request.is_last = True
-    return operation.send()
+    part.is_last = True
+    return operation.send(part)
 
 
 def rename(context: Context) -> None:
