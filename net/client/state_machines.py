@@ -202,7 +202,8 @@ class Subscription(Generic[E]):
 
         Raises:
             EventsLost: The next event is no longer retained.
-            Rejected: The state machine is unknown, or the user may not read its events.
+            Rejected: The state machine is unknown, the user may not read its events, or the next event
+                cannot be converted or decoded. The position then stays before that event.
         """
         await trio.lowlevel.checkpoint()
         while not self._fetched:
@@ -213,7 +214,17 @@ class Subscription(Generic[E]):
                     raise
                 await self._client.world.clock.sleep(RETRY_SECONDS)
         number, event = self._fetched[0]
-        decoded = self._decoders[event.type](event.data)
+        if event.error:
+            self._after = number - 1  # fetch it again, because a corrected class may convert it
+            self._fetched.clear()
+            raise Rejected(event.error)
+        try:
+            decoded = self._decoders[event.type](event.data)
+        except msgspec.ValidationError as problem:
+            raise Rejected(
+                f"event {number} of {self._machine} is not a valid {event.type}: {problem}. Subscribe with "
+                "the class of the active version, which needs @tercet.convert for older events"
+            ) from None
         self._fetched.popleft()
         return number, decoded
 

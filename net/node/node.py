@@ -132,6 +132,8 @@ class Node:
         self.on_members: list[Callable[[], None]] = []
         #: Called in the node's task after entries are applied.
         self.on_applied: list[Callable[[], None]] = []
+        #: The state machines that no voter can serve, as the leader has last reported them.
+        self.unavailable_machines: list[str] = []
         #: Called in the node's task after the role, leader or term changes.
         self.on_soft_state: list[Callable[[SoftState], None]] = []
         #: Called with the previous revision after a snapshot replaces the state machine.

@@ -1,8 +1,9 @@
 """Count the attempts of calls that may have blocked or stopped an earlier leader (safety rule 9).
 
-A *suspect* is a call that a client retries, a timer that was due when the leader changed, or an upgrade. The
-leader runs one only after an entry with an ``Attempt`` has taken effect. The entry with the outcome deletes
-that row. A leader that finds the row therefore knows of an attempt without an outcome.
+A *suspect* is a call that a client retries, a timer that was due when the leader changed, an upgrade, or
+one of a leader's first batches of a rewrite. The leader runs one only after an entry with an ``Attempt`` has
+taken effect. The entry with the outcome deletes that row. A leader that finds the row therefore knows of an
+attempt without an outcome.
 
 An ordinary crash or election also leaves such a row. So the leader asks the member that made the attempt
 whether its process ended inside the call (``UserCode.has_stopped_in``). Only then does the attempt count as a
@@ -20,7 +21,16 @@ import msgspec
 
 from .layout import ATTEMPTS, PendingRows
 
-__all__ = ["ATTEMPTS_MAX", "FAILURES_MAX", "GIVEN_UP", "Attempts", "Decision", "Suspect", "suspect"]
+__all__ = [
+    "ATTEMPTS_MAX",
+    "FAILURES_MAX",
+    "GIVEN_UP",
+    "Attempts",
+    "Decision",
+    "Suspect",
+    "code_identity",
+    "suspect",
+]
 
 #: A suspect is given up after this many attempts that have stopped a member.
 FAILURES_MAX: Final = 2
@@ -65,6 +75,15 @@ def suspect(machine: str, *identity: object, is_upgrade: bool = False) -> Suspec
     """Return the suspect that ``identity``, which msgpack can encode, distinguishes in a state machine."""
     key = blake2b(msgspec.msgpack.encode(identity), digest_size=16).digest()
     return Suspect(machine + ATTEMPTS, key, is_upgrade)
+
+
+def code_identity(function: object) -> tuple[object, ...]:
+    """Return what changes with the code of a function, so that a corrected release gets new attempts."""
+    code = getattr(function, "__code__", None)
+    if code is None:
+        return ()
+    constants = [repr(one) for one in code.co_consts if isinstance(one, str | bytes | int | float)]
+    return code.co_code, code.co_names, constants
 
 
 class Attempts:

@@ -16,7 +16,7 @@ from decimal import Context, getcontext
 from typing import Any, ClassVar, ParamSpec, Self, TypeVar
 
 from .class_checks import members_of
-from .declare import Field, Method, is_in_call
+from .declare import Field, FieldOptions, Method, is_in_call
 from .definition import Definition, UnresolvedType, definition_of
 from .layout import MACHINE_NAME
 from .standalone import Standalone
@@ -51,7 +51,7 @@ class StateMachine(metaclass=_MachineClass):
     Class arguments:
         name: the name that clients use: at most 100 lowercase letters, digits, ``-`` and ``_``. Defaults to
             the class name in snake case: ``JobQueue`` becomes ``job_queue``.
-        version: the version of the stored types, from 1. Raise it when the fields need an ``upgrade``. It
+        version: the version of the stored types, from 1. Raise it for a ``convert`` or an ``upgrade``. It
             becomes active once a majority of the voters has it. A change of a method needs no new version.
 
     Annotated fields are the state, and their defaults are the initial values; a dict, list, set or
@@ -115,10 +115,19 @@ class StateMachine(metaclass=_MachineClass):
     def upgrade(self, version: int) -> None:
         """Migrate the state from the previous version to ``version``. Override this in a new version.
 
-        The leader calls it for each version after the stored one, as one command. A field that the class has
-        removed, or cannot read with its new type, holds its stored value as plain data: a dataclass is a
-        dict, and a set or tuple a list. If it raises, nothing changes and the previous version stays active.
+        The leader calls it for each version after the stored one, as one command, so it suits small changes
+        across fields. ``tercet.convert`` suits any number of values. Fields are read with all conversions of
+        the class. A field that the class cannot read with its new type must be assigned, and one that it has
+        removed is deleted: read them with ``former_value``. If it raises, nothing changes and the previous
+        version stays active.
         """
+
+    def former_value(self, field: str) -> Any:
+        """In ``upgrade``, return what the previous class has stored in a field, as a copy in plain data.
+
+        A record or a ``Table`` is a dict, and a set or tuple a list. Raises ``KeyError`` if there is none.
+        """
+        return self._current().former_value(field)
 
     def now(self) -> float:
         """Return the replicated time of this command, in Unix seconds. It never decreases.
@@ -196,15 +205,15 @@ def _declare_fields(cls: type) -> None:
                 f"{cls.__name__}.{field} would hide an attribute of StateMachine: rename the field"
             )
         container = _CONTAINER.match(str(kind))
-        if field in members:
-            default = members[field]
-        elif container is not None:
+        given = members.get(field, ...)
+        formerly, default = given if isinstance(given, FieldOptions) else ("", given)
+        if default is ...:
+            if container is None:
+                raise TypeError(f"{cls.__name__}.{field} needs an initial value: {field}: {kind} = ...")
             default = _EMPTY[container[1]]()
-        else:
-            raise TypeError(f"{cls.__name__}.{field} needs an initial value: {field}: {kind} = ...")
         # A mixin may annotate a property or a method that another class provides.
         if field in _annotations(cls) or not hasattr(type(default), "__get__"):
-            setattr(cls, field, Field(field, default))
+            setattr(cls, field, Field(field, default, formerly))
 
 
 def _annotations(cls: type) -> dict[str, Any]:

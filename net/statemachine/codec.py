@@ -53,8 +53,12 @@ class Codec:
         #: The type itself if it is a primitive that needs no check; otherwise None.
         self.plain = kind if kind in (int, str, bytes, bool, float) else None
 
-    def encode(self, value: Any) -> bytes:
-        """Encode a value without ``check``. Raises ``TypeError`` if it has no encoding."""
+    def encode(self, value: Any, previous: bytes | None = None) -> bytes:
+        """Encode a value without ``check``. Raises ``TypeError`` if it has no encoding.
+
+        Args:
+            previous: The stored value that it replaces, for ``conversion.StampedCodec``.
+        """
         try:
             data = encode(value)
             # An attribute that is not a field leaves the encoding unchanged, so no caller would check it.

@@ -8,17 +8,43 @@ from copy import copy, deepcopy
 from functools import wraps
 from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction, signature
 from types import FrameType, MethodType
-from typing import Any, ClassVar, Concatenate, Generic, ParamSpec, Protocol, TypeVar, TypeVarTuple, overload
+from typing import (
+    Any,
+    ClassVar,
+    Concatenate,
+    Final,
+    Generic,
+    NamedTuple,
+    ParamSpec,
+    Protocol,
+    TypeVar,
+    TypeVarTuple,
+    overload,
+)
 
-__all__ = ["ByPosition", "Field", "Method", "command", "is_in_call", "query"]
+__all__ = [
+    "CONVERTS",
+    "ByPosition",
+    "Field",
+    "FieldOptions",
+    "Method",
+    "command",
+    "convert",
+    "field",
+    "is_in_call",
+    "query",
+]
 
 P = ParamSpec("P")
 R = TypeVar("R")
+F = TypeVar("F", bound=Callable[[Any], Any])
 Ts = TypeVarTuple("Ts")
 Result = TypeVar("Result", covariant=True)
 
 #: The keyword arguments that ``Client.call`` does not pass on to the method.
 _CALL_OPTIONS = ("held", "idempotency_key", "serializable")
+#: The attribute in which ``convert`` lists the classes and versions of a function.
+CONVERTS: Final = "__tercet_converts__"
 
 
 class Method(Generic[P, R]):
@@ -130,12 +156,80 @@ def is_in_call() -> bool:
     return frame is not None
 
 
+def convert(kind: type, /, *, to_version: int) -> Callable[[F], F]:
+    """Declare a static method that converts a stored value of ``kind`` from the previous version.
+
+    It applies wherever the class occurs: in fields, items of tables, events and arguments of timers, at any
+    depth. A value is converted when it is read, and the leader rewrites all old values in the background.
+
+    The method receives the old value as plain data, in which a record is a ``dict`` and a set or tuple is a
+    ``list``, and returns the new value in the same form. It may run more than once for a value, so it must
+    depend on nothing else. A value is converted before the values in it. If the method raises, only the calls
+    that read that value fail.
+
+    Args:
+        kind: A dataclass, a Struct, a Pydantic model or an enum, in its current form.
+        to_version: From 2 to the version of the state machine.
+
+    Example::
+
+        from dataclasses import dataclass
+
+        @dataclass
+        class Order:
+            cents: int
+
+        class Shop(tercet.StateMachine, version=2):
+            orders: tercet.Table[str, Order]
+
+            @tercet.convert(Order, to_version=2)
+            @staticmethod
+            def to_cents(old: dict[str, float]) -> dict[str, int]:
+                return {"cents": round(old["price"] * 100)}
+
+        assert Order(**Shop.to_cents({"price": 1.5})) == Order(150)
+    """
+
+    def mark(method: F) -> F:
+        function = getattr(method, "__func__", method)
+        setattr(function, CONVERTS, (*getattr(function, CONVERTS, ()), (kind, to_version)))
+        return method
+
+    return mark
+
+
+class FieldOptions(NamedTuple):
+    """The result of ``field``."""
+
+    formerly: str
+    default: Any  # ``...``: none was given
+
+
+def field(*, formerly: str, default: Any = ...) -> Any:
+    """Declare a field that was renamed. This needs no version and rewrites no row.
+
+    Args:
+        formerly: Its previous name. It has no effect once a field with the new name is stored.
+        default: Its initial value. A dict, list, set or ``Table`` needs none.
+
+    Example::
+
+        class Shop(tercet.StateMachine):
+            orders: tercet.Table[str, int] = tercet.field(formerly="purchases")
+            total: int = tercet.field(formerly="sum", default=0)
+
+        assert Shop().total == 0
+    """
+    return FieldOptions(formerly, default)
+
+
 class Field:
     """A state field and its initial value."""
 
-    def __init__(self, name: str, default: Any) -> None:
+    def __init__(self, name: str, default: Any, formerly: str = "") -> None:
         self.name = name
         self.default = default
+        self.formerly = formerly
 
     def __get__(self, machine: Any, owner: type) -> Any:
         """Decode the value on first access and cache it in the instance."""

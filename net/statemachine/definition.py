@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from copy import copy
 from functools import lru_cache
 from inspect import Parameter, cleandoc, signature
+from types import FunctionType, GenericAlias
 from typing import Any, Final, NamedTuple, get_args, get_origin, get_type_hints
 
 import msgspec
@@ -16,10 +18,12 @@ from tercet.core.rpc_errors import Status
 
 from .class_checks import check_class, members_of
 from .codec import EXACT_IN_JSON, Codec, check_models, check_round_trip, fill_defaults, to_json, type_parts
-from .declare import Field, Method
+from .conversion import Origins, StampedCodec
+from .declare import CONVERTS, Field, Method
 from .errors import InvalidCall
-from .models import has_models, reader
-from .schema import Schema, Shape, shape_of, table_shape
+from .models import has_models, reader, type_info
+from .schema import Schema
+from .shape import Shape, arguments_shape, shape_of, table_shape
 from .table import ItemCodec, Table
 
 __all__ = ["RESULT_BYTES_MAX", "Definition", "Function", "Scalar", "UnresolvedType", "definition_of"]
@@ -64,6 +68,7 @@ class Function:
                 for part in type_parts(hints.get(one.name, Any))
             )
         }
+        self.parameter_types = {one.name: hints.get(one.name, Any) for one in names}
         self._by_position = all(one.kind is not Parameter.KEYWORD_ONLY for one in names)
         in_order, by_name = (
             msgspec.defstruct(
@@ -154,7 +159,10 @@ class Scalar(NamedTuple):
 
 
 class Definition:
-    """One state machine class: its ``scalars``, its ``tables`` and its ``methods``."""
+    """One state machine class: its ``scalars``, its ``tables`` and its ``methods``.
+
+    Only the result of ``bind`` can read the state of a cluster.
+    """
 
     def __init__(self, machine: type[Any]) -> None:
         try:
@@ -172,16 +180,87 @@ class Definition:
         self.scalars: dict[str, Scalar] = {}
         self.tables: dict[str, ItemCodec] = {}
         self.methods: dict[str, Function] = {}
-        hints, shapes = get_type_hints(machine, include_extras=True), {}
-        members = members_of(machine)
-        for name, value in members.items():
+        self.conversions: dict[str, Callable[[Any], Any]] = {}
+        self.marks: dict[Any, dict[int, str]] = {}  # see ``shape.Marks``
+        self.origins: Origins = {}
+        self._hints, formerly = get_type_hints(machine, include_extras=True), {}
+        self._fields: list[str] = []
+        for name, value in members_of(machine).items():
             if isinstance(value, Method):
                 self.methods[name] = Function(value)
             elif isinstance(value, Field):
-                shapes[name] = self._add_field(name, hints[name], value.default)
-        self.schema = Schema(machine.machine_version, shapes)
+                self._add_field(name, self._hints[name], value.default)
+                self._fields.append(name)
+                if value.formerly in formerly.values():
+                    raise TypeError(f"{machine.__name__}: two fields have formerly={value.formerly!r}")
+                formerly |= {name: value.formerly} if value.formerly else {}
+            elif isinstance(value, staticmethod | classmethod | FunctionType):
+                for kind, version in getattr(getattr(value, "__func__", value), CONVERTS, ()):
+                    self._add_conversion(name, value, kind, version)
+        conversions = sorted({one for marks in self.marks.values() for one in marks.items()})
+        self.schema = Schema(machine.machine_version, self.shapes(), tuple(conversions), formerly)
+        #: The active schema, with its stored fields.
+        self.active = self.schema
 
-    def _add_field(self, name: str, kind: Any, default: Any) -> Shape:
+    def _add_conversion(self, name: str, method: Any, kind: Any, version: int) -> None:
+        where, latest = f"{self.machine.__name__}.{name}", self.machine.machine_version
+        if not isinstance(method, staticmethod):
+            raise TypeError(f"{where} receives only the old value: write @staticmethod below @tercet.convert")
+        if type(version) is not int or not 2 <= version <= latest:
+            raise TypeError(
+                f"{where} has to_version={version!r}, but the class has version {latest}: a conversion needs "
+                f"a new version, as in class {self.machine.__name__}(tercet.StateMachine, version=2)"
+            )
+        info: Any = type_info(kind) if isinstance(kind, type) else None
+        if not (hasattr(info, "fields") or isinstance(info, types.EnumType)):
+            raise TypeError(
+                f"{where} cannot convert {kind!r}: name a dataclass, a Struct, a Pydantic model or an enum, "
+                "or change the field in upgrade"
+            )
+        if (other := self.marks.setdefault(kind, {}).setdefault(version, name)) != name:
+            raise TypeError(f"{where} and {other} both convert {kind.__name__} to version {version}")
+        self.conversions[name] = method.__func__
+
+    def shapes(self, *, defaults: bool = False) -> dict[str, Shape]:
+        """Return the shape of each field. With ``defaults``, this runs user code: their factories."""
+        found = {}
+        for name in self._fields:
+            key, kind = get_args(self._hints[name]) if name in self.tables else (None, self._hints[name])
+            shape = shape_of(kind, self.marks, defaults=defaults)
+            found[name] = shape if key is None else table_shape(key, shape)
+        return found
+
+    def argument_shapes(self) -> dict[str, Shape]:
+        """Return the shape of the arguments of each command, which a timer may hold."""
+        commands = (one for one in self.methods.values() if not one.is_query)
+        return {one.name: arguments_shape(one.parameter_types, self.marks) for one in commands}
+
+    def dict_type(self, table: str) -> Any:
+        """Return the type of a dict with the items of a table."""
+        return GenericAlias(dict, get_args(self._hints[table]))
+
+    def bind(self, active: Schema) -> Definition:
+        """Return a copy that reads and writes the fields as ``active``, which equals ``schema``, stores them.
+
+        Only one call at a time may use the copy.
+        """
+        bound = copy(self)
+        bound.active, bound.origins, bound.scalars, bound.tables = active, {}, {}, {}
+
+        def stamped(name: str, codec: Codec) -> Codec:
+            stored = active.stored[name]
+            is_changed = stored.stamp or any(one.is_hidden for one in stored.shape.nested())
+            return StampedCodec(codec, stored, self.conversions, bound.origins) if is_changed else codec
+
+        for name, field in self.scalars.items():
+            row = active.stored[name].row.encode()
+            bound.scalars[name] = Scalar(row, stamped(name, field.codec), field.default)
+        for name, items in self.tables.items():
+            table = bound.tables[name] = copy(items)
+            table.group, table.value = f"{self.name}.{active.stored[name].row}", stamped(name, items.value)
+        return bound
+
+    def _add_field(self, name: str, kind: Any, default: Any) -> None:
         where = f"{self.machine.__name__}.{name}"
         try:
             if len(name.encode()) > _FIELD_NAME_BYTES_MAX:
@@ -193,25 +272,24 @@ class Definition:
                     raise TypeError("declare its key and value, as in tercet.Table[str, int]")
                 key, value = get_args(kind)
                 self.tables[name] = ItemCodec(key, value, where, f"{self.name}.{name}")
-                return table_shape(key, value)
-            codec = Codec(kind, where)
-            self.scalars[name] = Scalar(name.encode(), codec, codec.encode(default))
-            codec.decode(self.scalars[name].default)
-            return shape_of(kind)
+                kind = value
+            else:
+                codec = Codec(kind, where)
+                self.scalars[name] = Scalar(name.encode(), codec, codec.encode(default))
+                codec.decode(self.scalars[name].default)
+            for one in type_parts(kind):
+                config = getattr(getattr(one, "cls", None), "__struct_config__", None)
+                if config is not None and config.omit_defaults:
+                    raise TypeError("with omit_defaults=True, a new default would change the stored values")
         except (TypeError, ValueError) as problem:
             raise TypeError(f"{where} cannot be replicated: {problem}") from None
 
     def problem_with(self, stored: Schema) -> str:
         """Return why this class can neither read nor upgrade the stored state, with the remedy; else ""."""
-        reasons = self.schema.unreadable(stored).values()
-        if not reasons or self.schema.can_replace(stored, self.has_upgrade):
-            return ""
-        name = self.machine.__name__
-        return (
-            f"class {name} (version {self.schema.version}) cannot read version {stored.version} of the state "
-            f"machine {self.name}: {'; '.join(f'the field {one}' for one in reasons)}. Start with a class "
-            f"that has the stored fields, or declare class {name}(tercet.StateMachine, version="
-            f"{stored.version + 1}) with a method upgrade(self, version) that converts them"
+        problem = "" if self.schema == stored else self.schema.problem_with(stored, self.has_upgrade)
+        return problem and (
+            f"class {self.machine.__name__} (version {self.schema.version}) cannot read version "
+            f"{stored.version} of the state machine {self.name}: {problem}"
         )
 
     def __deepcopy__(self, memo: object) -> Definition:

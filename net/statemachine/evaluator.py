@@ -18,21 +18,23 @@ from tercet.core.rpc_errors import NO_SPACE, RpcRejected, Status
 from tercet.core.wire.proto.machines_pb2 import ManageRequest
 
 from ..world import Interrupted
-from .attempts import GIVEN_UP, Attempts, Decision, Suspect, suspect
+from .activation import Activation
+from .attempts import GIVEN_UP, Attempts, Decision, Suspect, code_identity, suspect
 from .call_log import CallLog, Job, unknown_method
 from .clock import TOLERANCE_SECONDS
 from .codec import encode
 from .definition import RESULT_BYTES_MAX, Definition, Function
 from .errors import NOT_HELD, RESPONSE_FULL, Failure, size_of, unexpected
 from .idempotency import IdempotencyKeys, KeyedCall
-from .layout import ATTEMPTS, EVENTS, TIME, PendingRows, Time, Timer, Write, stored_time
+from .layout import ATTEMPTS, EVENT_TYPES, EVENTS, TIME, TIMERS, PendingRows, Time, Timer, Write, stored_time
 from .lifecycle import Lifecycle
 from .requests import Action, Calls, Options, Request
+from .rewrite import OldTimer, Rewriter
 from .schema import stored_schemas
 from .sessions import Sessions
 from .subscriptions import change_subscription
 from .timers import TimerQueue
-from .transaction import Activation, Outcome, Scope, Transaction
+from .transaction import Outcome, Scope, Transaction
 
 __all__ = ["ENTRIES_IN_FLIGHT", "ENTRY_BYTES", "Batch", "Evaluator", "Progress"]
 
@@ -107,7 +109,6 @@ class Evaluator:
         self.schemas = stored_schemas(applied.groups)
         self.time = stored_time(applied.groups)
         self.last = applied.last
-        self._definitions = definitions
         self._writes_max = writes_max
         self._clock = clock
         self._rows = PendingRows(applied.groups)
@@ -117,15 +118,23 @@ class Evaluator:
         self._fences: list[Fence] = []  # of the next entry
         self._keys_expire_at = 0.0
         self.attempts = Attempts(self._rows, member)
-        #: The state machines with a timer that is due as soon as ``attempts.replicating`` is cleared.
+        #: The state machines with a timer or a rewrite that is due once ``attempts.replicating`` is cleared.
         self.waiting_timers: set[str] = set()
         #: By state machine: the latest due time and the number of timers that an earlier leader may have run.
         self._overdue: dict[str, tuple[float, int]] = {}
         self._have_timers_changed = False
         self._blocked_until: dict[str, float] = {}  # the first timer of a state machine cannot run now
-        self._served = {name for name, one in definitions.items() if one.schema == self.schemas.get(name)}
-        #: When the next timer is due, as ``Time.elapsed``; None: there is none. 0: not known yet.
+        self._served: dict[str, Definition] = {}
+        self._rewriters: dict[str, Rewriter] = {}
+        for name, one in definitions.items():
+            if one.schema == self.schemas.get(name):
+                self._start_serving(one)
+        #: When a timer or a rewrite is due, as ``Time.elapsed``; None: there is none. 0: not known yet.
         self.next_timer: float | None = 0.0 if self._served else None
+
+    def _start_serving(self, definition: Definition) -> None:
+        bound = self._served[definition.name] = definition.bind(self.schemas[definition.name])
+        self._rewriters[definition.name] = Rewriter(bound, self._rows, self.schemas)
 
     def serves(self, machine: str) -> bool:
         """Return whether this member has the class of a state machine, with the active schema."""
@@ -144,6 +153,7 @@ class Evaluator:
             self.waiting_timers, self._have_timers_changed = set(), True
             for name in sorted(self._served):
                 yield from self._fire_timers(batch, name)
+                yield from self._rewrite(batch, name)
         if self.lifecycle.has_work:
             self.lifecycle.advance()
         for progress in batch.requests:
@@ -160,6 +170,8 @@ class Evaluator:
             due = TimerQueue(self._rows, name).next_due()
             if due is not None and name not in self.waiting_timers:
                 due = max(due, self._blocked_until.get(name, 0.0))
+                self.next_timer = due if self.next_timer is None else min(due, self.next_timer)
+            if (due := self._rewriters[name].next_due()) is not None and name not in self.waiting_timers:
                 self.next_timer = due if self.next_timer is None else min(due, self.next_timer)
 
     def take_entry(self, term: int, number: int, auth_revision: int) -> Writes:
@@ -180,11 +192,11 @@ class Evaluator:
         self._keys_expire_at = now if has_more else now + 1
 
     def _scope(self, machine: str) -> Scope:
-        return Scope(self._definitions[machine], self._rows, self.time, self._writes_max)
+        return Scope(self._served[machine], self._rows, self.time, self._writes_max)
 
     def _activate(self, batch: Batch, definition: Definition) -> Job:
         stored = self.schemas.get(definition.name)
-        call = Activation(self._scope(definition.name), stored=stored)
+        call = Activation(Scope(definition, self._rows, self.time, self._writes_max), stored=stored)
         upgrade = _upgrade_suspect(definition) if stored is not None and definition.has_upgrade else None
         if upgrade is not None:
             decision = self.attempts.decide(upgrade, self.time.elapsed)
@@ -202,11 +214,38 @@ class Evaluator:
         if failure := self._commit(batch, call, outcome, freed=inf):
             batch.problems[definition.name] = failure.message
         else:
-            self.schemas[definition.name] = definition.schema
-            self._served.add(definition.name)
+            self.schemas[definition.name] = call.scope.definition.active
+            self._start_serving(definition)
             if stored is None:
                 self.lifecycle.record_initial_state(definition.name)
             self.next_timer = 0.0
+
+    def _rewrite(self, batch: Batch, machine: str) -> Job:
+        """Convert one batch of old values, if it is due."""
+        rewriter, now = self._rewriters[machine], self.time.elapsed
+        if (due := rewriter.next_due()) is None or due > now or batch.is_closed:
+            return
+        call, one = rewriter.next_batch(self._scope(machine), self.attempts)
+        decision = Decision.RUN if one is None else self.attempts.decide(one, now)
+        if decision is Decision.GIVE_UP:
+            batch.log.log(call.name, rewriter.give_up(call))
+        elif decision is Decision.AWAIT_MEMBER:
+            rewriter.paused_until = now + _ANSWER_POLL_SECONDS
+        elif decision is not Decision.RUN:
+            self.waiting_timers.add(machine)
+        if decision is not Decision.RUN:
+            return
+        call.attempt, began = self.attempts.token(one) if one else "", self._clock()
+        outcome = yield call
+        if one is not None:
+            self.attempts.forget(one)
+        has_failed = outcome.has_run if isinstance(outcome, Interrupted) else outcome.failure is not None
+        if has_failed and call.values == 1 and (failure := batch.log.failure_in(call, outcome)):
+            outcome = call.skip(failure.message)
+        if self._commit(batch, call, outcome) is not None or not isinstance(outcome, Outcome):
+            rewriter.slow_down(now + _BLOCKED_SECONDS)
+        elif error := rewriter.record(call, outcome, self._clock() - began):
+            batch.log.log(call.name, error)
 
     def _fire_timers(self, batch: Batch, machine: str) -> Job:
         """Run each due timer as a command. The same entry removes the timer, so it fires exactly once."""
@@ -233,6 +272,8 @@ class Evaluator:
                 failure = unexpected(f"the leader's class has no command {timer.method}")
             else:
                 call = Transaction(scope, function, timer.arguments, self.attempts.token(one) if one else "")
+                if TIMERS in scope.definition.active.stored:
+                    call = OldTimer(scope, function, attempt=call.attempt, timer=timer)
                 freed, began = timers.remove(timer), self._clock()
                 outcome = yield call
                 failure = self._commit(batch, call, outcome, freed)
@@ -504,15 +545,13 @@ class Evaluator:
             growth = (0 if value is None else len(key) + len(value)) - (
                 0 if old is None else len(key) + len(old)
             )
-            events, state = (events + growth, state) if name.endswith(EVENTS) else (events, state + growth)
+            events, state = (
+                (events + growth, state) if name.endswith((EVENTS, EVENT_TYPES)) else (events, state + growth)
+            )
         return state >= 0 and state + events > max(room, 0)
 
 
 def _upgrade_suspect(definition: Definition) -> Suspect:
     """Identify an upgrade by its code, so that a release which corrects it gets new attempts."""
-    code = getattr(definition.machine.upgrade, "__code__", None)
-    constants = (
-        [repr(one) for one in code.co_consts if isinstance(one, str | bytes | int | float)] if code else []
-    )
-    identity = (code.co_code, code.co_names, constants) if code else ()
+    identity = code_identity(definition.machine.upgrade)
     return suspect(definition.name, "upgrade", definition.schema.version, identity, is_upgrade=True)

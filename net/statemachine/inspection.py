@@ -18,10 +18,13 @@ from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 
 from .codec import encode
+from .conversion import split_stamp
 from .layout import EVENTS, SCHEMAS, TIMERS, Event, Timer, event_key, last_number, stored_time
 from .operations import require_stored
 from .preview import preview, preview_json, shorten
-from .schema import TABLE, Schema
+from .rewrite import position_of, rows_of
+from .schema import Schema
+from .shape import TABLE
 from .subscriptions import SUBSCRIPTIONS, positions
 from .table_keys import decode_key
 
@@ -70,7 +73,7 @@ def summarize(backend_rows: Iterable[tuple[bytes, bytes]]) -> list[Summary]:
 
 
 def _groups_of(machine: str, schema: Schema) -> list[str]:
-    tables = [f"{machine}.{name}" for name, shape in schema.fields.items() if shape.kind == TABLE]
+    tables = [f"{machine}.{one.row}" for one in schema.stored.values() if one.shape.kind == TABLE]
     return [machine, machine + TIMERS, machine + EVENTS, *tables]
 
 
@@ -88,22 +91,23 @@ def inspect(groups: _Groups, request: rpc.InspectRequest) -> Steps[rpc.InspectRe
     limit = min(request.limit or LIMIT_DEFAULT, LIMIT_MAX)
     if request.part not in request.Part.values() or (request.field and request.part != request.FIELDS):
         raise RpcRejected(Status.INVALID_ARGUMENT, "request either FIELDS, one field, TIMERS or EVENTS")
-    if request.field and request.field not in schema.fields:
-        raise _not_found(f"{machine} has no field {request.field[:100]!r}", schema.fields)
+    fields = sorted(name for name in schema.stored if name[0] != "/")
+    if request.field and request.field not in fields:
+        raise _not_found(f"{machine} has no field {request.field[:100]!r}", fields)
 
     page: Any
     if request.part == request.TIMERS:
         page, elements = response.timers, _timers(timers, stored_time(groups).shift, request.after, limit + 1)
     elif request.part == request.EVENTS:
         page, elements = response.events, _events(events, request.after)
-    elif request.field and schema.fields[request.field].kind == TABLE:
+    elif request.field and schema.stored[request.field].shape.kind == TABLE:
         response.fields.append(_field(groups, machine, schema, request.field))
         page, elements = (
             response.items,
-            _items(groups.get(f"{machine}.{request.field}", _EMPTY), request.after),
+            _items(groups.get(rows_of(machine, schema, request.field)[0], _EMPTY), request.after),
         )
     else:
-        names = [request.field] if request.field else sorted(schema.fields)
+        names = [request.field] if request.field else fields
         page = response.fields
         elements = ((name, _field(groups, machine, schema, name)) for name in names if name > request.after)
         if not request.field:
@@ -112,6 +116,7 @@ def inspect(groups: _Groups, request: rpc.InspectRequest) -> Steps[rpc.InspectRe
                 response.subscriptions.add(name=name, position=position, lag=last_number(events) - position)
             stored = [groups.get(name, _EMPTY) for name in _groups_of(machine, schema)]
             response.rows, response.size = sum(map(len, stored)), sum(one.size for one in stored)
+            response.rewrites.extend(_rewrites(groups, machine, schema))
     response.next = yield from _fill(page, elements, limit)
     return response
 
@@ -138,12 +143,23 @@ def _fill(page: Any, elements: _Elements, limit: int) -> Steps[str]:
 
 
 def _field(groups: _Groups, machine: str, schema: Schema, name: str) -> rpc.InspectedField:
-    if schema.fields[name].kind == TABLE:
-        return rpc.InspectedField(
-            name=name, is_table=True, item_count=len(groups.get(f"{machine}.{name}", ()))
-        )
-    value, is_cut = preview(groups.get(machine, _EMPTY).get(name.encode(), b""))
-    return rpc.InspectedField(name=name, value=value, is_cut=is_cut)
+    (group, row), is_hidden = rows_of(machine, schema, name), name not in schema.fields
+    rows = groups.get(group, _EMPTY)
+    if row is None:
+        return rpc.InspectedField(name=name, is_table=True, item_count=len(rows), is_hidden=is_hidden)
+    value, is_cut = preview(split_stamp(rows.get(row, b""))[1])
+    return rpc.InspectedField(name=name, value=value, is_cut=is_cut, is_hidden=is_hidden)
+
+
+def _rewrites(groups: _Groups, machine: str, schema: Schema) -> Iterator[rpc.InspectedRewrite]:
+    for name, stored in sorted(schema.stored.items()):
+        if stored.steps:
+            (group, row), position = rows_of(machine, schema, name), position_of(groups, machine, name)
+            total = 1 if row else len(groups.get(group, ()))
+            yield rpc.InspectedRewrite(
+                name=name, visited=min(position.visited, total), total=total, failed=position.failed,
+                error=position.error,
+            )  # fmt: skip
 
 
 def _items(rows: Group, after: str) -> _Elements:
@@ -153,7 +169,10 @@ def _items(rows: Group, after: str) -> _Elements:
         raise _invalid_token(after) from None
     pace = Pace()
     for row_key, row in rows.scan(last + b"\0"):
-        (key, is_key_cut), (value, is_cut) = preview(encode(decode_key(row_key))), preview(row)
+        (key, is_key_cut), (value, is_cut) = (
+            preview(encode(decode_key(row_key))),
+            preview(split_stamp(row)[1]),
+        )
         yield row_key.hex(), rpc.InspectedItem(key=key, value=value, is_cut=is_cut or is_key_cut)
         if pace.add(size=len(row)):
             yield None

@@ -2,12 +2,14 @@
 
 | Group         | Key                     | Value                                        |
 |---------------|-------------------------|----------------------------------------------|
-| `NAME`        | an ordinary field       | its value                                    |
+| `NAME`        | an ordinary field       | its value, after a stamp (``conversion``)    |
 | `NAME.FIELD`  | see ``table_keys``      | the value of an item                         |
 | `NAME/timers` | derived from its name   | ``Timer``                                    |
 | `NAME/due`    | due time, key of a timer| nil; see ``timers``                          |
 | `NAME/attempts` | a hash of a call      | ``attempts.Attempt``                         |
-| `NAME/events` | its number in 8 bytes   | [number, class name, JSON]                   |
+| `NAME/events` | its number in 8 bytes   | ``Event``                                    |
+| `NAME/event-types` | its class name     | the ``Shape`` of an emitted event            |
+| `NAME/rewrites` | see ``Schema.stored`` | ``rewrite.Position``                         |
 | `*schemas`    | NAME                    | the active ``schema.Schema``                 |
 | `*sessions`   | see ``sessions``        |                                              |
 | `*operations` | NAME                    | ``operations.Operation``                     |
@@ -36,10 +38,12 @@ __all__ = [
     "EVENTS",
     "EVENTS_MAX",
     "EVENT_BYTES_MAX",
+    "EVENT_TYPES",
     "INITIAL",
     "MACHINE_NAME",
     "NOT_EXPORTED",
     "OPERATIONS",
+    "REWRITES",
     "SCHEMAS",
     "SESSIONS",
     "TIME",
@@ -66,6 +70,7 @@ TIMERS, EVENTS = "/timers", "/events"
 DUE, ATTEMPTS = "/due", "/attempts"
 #: An export omits these groups: an import rebuilds the first, and the second names members.
 NOT_EXPORTED: Final = (DUE, ATTEMPTS)
+EVENT_TYPES, REWRITES = "/event-types", "/rewrites"
 #: The number of events that a state machine retains, and the size of one as JSON.
 EVENTS_MAX: Final = 10_000
 EVENT_BYTES_MAX: Final = 16 << 10
@@ -95,6 +100,7 @@ class Timer(msgspec.Struct, frozen=True, array_like=True):
     failures: int = 0  # of its command
     error: str = ""  # of the last failure
     is_suspended: bool = False  # it waits for an operator, since ``due``
+    version: int = 1  # of the class that wrote the arguments
 
 
 class Event(msgspec.Struct, frozen=True, array_like=True):
@@ -103,6 +109,7 @@ class Event(msgspec.Struct, frozen=True, array_like=True):
     number: int
     type: str  # the name of its class
     data: str  # JSON
+    version: int = 1  # of the class that wrote the data
 
 
 def stored_time(groups: Mapping[str, Group]) -> Time:
@@ -134,13 +141,13 @@ class EventLog:
         self.last = last_number(rows)
         self.first = self.last - len(rows) + 1
 
-    def after(self, number: int) -> list[Event]:
+    def after(self, number: int, size_max: int = _READ_BYTES) -> list[Event]:
         """Return the next events after ``number``, up to a size limit; none if the next is not retained."""
         found: list[Event] = []
         size = 0
         while (
             number + len(found) < self.last
-            and size < _READ_BYTES
+            and size < size_max
             and (data := self._rows.get(event_key(number + len(found) + 1)))
         ):
             found.append(msgspec.msgpack.decode(data, type=Event))

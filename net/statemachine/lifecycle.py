@@ -178,9 +178,11 @@ class Lifecycle:
             stored = msgspec.msgpack.decode(schema_row, type=Schema)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as problem:
             raise _invalid(f"the schema is not valid: {problem}") from None
+        if not stored.is_complete():
+            raise _invalid("the schema is not valid: it does not describe how its fields are stored")
         for one in self.deployed.get(name, ()):
             if one.schema != stored and not one.schema.can_replace(stored, one.has_upgrade):
-                reasons = "; ".join(one.schema.unreadable(stored).values()) or "the state is newer"
+                reasons = one.schema.problem_with(stored, one.has_upgrade)
                 raise _refused(
                     f"the class of {name} on the member {one.member:x} (version {one.schema.version}) cannot "
                     f"read this state (version {stored.version}): {reasons[:1000]}. First deploy a class "

@@ -1,54 +1,114 @@
-"""The structure of a state machine's stored types, and whether a class can read what another one wrote.
+"""The stored types of a state machine, and whether a class can take over the state that another one wrote.
 
-A schema contains no class names and nothing that depends on the Python version. "Can read" means without
-loss: a class that lacks a stored attribute would drop it when it rewrites the item.
+A class can read a value if it has the value's attributes with the same types, or a conversion for it. A class
+of the same version may also lack fields and attributes, as after a rollback. They stay stored, but hidden.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final
+from itertools import count
+from typing import Final
 
 import msgspec
-from msgspec import inspect as types
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from tercet.core.machine_rows import Group
 
-from .layout import SCHEMAS
-from .models import type_info
+from .layout import EVENTS, SCHEMAS, TIMERS
+from .shape import TABLE, UNION, Shape
 
-__all__ = ["TABLE", "Schema", "Shape", "shape_of", "stored_schemas", "table_shape"]
+__all__ = ["Plan", "Schema", "Step", "Stored", "stored_schemas"]
 
-#: The kind of a ``Table``, which has a row per item.
-TABLE: Final = "table"
-_UNION: Final = "union"
+_WIDENINGS: Final = (("int", "float"), ("dict", TABLE))
 
 
-class Shape(msgspec.Struct, frozen=True, array_like=True):
-    """The structure of a type."""
+class Step(msgspec.Struct, frozen=True, array_like=True):
+    """What one deployment does to older values: the conversions in ``shape``, and then its defaults."""
 
-    kind: str  # with its constraints, such as "int(ge=0)"
-    parts: dict[str, Shape] = {}  # attributes, elements, alternatives or allowed values
-    is_optional: bool = False  # as a part: stored values may lack it
+    stamp: int  # of the values that do not need it
+    shape: Shape  # of a value; for events and timers, it has a part for each class or command
 
 
-class Schema(msgspec.Struct, frozen=True, array_like=True):
-    """The version and the fields of a class. Classes with equal schemas can serve the same state."""
+class Stored(msgspec.Struct, frozen=True, array_like=True):
+    """The stored values of one field, or of the events or the timers."""
+
+    row: str  # the name under which the field is stored; a rename does not change it
+    shape: Shape  # with the defaults and the hidden attributes
+    stamp: int = 0  # of values that are written now
+    steps: tuple[Step, ...] = ()  # those that a stored value may still need, oldest first
+
+
+class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
+    """The version, fields and conversions of a class. Classes with equal schemas can serve the same state.
+
+    Only the active schema has ``stored``, which takes no part in comparisons. It has an entry for each field,
+    including hidden ones, and for ``layout.EVENTS`` and ``layout.TIMERS`` while they need conversions.
+    """
 
     version: int
     fields: dict[str, Shape]
+    conversions: tuple[tuple[int, str], ...] = ()  # the version and the name of each
+    formerly: dict[str, str] = {}
+    stored: dict[str, Stored] = {}
 
-    def unreadable(self, stored: Schema) -> dict[str, str]:
-        """Return each field of ``stored`` that this schema cannot read, with the reason."""
-        found = {name: _mismatch(name, old, self.fields.get(name)) for name, old in stored.fields.items()}
-        return {name: reason for name, reason in found.items() if reason}
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Schema) and (
+            (self.version, self.fields, self.conversions, self.formerly)
+            == (other.version, other.fields, other.conversions, other.formerly)
+        )
 
-    def can_replace(self, stored: Schema | None, has_upgrade: bool) -> bool:
-        """Return whether this schema can become active after ``stored``; None: the state machine is new."""
-        if stored is None or (has_upgrade and self.version > stored.version):
-            return True
-        return self != stored and self.version >= stored.version and not self.unreadable(stored)
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def is_complete(self) -> bool:
+        """Return whether ``stored`` fits the fields, as it does after every activation."""
+        for name, one in self.stored.items():
+            is_misnamed = not name or (name[0] == "/" and name not in (EVENTS, TIMERS))
+            is_table = one.shape.kind == TABLE
+            if (
+                is_misnamed
+                or not bool(one.steps) <= one.stamp < 1 << 32
+                or (is_table and "value" not in one.shape.parts)
+            ):
+                return False
+        return all(
+            name in self.stored and self.stored[name].shape.kind == one.kind
+            for name, one in self.fields.items()
+        )
+
+    def can_replace(self, active: Schema | None, has_upgrade: bool) -> bool:
+        """Return whether this schema can become active after ``active``; None: the state machine is new."""
+        return active is None or (self != active and not self.problem_with(active, has_upgrade))
+
+    def problem_with(self, active: Schema, has_upgrade: bool) -> str:
+        """Return why a class with this schema cannot take over the state, with the remedy; else ""."""
+        if self.version < active.version:
+            return (
+                f"a version cannot be rolled back. Start with the class of version {active.version}, or "
+                f"deploy this code as version={active.version + 1} with conversions back to its types"
+            )
+        for name, stored in active.stored.items():
+            needed = (one.conversions.items() for step in stored.steps for one in step.shape.nested())
+            for version, function in sorted({one for marks in needed for one in marks} - {*self.conversions}):
+                return (
+                    f"stored values of {name.lstrip('/')} still need the conversion {function} to version "
+                    f"{version}. Keep it until 'tercetctl machine show' lists no rewrite and this member has "
+                    "caught up"
+                )
+        if has_upgrade and self.version > active.version:
+            return ""
+        if reasons := Plan(self, active).unreadable.values():
+            return (
+                f"{'; '.join(f'the field {one}' for one in reasons)}. Start with a class that has the stored "
+                f"types, or declare version={active.version + 1} and convert them: with @tercet.convert "
+                "for the values of a class, with tercet.field(formerly=...) for a renamed field, or else in "
+                "upgrade"
+            )
+        skipped, converted = range(active.version + 1, self.version), dict(self.conversions)
+        if (missing := next((one for one in skipped if one not in converted), None)) is not None:
+            return f"it has no conversion to version {missing} and no upgrade. Deploy version {missing} first"
+        return ""
 
 
 def stored_schemas(groups: Mapping[str, Group]) -> dict[str, Schema]:
@@ -57,67 +117,112 @@ def stored_schemas(groups: Mapping[str, Group]) -> dict[str, Schema]:
     return {name.decode(): msgspec.msgpack.decode(data, type=Schema) for name, data in rows.items()}
 
 
-def shape_of(kind: Any) -> Shape:
-    """Return the shape of a type annotation."""
-    return _shape(type_info(kind), ())
+class _Mismatch(Exception):
+    """Stored values cannot be read as a type."""
 
 
-def table_shape(key: Any, value: Any) -> Shape:
-    """Return the shape of a ``Table``."""
-    return Shape(TABLE, {"key": _fixed(shape_of(key)), "value": shape_of(value)})
+class Plan:
+    """What becomes of each stored field when ``schema`` replaces ``active``."""
+
+    def __init__(self, schema: Schema, active: Schema | None) -> None:
+        self._is_same_version = active is None or schema.version == active.version
+        self._has_new_attribute = False
+        old = {name: one for name, one in active.stored.items() if name[0] != "/"} if active else {}
+        renamed = {former: name for name, former in schema.formerly.items() if name not in old}
+        #: The fields as they are stored now, by their new names.
+        self.before = {renamed.get(name, name): one for name, one in old.items()}
+        #: The fields afterward.
+        self.after: dict[str, Stored] = {}
+        #: The fields that only ``upgrade`` can convert, with the reason. They are not carried over.
+        self.unreadable: dict[str, str] = {}
+        #: The dicts that become tables, with the steps that the whole dict needs.
+        self.moved: dict[str, tuple[Step, ...]] = {}
+        added = [name for name in schema.fields if name not in self.before]
+        for name, stored in self.before.items():
+            try:
+                if name in schema.fields:
+                    assert active is not None
+                    self.after[name] = self._carry(name, stored, schema.fields[name].after(active.version))
+                else:
+                    self._check_hidden(name, added if active and name in active.fields else [])
+                    self.after[name] = stored
+            except _Mismatch as reason:
+                self.unreadable[name] = str(reason)
+        for name, shape in schema.fields.items():
+            if name not in self.after:
+                taken = {one.row for key, one in (*self.after.items(), *self.before.items()) if key != name}
+                rows = (name + f"~{number}" * (number > 1) for number in count(1))
+                self.after[name] = Stored(next(one for one in rows if one not in taken), shape)
+
+    def _carry(self, name: str, stored: Stored, new: Shape) -> Stored:
+        self._has_new_attribute = False
+        is_moved = new.kind == TABLE != stored.shape.kind
+        shape = self._merge(name, stored.shape, new, can_hide=not is_moved)
+        if is_moved:
+            self.moved[name] = (*stored.steps, Step(stored.stamp + 1, shape))
+            return Stored(stored.row, shape)
+        if not (self._has_new_attribute or any(one.conversions for one in shape.nested())):
+            return replace(stored, shape=shape)
+        step = Step(stored.stamp + 1, shape.parts["value"] if shape.kind == TABLE else shape)
+        return Stored(stored.row, shape, step.stamp, (*stored.steps, step))
+
+    def _check_hidden(self, path: str, added: list[str]) -> None:
+        """Allow the class to lack a field or an attribute, unless that looks like a rename."""
+        if added or not self._is_same_version:
+            instead = f", and has the new {added[0]}" if added else ""
+            raise _Mismatch(f"{path} is stored, but the class does not have it{instead}")
+
+    def _merge(self, path: str, old: Shape, new: Shape, *, can_hide: bool = True) -> Shape:
+        """Return ``new`` with the hidden attributes of ``old``. Raises ``_Mismatch``."""
+        if old.kind == UNION and not new.conversions:
+            for one in old.parts.values():
+                new = self._merge(path, one, new, can_hide=can_hide)
+            return new
+        if old.kind == TABLE != new.kind:
+            raise _Mismatch(f"{path} is stored as {TABLE}, but the class declares {new.kind}")
+        if new.kind == UNION:
+            return self._merge_alternative(path, old, new, can_hide)
+        if new.conversions:
+            _check_order(path, old, new)
+            return new
+        if (old.kind != new.kind and (old.kind, new.kind) not in _WIDENINGS) or old.levels != new.levels:
+            raise _Mismatch(f"{path} is stored as {old.kind}, but the class declares {new.kind}")
+        can_hide &= not new.kind.startswith(("set", "frozenset"))  # an element has no place that it keeps
+        parts, added = dict(new.parts), [name for name in new.parts if name not in old.parts]
+        for name, part in new.parts.items():
+            if not part.is_optional and (name in added or old.parts[name].is_optional):
+                raise _Mismatch(f"{path}.{name} is required, but stored values may lack it")
+        self._has_new_attribute |= bool(added) and new.is_record
+        for name, part in old.parts.items():
+            if name in new.parts:
+                parts[name] = self._merge(f"{path}.{name}", part, parts[name], can_hide=can_hide)
+            elif can_hide and new.is_record and not new.is_array and part.is_optional:
+                self._check_hidden(f"{path}.{name}", [] if part.is_hidden else added)
+                parts[name] = replace(part.after(1 << 31), is_hidden=True)
+            else:
+                raise _Mismatch(f"{path}.{name} is stored, but the class does not have it")
+        return replace(new, parts=parts)
+
+    def _merge_alternative(self, path: str, old: Shape, union: Shape, can_hide: bool) -> Shape:
+        reasons = []
+        for name, one in sorted(union.parts.items(), key=lambda item: item[1].kind != old.kind):
+            if old.kind == "none" != one.kind:
+                continue  # a conversion never receives None
+            try:
+                merged = self._merge(path, old, one, can_hide=can_hide)
+            except _Mismatch as reason:
+                reasons.append(reason)
+            else:
+                return replace(union, parts=union.parts | {name: merged})
+        raise (
+            reasons[0] if reasons else _Mismatch(f"{path} is stored as none, but the class does not allow it")
+        )
 
 
-def _fixed(shape: Shape) -> Shape:
-    """Mark the integers in a key. A float cannot replace them, because its row has another key."""
-    parts = {name: _fixed(part) for name, part in shape.parts.items()}
-    return replace(shape, kind="int key" if shape.kind == "int" else shape.kind, parts=parts)
-
-
-def _shape(info: Any, outer: tuple[object, ...]) -> Shape:
-    if isinstance(info, types.Metadata):
-        return _shape(info.type, outer)
-    if any(info is one for one in outer):
-        return Shape("recursive")
-    outer = (*outer, info)
-    if isinstance(info, types.EnumType | types.LiteralType):
-        values = info.values if isinstance(info, types.LiteralType) else [one.value for one in info.cls]
-        return Shape("enum", {repr(value): Shape("value", is_optional=True) for value in values})
-    if isinstance(info, types.UnionType):
-        return Shape(_UNION, {str(number): _shape(one, outer) for number, one in enumerate(info.types)})
-    if isinstance(info, types.TupleType):
-        return Shape("tuple", {str(number): _shape(one, outer) for number, one in enumerate(info.item_types)})
-    if hasattr(info, "fields"):
-        is_array = getattr(info, "array_like", isinstance(info, types.NamedTupleType))
-        parts = {
-            f"{number}:" * is_array + one.encode_name: replace(
-                _shape(one.type, outer), is_optional=not one.required
-            )
-            for number, one in enumerate(info.fields)
-        }
-        tag = getattr(info, "tag", None)
-        return Shape("record" if tag is None else f"record({info.tag_field}={tag!r})", parts)
-    attributes = {name.removesuffix("_type"): one for name, one in asdict(info).items() if one is not None}
-    parts = {name: _shape(one, outer) for name, one in attributes.items() if isinstance(one, types.Type)}
-    limits = ", ".join(f"{name}={one}" for name, one in attributes.items() if name not in (*parts, "cls"))
-    return Shape(type(info).__name__.removesuffix("Type").lower() + (f"({limits})" if limits else ""), parts)
-
-
-def _mismatch(path: str, old: Shape, new: Shape | None) -> str:
-    """Return why values of the shape ``old`` cannot be read as ``new``; "" if they can."""
-    if new is None:
-        return f"{path} is stored, but the class does not have it"
-    if old.kind == _UNION:
-        return next(filter(None, (_mismatch(path, one, new) for one in old.parts.values())), "")
-    if new.kind == _UNION:
-        reasons = [
-            _mismatch(path, old, one)
-            for one in sorted(new.parts.values(), key=lambda one: one.kind != old.kind)
-        ]
-        return reasons[0] if all(reasons) else ""
-    if old.kind != new.kind and (old.kind, new.kind) != ("int", "float"):
-        return f"{path} is stored as {old.kind}, but the class declares {new.kind}"
+def _check_order(path: str, old: Shape, new: Shape) -> None:
+    """Reject a deployment that skips a version, if a later conversion moves the values that it converts."""
+    last = max(new.conversions)
     for name, part in new.parts.items():
-        if not part.is_optional and (name not in old.parts or old.parts[name].is_optional):
-            return f"{path}.{name} is required, but stored values may lack it"
-    reasons = [_mismatch(f"{path}.{name}", part, new.parts.get(name)) for name, part in old.parts.items()]
-    return next(filter(None, reasons), "")
+        first = min((version for one in part.nested() for version in one.conversions), default=last)
+        if first < last and name not in old.parts:
+            raise _Mismatch(f"{path}.{name} is not stored under this name, so deploy version {first} first")

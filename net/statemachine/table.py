@@ -355,7 +355,8 @@ class ItemCodec:
         if table._deleted:
             writes += [(group, row_key, None) for row_key in table._deleted]
         for row_key, value in table._values.items():
-            data, stored = codec.encode(value), table._rows.get(row_key)
+            stored = table._rows.get(row_key)
+            data = codec.encode(value, stored)
             if stored is None or (data != stored and self._differs(value, data, stored)):
                 writes.append((group, row_key, codec.check(value, data)))
         return writes

@@ -24,9 +24,9 @@ from .definition import Definition, Function
 from .errors import Failure, InvalidCall, describe, unexpected
 from .layout import (
     EVENT_BYTES_MAX,
+    EVENT_TYPES,
     EVENTS,
     EVENTS_MAX,
-    SCHEMAS,
     TIMERS,
     Rows,
     Time,
@@ -37,11 +37,10 @@ from .layout import (
     short_key,
 )
 from .models import has_models, reader
-from .schema import TABLE, Schema
+from .shape import shape_of
 from .subscriptions import UNACKNOWLEDGED_MAX, slowest
-from .table_keys import decode_key
 
-__all__ = ["Activation", "Outcome", "Scope", "Transaction"]
+__all__ = ["Outcome", "Scope", "Transaction"]
 
 #: A command deletes at most this many more old events than it emits.
 _BACKLOG_PER_CALL = 16
@@ -77,6 +76,7 @@ class Transaction(msgspec.Struct):
     has_read_time: bool = False
     timers: dict[str, Timer | None] = {}  # None: cancelled
     events: list[bytes] = []  # rows without their numbers
+    event_types: tuple[Write, ...] = ()  # for the classes of events whose shapes are not stored yet
 
     @property
     def name(self) -> str:
@@ -110,6 +110,8 @@ class Transaction(msgspec.Struct):
     def _instance(self) -> Any:
         machine: Any = object.__new__(self.scope.definition.machine)
         machine._transaction = self
+        if self.scope.definition.origins:
+            self.scope.definition.origins.clear()
         return machine
 
     # ---- fields
@@ -119,9 +121,16 @@ class Transaction(msgspec.Struct):
         definition, rows = self.scope.definition, self.scope.rows
         field = definition.scalars.get(name)
         if field is not None:
-            return field.codec.decode(rows[definition.name].get(field.row, field.default))
+            try:
+                return field.codec.decode(rows[definition.name].get(field.row, field.default))
+            except (TypeError, msgspec.ValidationError) as problem:
+                raise TypeError(f"the stored field {field.codec.name} cannot be read: {problem}") from problem
         codec = definition.tables[name]
         return codec.open(rows[codec.group], self)
+
+    def former_value(self, name: str) -> Any:
+        """Implement ``StateMachine.former_value`` outside ``upgrade``."""
+        raise TypeError(f"only upgrade can call self.former_value({name!r}): test it with world.deploy")
 
     def finish(
         self, result: bytes, fields: Mapping[str, Any], replaced: Collection[str] = (), owner: object = None
@@ -140,8 +149,9 @@ class Transaction(msgspec.Struct):
         writes: list[Write] = []
         for name, value in fields.items():
             if (field := definition.scalars.get(name)) is not None:
-                data = field.codec.encode(value)
-                if data != rows[definition.name].get(field.row) or name in replaced:
+                stored = None if name in replaced else rows[definition.name].get(field.row)
+                data = field.codec.encode(value, stored)
+                if data != stored:
                     writes.append((definition.name, field.row, field.codec.check(value, data)))
             elif (codec := definition.tables.get(name)) is None:
                 raise AttributeError(
@@ -206,7 +216,8 @@ class Transaction(msgspec.Struct):
             found.read(arguments)
         except InvalidCall as problem:
             raise TypeError(f"the timer {name!r} has invalid arguments: {problem}") from None
-        self.timers[name] = Timer(name, self.scope.time.elapsed + seconds, found.name, arguments)
+        due = self.scope.time.elapsed + seconds
+        self.timers[name] = Timer(name, due, found.name, arguments, version=definition.schema.version)
 
     def cancel_timer(self, name: str) -> bool:
         """Implement ``StateMachine.cancel_timer``."""
@@ -235,7 +246,11 @@ class Transaction(msgspec.Struct):
         check_round_trip(event, read(data), f"the event {kind.__name__}")
         if validate is not None:
             check_models(event, data, validate, f"the event {kind.__name__}")
-        self.events.append(encode(f"{kind.__name__}") + encode(data.decode()))
+        definition, (key, shape) = self.scope.definition, _event_type(kind)
+        group = definition.name + EVENT_TYPES
+        if self.scope.rows[group].get(key) != shape and (group, key, shape) not in self.event_types:
+            self.event_types += ((group, key, shape),)
+        self.events.append(encode((f"{kind.__name__}", data.decode(), definition.schema.version))[1:])
 
     def last_event(self) -> int:
         """Implement ``StateMachine.last_event``."""
@@ -249,11 +264,11 @@ class Transaction(msgspec.Struct):
         ]
         last = last_number(self.scope.rows[name + EVENTS])
         for number, event in enumerate(events, last + 1):
-            writes.append((name + EVENTS, event_key(number), b"\x93" + encode(number) + event))
+            writes.append((name + EVENTS, event_key(number), b"\x94" + encode(number) + event))
         if events and last + len(events) > EVENTS_MAX:
             expired = self._expired_events(last, len(events))
             writes += [(name + EVENTS, event_key(number), None) for number in expired]
-        return writes
+        return [*writes, *self.event_types]
 
     def _expired_events(self, last: int, count: int) -> range:
         """Return the numbers of the events to delete when ``count`` are emitted after the event ``last``."""
@@ -274,43 +289,16 @@ class Transaction(msgspec.Struct):
         return range(first, end)
 
 
-class Activation(Transaction):
-    """Makes the schema of the class the active one: runs ``upgrade`` and stores the initial values."""
-
-    stored: Schema | None = None  # None: the state machine is new
-
-    def execute(self) -> Outcome:
-        definition, machine, stored = self.scope.definition, self._instance(), self.stored
-        schema, fields = definition.schema, machine.__dict__
-        unreadable = schema.unreadable(stored) if stored else {}
-        if stored is not None:
-            fields |= {name: self._load_untyped(name, stored) for name in unreadable}
-            for version in range(stored.version + 1, schema.version + 1):
-                machine.upgrade(version)
-        writes: list[Write] = [(SCHEMAS, definition.name.encode(), encode(schema))]
-        for name in unreadable:
-            writes += [(definition.name, name.encode(), None), (f"{definition.name}.{name}", None, None)]
-            if name not in schema.fields:
-                fields.pop(name, None)
-        # A later class may have other initial values, which must not change the state.
-        for name, field in definition.scalars.items():
-            if name not in fields and field.row not in self.scope.rows[definition.name]:
-                writes.append((definition.name, field.row, field.default))
-        outcome = self.finish(b"", fields, unreadable)
-        return msgspec.structs.replace(outcome, writes=[*writes, *outcome.writes])
-
-    def _load_untyped(self, name: str, stored: Schema) -> Any:
-        machine, rows = self.scope.definition.name, self.scope.rows
-        if stored.fields[name].kind != TABLE:
-            return msgspec.msgpack.decode(rows[machine][name.encode()])
-        items = rows[f"{machine}.{name}"].items()
-        return {decode_key(key): msgspec.msgpack.decode(value) for key, value in items}
-
-
 def _timer_key(name: object) -> bytes:
     if type(name) is not str:
         raise TypeError(f"the name of a timer must be a str, got {name!r}")
     return short_key(name.encode())
+
+
+@lru_cache(1024)
+def _event_type(kind: type) -> tuple[bytes, bytes]:
+    """Return the row that tells a later conversion which classes an event contains."""
+    return short_key(kind.__name__.encode()), encode(shape_of(kind, names=True))
 
 
 @lru_cache(1024)

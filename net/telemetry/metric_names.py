@@ -201,6 +201,7 @@ DEFINITIONS: Mapping[str, Definition] = {
     "tercet_machine_call_errors_total": _counter("State machine calls that were rejected, by method."),
     "tercet_machine_call_seconds_total": _counter("Time spent in state machine calls, by method."),
     "tercet_machine_suspended_timers": _gauge("Timers that have failed and wait for an operator."),
+    "tercet_machine_unavailable": _gauge("1 while no voter can run the calls of the named state machine."),
     "process_start_time_seconds": _gauge("Process start time in Unix seconds."),
 }
 
@@ -211,7 +212,7 @@ _LABELED = (
     "etcd_debugging_store_reads_total", "etcd_debugging_store_writes_total", "etcd_server_feature_enabled",
     "etcd_server_apply_duration_seconds", "etcd_server_range_duration_seconds",
     "etcd_server_request_duration_seconds", "tercet_machine_calls_total", "tercet_machine_call_errors_total",
-    "tercet_machine_call_seconds_total", "tercet_machine_suspended_timers",
+    "tercet_machine_call_seconds_total", "tercet_machine_suspended_timers", "tercet_machine_unavailable",
 )  # fmt: skip
 
 #: Unlabeled metrics that are exported as zero before their first sample.

@@ -45,6 +45,16 @@ groups:
             a NOSPACE alarm". CORRUPT: members have diverged; follow "Recovering from a CORRUPT alarm" in
             docs/operations.md.
 
+      - alert: TercetStateMachineUnavailable
+        expr: max by (job, machine) (tercet_machine_unavailable{job="tercet"}) == 1
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "No member can run the calls of the state machine {{ $labels.machine }}."
+          description: >-
+            Its calls fail and its timers wait; keys still work. Either its upgrade has failed, or no running voter has
+            the active class. `tercetctl call` shows the reason. Deploy a corrected class or the previous one.
+
       - alert: TercetDatabaseFilling
         expr: etcd_mvcc_db_total_size_in_bytes{job="tercet"} / etcd_server_quota_backend_bytes{job="tercet"} > 0.8
         for: 10m

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from tercet.net.client.watch import WatchStream
     from tercet.net.embed.embedded import MemberStopped, member
     from tercet.net.statemachine.base import StateMachine
-    from tercet.net.statemachine.declare import command, query
+    from tercet.net.statemachine.declare import command, convert, field, query
     from tercet.net.statemachine.errors import StateMachineError
     from tercet.net.statemachine.table import Table
     from tercet.sim.faults.kind import Fault
@@ -101,6 +101,8 @@ __all__ = [
     "command",
     "connect",
     "connect_sync",
+    "convert",
+    "field",
     "member",
     "query",
     "simulate",
@@ -111,7 +113,7 @@ _EXPORTS = {
     "core": ("__version__",),
     "net.statemachine.base": ("StateMachine",),
     "net.statemachine.table": ("Table",),
-    "net.statemachine.declare": ("command", "query"),
+    "net.statemachine.declare": ("command", "convert", "field", "query"),
     "core.errors": ("OutcomeUnknown", "Rejected", "TercetError"),
     "jepsen_like.history.format": ("Operation",),
     "jepsen_like.testing.history": ("History", "PropertyViolation"),

@@ -517,19 +517,23 @@ class MachineEvent(_message.Message):
 
     TYPE_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
     type: _builtins.str
     """the name of its class"""
     data: _builtins.str
     """JSON"""
+    error: _builtins.str
+    """why it cannot be converted to the active version, in place of the data"""
     def __init__(
         self,
         *,
         type: _builtins.str = ...,
         data: _builtins.str = ...,
+        error: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "type", b"type"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "error", b"error", "type", b"type"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -606,6 +610,7 @@ class InspectResponse(_message.Message):
     EVENTS_FIELD_NUMBER: _builtins.int
     NEXT_FIELD_NUMBER: _builtins.int
     SUBSCRIPTIONS_FIELD_NUMBER: _builtins.int
+    REWRITES_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """the active one"""
     rows: _builtins.int
@@ -630,6 +635,10 @@ class InspectResponse(_message.Message):
     def subscriptions(self) -> _containers.RepeatedCompositeFieldContainer[Global___InspectedSubscription]:
         """by name; only for FIELDS without a field"""
 
+    @_builtins.property
+    def rewrites(self) -> _containers.RepeatedCompositeFieldContainer[Global___InspectedRewrite]:
+        """those that are not complete; only for FIELDS without a field"""
+
     def __init__(
         self,
         *,
@@ -645,14 +654,52 @@ class InspectResponse(_message.Message):
         events: _abc.Iterable[Global___InspectedEvent] | None = ...,
         next: _builtins.str = ...,
         subscriptions: _abc.Iterable[Global___InspectedSubscription] | None = ...,
+        rewrites: _abc.Iterable[Global___InspectedRewrite] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["event_count", b"event_count", "events", b"events", "fields", b"fields", "header", b"header", "items", b"items", "next", b"next", "rows", b"rows", "size", b"size", "subscriptions", b"subscriptions", "timer_count", b"timer_count", "timers", b"timers", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["event_count", b"event_count", "events", b"events", "fields", b"fields", "header", b"header", "items", b"items", "next", b"next", "rewrites", b"rewrites", "rows", b"rows", "size", b"size", "subscriptions", b"subscriptions", "timer_count", b"timer_count", "timers", b"timers", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___InspectResponse: _TypeAlias = InspectResponse  # noqa: Y015
+
+@_typing.final
+class InspectedRewrite(_message.Message):
+    """The progress of converting the values that an earlier class has stored."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    VISITED_FIELD_NUMBER: _builtins.int
+    TOTAL_FIELD_NUMBER: _builtins.int
+    FAILED_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """a field, "/events" or "/timers" """
+    visited: _builtins.int
+    """values that the current pass has reached"""
+    total: _builtins.int
+    failed: _builtins.int
+    """values whose conversion has failed in this pass"""
+    error: _builtins.str
+    """the key and the error of the first of them"""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        visited: _builtins.int = ...,
+        total: _builtins.int = ...,
+        failed: _builtins.int = ...,
+        error: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "failed", b"failed", "name", b"name", "total", b"total", "visited", b"visited"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InspectedRewrite: _TypeAlias = InspectedRewrite  # noqa: Y015
 
 @_typing.final
 class InspectedField(_message.Message):
@@ -663,6 +710,7 @@ class InspectedField(_message.Message):
     IS_CUT_FIELD_NUMBER: _builtins.int
     IS_TABLE_FIELD_NUMBER: _builtins.int
     ITEM_COUNT_FIELD_NUMBER: _builtins.int
+    IS_HIDDEN_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     value: _builtins.str
     """JSON; empty for a table"""
@@ -670,6 +718,8 @@ class InspectedField(_message.Message):
     """only the start of the value is shown, up to the mark "...(cut)" """
     is_table: _builtins.bool
     item_count: _builtins.int
+    is_hidden: _builtins.bool
+    """it is kept, but the active class does not have it"""
     def __init__(
         self,
         *,
@@ -678,10 +728,11 @@ class InspectedField(_message.Message):
         is_cut: _builtins.bool = ...,
         is_table: _builtins.bool = ...,
         item_count: _builtins.int = ...,
+        is_hidden: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_cut", b"is_cut", "is_table", b"is_table", "item_count", b"item_count", "name", b"name", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_cut", b"is_cut", "is_hidden", b"is_hidden", "is_table", b"is_table", "item_count", b"item_count", "name", b"name", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

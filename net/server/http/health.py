@@ -2,6 +2,9 @@
 
 ``/health`` requires no alarm, a leader, and a linearizable read within 1 second. ``/livez`` checks only that
 the process can serve local reads. ``/readyz`` checks whether the member should receive traffic.
+
+Only ``/health`` also fails while a state machine cannot serve calls. That concerns all members at once,
+and they still serve keys, so it must neither restart them nor remove them from a Kubernetes service.
 """
 
 from __future__ import annotations
@@ -47,8 +50,10 @@ class HealthChecks:
             return ""
         if not self._node.leader_id:
             return "RAFT NO LEADER"
-        reason = await self.linearizable_read(world)
-        return f"RANGE ERROR:{reason}" if reason else ""
+        if reason := await self.linearizable_read(world):
+            return f"RANGE ERROR:{reason}"
+        machines = () if "MACHINES" in excluded else self._node.unavailable_machines
+        return f"STATE MACHINE UNAVAILABLE: {', '.join(machines)}" if machines else ""
 
     async def run(self, world: World, endpoint: str, name: str) -> str:
         """Run the check ``name`` of ``endpoint``, a key of ``CHECKS``. A closed gate fails only readyz."""

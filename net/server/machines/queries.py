@@ -75,7 +75,8 @@ class Queries:
         self._call_seconds = call_seconds
         self._queues: dict[Client, deque[_Query]] = {}
         self._queued_bytes = 0
-        self._is_active: dict[str, tuple[bytes | None, bool]] = {}  # by state machine, with its schema row
+        #: By state machine: its schema row, and the class bound to it if that is the active one.
+        self._bound: dict[str, tuple[bytes | None, Definition | None]] = {}
         self._is_closed = False  # the current job takes no further query
         self._waker = Waker()
 
@@ -146,14 +147,13 @@ class Queries:
 
     def _has_active_class(self, machine: str) -> bool:
         row = self._node.machine.custom.groups.get(SCHEMAS, _EMPTY).get(machine.encode())
-        known, is_active = self._is_active.get(machine, (None, False))
+        known, bound = self._bound.get(machine, (None, None))
         if row is not known:
-            is_active = (
-                row is not None
-                and msgspec.msgpack.decode(row, type=Schema) == self._definitions[machine].schema
-            )
-            self._is_active[machine] = row, is_active
-        return is_active
+            active = None if row is None else msgspec.msgpack.decode(row, type=Schema)
+            definition = self._definitions[machine]
+            bound = definition.bind(active) if active is not None and active == definition.schema else None
+            self._bound[machine] = row, bound
+        return bound is not None
 
     async def _run(self, queries: list[_Query]) -> None:
         revision, log, self._is_closed = self._node.machine.revision, CallLog(), False
@@ -189,7 +189,8 @@ class Queries:
         clock, size = self._world.clock.monotonic, 0
         for query in queries:
             calls = query.request.groups[0]
-            definition = self._definitions[calls.machine]
+            _, definition = self._bound[calls.machine]
+            assert definition is not None
             scope, function = Scope(definition, rows, Time()), definition.methods[calls.method]
             call = Transaction(scope, function, calls.arguments[0])
             began = clock()

@@ -4,6 +4,8 @@ The leader polls every member for its wall clock and the schema of each class. A
 majority of the voters has it. A leader that lacks a schema which is active, or should be, transfers
 leadership to a member that has it. Every quorum contains such a member, unless its code was rolled back.
 
+Each poll also tells the member which state machines no voter can serve, for its health check and its metric.
+
 Announcements are not stored, because a member may come back with other code. They decide only where calls run
 and when ``upgrade`` runs. Safety does not depend on them: see ``core.machine_rows``.
 """
@@ -12,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from math import inf
-from typing import Final
+from typing import Final, TypeAlias
 
 import msgspec
 import trio
@@ -41,6 +43,9 @@ _RESPONSE_SECONDS: Final = 0.5
 RETRY_SECONDS: Final = 10.0
 _TRANSFER_SECONDS: Final = 2.0  # between transfers, each of which pauses all writes
 _LAG_MAX: Final = 1000  # entries by which the target of a transfer may lag
+
+#: The state machines that no voter can serve. False: no member has a class for it, so it may be retired.
+_Outages: TypeAlias = dict[str, bool]
 
 
 class _Class(msgspec.Struct, frozen=True, array_like=True):
@@ -88,6 +93,7 @@ class Rollout:
         self._transferred_at = -inf
         self._warnings: set[str] = set()  # those that still apply
         self._seen: set[bytes] = set()  # the names of stored state machines
+        self._outages: _Outages = {}  # as the leader has last found them
         self._waker = Waker()
         parts.peer_calls.register(_METHOD, self._announce)
 
@@ -165,7 +171,15 @@ class Rollout:
         return _Announcement(self._world.clock.wall(), classes)
 
     async def _announce(self, payload: bytes) -> bytes:
+        if payload:  # it is empty until the leader has heard from the members
+            self._report(msgspec.msgpack.decode(payload, type=_Outages))
         return msgspec.msgpack.encode(self._announcement())
+
+    def _report(self, outages: _Outages) -> None:
+        for name in {**self._definitions, **self._outages, **outages}:
+            self._world.probe.gauge("tercet_machine_unavailable", float(name in outages), machine=name)
+        self._outages = outages
+        self._node.unavailable_machines = [name for name, has_class in outages.items() if has_class]
 
     async def run(self) -> None:
         """Poll until cancelled."""
@@ -191,8 +205,9 @@ class Rollout:
                         break
 
     async def _poll(self, member_id: int, term: int) -> None:
+        payload = msgspec.msgpack.encode(self._outages) if self._has_polled else b""
         try:
-            response = await self._peer_calls.call_member(member_id, _METHOD, b"", _RESPONSE_SECONDS)
+            response = await self._peer_calls.call_member(member_id, _METHOD, payload, _RESPONSE_SECONDS)
             announcement = msgspec.msgpack.decode(response, type=_Announcement)
         except (RpcError, msgspec.MsgspecError):
             self._classes.pop(member_id, None)
@@ -227,7 +242,21 @@ class Rollout:
                 self._problems.pop(name, None)
         if is_complete:
             self._transfer_leadership(voters, targets)
+            self._report(self._find_outages(voters, active, targets))
         self._on_change()
+
+    def _find_outages(
+        self, voters: list[int], active: dict[str, Schema], targets: dict[str, Schema]
+    ) -> _Outages:
+        known = {name: None for classes in self._classes.values() for name in classes}
+        outages = {}
+        for name in {**active, **known}:
+            if name in active and any(self._schema_of(one, name) == active[name] for one in voters):
+                continue
+            # A new class that only a minority has is the normal state of a rolling deployment.
+            if self.problem(name) or (name in active and targets.get(name) == active[name]):
+                outages[name] = name in known
+        return outages
 
     def _successors(self, voters: list[int], active: dict[str, Schema]) -> dict[str, Schema]:
         """Return the schemas that a majority of the voters has, and that can replace the active ones."""

@@ -23,6 +23,7 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.node.node import Node
 from tercet.net.statemachine.layout import EVENTS, SCHEMAS, EventLog
 from tercet.net.statemachine.operations import unavailable
+from tercet.net.statemachine.rewrite import converted_events
 from tercet.net.world import Clock
 
 from ..fanout import Fanout
@@ -32,6 +33,8 @@ from .declare import Access, unary
 __all__ = ["MachineEventService"]
 
 WAIT_MS_MAX: Final = 10_000
+#: The delay of a request whose next event waits for its conversion.
+_CONVERSION_SECONDS: Final = 0.05
 
 
 class MachineEventService:
@@ -63,6 +66,8 @@ class MachineEventService:
         if request.wait_ms and not request.only_last and not self._has_events(request.machine, request.after):
             with self._clock.timeout(min(request.wait_ms, WAIT_MS_MAX) / 1000):
                 await self._wait((request.machine, request.after))
+        if not request.only_last and _is_converting(self._node.machine, request.machine, request.after):
+            await self._clock.sleep(_CONVERSION_SECONDS)
         return await caller.read(partial(_read_events, request))
 
     async def _wait(self, cursor: tuple[str, int]) -> None:
@@ -88,12 +93,18 @@ def _log_of(machine: Machine, name: str) -> EventLog:
     return EventLog(machine.custom.groups.get(name + EVENTS) or Group())
 
 
+def _is_converting(machine: Machine, name: str, after: int) -> bool:
+    events = _log_of(machine, name).after(after, 1)
+    return bool(events) and not converted_events(machine.custom.groups, name, events)
+
+
 def _read_events(request: rpc.EventsRequest, machine: Machine) -> Steps[Reply]:
     if error := unavailable(machine.custom.groups, request.machine):  # an operation began during the wait
         raise error
     log = _log_of(machine, request.machine)
     response = rpc.EventsResponse(first=log.first, last=log.last)
-    for event in () if request.only_last else log.after(request.after):
-        response.events.add(type=event.type, data=event.data)
+    events = [] if request.only_last else log.after(request.after)
+    for event, problem in converted_events(machine.custom.groups, request.machine, events):
+        response.events.add(type=event.type, data="" if problem else event.data, error=problem)
     yield from ()  # ``EventLog.after`` bounds the response, so one step suffices
     return Reply(machine.revision, [response.SerializeToString()])

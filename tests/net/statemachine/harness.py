@@ -93,6 +93,14 @@ class Harness:
         """Call a command or a query, and return its result or its ``Failure``."""
         return self.request(Calls(self.definition.name, method, [json.dumps(arguments)]))[0]
 
+    def rewrite(self, entries: int = 1000) -> None:
+        """Evaluate up to this many entries, while a rewrite or a timer is due within a second."""
+        for _ in range(entries):
+            if self.evaluator.next_timer is None or self.evaluator.next_timer > self.time + 1:
+                return
+            self.time = max(self.time, self.evaluator.next_timer)
+            self.run()
+
     def state(self) -> dict[str, dict[bytes, bytes]]:
         """Return a copy of the rows of the fields, timers and events."""
         return {name: dict(rows) for name, rows in self.member.custom.groups.items() if name[0] != "*"}

@@ -37,8 +37,8 @@ class Votes(tercet.StateMachine):
 class Ranked(tercet.StateMachine, name="votes", version=2):
     ranks: dict[str, int]
 
-    def upgrade(self: Any, version: int) -> None:
-        self.ranks = {name: rank for rank, name in enumerate(self.names, 1)}
+    def upgrade(self, version: int) -> None:
+        self.ranks = {name: rank for rank, name in enumerate(self.former_value("names"), 1)}
 
     @tercet.command
     def add(self, name: str) -> int:

@@ -47,17 +47,26 @@ Tree = msgspec.defstruct("Tree", [("children", "list[Tree]")], module=__name__)
     (tercet.Table[int, int], tercet.Table[float, int], "holds.key is stored as int"),
 ])  # fmt: skip
 def test_class_that_cannot_read_a_field_is_named_with_the_remedy(old: Any, new: Any, problem: str) -> None:
-    stored = definition_of(machine(old)).schema
+    stored = Harness(machine(old)).evaluator.schemas["seats"]
     for version in (1, 2):
         found = definition_of(machine(new, version)).problem_with(stored)
-        assert problem in found and bool(problem) == ("state machine seats" in found and "version=2" in found)
+        if version == 1 and problem == "holds.value.price is stored":  # a rollback keeps it
+            assert not found
+        else:
+            assert problem in found
+            assert bool(problem) == ("state machine seats" in found and "version=2" in found)
     assert not definition_of(machine(new, 2, upgrade=lambda *_: None)).problem_with(stored)
 
 
 def test_renamed_field_and_rollback_are_rejected() -> None:
-    old, new = definition_of(machine(list[int])), definition_of(machine(list[int], 2, "seats"))
-    assert "the field holds is stored, but the class does not have it" in new.problem_with(old.schema)
-    assert "version=3" in old.problem_with(new.schema)
+    old, new = machine(list[int]), machine(list[int], 2, "seats")
+    stored = Harness(old).evaluator.schemas["seats"]
+    for renamed in (new, machine(list[int], 1, "seats")):
+        assert "holds is stored, but the class does not have it" in definition_of(renamed).problem_with(
+            stored
+        )
+    stored = Harness(machine(list[int], 2)).evaluator.schemas["seats"]
+    assert "version=3" in definition_of(old).problem_with(stored)
 
 
 @dataclass
@@ -96,11 +105,12 @@ class Priced(tercet.StateMachine, name="seats", version=3):
     owners: list[str]
     holds: tercet.Table[tuple[int, str], PricedHold]
 
-    def upgrade(self: Any, version: int) -> None:
+    def upgrade(self, version: int) -> None:
         if version == 2:
-            self.limit, self.owners = str(self.limit), [self.owner]
+            self.limit, self.owners = str(self.former_value("limit")), [self.former_value("owner")]
         else:
-            self.holds = {key: PricedHold(**hold, price=5) for key, hold in self.holds.items()}
+            for key, hold in self.former_value("holds").items():
+                self.holds[key] = PricedHold(**hold, price=5)
 
     @tercet.query
     def read(self) -> str:

@@ -35,7 +35,8 @@ def show(context: Context) -> None:
         lines = [
             f"{name}  (version: {found.version}, size: {size_text(found.size)}, rows: {found.rows}, "
             f"timers: {found.timer_count}, events: {found.event_count})",
-            *(f"  {one.name} = {one.value or f'table (items: {one.item_count})'}" for one in found.fields),
+            *map(_field_line, found.fields),
+            *map(_rewrite_line, found.rewrites),
             *(
                 f"  subscription {one.name}  (position: {one.position}, lag: {one.lag})"
                 for one in found.subscriptions
@@ -44,11 +45,27 @@ def show(context: Context) -> None:
         subscriptions = [
             {"name": one.name, "position": one.position, "lag": one.lag} for one in found.subscriptions
         ]
+        rewrites = [
+            {
+                "name": one.name,
+                "visited": one.visited,
+                "total": one.total,
+                "failed": one.failed,
+                "error": one.error,
+            }
+            for one in found.rewrites
+        ]
         fields = [_field(one) for one in found.fields]
         _print(
             context,
             found,
-            {"version": found.version, **totals, "fields": fields, "subscriptions": subscriptions},
+            {
+                "version": found.version,
+                **totals,
+                "fields": fields,
+                "subscriptions": subscriptions,
+                "rewrites": rewrites,
+            },
             lines,
         )
     elif found.fields and not found.fields[0].is_table:
@@ -60,6 +77,16 @@ def show(context: Context) -> None:
         ]
         document = {"name": field, "item_count": sum(one.item_count for one in found.fields), "items": items}
         _print(context, found, document, [f"{one.key}: {one.value}" for one in found.items])
+
+
+def _field_line(field: rpc.InspectedField) -> str:
+    note = "  (kept; the active class does not have it)" if field.is_hidden else ""
+    return f"  {field.name} = {field.value or f'table (items: {field.item_count})'}{note}"
+
+
+def _rewrite_line(rewrite: rpc.InspectedRewrite) -> str:
+    failures = f", {rewrite.failed} failed: {rewrite.error}" if rewrite.error else ""
+    return f"rewriting {rewrite.name.lstrip('/')}: {rewrite.visited} of {rewrite.total} values{failures}"
 
 
 def _field(field: rpc.InspectedField) -> dict[str, Any]:

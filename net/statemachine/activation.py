@@ -1,0 +1,125 @@
+"""Make a class the active one. This changes metadata: ``rewrite`` converts the stored values afterward."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from .codec import Codec, encode
+from .conversion import Converter, split_stamp
+from .definition import Definition
+from .layout import EVENT_TYPES, EVENTS, REWRITES, SCHEMAS, TIMERS, Write
+from .schema import Plan, Schema, Step, Stored
+from .shape import TABLE, Shape, as_plain, shape_of
+from .table_keys import decode_key
+from .transaction import Outcome, Transaction
+
+__all__ = ["Activation"]
+
+#: A dict that becomes a table may write this many times the limit, because its keys take more space as rows.
+_MOVE_FACTOR: Final = 4
+
+
+class Activation(Transaction):
+    """Records what old values need, runs ``upgrade``, and stores the initial values of new fields."""
+
+    stored: Schema | None = None  # None: the state machine is new
+    plan: Plan | None = None
+
+    def execute(self) -> Outcome:
+        """Run the activation, and propagate its exception."""
+        definition, old = self.scope.definition, self.stored
+        name, version = definition.name, definition.schema.version
+        plan = self.plan = Plan(replace(definition.schema, fields=definition.shapes(defaults=True)), old)
+        stored, writes = dict(plan.after), list[Write]()
+        if old is not None:
+            for target, parts in (
+                (EVENTS, self._event_shapes(old, writes)),
+                (TIMERS, definition.argument_shapes()),
+            ):
+                steps = old.stored[target].steps if target in old.stored else ()
+                if needed := {
+                    key: one.after(old.version) for key, one in parts.items() if _converts(one, old)
+                }:
+                    steps = (*steps, Step(version, Shape("record", needed)))
+                if steps:
+                    stored[target] = Stored(target, Shape("any"), version, steps)
+            for target, _ in self.scope.rows[name + REWRITES].scan():
+                before, after = old.stored.get(target.decode()), stored.get(target.decode())
+                if before is None or after is None or (before.row, before.steps) != (after.row, after.steps):
+                    writes.append((name + REWRITES, target, None))  # the next pass starts at the first row
+        schema = replace(definition.schema, stored=stored)
+        writes.append((SCHEMAS, name.encode(), encode(schema)))
+        definition = definition.bind(schema)
+        limit = self.scope.writes_max * (_MOVE_FACTOR if plan.moved else 1)
+        self.scope = replace(self.scope, definition=definition, writes_max=limit)
+        for field in (*plan.unreadable, *plan.moved):
+            row = plan.before[field].row
+            writes += [(name, row.encode(), None), (f"{name}.{row}", None, None)]
+        outcome = self._upgrade(definition, plan)
+        return replace(outcome, writes=[*writes, *outcome.writes])
+
+    def _upgrade(self, definition: Definition, plan: Plan) -> Outcome:
+        machine = self._instance()
+        fields = vars(machine)
+        for name, steps in plan.moved.items():
+            codec = Codec(definition.dict_type(name), name)
+            fields[name] = codec.decode(encode(self._plain(plan.before[name], steps)))
+        # A field with another type fails the check of its type unless ``upgrade`` assigns it.
+        fields |= {
+            name: self.former_value(name) for name in plan.unreadable if name in definition.schema.fields
+        }
+        # A later class may have other initial values, which must not change the state.
+        for name, field in definition.scalars.items():
+            if name not in plan.before:
+                fields[name] = field.codec.decode(field.default)
+        for version in range(self.stored.version + 1, definition.schema.version + 1) if self.stored else ():
+            machine.upgrade(version)
+        return self.finish(b"", fields, plan.unreadable)
+
+    def former_value(self, name: str) -> Any:
+        """Implement ``StateMachine.former_value``."""
+        assert self.plan is not None
+        if name not in self.plan.before:
+            raise KeyError(f"no field {name!r} is stored; available: {', '.join(self.plan.before) or 'none'}")
+        return self._plain(self.plan.before[name], self.plan.before[name].steps)
+
+    def _plain(self, stored: Stored, steps: Sequence[Step]) -> Any:
+        machine, rows = self.scope.definition.name, self.scope.rows
+        converter = Converter(steps, self.scope.definition.conversions)
+
+        def read(row: bytes) -> Any:
+            stamp, data = split_stamp(row)
+            return converter.apply(stamp, as_plain(data))
+
+        if stored.shape.kind != TABLE:
+            return read(rows[machine][stored.row.encode()])
+        return {decode_key(key): read(row) for key, row in rows[f"{machine}.{stored.row}"].scan()}
+
+    def _event_shapes(self, old: Schema, writes: list[Write]) -> dict[str, Shape]:
+        """Return the new shape of each class of event that was emitted, and add the writes that store it.
+
+        A state machine does not declare its events, so a conversion applies to the classes with its name.
+        """
+        marks, group = self.scope.definition.marks, self.scope.definition.name + EVENT_TYPES
+        latest = sorted(marks, key=lambda kind: max(marks[kind]))
+        kinds = {kind.__name__: kind for kind in latest if max(marks[kind]) > old.version}
+
+        def updated(shape: Shape) -> Shape:
+            if shape.name not in kinds:
+                return replace(shape, parts={name: updated(part) for name, part in shape.parts.items()})
+            return replace(shape_of(kinds[shape.name], marks, names=True), is_optional=shape.is_optional)
+
+        found = {}
+        for key, data in self.scope.rows[group].scan() if kinds else ():
+            shape = updated(msgspec.msgpack.decode(data, type=Shape))
+            found[shape.name] = shape
+            writes.append((group, key, encode(shape.after(self.scope.definition.schema.version))))
+        return found
+
+
+def _converts(shape: Shape, old: Schema) -> bool:
+    return any(version > old.version for one in shape.nested() for version in one.conversions)
