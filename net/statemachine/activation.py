@@ -47,10 +47,10 @@ class Activation(Transaction):
                     steps = (*steps, Step(version, Shape("record", needed)))
                 if steps:
                     stored[target] = Stored(target, Shape("any"), version, steps)
-            for target, _ in self.scope.rows[name + REWRITES].scan():
-                before, after = old.stored.get(target.decode()), stored.get(target.decode())
+            for row_key, _ in self.scope.rows[name + REWRITES].scan():
+                before, after = old.stored.get(row_key.decode()), stored.get(row_key.decode())
                 if before is None or after is None or (before.row, before.steps) != (after.row, after.steps):
-                    writes.append((name + REWRITES, target, None))  # the next pass starts at the first row
+                    writes.append((name + REWRITES, row_key, None))  # the next pass starts at the first row
         schema = replace(definition.schema, stored=stored)
         writes.append((SCHEMAS, name.encode(), encode(schema)))
         definition = definition.bind(schema)

@@ -48,7 +48,8 @@ class Converter:
 
     def __init__(self, steps: Sequence[Step], functions: Functions, *, is_json: bool = False) -> None:
         self._functions = functions
-        self._encode, self._decode = (to_json, msgspec.json.decode) if is_json else (encode, as_plain)
+        self._encode = to_json if is_json else encode
+        self._decode: Callable[[bytes], Any] = msgspec.json.decode if is_json else as_plain
         self._steps = [
             (step, sorted({version for one in step.shape.nested() for version in one.conversions}))
             for step in steps

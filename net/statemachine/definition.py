@@ -183,7 +183,8 @@ class Definition:
         self.conversions: dict[str, Callable[[Any], Any]] = {}
         self.marks: dict[Any, dict[int, str]] = {}  # see ``shape.Marks``
         self.origins: Origins = {}
-        self._hints, formerly = get_type_hints(machine, include_extras=True), {}
+        self._hints = get_type_hints(machine, include_extras=True)
+        formerly: dict[str, str] = {}
         self._fields: list[str] = []
         for name, value in members_of(machine).items():
             if isinstance(value, Method):

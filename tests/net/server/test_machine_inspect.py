@@ -23,7 +23,8 @@ from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.inspection import LIMIT_MAX, RESPONSE_BYTES, inspect
 from tercet.net.statemachine.layout import SCHEMAS, TIME, Time, Timer, event_key
 from tercet.net.statemachine.preview import CUT, PREVIEW_BYTES, preview
-from tercet.net.statemachine.schema import Schema, shape_of, table_shape
+from tercet.net.statemachine.schema import Plan, Schema
+from tercet.net.statemachine.shape import shape_of, table_shape
 from tercet.net.statemachine.table_keys import KeyCodec
 from tercet.sim.faults.operator import call_unary
 
@@ -33,6 +34,9 @@ from ..client.world import ClusterEnv, with_cluster
 
 OPTIONS = {"machines": (definition_of(Shop),), "bcrypt_cost": 4}
 PARTS = {"items": {"field": "d"}, "timers": {"part": "TIMERS"}, "events": {"part": "EVENTS"}}
+
+_FIELDS = {"d": table_shape(int, shape_of(str)), "n": shape_of(int)}
+_SCHEMA = Schema(3, _FIELDS, stored=Plan(Schema(3, _FIELDS), None).after)
 
 
 class Point(msgspec.Struct, frozen=True):
@@ -97,7 +101,7 @@ def rows(count: int, text: str = "") -> dict[str, Group]:
     numbers, data = range(1, count + 1), json.dumps(text)
     timers = (Timer(f"t{n}", 1000.0 + (count - n) // 2, "fire", data) for n in numbers)
     groups = {
-        SCHEMAS: {b"m": encode(Schema(3, {"d": table_shape(int, str), "n": shape_of(int)}))},
+        SCHEMAS: {b"m": encode(_SCHEMA)},
         TIME: {b"": encode(Time(500, shift=100))},
         "m": {b"n": encode(7)},
         "m.d": {KeyCodec(int, "d").check(n): encode(text) for n in numbers},

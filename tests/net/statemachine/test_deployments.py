@@ -78,6 +78,7 @@ def test_guide_tests_pass(monkeypatch: pytest.MonkeyPatch) -> None:
     )
     module.test_no_vote_is_lost()
     module.test_upgrade_keeps_the_votes()
+    module.test_price_becomes_cents()
 
 
 def restart(world: tercet.SimulatedWorld, name: str, *machines: type[tercet.StateMachine]) -> None:

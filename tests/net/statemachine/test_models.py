@@ -20,7 +20,7 @@ from pydantic import BaseModel, ConfigDict, Field
 import tercet
 from tercet.net.statemachine.codec import Codec
 from tercet.net.statemachine.errors import Failure
-from tercet.net.statemachine.schema import shape_of
+from tercet.net.statemachine.shape import shape_of
 
 from .harness import Harness
 
