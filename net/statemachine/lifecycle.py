@@ -29,6 +29,7 @@ from .layout import (
     MACHINE_NAME,
     NOT_EXPORTED,
     OPERATIONS,
+    REWRITES,
     SCHEMAS,
     TIMERS,
     Event,
@@ -38,6 +39,7 @@ from .layout import (
     short_key,
 )
 from .operations import Operation, groups_of, require_stored, stored_operations
+from .rewrite import Position
 from .schema import Schema
 from .subscriptions import SUBSCRIPTIONS, positions
 from .table_keys import decode_key
@@ -326,6 +328,8 @@ def _imported(row: rpc.MachineRow, shift: float) -> bytes:
             next(positions(Group({row.key: row.value})))
         elif row.group.startswith("."):
             decode_key(row.key)
+        elif row.group == REWRITES:
+            msgspec.msgpack.decode(row.value, type=Position)
         elif row.group == TIMERS:
             timer = msgspec.msgpack.decode(row.value, type=Timer)
             if short_key(timer.name.encode()) != row.key:

@@ -26,7 +26,7 @@ from tercet.core.errors import TercetError
 from tercet.net.client.rpc.client import open_client
 from tercet.net.real.world import real_world
 
-from .processes import HOST, TERCET, Cluster, free_ports, wait_until
+from .processes import CTL, CTL_TIMEOUT_FLAGS, HOST, TERCET, Cluster, free_ports, wait_until
 from .shop_machine import FLAGS, order_request
 from .systemd_units import run_backup
 
@@ -212,6 +212,9 @@ def test_each_alert_fires_on_its_fault(cluster: Cluster, prometheus: Prometheus,
     call = {"machine": "failing", "method": "run", "arguments": "[2]"}
     wait_until("a timer is set", lambda: cluster.members[0].http("/v3/machine/call", call))
     expect("TercetTimersSuspended")
+    rename = ["--endpoints", cluster.members[0].endpoint, "machine", "rename", "failing", "without_class"]
+    subprocess.run([*CTL, *CTL_TIMEOUT_FLAGS, *rename], check=True, capture_output=True)
+    expect("TercetStateMachineUnavailable")
 
     make_leader(cluster, 0)
     stuck.touch()

@@ -33,6 +33,7 @@ from tercet.net.statemachine.table_keys import KeyCodec
 from tercet.sim.faults.operator import call_unary
 
 from ..client.world import ClusterEnv, with_cluster
+from .harness import Harness
 
 
 @dataclass
@@ -276,7 +277,7 @@ def test_target_with_only_a_subscription_is_overwritten_and_timers_keep_their_wa
 
 def test_members_without_any_class_import_warn_and_delete() -> None:
     async def test(setting: ClusterEnv) -> None:
-        first = ExportResponse(schema=encode(definition_of(Votes).schema), row_count=12)
+        first = ExportResponse(schema=encode(Harness(Votes).evaluator.schemas["votes"]), row_count=12)
         rows = [MachineRow(key=b"%02d" % number, value=b"\x01") for number in range(12)]
         async with setting.connect() as db:
             await send_rows(db, importing(first, "votes"), rows)
