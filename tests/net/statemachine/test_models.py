@@ -273,3 +273,42 @@ def test_state_machine_without_models_does_not_import_pydantic() -> None:
         "assert 'pydantic' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", source], check=True)
+
+
+class Euros(BaseModel):
+    price: float
+
+
+class Cents(BaseModel):
+    cents: pydantic.PositiveInt
+    currency: str = "EUR"
+
+
+class Till(tercet.StateMachine):
+    sales: tercet.Table[int, Euros]
+
+    @tercet.command
+    def sell(self, sale: Euros) -> None:
+        self.sales[0] = sale
+
+
+class TillV2(tercet.StateMachine, name="till", version=2):
+    sales: tercet.Table[int, Cents]
+
+    @tercet.convert(Cents, to_version=2)
+    @staticmethod
+    def in_cents(old: dict[str, Any]) -> dict[str, Any]:
+        return {"cents": round(old["price"] * 100)}
+
+    @tercet.command
+    def add(self, cents: int) -> Cents:
+        self.sales[0].cents += cents
+        return self.sales[0]
+
+
+def test_stored_model_is_converted_to_the_next_version_and_still_validated() -> None:
+    harness = Harness(Till)
+    harness.call("sell", {"price": 1.5})
+    assert not harness.deploy(TillV2)
+    assert "Cents.cents: Input should be greater than 0" in harness.call("add", -150).message
+    assert harness.call("add", 1) == {"cents": 151, "currency": "EUR"}
