@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import inf
 from typing import Any, Final
 
 import msgspec
@@ -65,9 +66,7 @@ class Activation(Transaction):
     def _upgrade(self, definition: Definition, plan: Plan) -> Outcome:
         machine = self._instance()
         fields = vars(machine)
-        for name, steps in plan.moved.items():
-            codec = Codec(definition.dict_type(name), name)
-            fields[name] = codec.decode(encode(self._plain(plan.before[name], steps)))
+        fields |= {name: self._moved(name, plan.before[name], steps) for name, steps in plan.moved.items()}
         # A field with another type fails the check of its type unless ``upgrade`` assigns it.
         fields |= {
             name: self.former_value(name) for name in plan.unreadable if name in definition.schema.fields
@@ -79,6 +78,19 @@ class Activation(Transaction):
         for version in range(self.stored.version + 1, definition.schema.version + 1) if self.stored else ():
             machine.upgrade(version)
         return self.finish(b"", fields, plan.unreadable)
+
+    def _moved(self, name: str, stored: Stored, steps: Sequence[Step]) -> Any:
+        """Return the items of a dict that becomes a table, or the reverse.
+
+        Raises:
+            ValueError: No command could write the dict. A far larger table is not even read.
+        """
+        definition, limit = self.scope.definition, self.scope.writes_max or inf
+        if self.scope.rows[f"{definition.name}.{stored.row}"].size <= limit:
+            data = encode(self._plain(stored, steps))
+            if name in definition.tables or len(data) <= limit / _MOVE_FACTOR:
+                return Codec(definition.dict_type(name), name).decode(data)
+        raise ValueError(f"the table {name} is too large for a dict: keep it a tercet.Table")
 
     def former_value(self, name: str) -> Any:
         """Implement ``StateMachine.former_value``."""

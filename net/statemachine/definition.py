@@ -236,9 +236,10 @@ class Definition:
         commands = (one for one in self.methods.values() if not one.is_query)
         return {one.name: arguments_shape(one.parameter_types, self.marks) for one in commands}
 
-    def dict_type(self, table: str) -> Any:
-        """Return the type of a dict with the items of a table."""
-        return GenericAlias(dict, get_args(self._hints[table]))
+    def dict_type(self, field: str) -> Any:
+        """Return the type of a dict with the items of a table or a dict field."""
+        kind = self._hints[field]
+        return GenericAlias(dict, get_args(kind)) if field in self.tables else kind
 
     def bind(self, active: Schema) -> Definition:
         """Return a copy that reads and writes the fields as ``active``, which equals ``schema``, stores them.

@@ -20,7 +20,7 @@ from .shape import TABLE, UNION, Shape
 
 __all__ = ["Plan", "Schema", "Step", "Stored", "stored_schemas"]
 
-_WIDENINGS: Final = (("int", "float"), ("dict", TABLE))
+_WIDENINGS: Final = (("int", "float"),)
 
 
 class Step(msgspec.Struct, frozen=True, array_like=True):
@@ -135,7 +135,7 @@ class Plan:
         self.after: dict[str, Stored] = {}
         #: The fields that only ``upgrade`` can convert, with the reason. They are not carried over.
         self.unreadable: dict[str, str] = {}
-        #: The dicts that become tables, with the steps that the whole dict needs.
+        #: The dicts that become tables and the reverse, with the steps that each stored row needs.
         self.moved: dict[str, tuple[Step, ...]] = {}
         added = [name for name in schema.fields if name not in self.before]
         for name, stored in self.before.items():
@@ -156,11 +156,12 @@ class Plan:
 
     def _carry(self, name: str, stored: Stored, new: Shape) -> Stored:
         self._has_new_attribute = False
-        is_moved = new.kind == TABLE != stored.shape.kind
-        shape = self._merge(name, stored.shape, new, can_hide=not is_moved)
-        if is_moved:
-            self.moved[name] = (*stored.steps, Step(stored.stamp + 1, shape))
-            return Stored(stored.row, shape)
+        if {stored.shape.kind, new.kind} == {"dict", TABLE}:
+            shape = self._merge(name, _as_dict(stored.shape), _as_dict(new), can_hide=False)
+            row = shape.parts["value"] if stored.shape.kind == TABLE else shape
+            self.moved[name] = (*stored.steps, Step(stored.stamp + 1, row))
+            return Stored(stored.row, new)
+        shape = self._merge(name, stored.shape, new)
         if not (self._has_new_attribute or any(one.conversions for one in shape.nested())):
             return replace(stored, shape=shape)
         step = Step(stored.stamp + 1, shape.parts["value"] if shape.kind == TABLE else shape)
@@ -217,6 +218,12 @@ class Plan:
         raise (
             reasons[0] if reasons else _Mismatch(f"{path} is stored as none, but the class does not allow it")
         )
+
+
+def _as_dict(shape: Shape) -> Shape:
+    """Return the shape of a dict with the items of a table. Moving them encodes each key again."""
+    kind = {TABLE: "dict", "int key": "int"}.get(shape.kind, shape.kind)
+    return replace(shape, kind=kind, parts={name: _as_dict(part) for name, part in shape.parts.items()})
 
 
 def _check_order(path: str, old: Shape, new: Shape) -> None:

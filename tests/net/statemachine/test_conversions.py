@@ -6,8 +6,10 @@ import itertools
 import json
 from collections import Counter
 from dataclasses import dataclass, field, make_dataclass, replace
+from datetime import UTC, date, datetime
 from enum import Enum
 from typing import Any, NamedTuple
+from uuid import UUID
 
 import msgspec
 import pydantic
@@ -289,7 +291,6 @@ def test_rollback_keeps_added_fields_and_attributes(
     (list[Enum("E", "A")], list[Enum("E", "A B")], "data.item.2 is stored"),
     (list[int], list[int | None], "stored as none"),
     (set[Point], set[make_dataclass("P", [("x", int), ("y", int, 0)], frozen=True)], "data.item.y is stored"),
-    (dict[str, int], Table[str, int], "stored as table"),
 ])  # fmt: skip
 def test_rollback_that_could_not_keep_the_data_is_refused(old: Any, new: Any, reason: str) -> None:
     harness = Harness(release({"data": old}))
@@ -315,6 +316,31 @@ def test_dict_becomes_a_table_without_a_version_while_it_needs_a_conversion() ->
     for container in (dict, Table):
         deploy(harness, release({"data": container[int, Cents]}, 2, **CENTS))
     assert read(harness) == {"1": {"price": 100}, "2": {"price": 200}} and "shop" not in harness.state()
+
+
+@pytest.mark.parametrize(("kind", "key"), [
+    (int, -1), (str, "a"), (bytes, b"\0"), (tuple[int, str], (1, "a")), (UUID, UUID(int=1)), (date, date.max),
+    (datetime, datetime(2020, 1, 1)), (datetime, datetime(2020, 1, 1, tzinfo=UTC)),
+], ids=str)  # fmt: skip
+def test_field_changes_between_dict_and_table_without_a_version(kind: Any, key: Any) -> None:
+    harness = Harness(release({"data": dict[kind, Euros]}))
+    run(harness, lambda self: self.data.update({key: Euros(1)}))
+    for container, group in ((Table, "shop.data"), (dict, "shop"), (Table, "shop.data")):
+        deploy(harness, release({"data": container[kind, Euros]}))
+        assert run(harness, lambda self: dict(self.data) == {key: Euros(1)}) is True
+        assert list(harness.state()) == [group]
+
+
+def test_table_becomes_a_dict_with_its_conversions_but_only_if_it_fits() -> None:
+    harness = Harness(release({"data": Table[int, Euros]}), writes_max=2000)
+    for first in range(0, 500, 50):
+        run(harness, lambda self, first=first: self.data.update({first + n: Euros(1) for n in range(50)}))
+    before, as_dict = harness.state(), release({"data": dict[int, Cents]}, 2, **CENTS)
+    assert "keep it a tercet.Table" in harness.deploy(as_dict) and harness.state() == before
+    harness.deploy(release({"data": Table[int, Euros]}))
+    run(harness, lambda self: self.data.clear() or self.data.update({1: Euros(1)}))
+    deploy(harness, as_dict)
+    assert read(harness) == {"1": {"price": 100}}
 
 
 @pytest.mark.parametrize("delay", [0, 100])
