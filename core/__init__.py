@@ -16,7 +16,7 @@ Layers (``pyproject.toml`` enforces them). A row imports only from the rows belo
     mvcc
     wire  wal  trace
     raft  rpc_errors  data_format
-    errors  row_key  suggest
+    errors  group  row_key  suggest
 """
 
 __all__ = ["__version__"]

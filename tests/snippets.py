@@ -20,7 +20,7 @@ def run_snippet(name: str, text: str) -> None:
 
     The synchronous client cannot be simulated, so its snippets get a real member.
     """
-    code = compile(text, name, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+    code = compile(text, name, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
     names: dict[str, Any] = {"tercet": tercet, "trio": trio}
     if "connect_sync" in text:
         with tercet.LocalCluster(1) as cluster, patch.dict(os.environ, ETCDCTL_ENDPOINTS=cluster.endpoints):

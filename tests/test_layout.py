@@ -52,6 +52,8 @@ NOT_DRIVERS = {
 FORBIDDEN_MODULES = {
     "asyncio", "datetime", "os", "secrets", "socket", "subprocess", "threading", "time", "uuid",
 }  # fmt: skip
+#: User state machines store these, so drivers may import them from ``datetime`` and ``uuid``.
+VALUE_TYPES = {"UTC", "UUID", "date", "datetime", "time", "timedelta", "tzinfo"}
 FORBIDDEN_TRIO = re.compile(
     r"sleep|sleep_until|move_on_\w+|fail_\w+|current_time|open_\w*stream\w*|open_file|to_thread"
     r"|socket|run_process|serve_\w+|Path"
@@ -116,6 +118,10 @@ def _direct_host_access(path: Path) -> list[str]:
         match node:
             case ast.Import(names=names):
                 found += [a.name for a in names if a.name.split(".")[0] in FORBIDDEN_MODULES]
+            case ast.ImportFrom(module="datetime" | "uuid", names=names):
+                found += [one.name for one in names if one.name not in VALUE_TYPES]
+            case ast.Attribute(value=ast.Name(id="datetime" | "date"), attr="now" | "utcnow" | "today"):
+                found.append(ast.unparse(node))
             case ast.ImportFrom(module=str(module), level=0) if module.split(".")[0] in FORBIDDEN_MODULES:
                 found.append(module)
             case ast.Attribute(value=ast.Name(id="trio"), attr=attr) if FORBIDDEN_TRIO.fullmatch(attr):
@@ -137,7 +143,15 @@ def test_drivers_access_the_host_only_through_their_world() -> None:
 
 
 @pytest.mark.parametrize(
-    "text", ["import time", "import trio\ntrio.sleep(1)", "from socket import socket", "open('x')"]
+    "text",
+    [
+        "import time",
+        "import trio\ntrio.sleep(1)",
+        "from socket import socket",
+        "open('x')",
+        "from uuid import uuid4",
+        "datetime.now()",
+    ],
 )
 def test_driver_check_detects_direct_host_access(
     text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -159,6 +173,7 @@ def test_only_known_modules_use_trio_internals() -> None:
         "net/real/client_world.py",
         "sim/engine/fast_scheduler.py",
         "sim/engine/seeds.py",
+        "sim/host_os/preemption.py",
         "sim/host_os/rebinding.py",
     ]
 

@@ -425,7 +425,7 @@ class HostThread:
         self._is_hurried = False  # it runs in ``hurry``
         self._is_ahead = False  # it has run in ``hurry``, so the request that its task performs is obsolete
         self._start()
-        self.key = kernel.preemptor.add(self)  # its host, and its number there
+        self.key: tuple[str, int] = kernel.preemptor.add(self)  # its host, and its number there
         kernel.threads[id(thread)] = self
         kernel.state().threads[thread] = None
         self.process.waiting[self] = None

@@ -16,22 +16,21 @@ from __future__ import annotations
 import importlib._bootstrap
 import re
 import sys
-from collections.abc import Callable, Iterable
+import threading
+from collections.abc import Awaitable, Callable, Iterable
 from enum import Flag, auto
 from hashlib import blake2b
 from os.path import basename
 from traceback import walk_stack
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 import trio
 
 from ..engine.engine import Engine
 from ..engine.escape_guard import is_guarded_thread, is_importing
 from ..faults.kind import Fault
-
-if TYPE_CHECKING:
-    from .kernel import HostThread
+from ..world.host import Process
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
@@ -81,6 +80,21 @@ class Preemption(Fault, frozen=True, order=True):
     thread: int = 1
     site: str = ""
     count: int = 1
+
+
+class Preemptible(Protocol):
+    """The part of ``kernel.HostThread`` that the preemptor uses."""
+
+    process: Process
+    thread: threading.Thread
+    main: threading.Thread
+    key: tuple[str, int]
+    is_preemptible: bool
+    preempted_at: str | None
+
+    def can_be_preempted(self) -> bool: ...
+
+    def give_way(self, function: Callable[..., Awaitable[object]], *args: Any) -> None: ...
 
 
 class _Origins(dict[Any, int]):
@@ -146,7 +160,7 @@ class Preemptor:
         self._sites: dict[tuple[str, int, str], _Site] = {}
         self._sites_by_name: dict[str, _Site] = {}  # files in different directories can have one name
         self._started: dict[str, int] = {}
-        self._running: dict[str, dict[HostThread, None]] = {}
+        self._running: dict[str, dict[Preemptible, None]] = {}
 
     def plan(self, mode: Preempt, scheduled: Iterable[Preemption]) -> None:
         """Set the preemptions of the run, before it begins."""
@@ -158,7 +172,7 @@ class Preemptor:
         elif Preempt.CODE in mode:
             self._events_left = _EVENTS_MAX
 
-    def add(self, thread: HostThread) -> tuple[str, int]:
+    def add(self, thread: Preemptible) -> tuple[str, int]:
         """Register a new thread, and return its host and number. A lone thread is never preempted."""
         host = thread.process.host.name
         running = self._running.setdefault(host, {})
@@ -170,11 +184,11 @@ class Preemptor:
         self._started[host] = self._started.get(host, 0) + 1
         return host, self._started[host]
 
-    def remove(self, thread: HostThread) -> None:
+    def remove(self, thread: Preemptible) -> None:
         """Forget a thread that has ended."""
         del self._running[thread.process.host.name][thread]
 
-    def at_call(self, thread: HostThread, frame: FrameType, call: str) -> None:
+    def at_call(self, thread: Preemptible, frame: FrameType, call: str) -> None:
         """Visit the site of ``call``, which ``frame`` makes. ``thread`` is the caller, and is preemptible."""
         if ORIGINS[frame.f_globals.get("__name__")] == TESTED:
             self._visit(thread, frame, call)
@@ -193,7 +207,7 @@ class Preemptor:
         # One line can reach several calls through a library, and some of them only while a cache is cold.
         self._visit(thread, outer or inner or frame, (inner or stand_in).f_code.co_name)
 
-    def watch_code(self, thread: HostThread) -> None:
+    def watch_code(self, thread: Preemptible) -> None:
         """Visit the sites inside Python code from now on, if the run has any. ``thread`` is the caller."""
         if self._events_left <= 0 or sys.getprofile() is not None:
             return
@@ -218,7 +232,7 @@ class Preemptor:
 
         sys.setprofile(on_event)
 
-    def _visit(self, thread: HostThread, frame: FrameType, what: str) -> None:
+    def _visit(self, thread: Preemptible, frame: FrameType, what: str) -> None:
         if _imports_in_progress and is_importing():  # only the first run in a process would see this visit
             return
         # Reading ``f_code`` would be slow, because it raises an audit event.
@@ -236,7 +250,7 @@ class Preemptor:
         if fault is not None and thread.can_be_preempted() and _may_switch(frame, what):
             self._preempt(thread, frame, fault)
 
-    def _choose(self, thread: HostThread, site: _Site, count: int) -> Preemption:
+    def _choose(self, thread: Preemptible, site: _Site, count: int) -> Preemption:
         (host, number), chance = thread.key, self._uniform(f"length/{site.name}/{site.visits}")
         stall = int(_STALL_MICROSECONDS * 1000**-chance) if Preempt.STALLS in self._mode else 0
         rounds = 0 if stall else int(chance * _ROUNDS)
@@ -261,7 +275,7 @@ class Preemptor:
         chance = max(self._uniform(f"{site.name}/{site.visits}"), 1e-6)
         return max(site.visits, int((site.visits or 0.5) * chance ** (-1 / self._rate))) + 1
 
-    def _preempt(self, thread: HostThread, frame: FrameType, fault: Preemption) -> None:
+    def _preempt(self, thread: Preemptible, frame: FrameType, fault: Preemption) -> None:
         self.fired.append(fault)
         host, stall = fault.targets[0], f" for {fault.amount} µs" if fault.amount else ""
         self.on_preempt(host, f"preempt {thread.thread.name} on {host}{stall} in {locate(frame)}")
