@@ -23,6 +23,7 @@ __all__ = [
     "convert_json",
     "needs_conversion",
     "split_stamp",
+    "stamp_prefix",
 ]
 
 _STAMP: Final = b"\xc1"  # msgpack never uses this byte
@@ -32,6 +33,11 @@ _STAMP_BYTES: Final = 5
 Functions: TypeAlias = Mapping[str, Callable[[Any], Any]]
 #: For each record with hidden attributes that a call has read, by ``id``: the record and its plain data.
 Origins: TypeAlias = dict[int, tuple[Any, dict[str, Any]]]
+
+
+def stamp_prefix(stamp: int) -> bytes:
+    """Return what precedes the msgpack of a value with this stamp, which is 0 to 2**32 - 1."""
+    return _STAMP + stamp.to_bytes(_STAMP_BYTES - 1) if stamp else b""
 
 
 def split_stamp(data: bytes) -> tuple[int, bytes]:
@@ -137,7 +143,7 @@ class StampedCodec(Codec):
         self._shape = stored.shape.parts["value"] if stored.shape.kind == TABLE else stored.shape
         self._has_hidden = any(one.is_hidden for one in self._shape.nested())
         self._stamp = stored.stamp
-        self._prefix = _STAMP + stored.stamp.to_bytes(_STAMP_BYTES - 1) if stored.stamp else b""
+        self._prefix = stamp_prefix(stored.stamp)
         self._converter = Converter(stored.steps, functions)
         self._origins = origins
 

@@ -22,6 +22,7 @@ from msgspec import UNSET, UnsetType, json, msgpack
 from tercet.core.errors import Rejected
 from tercet.core.wire.proto import machines_pb2 as rpc
 
+from .conversion import split_stamp, stamp_prefix
 from .layout import EVENTS, event_key
 from .preview import complete_json
 from .table_keys import KeyCodec, decode_key
@@ -43,9 +44,11 @@ class DamagedExport(Rejected):
 class _Value(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fields=True, gc=False):
     value: msgspec.Raw
     raw: bytes | UnsetType = UNSET
+    stamp: int = 0  # see ``conversion``
 
     def stored(self) -> bytes:
-        return msgpack.encode(json.decode(self.value)) if self.raw is UNSET else self.raw
+        data = msgpack.encode(json.decode(self.value)) if self.raw is UNSET else self.raw
+        return stamp_prefix(self.stamp) + data
 
 
 class _Row(_Value):
@@ -63,15 +66,18 @@ class _Header(msgspec.Struct):
     schema: _Value
 
 
-def _shown(data: bytes) -> dict[str, Any]:
-    """Return the fields of a ``_Value`` that stands for exactly ``data``."""
+def _shown(stored: bytes) -> dict[str, Any]:
+    """Return the fields of a ``_Value`` that stands for exactly ``stored``."""
+    stamp, data = split_stamp(stored)
+    if stamp_prefix(stamp) + data != stored:  # a row that is no value can start like a stamp
+        stamp, data = 0, stored
     try:
         text = json.encode(msgpack.decode(data))
         if msgpack.encode(json.decode(text)) == data:
-            return {"value": msgspec.Raw(text)}
+            return {"value": msgspec.Raw(text), "stamp": stamp}
     except _UNENCODABLE:
         pass
-    return {"value": msgspec.Raw(complete_json(data)), "raw": data}
+    return {"value": msgspec.Raw(complete_json(data)), "raw": data, "stamp": stamp}
 
 
 def _row_line(row: rpc.MachineRow) -> bytes:

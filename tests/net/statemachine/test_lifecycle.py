@@ -27,6 +27,7 @@ from tercet.core.wire.proto.machines_pb2 import (
     ManageResponse,
 )
 from tercet.net.statemachine import lifecycle
+from tercet.net.statemachine.conversion import stamp_prefix
 from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.export_file import DamagedExport, ExportReader, ExportWriter
 from tercet.net.statemachine.table_keys import KeyCodec
@@ -344,7 +345,7 @@ _TABLE_KEYS = st.one_of(
 @given(
     st.tuples(st.just(".items"), _TABLE_KEYS)
     | st.tuples(st.sampled_from(["", "/events", "/other"]), st.binary(max_size=9)),
-    _VALUES.map(encode) | st.binary(max_size=12),
+    _VALUES.map(encode) | st.binary(max_size=12) | st.binary(max_size=8).map(b"\xc1".__add__),
 )
 def test_file_is_json_lines_and_round_trips_any_row_exactly(place: tuple[str, bytes], value: bytes) -> None:
     rows = [MachineRow(group=place[0], key=place[1], value=value)]
@@ -357,10 +358,12 @@ def test_file_shows_long_values_completely_and_plain_rows_without_base64() -> No
     rows = [
         MachineRow(group=".items", key=KeyCodec(str, "").find("ann"), value=encode({"n": 1})),
         MachineRow(key=b"long", value=encode(long)),
+        MachineRow(key=b"converted", value=stamp_prefix(2) + encode([5])),
     ]
     lines = [json.loads(line) for line in written(rows).splitlines()]
     assert lines[1] == {"group": ".items", "key": "ann", "value": {"n": 1}}
     assert lines[2]["value"] == ["AA==", *long[1:]]
+    assert lines[3] == {"group": "", "key": "converted", "value": [5], "stamp": 2}
 
 
 def test_file_that_is_truncated_changed_or_extended_anywhere_is_rejected() -> None:
