@@ -322,9 +322,9 @@ def _with_length(rng: random.Random, fault: Fault, long: tuple[int, int], *, is_
     duration = length if kind.durations[1] else 0
     if is_broadcast and rng.random() < 0.7:
         duration = _BROADCAST_MS  # the sender's later messages may overtake the broadcast
-    return replace(
-        fault, duration=duration, amount=length if kind.unit == "ms" else rng.randint(*kind.amounts)
-    )
+    # A grace period of a few ms would be a kill, and would fail correct shutdown code.
+    is_delay = kind.unit == "ms" and fault.kind != "terminate"
+    return replace(fault, duration=duration, amount=length if is_delay else rng.randint(*kind.amounts))
 
 
 def _logarithmic(rng: random.Random, low: int, high: int) -> int:

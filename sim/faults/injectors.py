@@ -680,7 +680,9 @@ def _kill_process(context: FaultContext[SimWorld], fault: Fault, targets: tuple[
     return None if manager is None else manager.kill_one(max(fault.amount, 1) - 1)
 
 
-@fault_kind("terminate", "process", "one", Trait.TESTBED | Trait.ON_REQUEST, unit="ms", amounts=(100, 10_000))
+@fault_kind(
+    "terminate", "process", "one", Trait.TESTBED | Trait.ON_REQUEST, unit="ms", amounts=(10_000, 30_000)
+)
 def _terminate(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Send SIGTERM to the programs of a host, and SIGKILL after a grace period (10 s if the amount is 0).
     Each program restarts once it has ended and the fault is healed.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import signal
 import threading
 import time
 from collections.abc import Callable
@@ -243,3 +244,16 @@ def test_pass_says_that_threads_were_preempted(capsys: pytest.CaptureFixture[str
 
     assert search(program, 10, faults="none") == ""
     assert capsys.readouterr().err.endswith("faults that fired: preempt\n")
+
+
+def shut_down_in_a_second(_: list[int]) -> None:
+    asked = threading.Event()
+    signal.signal(signal.SIGTERM, lambda *_: asked.set())
+    Path("running").touch(exist_ok=False)
+    asked.wait(1)
+    time.sleep(1)
+    os.remove("running")
+
+
+def test_terminate_leaves_a_program_time_to_shut_down() -> None:
+    assert search(shut_down_in_a_second, 20, faults="terminate") == ""
