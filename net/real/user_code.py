@@ -52,7 +52,8 @@ _STACK_FRAMES: Final = 20
 
 def raise_in_thread(thread: int, error: type[BaseException]) -> None:
     """Make the thread with this identifier raise ``error`` at its next bytecode."""
-    ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(error))
+    # Not the attribute of ``pythonapi``, which a simulated host replaces.
+    ctypes.pythonapi["PyThreadState_SetAsyncExc"](ctypes.c_ulong(thread), ctypes.py_object(error))
 
 
 class TimeLimitExceeded(SystemExit):

@@ -34,6 +34,8 @@ from . import escape_guard
 from .fast_scheduler import FastScheduler, disable_signal_wakeups, try_fast_scheduler
 from .seeds import SchedulerHook, deterministic_scheduling
 
+__tracebackhide__ = True  # hide these frames in pytest tracebacks
+
 __all__ = ["SECOND", "Engine", "EventFunction", "Livelock", "SimulationStuck", "seconds_to_ns"]
 
 SECOND = 1_000_000_000

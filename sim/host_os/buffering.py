@@ -2,7 +2,7 @@
 
 A buffered file of the standard library holds a real lock while it reads or writes. If a thread waited there,
 another thread that uses the file would block outside the simulator. These subclasses take a simulated lock
-first, so the real one is never contended.
+first, so the real one is never contended. During a run, they stand in for the classes in ``io``.
 """
 
 from __future__ import annotations
@@ -10,11 +10,12 @@ from __future__ import annotations
 import errno
 import io
 import threading
+from abc import ABCMeta
 from typing import Any, Final, NoReturn
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["add_layers"]
+__all__ = ["BUFFER_CLASSES", "StandInType", "add_layers"]
 
 _METHODS: Final = (
     "close", "flush", "peek", "read", "read1", "readinto", "readinto1", "readline", "seek", "truncate",
@@ -22,10 +23,27 @@ _METHODS: Final = (
 )  # fmt: skip
 
 
+class StandInType(ABCMeta):
+    """Makes real files, such as the layers of ``sys.stdout``, instances of the stand-in for their class."""
+
+    def __instancecheck__(cls, instance: object) -> bool:
+        return cls.__subclasscheck__(type(instance))
+
+    def __subclasscheck__(cls, subclass: type) -> bool:
+        is_stand_in = cls.__module__ == "_io" and cls.__base__ is not None
+        return type.__subclasscheck__(cls.__base__ if is_stand_in else cls, subclass)  # type: ignore[arg-type]
+
+
+def _lock_of(buffered: Any) -> Any:
+    """Return the lock of a buffered file. A subclass need not have called ``__init__``."""
+    fields = buffered.__dict__
+    return fields.get("_tercet_lock") or fields.setdefault("_tercet_lock", threading.RLock())
+
+
 def _locked(base: type) -> type:
     def wrap(inherited: Any) -> Any:
         def method(self: Any, *args: Any) -> Any:
-            with self._lock:
+            with _lock_of(self):
                 try:
                     return inherited(self, *args)
                 except BlockingIOError as error:  # the C code takes the number from the real ``errno``
@@ -35,16 +53,21 @@ def _locked(base: type) -> type:
         return method
 
     def describe(self: Any) -> str:
-        return f"<_io.{base.__repr__(self)[1:]}"  # type: ignore[call-arg]
+        text: str = base.__repr__(self)  # type: ignore[call-arg]
+        return f"<_io.{text[1:]}" if type(self).__base__ is base else text
 
     def reduce(self: Any, protocol: int) -> NoReturn:
         raise TypeError(f"cannot pickle '_io.{base.__name__}' object")
 
     methods = {name: wrap(getattr(base, name)) for name in _METHODS if name in vars(base)}
-    return type(base.__name__, (base,), methods | {"__repr__": describe, "__reduce_ex__": reduce})
+    # Without slots, it has the layout of the base class, which ``adopt_subclasses`` needs.
+    others = {"__module__": "_io", "__slots__": (), "__repr__": describe, "__reduce_ex__": reduce}
+    return StandInType(base.__name__, (base,), methods | others)
 
 
 _Reader, _Writer, _Random = map(_locked, (io.BufferedReader, io.BufferedWriter, io.BufferedRandom))
+#: The stand-ins, by the name of their class in ``io``.
+BUFFER_CLASSES: Final = {kind.__name__: kind for kind in (_Reader, _Writer, _Random)}
 
 
 def add_layers(raw: Any, mode: str, size: int, *, is_duplex: bool = False, **text_options: Any) -> Any:
@@ -55,11 +78,9 @@ def add_layers(raw: Any, mode: str, size: int, *, is_duplex: bool = False, **tex
         text_options: For ``io.TextIOWrapper``. The default encoding is UTF-8.
     """
     if is_duplex and raw.readable() and raw.writable():
-        buffered: Any = _Pair(_layer(_Reader, raw, size), _layer(_Writer, raw, size))
+        buffered: Any = _Pair(_Reader(raw, size), _Writer(raw, size))
     else:
-        buffered = _layer(
-            _Writer if not raw.readable() else _Random if raw.writable() else _Reader, raw, size
-        )
+        buffered = (_Writer if not raw.readable() else _Random if raw.writable() else _Reader)(raw, size)
     if "b" in mode:
         return buffered
     if text_options.get("encoding") is None:
@@ -67,13 +88,6 @@ def add_layers(raw: Any, mode: str, size: int, *, is_duplex: bool = False, **tex
     text = io.TextIOWrapper(buffered, **text_options)
     text.mode = mode  # type: ignore[misc]
     return text
-
-
-def _layer(kind: Any, raw: io.RawIOBase, size: int) -> Any:
-    buffered = kind.__new__(kind)
-    buffered._lock = threading.RLock()  # first, because the finalizer needs it if ``__init__`` fails
-    buffered.__init__(raw, size)
-    return buffered
 
 
 class _Pair(io.BufferedIOBase):

@@ -11,7 +11,6 @@ import os
 import stat
 import sys
 import warnings
-from abc import ABCMeta
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import wraps
@@ -22,7 +21,7 @@ from typing import Any, Final
 from ..engine.escape_guard import harness, is_guarded_thread, refuse
 from ..world.host import Process
 from . import descriptors
-from .buffering import add_layers
+from .buffering import BUFFER_CLASSES, StandInType, add_layers
 from .files import OpenFile, find_file, open_descriptor, real_file, status
 from .kernel import (
     FIRST_DESCRIPTOR,
@@ -49,23 +48,19 @@ _ADVICE_MAX: Final = 5  # POSIX_FADV_NOREUSE
 _READ_ALL_BYTES: Final = 1 << 30
 #: The import system reads and writes its own files with ``_io.FileIO``.
 _IMPORTERS: Final = ("importlib._bootstrap", "_frozen_importlib", "zipimport")
+#: The functions with which it writes bytecode. ``py_compile`` and programs call them too.
+_IMPORT_WRITERS: Final = ("_write_atomic", "set_data")
 _RealFileIO: Any = io.FileIO
 _real_open = open
 
 
 def is_importer(frame: FrameType) -> bool:
-    """Return whether a frame belongs to the import system."""
-    return str(frame.f_globals.get("__name__")).startswith(_IMPORTERS)
-
-
-class _FileIOType(ABCMeta):
-    """Makes real raw files, such as that of ``sys.stdout``, instances of the stand-in."""
-
-    def __instancecheck__(cls, instance: object) -> bool:
-        return cls.__subclasscheck__(type(instance))
-
-    def __subclasscheck__(cls, subclass: type) -> bool:
-        return type.__subclasscheck__(_RealFileIO if cls is FileIO else cls, subclass)
+    """Return whether a frame belongs to the import system, and does not write a file for another caller."""
+    if not str(frame.f_globals.get("__name__")).startswith(_IMPORTERS):
+        return False
+    return frame.f_code.co_name not in _IMPORT_WRITERS or (
+        frame.f_back is not None and is_importer(frame.f_back)
+    )
 
 
 def _unless_real(method: Any) -> Any:
@@ -96,7 +91,7 @@ class _State:
         return is_guarded_thread() and self.kernel is Kernel.current
 
 
-class FileIO(_RealFileIO, metaclass=_FileIOType):  # type: ignore[misc]
+class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
     """Stands in for ``io.FileIO``. An instance is real if it is opened outside a run or reads a real file."""
 
     __module__ = "_io"
@@ -308,11 +303,17 @@ def _open_target(file: Any, flags: int, closefd: bool, opener: Any) -> int | str
 
 
 def adopt_subclasses() -> Callable[[], None]:
-    """Make the subclasses of ``io.FileIO`` from before the run inherit the stand-in. Return the undo."""
-    adopted = {kind: kind.__bases__ for kind in _RealFileIO.__subclasses__() if kind is not FileIO}
+    """Make the subclasses of ``io``'s classes from before the run inherit the stand-ins. Return the undo."""
+    stand_ins: dict[Any, type] = {kind.__base__: kind for kind in (FileIO, *BUFFER_CLASSES.values())}
+    adopted: dict[type, tuple[type, ...]] = {
+        kind: kind.__bases__
+        for real, stand_in in stand_ins.items()
+        for kind in real.__subclasses__()
+        if kind is not stand_in
+    }
     for kind, bases in adopted.items():
         with suppress(TypeError):  # a class in C; the escape guard refuses its instances
-            kind.__bases__ = tuple(FileIO if base is _RealFileIO else base for base in bases)
+            kind.__bases__ = tuple(stand_ins.get(base, base) for base in bases)
 
     def restore() -> None:
         for kind, bases in adopted.items():

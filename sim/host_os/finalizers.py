@@ -54,6 +54,7 @@ __all__ = [
 _Role: TypeAlias = Literal["", "marker", "destructor", "frame", "reference", "log handler", "buffer"]
 
 #: The finalizers of these packages belong to the simulation or the test runner, and use no files.
+_WRITE_BUFFERS: Final = frozenset({io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom})
 _INFRASTRUCTURE: Final = ("tercet.sim.", "trio.", "outcome.", "hypothesis.", "_pytest.", "pluggy.")
 #: The weak reference callbacks of these modules only update their own tables.
 _BOOKKEEPERS: Final = ("weakref.", "_weakrefset.", "logging.", "threading.", "functools.", "concurrent.")
@@ -102,7 +103,7 @@ def _role_of(kind: type) -> _Role:
         return ""
     if _is_program_code(destructor) or (io.IOBase.__base__ in bases and _is_program_code(inherited("close"))):
         return "destructor"
-    return "buffer" if {io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom}.intersection(bases) else ""
+    return "buffer" if _WRITE_BUFFERS.intersection(bases) else ""
 
 
 class _Roles(dict[type, _Role]):

@@ -27,6 +27,7 @@ import trio
 from ..engine.escape_guard import harness, is_guarded_thread, refuse
 from ..world.host import ProcessDied
 from . import (
+    buffering,
     descriptors,
     directories,
     environment,
@@ -56,10 +57,8 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 __all__ = ["STAND_INS", "installed"]
 
 #: Code that uses the real disk on behalf of the test runner or of Tercet itself.
-_REAL_DISK_USERS: Final = (
-    "_pytest.", "hypothesis.", "coverage.", "linecache", "tercet.net.tls.load_pem", "importlib._bootstrap",
-    "_frozen_importlib",
-)  # fmt: skip
+_REAL_DISK_USERS: Final = ("_pytest.", "hypothesis.", "coverage.", "linecache", "tercet.net.tls.load_pem")
+_IMPORT_SYSTEM: Final = ("importlib._bootstrap", "_frozen_importlib")
 #: The built-in module whose functions ``os`` exports. Programs can also call them there.
 _SYSTEM_MODULE: Final = sys.modules[os.name]
 #: The sets in ``os`` in which programs look up whether a function supports an argument.
@@ -117,6 +116,8 @@ def _is_called_by_a_program() -> bool:
     while frame is not None:  # up to the first caller outside the standard library
         module = str(frame.f_globals.get("__name__"))
         if module.startswith(_REAL_DISK_USERS):
+            return False
+        if module.startswith(_IMPORT_SYSTEM) and file_objects.is_importer(frame):
             return False
         if module.partition(".")[0] not in sys.stdlib_module_names and not module.startswith(__package__):
             break
@@ -220,6 +221,10 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "_thread.start_new_thread": threads.start_new_thread,
     "_thread.interrupt_main": _rejecting("_thread.interrupt_main", "use os.kill(os.getpid(), signal.SIGINT)"),
     "os.wait os.waitpid os.wait3 os.wait4 os.waitid": threads.wait_for_child,
+    **_refused(
+        "ctypes.pythonapi.PyThreadState_SetAsyncExc",
+        "the thread would raise the exception inside the simulator; stop it with a threading.Event",
+    ),
     "threading.main_thread": threads.main_thread,
     "threading.enumerate": threads.list_threads,
     "threading.active_count": lambda: len(threads.list_threads()),
@@ -276,6 +281,7 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "builtins.open io.open": _by_caller(file_objects.open_file),
     "io.open_code _io.open_code": _When(_opens_code_for_a_program, file_objects.open_code),
     "io.FileIO _io.FileIO": _Class(file_objects.FileIO),
+    **{f"io.{name} _io.{name}": _Class(kind) for name, kind in buffering.BUFFER_CLASSES.items()},
     "os.open": _by_path(files.open_descriptor),
     "os.fsync os.fdatasync": _by_descriptor(files.fsync),
     "os.lseek": _by_descriptor(lambda fd, *where: files.find_file(fd).seek(*where)),

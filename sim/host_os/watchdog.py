@@ -7,6 +7,7 @@ shrunk.
 
 from __future__ import annotations
 
+import dis
 import signal
 import sys
 import threading
@@ -22,7 +23,7 @@ from typing import Any, Final
 from tercet.net.real.user_code import raise_in_thread
 
 from ..engine import escape_guard
-from .kernel import Kernel
+from .kernel import HostThread, Kernel
 from .thread_locks import current_locks
 
 __all__ = ["ProgramHung", "blocked_threads", "watch"]
@@ -45,6 +46,16 @@ _SPINNING: Final = (
     "has used {:g} s of CPU time without a blocking call. A loop that waits for another thread or task must"
     " sleep, or call a lock, a queue or a clock"
 )
+_ONLY_READING: Final = (
+    "is in a loop that only reads, so no other thread can run and end it. Sleep in the loop, or wait for a"
+    " threading.Event"
+)
+_READING_CHECKS: Final = 3  # that must find a thread in such a loop, one after another
+#: The beginnings of the names of the instructions that neither call nor store anything.
+_READING_INSTRUCTIONS: Final = (
+    "LOAD_", "JUMP_", "POP_JUMP_", "NOP", "NOT_TAKEN", "EXTENDED_ARG", "TO_BOOL", "UNARY_", "BINARY_",
+    "COMPARE_OP", "IS_OP", "CONTAINS_OP",
+)  # fmt: skip
 
 
 class ProgramHung(BaseException):
@@ -88,14 +99,19 @@ def watch(kernel: Kernel) -> Iterator[None]:
 
     def check_periodically() -> None:
         progress: object = None
-        since, latest, idle_checks = 0.0, 0.0, 0
+        since, latest, idle_checks, reading_checks = 0.0, 0.0, 0, 0
         # After a report, only ``finally`` blocks run, and those that hang get less patience.
         while not done.wait(interval / _CHECKS if reports else interval):
             cpu, previous, progress = process_time(), progress, (engine.progress, kernel.turns)
             idle_checks = idle_checks + 1 if cpu - latest < _IDLE_SECONDS else 0
             latest = cpu
             if progress != previous or not escape_guard.is_active():
-                since, idle_checks = cpu, 0
+                since, idle_checks, reading_checks = cpu, 0, 0
+                continue
+            reading_checks = reading_checks + 1 if not idle_checks and _only_reads(kernel.thread) else 0
+            if reading_checks >= _READING_CHECKS:
+                interrupt(_ONLY_READING)
+                progress = None
             elif idle_checks >= _CHECKS or cpu - since >= (CPU_SECONDS / _CHECKS if reports else CPU_SECONDS):
                 is_blocked = idle_checks >= _CHECKS
                 interrupt(_BLOCKED.format(BLOCKED_SECONDS) if is_blocked else _SPINNING.format(CPU_SECONDS))
@@ -115,6 +131,19 @@ def watch(kernel: Kernel) -> Iterator[None]:
             error = ProgramHung(reports[0])
             error.preempted_at = frozenset(preempted_at)
             raise error from None
+
+
+def _only_reads(thread: HostThread | None) -> bool:
+    """Return whether a thread is in a loop like ``while not flag: pass``, which it cannot end itself."""
+    if thread is None or (frame := sys._current_frames().get(thread.thread.ident or 0)) is None:
+        return False
+    offset, instructions = frame.f_lasti, list(dis.get_instructions(frame.f_code))
+    loops = (
+        [one for one in instructions if jump.argval <= one.offset <= jump.offset]
+        for jump in instructions
+        if "JUMP_BACKWARD" in jump.opname and jump.argval <= offset <= jump.offset
+    )
+    return any(all(one.opname.startswith(_READING_INSTRUCTIONS) for one in loop) for loop in loops)
 
 
 def _module(frame: FrameType) -> str:
@@ -140,8 +169,16 @@ def blocked_threads() -> list[str]:
                 where = (
                     f"{frame.f_code.co_name} at {PurePath(frame.f_code.co_filename).name}:{frame.f_lineno}"
                 )
+                if stack is stacks[0]:
+                    where += f" (thread {thread.thread.name}{_library_call(stack[: stack.index(frame)])})"
                 lines.append(f"{thread.process.host.name} waits in {where}")
     return lines if (locks := current_locks()) is None else lines + locks.describe_cycles()
+
+
+def _library_call(inner: list[FrameType]) -> str:
+    """Return text such as ", in Queue.get" for the frames below user code, given with the innermost first."""
+    is_library = inner and not _module(inner[-1]).startswith(_SIMULATOR)
+    return f", in {inner[-1].f_code.co_qualname}" if is_library else ""
 
 
 def _awaited_frames(coroutine: Any) -> list[FrameType]:

@@ -31,6 +31,8 @@ from .network import NetworkPort, SimNetwork
 from .probe import SimProbe
 from .user_code import SimUserCode, abort_runaway_calls
 
+__tracebackhide__ = True  # hide these frames in pytest tracebacks
+
 __all__ = ["Program", "SimWorld"]
 
 T = TypeVar("T")

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import ctypes
+import importlib.util
 import logging
 import multiprocessing
 import os
 import posix
+import py_compile
 import select
 import signal
 import socket
@@ -18,6 +21,7 @@ from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
 from multiprocessing.shared_memory import SharedMemory
+from pathlib import Path
 
 import pytest
 
@@ -46,6 +50,7 @@ REFUSED: dict[str, Callable[[], object]] = {
     "os.system": lambda: os.system("true"),
     "os.fork": lambda: os.fork(),
     "os.kill": lambda: os.kill(-1, 0),
+    "PyThreadState_SetAsyncExc": lambda: ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(0), None),
     "os._exit": lambda: os._exit(0),
     "BaseProcess.start": lambda: multiprocessing.get_context("spawn").Process(target=print).start(),
     "ProcessPoolExecutor": lambda: ProcessPoolExecutor(),
@@ -136,3 +141,40 @@ def test_watchdog_stops_a_thread_that_spins_and_catches_everything() -> None:
     seen = steps[0]
     time.sleep(0.05)
     assert steps[0] == seen
+
+
+def test_watchdog_stops_a_loop_that_only_reads_a_flag_before_the_cpu_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(watchdog, "BLOCKED_SECONDS", 0.5)
+    monkeypatch.setattr(watchdog, "CPU_SECONDS", 3)
+
+    def spin() -> None:
+        started = [False]
+        threading.Thread(target=started.insert, args=(0, True)).start()
+        while not started[0]:
+            pass
+
+    with pytest.raises(ProgramHung, match=r"(?s)a thread on app is in a loop that only reads.* in spin"):
+        run(spin)
+
+
+def test_watchdog_lets_a_loop_compute(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watchdog, "BLOCKED_SECONDS", 0.5)
+
+    def count_down() -> int:
+        left = 10_000_000
+        while left:
+            left -= 1
+        return left
+
+    assert run(count_down) == (0, 0)
+
+
+def test_py_compile_writes_to_the_simulated_disk(tmp_path: Path) -> None:
+    def compile_this_file() -> bytes:
+        py_compile.compile(__file__, str(tmp_path / "compiled.pyc"))
+        return (tmp_path / "compiled.pyc").read_bytes()[:4]
+
+    assert run(compile_this_file)[0] == importlib.util.MAGIC_NUMBER
+    assert not list(tmp_path.iterdir())

@@ -362,3 +362,36 @@ def test_run_that_a_preemption_hangs_is_repeated_without_it() -> None:
     for seed in range(20):
         assert play(program, TestPlan(seed, preempt=Preempt.CALLS)).error is None
     assert Preemptor.unsafe_sites
+
+
+class EarlierWriter(io.BufferedWriter):
+    """A subclass from before the run."""
+
+
+@pytest.mark.usefixtures("impatient")
+@pytest.mark.parametrize("name", ["BufferedWriter", "BufferedRandom", "EarlierWriter"])
+def test_threads_share_a_buffer_that_the_program_has_built(name: str) -> None:
+    class SlowFile(io.FileIO):
+        def write(self, data: Any) -> int:
+            time.sleep(1)
+            return super().write(data)
+
+    def program() -> None:
+        assert isinstance(sys.__stdout__ and sys.__stdout__.buffer, io.BufferedWriter | io.FileIO)
+        with getattr(io, name, EarlierWriter)(SlowFile("log", "w+"), 2) as file:
+            in_threads(*[partial(file.write, b"line")] * 2)
+        assert Path("log").read_bytes() == b"lineline"
+
+    assert play(program).error is None
+    assert EarlierWriter.__bases__ == (io.BufferedWriter,)
+
+
+def test_timeout_names_each_thread_and_the_call_in_which_it_waits() -> None:
+    def program() -> None:
+        with ThreadPoolExecutor(1, "pool") as pool:
+            pool.submit(lambda: pool.submit(int).result()).result()
+
+    assert re.search(
+        r"c1 waits in <lambda> at test_threads.py:\d+ \(thread pool_0, in Future.result\)",
+        str(play(program).error),
+    )
