@@ -278,7 +278,7 @@ STAND_INS: Final[Mapping[str, Any]] = {
         "this kind of descriptor is not simulated",
     ),
     # Files
-    "builtins.open io.open": _by_caller(file_objects.open_file),
+    "builtins.open io.open _io.open": _by_caller(file_objects.open_file),
     "io.open_code _io.open_code": _When(_opens_code_for_a_program, file_objects.open_code),
     "io.FileIO _io.FileIO": _Class(file_objects.FileIO),
     **{f"io.{name} _io.{name}": _Class(kind) for name, kind in buffering.BUFFER_CLASSES.items()},
