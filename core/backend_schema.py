@@ -16,18 +16,18 @@ from .data_format import DATA_FORMAT, check_format
 from .errors import Corruption
 from .machine import Machine
 from .members import Members
+from .mvcc.chunk_map import ChunkMap
 from .mvcc.chunks import (
     GONE_BUCKET,
     INDEX_BUCKET,
     Chunk,
-    ChunkMap,
     Rows,
     decode_gone,
-    decode_index,
+    decode_index_with_sizes,
     position_of,
     position_of_key,
 )
-from .mvcc.record import Record
+from .mvcc.record import Record, share_revisions
 from .raft.types import SnapshotMeta
 
 __all__ = [
@@ -122,25 +122,24 @@ def load_machine(rows: Rows) -> LoadedState:
             load(key, value)
     machine.changes.clear()
     gone = {key: decode_gone(row) for key, row in rows.scan(GONE_BUCKET)}
-    # Chunk key, record count, and the records if some of them may be obsolete.
-    found: list[tuple[bytes, int, Chunk]] = []
+    old: list[Chunk] = []  # with records that may be obsolete
 
     def records() -> Iterator[Record]:
         for key, index in rows.scan(INDEX_BUCKET):
-            chunk = decode_index(index)
-            count, dropped = len(chunk), gone.get(key)
+            chunk, sizes = decode_index_with_sizes(index)
+            dropped = gone.get(key, ())
+            chunks.add(position_of_key(key), len(chunk), sum(sizes), dropped)
             if dropped:
                 chunk = [record for record in chunk if position_of(record) not in dropped]
+            share_revisions(chunk)
             yield from chunk
-            old = not chunk or chunk[0].mod_revision <= meta.compacted
-            found.append((key, count, chunk if old else []))
+            if chunk and chunk[0].mod_revision <= meta.compacted:
+                old.append(chunk)
 
     machine.load_records(meta.revision, meta.compacted, records())
     machine.applied_index, machine.applied_term = meta.index, meta.term
     holds = machine.store.holds
-    for key, count, chunk in found:
-        chunks.add(position_of_key(key), count, sorted(gone.get(key, ())))
-        for record in chunk:
-            if not holds(record.key, record.mod_revision, record.sub):
-                chunks.drop(position_of(record))
+    for chunk in old:
+        chunks.drop(position_of(one) for one in chunk if not holds(one.key, one.mod_revision, one.sub))
+    chunks.purged = meta.compacted
     return LoadedState(machine, chunks, meta)

@@ -15,7 +15,7 @@ from .errors import Rejected
 
 __all__ = ["DATA_FORMAT", "UnsupportedFormat", "check_format"]
 
-DATA_FORMAT: Final = 3
+DATA_FORMAT: Final = 4
 
 
 class UnsupportedFormat(Rejected):

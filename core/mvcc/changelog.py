@@ -60,7 +60,7 @@ class ChangeLog:
         """Rebuild the log of revisions ``first`` to ``newest`` from key histories."""
         changes = cls(first)
         entries: list[Keys] = [()] * (newest + 1 - first)
-        multi_key: dict[int, list[tuple[int, bytes]]] = {}
+        multi_key: dict[int, list[bytes]] = {}
         for key, history in histories.items():
             for record in history:
                 position = record.mod_revision - first
@@ -78,13 +78,16 @@ def _fill_multi_key(
     histories: Iterable[tuple[bytes, History]],
     first: int,
     entries: list[Keys],
-    multi_key: dict[int, list[tuple[int, bytes]]],
+    multi_key: dict[int, list[bytes]],
 ) -> None:
     """Fill in the entries of revisions that changed more than one key."""
     for key, history in histories:
         for record in history:
             rows = multi_key.get(record.mod_revision - first)
             if rows is not None:
-                rows.append((record.sub, key))
+                if record.sub >= len(rows):
+                    rows += [b""] * (record.sub + 1 - len(rows))
+                rows[record.sub] = key
     for position, rows in multi_key.items():
-        entries[position] = tuple(key for _, key in sorted(rows))
+        entries[position] = tuple(filter(None, rows))  # etcd omits tombstones of the compacted revision
+        rows.clear()

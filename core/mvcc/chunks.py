@@ -5,16 +5,14 @@ in ``index`` has the metadata that is loaded at startup. The row in ``key`` has 
 offset table for random access. Both rows are keyed by the position (``mod_revision``, ``sub``) of the chunk's
 first record, so they sort by age.
 
-``ChunkMap`` tracks the chunks and their obsolete records. A chunk in which less than half of the records are
-live is rewritten (merged with its neighbor if both are small) or deleted. Until then, a row in ``gone`` lists
-its compacted records. Without that row, a deleted key would reappear after a restart if the chunk with its
-tombstone were removed before the chunk with its last put.
+A chunk with a few compacted records stays on disk, and a row in ``gone`` lists them (``mvcc.chunk_map``).
+Without that row, a deleted key would reappear after a restart once the chunk with its tombstone is removed.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import pairwise
 from struct import Struct as Layout
 from typing import Protocol, TypeAlias
 
@@ -29,22 +27,25 @@ __all__ = [
     "GONE_BUCKET",
     "INDEX_BUCKET",
     "Chunk",
-    "ChunkMap",
     "RecordPosition",
     "Rows",
+    "Values",
     "chunk_key",
     "data_in",
     "decode_gone",
     "decode_index",
+    "decode_index_with_sizes",
     "encode_data",
     "encode_gone",
     "encode_index",
     "find_all",
+    "fits_in_chunk",
     "missing_value",
     "position_of",
     "position_of_key",
     "split_into_chunks",
     "stored_records",
+    "values_in",
 ]
 
 DATA_BUCKET = "key"
@@ -66,9 +67,11 @@ _SCAN_THRESHOLD = 16  # below this many records per chunk, binary search beats a
 #: A record's position: its revision and sub-revision packed into one integer that sorts by age.
 RecordPosition: TypeAlias = int
 Chunk: TypeAlias = list[Record]
+#: Records in order of age, as three columns of equal length: mod_revision, sub and the encoded value.
+Values: TypeAlias = tuple[Sequence[int], Sequence[int], Sequence[bytes]]
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(list[Record]).decode
+_decode = msgspec.msgpack.Decoder(tuple[list[Record], list[int]]).decode
 
 
 class Rows(Protocol):
@@ -103,6 +106,11 @@ def position_of_key(key: bytes) -> RecordPosition:
     return int(revision) << _SUB_BITS | int(sub)
 
 
+def fits_in_chunk(count: int, size: int) -> bool:
+    """Return whether ``count`` records with ``size`` bytes of encoded values may share a chunk."""
+    return count <= CHUNK_RECORDS and size <= CHUNK_BYTES
+
+
 def split_into_chunks(records: Iterable[Record]) -> Iterator[Chunk]:
     """Split records into chunks. They must be sorted by position and have their values in memory."""
     chunk: Chunk = []
@@ -119,10 +127,9 @@ def split_into_chunks(records: Iterable[Record]) -> Iterator[Chunk]:
 
 
 def encode_index(chunk: Chunk) -> bytes:
-    """Encode a chunk's row in ``index``: the records without their values."""
-    return _encode([
-        (r.key, r.create_revision, r.mod_revision, r.sub, r.version, r.lease) for r in chunk
-    ])  # fmt: skip
+    """Encode a chunk's row in ``index``: the records without their values, and the sizes of the values."""
+    records = [(r.key, r.create_revision, r.mod_revision, r.sub, r.version, r.lease) for r in chunk]
+    return _encode((records, [len(record.data or b"") for record in chunk]))
 
 
 def encode_data(chunk: Chunk) -> bytes:
@@ -145,6 +152,11 @@ def decode_index(row: bytes) -> Chunk:
     Raises:
         Corruption: The row is malformed.
     """
+    return decode_index_with_sizes(row)[0]
+
+
+def decode_index_with_sizes(row: bytes) -> tuple[Chunk, list[int]]:
+    """Like ``decode_index``, but also return the size in bytes of each record's encoded value."""
     try:
         return _decode(row)
     except msgspec.MsgspecError as problem:
@@ -217,6 +229,15 @@ def find_all(row: bytes | memoryview, positions: Sequence[RecordPosition], found
     raise missing_value(position >> _SUB_BITS, position & _SUB_MASK)
 
 
+def values_in(row: bytes | memoryview) -> Values:
+    """Return all records of a row in ``key``."""
+    (count,) = _COUNT.unpack_from(row)
+    base = _COUNT.size + count * _ROW.size
+    revisions, subs, ends, *_ = zip(*_ROW.iter_unpack(row[_COUNT.size : base]), strict=True)
+    body = bytes(row[base:])
+    return revisions, subs, [body[begin:end] for begin, end in pairwise((0, *ends))]
+
+
 def stored_records(rows: Rows) -> Iterator[tuple[Record, bytes]]:
     """Yield every stored record that is not compacted, with its encoded value, oldest first."""
     for key, row in rows.scan(DATA_BUCKET):
@@ -248,128 +269,3 @@ def _records_of(key: bytes, row: bytes, index: bytes | None) -> Iterator[tuple[R
 def missing_value(mod_revision: int, sub: int) -> Corruption:
     """Build the error for a value that is missing from the backend."""
     return Corruption(f"the backend lacks the value of revision {mod_revision}.{sub}")
-
-
-class ChunkMap:
-    """The stored chunks, keyed by the position of their first record, and their obsolete records."""
-
-    def __init__(self) -> None:
-        self._firsts: list[RecordPosition] = []  # sorted
-        self._counts: dict[RecordPosition, int] = {}
-        self._gone: dict[RecordPosition, list[RecordPosition]] = {}  # the obsolete records of each chunk
-        self._unsaved: dict[RecordPosition, None] = {}  # chunks whose ``gone`` row is out of date
-        self._stale: dict[RecordPosition, None] = {}  # chunks to rewrite or delete, oldest first
-
-    def __len__(self) -> int:
-        return len(self._firsts)
-
-    @property
-    def has_stale(self) -> bool:
-        """Whether ``take_stale`` or ``take_gone`` has work to return."""
-        return bool(self._stale or self._unsaved)
-
-    def live_count(self, first: RecordPosition) -> int:
-        """Return the number of live records in a chunk."""
-        return self._counts[first] - len(self._gone.get(first, ()))
-
-    def add(self, first: RecordPosition, count: int, gone: Iterable[RecordPosition] = ()) -> None:
-        """Register a new last chunk of ``count`` records. ``gone`` lists those already stored as obsolete."""
-        assert not self._firsts or self._firsts[-1] < first
-        self._firsts.append(first)
-        self._counts[first] = count
-        found = list(gone)
-        if found:
-            self._gone[first] = found
-            self._mark_if_stale(first)
-
-    def chunk_of(self, position: RecordPosition) -> RecordPosition | None:
-        """Return the chunk that would hold ``position``, or None if it precedes all chunks."""
-        index = bisect_right(self._firsts, position)
-        return self._firsts[index - 1] if index else None
-
-    def run_of(self, positions: Sequence[RecordPosition], begin: int) -> tuple[RecordPosition | None, int]:
-        """Return the chunk of ``positions[begin]`` and the index where its part of the sorted list ends."""
-        index = bisect_right(self._firsts, positions[begin])
-        if index == len(self._firsts):
-            end = len(positions)
-        else:
-            end = bisect_left(positions, self._firsts[index], begin)
-        return (self._firsts[index - 1] if index else None), end
-
-    def drop(self, position: RecordPosition) -> None:
-        """Mark a stored record as obsolete."""
-        first = self.chunk_of(position)
-        if first is not None:
-            self._gone.setdefault(first, []).append(position)
-            self._unsaved[first] = None
-            self._mark_if_stale(first)
-
-    def take_gone(self, runs: Iterable[Iterable[RecordPosition]]) -> list[tuple[str, bytes, bytes | None]]:
-        """Return the ``gone`` rows to change in the commit that rewrites or deletes ``runs``."""
-        rows: list[tuple[str, bytes, bytes | None]] = []
-        for run in runs:
-            for first in run:
-                self._unsaved.pop(first, None)
-                if first in self._gone:
-                    rows.append((GONE_BUCKET, chunk_key(first), None))
-        unsaved, self._unsaved = self._unsaved, {}
-        for first in unsaved:
-            rows.append((GONE_BUCKET, chunk_key(first), encode_gone(self._gone[first])))
-        return rows
-
-    def take_stale(
-        self, limit: int, live_bytes: Callable[[RecordPosition], int]
-    ) -> list[list[RecordPosition]]:
-        """Return runs of chunks to merge or delete, with about ``limit`` chunks to rewrite.
-
-        Args:
-            live_bytes: Returns the size of the encoded values of a chunk's live records.
-        """
-        runs: list[list[RecordPosition]] = []
-        taken: dict[RecordPosition, None] = {}
-        while self._stale and limit > 0:
-            first = next(iter(self._stale))
-            run = self._run_from(first, taken, live_bytes)
-            taken.update(dict.fromkeys(run))
-            for member in run:
-                self._stale.pop(member, None)
-            runs.append(run)
-            if self.live_count(first):
-                limit -= len(run)
-        return runs
-
-    def replace(self, run: list[RecordPosition], count: int) -> None:
-        """Replace a run by one chunk of ``count`` records at its first position, or by none if that is 0."""
-        for first in run[1:] if count else run:
-            del self._firsts[bisect_right(self._firsts, first) - 1]
-            del self._counts[first]
-            self._gone.pop(first, None)
-            self._stale.pop(first, None)
-        if count:
-            self._counts[run[0]] = count
-            self._gone.pop(run[0], None)
-
-    def _run_from(
-        self,
-        first: RecordPosition,
-        taken: Mapping[RecordPosition, None],
-        live_bytes: Callable[[RecordPosition], int],
-    ) -> list[RecordPosition]:
-        run, total, size = [first], self.live_count(first), 0
-        index = bisect_right(self._firsts, first)
-        while total and index < len(self._firsts):
-            total += self.live_count(self._firsts[index])
-            if total > CHUNK_RECORDS // 16 or self._firsts[index] in taken:
-                break
-            # A few large values would make a row that is slow to verify, and rarely fits into free pages.
-            size = (size or live_bytes(first)) + live_bytes(self._firsts[index])
-            if size > CHUNK_BYTES:
-                break
-            run.append(self._firsts[index])
-            index += 1
-        return run
-
-    def _mark_if_stale(self, first: RecordPosition) -> None:
-        live_count = self.live_count(first)
-        if live_count * 2 < self._counts[first] or not live_count:
-            self._stale[first] = None

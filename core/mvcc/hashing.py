@@ -8,20 +8,23 @@ A record at or below the compacted revision counts only if it is the newest of i
 revision. If no key exists at that revision, all records that the compaction kept count. This matches etcd
 3.4, and the result does not depend on the progress of physical compaction.
 
-Hashing visits every record, so it can run in steps (``mvcc.incremental``) while the store changes.
+Hashing visits every record, so it can run in steps (``mvcc.incremental``) while the store changes. Once the
+disk reflects the last compaction, the records up to it are read from the chunks, which are in revision order.
+Until then, and in a store without a backend, they are found by key and sorted, which takes longer.
 """
 
 from __future__ import annotations
 
 from heapq import merge
-from itertools import chain, islice
+from itertools import chain, islice, repeat
 from operator import attrgetter
 from struct import Struct as Layout
 
 import google_crc32c
 
 from ..wire.varint import encode_varint
-from .incremental import PAGE_KEYS, Steps, finish
+from .chunks import RecordPosition, position_of
+from .incremental import PAGE_KEYS, Pace, Steps, finish
 from .pagination import encoded_values_in_pages
 from .record import Record
 from .store import Store
@@ -49,7 +52,12 @@ def hash_in_pages(store: Store, revision: int) -> Steps[int]:
     compacted = store.compacted
     store.pin(compacted)
     try:
-        runs = yield from _kept_by_compaction(store, compacted, revision)
+        runs: list[list[Record]] = []
+        stored = yield from _extend_from_chunks(store, total, compacted, revision)
+        if stored is not None:
+            total = stored
+        elif compacted > 1:
+            runs = yield from _kept_by_compaction(store, compacted, revision)
         later = store.changes(max(compacted, 1) + 1, revision)  # revision 1 is the empty store
         records = chain(merge(*runs, key=_by_position), later)
         while page := list(islice(records, PAGE_KEYS)):
@@ -61,6 +69,34 @@ def hash_in_pages(store: Store, revision: int) -> Steps[int]:
         store.unpin(compacted)
 
 
+def _extend_from_chunks(store: Store, total: int, compacted: int, revision: int) -> Steps[int | None]:
+    """Add the records up to the compaction to the hash. Return None if the chunks cannot provide them."""
+    omitted: set[RecordPosition] = set()
+    scan = store.value_cache.scan
+    chunks = scan(compacted, omitted) if scan is not None and compacted > 1 else None
+    if chunks is None:
+        return None
+    exists = False  # whether any key exists at ``revision``
+    pace = Pace()
+    # Only these keys can have kept records that are tombstones or are not the newest at ``revision``.
+    for key in store.keys_changed(compacted, revision):
+        newest = store.at(key, revision)
+        exists = exists or newest is not None
+        omitted.update(position_of(one) for one in store.records_up_to(key, compacted) if one is not newest)
+        if pace.add():
+            yield
+    for revisions, subs, values in chunks:
+        exists = exists or bool(values)
+        parts = [b""] * (2 * len(values))
+        parts[::2] = map(_POSITION.pack, revisions, repeat(b"_"), subs)
+        parts[1::2] = values
+        data = b"".join(parts)
+        total = google_crc32c.extend(total, data)
+        if pace.add(1 + len(values), len(data)):
+            yield
+    return total if exists else None
+
+
 def _kept_by_compaction(store: Store, compacted: int, revision: int) -> Steps[list[list[Record]]]:
     """Return the hashed records up to the compaction, at most one per key, as pages sorted by age."""
     every: list[list[Record]] = []
@@ -70,7 +106,7 @@ def _kept_by_compaction(store: Store, compacted: int, revision: int) -> Steps[li
     while True:
         keys = store.keys_from(start, None, PAGE_KEYS)
         now = {record.key: record for record in store.of_keys(keys, revision)}
-        page = store.of_keys(keys, compacted) if compacted > 0 else []
+        page = store.of_keys(keys, compacted)
         exists = exists or bool(now)
         page.sort(key=_by_position)
         every.append(page)

@@ -87,6 +87,8 @@ def first_kept(history: History, compacted: int) -> int:
     All records of the compacted revision survive, including tombstones, because a watch may start there. If
     there are none, the newest earlier record survives unless it is a tombstone.
     """
+    if history[-1].mod_revision < compacted:  # the common case needs no search
+        return len(history) - 1 if history[-1].version else len(history)
     index = bisect_right(history, compacted, key=_by_revision) - 1
     if index < 0:
         return 0

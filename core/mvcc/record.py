@@ -11,7 +11,7 @@ are otherwise immutable.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import TypeAlias
 
 import msgspec
@@ -30,6 +30,7 @@ __all__ = [
     "make_tombstone",
     "restore_data",
     "share_key",
+    "share_revisions",
     "value_of",
     "without_value",
 ]
@@ -107,6 +108,18 @@ def restore_data(record: Record, data: bytes) -> None:
 def share_key(record: Record, key: bytes) -> None:
     """Replace the record's key with an equal bytes object, to save memory."""
     force_setattr(record, "key", key)
+
+
+def share_revisions(records: Iterable[Record]) -> None:
+    """Make equal revisions of consecutive decoded records one object, which saves up to 64 bytes each."""
+    revision = 0
+    for record in records:
+        if record.mod_revision == revision:
+            force_setattr(record, "mod_revision", revision)
+        else:
+            revision = record.mod_revision
+        if record.create_revision == revision:
+            force_setattr(record, "create_revision", revision)
 
 
 def value_of(data: bytes) -> bytes:

@@ -66,11 +66,12 @@ class Store:
         "_histories",
         "_keys",
         "_pins",
-        "_purged",
+        "_purge_progress",
         "advancing",
         "compacted",
         "dropped",
         "fresh",
+        "purged",
         "revision",
         "value_cache",
     )
@@ -78,6 +79,8 @@ class Store:
     def __init__(self) -> None:
         self.revision = 1
         self.compacted = -1
+        #: The newest compaction whose obsolete records have all been dropped; -1 if there is none.
+        self.purged = -1
         self.value_cache = ValueCache()
         #: The next revision is partly applied (``advance_in_pages``) and must stay invisible.
         self.advancing = False
@@ -88,7 +91,7 @@ class Store:
         self._changes = ChangeLog()
         self._pins: list[int] = []  # revisions of reads in progress
         #: The progress of ``purge``: its target revision, and the keys done in the oldest remaining revision.
-        self._purged = (-1, 0)
+        self._purge_progress = (-1, 0)
 
     # ---- reading
 
@@ -138,9 +141,24 @@ class Store:
         return len(self._keys)
 
     def holds(self, key: bytes, mod_revision: int, sub: int) -> bool:
-        """Return whether a record is still in its key's history."""
+        """Return whether a record exists and survives ``compacted``, however far ``purge`` has come."""
         history = self._histories.get(key)
-        return history is not None and index_of_record(history, mod_revision, sub) >= 0
+        if history is None:
+            return False
+        newest = history[-1]
+        if newest.mod_revision == mod_revision and newest.sub == sub and newest.version:
+            return True
+        return index_of_record(history, mod_revision, sub) >= first_kept(history, self.compacted)
+
+    def records_up_to(self, key: bytes, revision: int) -> Sequence[Record]:
+        """Return the records in a key's history up to ``revision``, including tombstones, oldest first."""
+        history = self._histories.get(key, ())
+        return history[: bisect_right(history, revision, key=_by_revision)]
+
+    def keys_changed(self, first: int, last: int) -> Iterator[bytes]:
+        """Yield the key of each change in revisions ``first`` (at least 2, and pinned) to ``last``."""
+        for revision in range(first, last + 1):
+            yield from self._changes.keys_at(revision)
 
     def data_of(self, record: Record, *, keep: bool = True) -> bytes:
         """Return a record's encoded value, from memory or from disk.
@@ -383,31 +401,34 @@ class Store:
         Returns:
             True if nothing is left to drop; further calls are harmless. False while a pin blocks it.
         """
-        changes = self._changes
+        changes, histories = self._changes, self._histories
         horizon = min(self.compacted, *self._pins) if self._pins else self.compacted
-        if horizon != self._purged[0]:
-            self._purged = (horizon, 0)
-        seen, index = 0, self._purged[1]
+        if horizon != self._purge_progress[0]:
+            self._purge_progress = (horizon, 0)
+        seen, index = 0, self._purge_progress[1]
         while changes.first <= horizon:
             keys = changes.keys_at(changes.first)
             while index < len(keys) and seen < limit:
-                seen += 1 + self._trim(keys[index], horizon)
-                index += 1
+                history = histories.get(keys[index])
+                dropped = 0
+                if history is not None and (len(history) > 1 or not history[0].version):
+                    dropped = self._trim(keys[index], history, horizon)
+                seen += 1 + dropped
+                if dropped < _TRIM_RECORDS:  # otherwise the key may have more
+                    index += 1
             if index < len(keys) or changes.first == horizon:  # keep the horizon: a watch may start there
                 break
             changes.forget(changes.first)
             index = 0
-        self._purged = (horizon, index)
+        self._purge_progress = (horizon, index)
         if seen >= limit:
             return False
         changes.reclaim()
+        self.purged = horizon
         return horizon == self.compacted
 
-    def _trim(self, key: bytes, horizon: int) -> int:
-        """Drop a bounded number of a key's obsolete records. The change log revisits the key for the rest."""
-        history = self._histories.get(key)
-        if history is None:
-            return 0
+    def _trim(self, key: bytes, history: History, horizon: int) -> int:
+        """Drop a bounded number of a key's obsolete records, and return their number."""
         index = min(first_kept(history, horizon), _TRIM_RECORDS)
         if index:
             self.dropped += history[:index]
@@ -445,7 +466,7 @@ class Store:
             records: Oldest first for each key, as from ``records()``. Compacted records may be included.
         """
         assert not self._histories
-        self.revision, self.compacted = revision, compacted
+        self.revision, self.compacted, self.purged = revision, compacted, compacted
         histories = self._histories
         for record in records:
             key = record.key

@@ -8,14 +8,15 @@ real memory, and compaction removes records from the cache. Without a backend, n
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import TypeAlias
 
 from ..errors import Corruption
+from .chunks import RecordPosition, Values
 from .incremental import FIRST_BATCH, next_batch
 from .record import Record, drop_data, restore_data
 
-__all__ = ["VALUE_CACHE_BYTES", "Fetch", "FetchAll", "ValueCache"]
+__all__ = ["VALUE_CACHE_BYTES", "Fetch", "FetchAll", "Scan", "ValueCache"]
 
 #: The default cache size in bytes of memory. Only persisted values count toward it.
 VALUE_CACHE_BYTES = 16 << 20
@@ -27,6 +28,11 @@ Fetch: TypeAlias = Callable[[int, int], bytes]
 
 #: Reads the encoded values of many records, in order. Records in one chunk share a lookup.
 FetchAll: TypeAlias = Callable[[Sequence[Record]], list[bytes]]
+
+#: Reads, a chunk at a time, the records up to a compacted revision that the compaction kept, except those at
+#: the given positions. Returns None if the disk does not reflect that compaction yet. The caller must keep
+#: the revision pinned; commits may then run between two chunks. It may add positions before the first.
+Scan: TypeAlias = Callable[[int, Collection[RecordPosition]], Iterator[Values] | None]
 
 
 def _no_disk(revision: int, sub: int) -> bytes:
@@ -40,11 +46,12 @@ def _none_on_disk(records: Sequence[Record]) -> list[bytes]:
 class ValueCache:
     """The encoded values of one store's records. ``limit`` bounds the persisted ones, in bytes."""
 
-    __slots__ = ("_bytes", "_records", "fetch", "fetch_all", "limit")
+    __slots__ = ("_bytes", "_records", "fetch", "fetch_all", "limit", "scan")
 
     def __init__(self) -> None:
         self.fetch: Fetch = _no_disk
         self.fetch_all: FetchAll = _none_on_disk
+        self.scan: Scan | None = None  # None without a backend
         self.limit = VALUE_CACHE_BYTES
         self._records: OrderedDict[int, Record] = OrderedDict()  # by ``id``, oldest first
         self._bytes = 0

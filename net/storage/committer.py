@@ -9,8 +9,8 @@ After enough entries the log is truncated, keeping a tail so that slightly laggi
 The order matters: the backend durably records the new log base, then Raft drops the entries, then the WAL
 segments are deleted.
 
-The committer also drives physical compaction, a few records at a time so that requests do not stall. Later
-commits delete the dropped records from disk and rewrite sparse chunks.
+The committer also drives physical compaction, a few records at a time so that requests do not stall. When it
+has dropped them all, later commits delete them from disk and rewrite sparse chunks.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ from tercet.core.backend_schema import (
 )
 from tercet.core.errors import Corruption
 from tercet.core.machine import Machine
+from tercet.core.mvcc.incremental import Steps
 from tercet.core.mvcc.value_cache import VALUE_CACHE_BYTES
 from tercet.core.raft import RaftState
 from tercet.core.raft.membership import meta_of
@@ -176,10 +177,11 @@ class Committer:
     async def defragment(self) -> None:
         """Finish any pending compaction, then return the backend's free space to the file system.
 
-        The member keeps serving, but commits wait. Like ``commit``, this must not be cancelled.
+        The member keeps serving, but commits wait while the file is copied. Like ``commit``, this must not be
+        cancelled.
 
         Raises:
-            OSError: The copy failed, for example on a full disk. The backend is unchanged.
+            OSError: A copy failed, for example on a full disk. The backend has lost nothing and stays usable.
         """
         node = self._node
         assert node is not None
@@ -191,8 +193,33 @@ class Committer:
                 await self._world.clock.sleep(self._limits.purge_seconds)
             else:
                 await trio.lowlevel.checkpoint()
-        await self.commit()  # the dropped records
-        await self.commit()  # the chunks rewritten as a result
+        purged, chunks = node.machine.store.purged, self._chunks
+
+        def is_cleaning() -> bool:
+            """Ignore later compactions and installed snapshots, which could prolong the wait forever."""
+            unfinished = chunks.purged < purged or (chunks.purged == purged and chunks.has_dirty)
+            return unfinished and self._chunks is chunks
+
+        await self._commit_while(is_cleaning)
+        # Repacking may extend the file, and a commit on a full disk stops the member. A copy fails harmlessly
+        # instead, and its success shows that the disk has room for the data twice.
+        await self._copy_backend()
+        async with self._busy:
+            await _run_in_steps(self._chunks.select_for_repacking())
+        if self._chunks.repacking:
+            await self._commit_while(lambda: self._chunks.repacking > 0)
+            await self._copy_backend()
+
+    async def _commit_while(self, condition: Callable[[], bool]) -> None:
+        """Commit without pauses until ``condition`` is false or nothing is left to commit."""
+        assert self._node is not None
+        while condition() and self._is_due(self._node.machine):
+            before = self.meta
+            await self.commit()
+            if self.meta is before or self._node.machine.purging:  # a commit cannot make progress yet
+                await self._world.clock.sleep(COMMIT_SECONDS)
+
+    async def _copy_backend(self) -> None:
         async with self._busy:
             await stall(self._world, self._world.probe.point("committer.defragment.before"))
             await self.backend.defragment()
@@ -287,7 +314,8 @@ class Committer:
         return (
             machine.applied_index != meta.index
             or bool(store.dropped)
-            or self._chunks.has_stale
+            or self._chunks.has_dirty
+            or self._chunks.purged != store.purged
             or meta.installed
         )
 
@@ -296,6 +324,7 @@ class Committer:
         changes = machine.take_rows()
         meta = self._next_meta(machine, state)
         records = ChunkCommit(self.backend, self._chunks, machine.store)
+        await _run_in_steps(records.prepare(clean=not self._compaction.is_midway(machine)))
 
         def rows() -> Iterator[Change]:
             yield from records.rows()
@@ -309,10 +338,10 @@ class Committer:
             await self.backend.commit(rows())
         except OSError as problem:
             raise failure("write", self._path, problem) from problem
+        records.done()
         await stall(self._world, self._world.probe.point("committer.commit.after"))
         self._world.probe.observe("etcd_disk_backend_commit_duration_seconds", clock.monotonic() - started)
         self.meta = meta
-        records.done()
         for first in range(0, len(records.records), _SETTLE_BATCH):
             if first:
                 await trio.lowlevel.checkpoint()
@@ -382,7 +411,7 @@ class Committer:
         cache = self.machine.store.value_cache
         cache.limit = self._limits.value_cache_bytes
         reader = ValueReader(self.backend, self._chunks)
-        cache.fetch, cache.fetch_all = reader.fetch, reader.fetch_all
+        cache.fetch, cache.fetch_all, cache.scan = reader.fetch, reader.fetch_all, reader.scan
 
     def _remove_leftovers(self) -> None:
         """Remove the staging backend of an interrupted transfer and its LMDB lock file."""
@@ -392,6 +421,11 @@ class Committer:
     def _remove(self, path: str) -> None:
         if self._world.disk.exists(path):
             self._world.disk.remove(path)
+
+
+async def _run_in_steps(steps: Steps[None]) -> None:
+    for _ in steps:
+        await trio.lowlevel.checkpoint()
 
 
 _COMPACTION_METRICS = "etcd_debugging_mvcc_db_compaction"
@@ -412,14 +446,24 @@ class CompactionRunner:
         self._world = world
         self._records = records
         self._began: float | None = None  # monotonic time of the first step; None if idle
+        self._revision = -1  # the compacted revision at the first step
         self._dropped = 0
+
+    def is_midway(self, machine: Machine) -> bool:
+        """Return whether a compaction is making progress, so that cleaning chunks now would be repeated.
+
+        Cleaning does not wait for a slow reader or for a second compaction, which could delay it forever.
+        """
+        store = machine.store
+        started = machine.purging and self._began is not None
+        return started and store.compacted == self._revision and not store.compaction_blocked
 
     async def step(self, machine: Machine) -> None:
         """Run one step of ``machine.purge``. Call it only while ``machine.purging``."""
         clock, probe, store = self._world.clock, self._world.probe, machine.store
         started = clock.monotonic()
         if self._began is None:
-            self._began, self._dropped = started, 0
+            self._began, self._revision, self._dropped = started, store.compacted, 0
         before = len(store.dropped)
         machine.purge(self._records)
         now = clock.monotonic()

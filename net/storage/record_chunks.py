@@ -1,40 +1,52 @@
 """Read the store's values from backend chunks, and compute the chunk changes of a commit.
 
 Records are stored in chunks (``core.mvcc.chunks``). A commit writes new chunks for the records added since
-the last one, marks dropped records, and deletes or rewrites a bounded number of sparse chunks.
+the last one, and cleans a bounded number of chunks that have obsolete records (``core.mvcc.chunk_map``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from itertools import compress
 from typing import Final
 
-import msgspec
-
+from tercet.core.mvcc.chunk_map import ChunkMap
 from tercet.core.mvcc.chunks import (
     DATA_BUCKET,
+    GONE_BUCKET,
     INDEX_BUCKET,
     Chunk,
-    ChunkMap,
     RecordPosition,
+    Values,
     chunk_key,
     data_in,
-    decode_index,
+    decode_index_with_sizes,
     encode_data,
+    encode_gone,
     encode_index,
     find_all,
+    fits_in_chunk,
     missing_value,
     position_of,
     split_into_chunks,
+    values_in,
 )
-from tercet.core.mvcc.record import Record
+from tercet.core.mvcc.incremental import PAGE_KEYS, Pace, Steps
+from tercet.core.mvcc.record import Record, restore_data
 from tercet.core.mvcc.store import Store
 
 from ..world import Backend, Change
 
 __all__ = ["ChunkCommit", "ValueReader"]
 
-_REWRITES: Final = 32  # chunks rewritten per commit
+#: The most dirty chunks that one commit reads. Only chunks with several records, so small ones, are read.
+_REWRITES: Final = 256
+#: Deleting this many chunks without reading them counts as one rewrite.
+_DELETES_PER_REWRITE: Final = 16
+#: The approximate bytes on disk of a record besides its encoded value.
+_RECORD_BYTES: Final = 64
+#: A rewritten chunk absorbs its predecessor if this many times their combined contents fit in one chunk.
+_MERGE_FACTOR: Final = 4
 
 
 class ValueReader:
@@ -71,86 +83,163 @@ class ValueReader:
         by_position = dict(zip(positions, found, strict=True))
         return [by_position[position] for position in requested]
 
+    def scan(self, compacted: int, omitted: Collection[RecordPosition]) -> Iterator[Values] | None:
+        """See ``core.mvcc.value_cache.Scan``."""
+        return self._scan(compacted + 1 << 32, omitted) if self._chunks.purged == compacted else None
+
+    def _scan(self, end: RecordPosition, omitted: Collection[RecordPosition]) -> Iterator[Values]:
+        chunks = self._chunks
+        start = chunks.chunk_after(-1)
+        while start is not None and start < end:
+            # A commit since the previous chunk may have moved the records at ``start`` to another chunk.
+            first = chunks.chunk_of(start)
+            following = chunks.chunk_after(start)
+            if first is not None:
+                row = self._backend.borrow(DATA_BUCKET, chunk_key(first))
+                if row is None:
+                    raise missing_value(*_parts(first))
+                revisions, subs, values = values_in(row)
+                gone = set(chunks[first].gone or ())
+                wanted = [
+                    start <= (position := revision << 32 | sub) < end
+                    and position not in gone
+                    and position not in omitted
+                    for revision, sub in zip(revisions, subs, strict=True)
+                ]
+                if not all(wanted):
+                    revisions, subs = list(compress(revisions, wanted)), list(compress(subs, wanted))
+                    values = list(compress(values, wanted))
+                yield revisions, subs, values
+            start = following
+
 
 class ChunkCommit:
-    """The chunk changes of one commit. Construct it in the event loop.
+    """The chunk changes of one commit: run ``prepare``, commit ``rows``, and then call ``done``.
 
-    ``records`` are the new records, which are on disk after the commit.
+    Nothing else may change the backend or the chunk map meanwhile. ``records`` are the new records that are
+    not obsolete. Their values may be evicted after the commit.
     """
 
     def __init__(self, backend: Backend, chunks: ChunkMap, store: Store) -> None:
+        self._backend = backend
         self._chunks = chunks
-        self._added: list[tuple[RecordPosition, int]] = []
-        self.records, dropped = store.take_fresh()
-        first_new = position_of(self.records[0]) if self.records else None
-        late: dict[RecordPosition, None] = {}  # dropped before they were written
-        for record in dropped:
-            position = position_of(record)
-            if first_new is not None and position >= first_new:
-                late[position] = None
+        self._purged = store.purged
+        fresh, self._dropped = store.take_fresh()
+        self._fresh = self.records = fresh
+        # Records that were dropped before their first commit are written too. One of them may be the
+        # tombstone that hides a put in a chunk that this commit does not clean.
+        self._late: list[RecordPosition] = []
+        self._runs: list[list[Record]] = []  # the live records of consecutive removed chunks
+        self._run_end: RecordPosition | None = None  # the last chunk of the last run
+        self._removed: list[RecordPosition] = []
+        self._gone_rows: dict[RecordPosition, bytes | None] = {}  # None deletes the row
+        self._added: list[tuple[RecordPosition, int, int]] = []
+
+    def prepare(self, *, clean: bool = True) -> Steps[None]:
+        """Enter the dropped records in the chunk map and, if ``clean``, clean the oldest dirty chunks.
+
+        Raises:
+            Corruption: A chunk is missing or malformed.
+        """
+        yield from self._enter_dropped()
+        budget, pace = _REWRITES * _DELETES_PER_REWRITE, Pace()
+        while clean and budget > 0 and self._chunks.has_dirty:
+            first = self._chunks.take_dirty()
+            info = self._chunks[first]
+            if info.live_count:
+                self._clean(first)
+                budget -= _DELETES_PER_REWRITE
             else:
-                chunks.drop(position)
-        if late:
-            self.records = [record for record in self.records if position_of(record) not in late]
-        self._replaced: list[tuple[list[RecordPosition], int]] = []
-        self._rows: list[Change] = []
-
-        def live_bytes(position: RecordPosition) -> int:
-            return sum(
-                len(record.data or b"") for record in _live_records([position], backend, chunks, store)
-            )
-
-        for run in chunks.take_stale(_REWRITES, live_bytes):
-            self._rewrite(run, list(_live_records(run, backend, chunks, store)))
-        self._rows += chunks.take_gone([run for run, _ in self._replaced])
+                self._remove(first, [])
+                budget -= 1
+            if pace.add(info.count if info.live_count else 1):
+                yield
 
     def rows(self) -> Iterator[Change]:
         """Yield the backend changes. Called once, from the commit thread."""
-        for chunk in split_into_chunks(self.records):
-            position = position_of(chunk[0])
-            self._added.append((position, len(chunk)))
-            yield from _rows_of(position, chunk)
-        yield from self._rows
+        for first in self._removed:  # before the new chunks, which may have the same keys
+            key = chunk_key(first)
+            yield INDEX_BUCKET, key, None
+            yield DATA_BUCKET, key, None
+        for first, row in self._gone_rows.items():
+            yield GONE_BUCKET, chunk_key(first), row
+        for records in (*self._runs, self._fresh):
+            for chunk in split_into_chunks(records):
+                first = position_of(chunk[0])
+                self._added.append((first, len(chunk), sum([len(one.data or b"") for one in chunk])))
+                key = chunk_key(first)
+                yield INDEX_BUCKET, key, encode_index(chunk)
+                yield DATA_BUCKET, key, encode_data(chunk)
 
     def done(self) -> None:
-        """Update the chunk map after a successful commit."""
-        for run, count in self._replaced:
-            self._chunks.replace(run, count)
-        for position, count in self._added:
-            self._chunks.add(position, count)
+        """Update the chunk map after a successful commit, before anything reads a value."""
+        for first in self._removed:
+            self._chunks.remove(first)
+        for first, count, size in self._added:
+            self._chunks.add(first, count, size)
+        self._chunks.drop(self._late)
+        self._chunks.purged = self._purged
 
-    def _rewrite(self, run: list[RecordPosition], records: Chunk) -> None:
-        """Replace a run of chunks with one chunk of its live records."""
-        for position in run[1:] if records else run:
-            key = chunk_key(position)
-            self._rows += ((INDEX_BUCKET, key, None), (DATA_BUCKET, key, None))
-        if records:
-            self._rows += _rows_of(run[0], records)
-        self._replaced.append((run, len(records)))
+    def _enter_dropped(self) -> Steps[None]:
+        first_new = position_of(self._fresh[0]) if self._fresh else None
+        for begin in range(0, len(self._dropped), PAGE_KEYS):
+            if begin:
+                yield
+            positions = [one.mod_revision << 32 | one.sub for one in self._dropped[begin : begin + PAGE_KEYS]]
+            if first_new is not None and max(positions) >= first_new:
+                self._late += [position for position in positions if position >= first_new]
+                positions = [position for position in positions if position < first_new]
+            self._chunks.drop(positions)
+        if self._late:
+            late = set(self._late)
+            self.records = [record for record in self._fresh if position_of(record) not in late]
+
+    def _clean(self, first: RecordPosition) -> None:
+        """Rewrite a chunk that is less than half live or awaits repacking; else list its obsolete records."""
+        info = self._chunks[first]
+        live, size = self._live_records(first)
+        if not info.repack and 2 * _stored_bytes(len(live), size) >= _stored_bytes(info.count, info.size):
+            self._gone_rows[first] = encode_gone(sorted(info.gone or ()))
+            return
+        previous = self._chunks.chunk_of(first - 1)
+        if previous is not None and previous != self._run_end:
+            other = self._chunks[previous]
+            if fits_in_chunk((other.count + len(live)) * _MERGE_FACTOR, (other.size + size) * _MERGE_FACTOR):
+                self._remove(previous, self._live_records(previous)[0])
+        self._remove(first, live)
+
+    def _live_records(self, first: RecordPosition) -> tuple[Chunk, int]:
+        """Return a chunk's live records without their values, and the size of those values."""
+        index = self._backend.get(INDEX_BUCKET, chunk_key(first))
+        if index is None:
+            raise missing_value(*_parts(first))
+        records, sizes = decode_index_with_sizes(index)
+        gone = set(self._chunks[first].gone or ())
+        is_live = [one.mod_revision << 32 | one.sub not in gone for one in records]
+        return list(compress(records, is_live)), sum(compress(sizes, is_live))
+
+    def _remove(self, first: RecordPosition, live: Chunk) -> None:
+        """Delete a chunk, and pack its ``live`` records with those of its predecessors that are deleted."""
+        if self._run_end is None or self._chunks.chunk_of(first - 1) != self._run_end:
+            self._runs.append([])
+        self._run_end = first
+        self._removed.append(first)
+        if self._chunks[first].gone:
+            self._gone_rows[first] = None
+        if not live:
+            return
+        row = self._backend.borrow(DATA_BUCKET, chunk_key(first))
+        if row is None:
+            raise missing_value(*_parts(first))
+        values: list[bytes] = []
+        find_all(row, [one.mod_revision << 32 | one.sub for one in live], values)
+        for record, data in zip(live, values, strict=True):
+            restore_data(record, data)
+        self._runs[-1] += live
 
 
-def _rows_of(position: RecordPosition, chunk: Chunk) -> tuple[Change, Change]:
-    key = chunk_key(position)
-    return (INDEX_BUCKET, key, encode_index(chunk)), (DATA_BUCKET, key, encode_data(chunk))
-
-
-def _live_records(
-    run: Iterable[RecordPosition], backend: Backend, chunks: ChunkMap, store: Store
-) -> Iterator[Record]:
-    """Yield the live records of a run of chunks, with their values."""
-    for position in run:
-        if not chunks.live_count(position):
-            continue
-        key = chunk_key(position)
-        index, data = backend.get(INDEX_BUCKET, key), backend.borrow(DATA_BUCKET, key)
-        if index is None or data is None:
-            raise missing_value(*_parts(position))
-        wanted = [r for r in decode_index(index) if store.holds(r.key, r.mod_revision, r.sub)]
-        encoded: list[bytes] = []
-        if wanted:
-            find_all(data, [position_of(record) for record in wanted], encoded)
-        for record, form in zip(wanted, encoded, strict=True):
-            yield msgspec.structs.replace(record, data=form)
+def _stored_bytes(count: int, size: int) -> int:
+    return size + count * _RECORD_BYTES
 
 
 def _parts(position: RecordPosition) -> tuple[int, int]:

@@ -8,7 +8,7 @@ from google.protobuf.message import Message
 from tercet.core.backend_schema import META_BUCKET, META_KEY, Meta, decode_meta, encode_meta, load_machine
 from tercet.core.errors import Corruption
 from tercet.core.machine import Command, Machine, encode_command
-from tercet.core.mvcc.chunks import GONE_BUCKET, RecordPosition, decode_gone, encode_gone, position_of
+from tercet.core.mvcc.chunks import GONE_BUCKET, RecordPosition, chunk_key, encode_gone, position_of
 from tercet.core.mvcc.record import Record
 from tercet.core.raft.types import Entry, SnapshotMeta
 from tercet.core.wire.proto import rpc_pb2 as rpc
@@ -71,17 +71,18 @@ def test_load_drops_compacted_records_and_marks_them_gone(compacted: int, size: 
     assert (loaded.machine.applied_index, loaded.machine.applied_term) == (13, 1)
     assert positions(by_age(loaded.machine)) == kept
     gone: list[RecordPosition] = []
-    for bucket, key, row in loaded.chunks.take_gone([]):
-        assert bucket == GONE_BUCKET and row is not None
-        gone += decode_gone(row)
-        memory.rows[bucket, key] = row
+    while loaded.chunks.has_dirty:
+        first = loaded.chunks.take_dirty()
+        obsolete = loaded.chunks[first].gone or []
+        gone += obsolete
+        memory.rows[GONE_BUCKET, chunk_key(first)] = encode_gone(obsolete)
     assert sorted(gone + kept) == positions(records)
     for begin in range(0, len(records), size):
         chunk = positions(records[begin : begin + size])
-        assert loaded.chunks.live_count(chunk[0]) == len([place for place in chunk if place in kept])
+        assert loaded.chunks[chunk[0]].live_count == len([place for place in chunk if place in kept])
     again = load_machine(memory)
     assert positions(by_age(again.machine)) == kept
-    assert again.chunks.take_gone([]) == [], "the gone rows are up to date"
+    assert not again.chunks.has_dirty, "the gone rows are up to date"
 
 
 def test_compacted_deleted_key_does_not_reappear_on_load() -> None:

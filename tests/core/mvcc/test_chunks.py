@@ -1,4 +1,4 @@
-"""On-disk chunks: their rows, corruption detection, and the selection of chunks to rewrite."""
+"""On-disk chunks: their rows and corruption detection."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from tercet.core.mvcc.chunks import (
     GONE_BUCKET,
     INDEX_BUCKET,
     Chunk,
-    ChunkMap,
     RecordPosition,
     chunk_key,
     data_in,
@@ -171,130 +170,3 @@ def test_gone_positions_round_trip(positions: set[RecordPosition]) -> None:
 def test_gone_row_of_the_wrong_length_is_corruption() -> None:
     with pytest.raises(Corruption, match="dropped records has 13 bytes"):
         decode_gone(bytes(13))
-
-
-def at(revision: int) -> RecordPosition:
-    return position_of(record(revision))
-
-
-def mapped(*counts: int) -> ChunkMap:
-    """Return chunks with these record counts, starting at revisions 100, 200 and so on."""
-    found = ChunkMap()
-    for number, count in enumerate(counts, 1):
-        found.add(at(100 * number), count)
-    return found
-
-
-def one_byte(_: RecordPosition) -> int:
-    return 1
-
-
-def test_record_belongs_to_the_last_chunk_that_starts_before_it() -> None:
-    chunk_map = mapped(50, 50, 50)
-    positions = [at(revision) for revision in (99, 100, 149, 199, 200, 250, 300, 999)]
-    of = [None, at(100), at(100), at(100), at(200), at(200), at(300), at(300)]
-    assert [chunk_map.chunk_of(place) for place in positions] == of
-    runs = [chunk_map.run_of(positions, begin) for begin in range(len(positions))]
-    assert runs == list(zip(of, (1, 4, 4, 4, 6, 6, 8, 8), strict=True))
-    assert ChunkMap().chunk_of(at(1)) is None
-    assert ChunkMap().run_of([at(1), at(2)], 0) == (None, 2)
-
-
-def test_chunk_is_stale_when_less_than_half_is_live() -> None:
-    chunk_map = mapped(4, 4)
-    for revision in (200, 201):
-        chunk_map.drop(at(revision))
-    assert (chunk_map.live_count(at(100)), chunk_map.live_count(at(200))) == (4, 2)
-    assert chunk_map.take_stale(9, one_byte) == []
-    chunk_map.drop(at(203))
-    assert chunk_map.has_stale
-    assert chunk_map.take_stale(9, one_byte) == [[at(200)]]
-    assert chunk_map.take_stale(9, one_byte) == [], "a stale chunk is returned only once"
-    chunk_map.drop(at(99))  # belongs to no chunk
-    assert chunk_map.live_count(at(100)) == 4
-
-
-def test_gone_rows_are_written_once_and_not_for_rewritten_chunks() -> None:
-    chunk_map = mapped(4, 4, 4)
-    assert not chunk_map.has_stale
-    for revision in (100, 200, 201, 202, 300):
-        chunk_map.drop(at(revision))
-    assert chunk_map.has_stale
-    runs = chunk_map.take_stale(9, one_byte)
-    assert runs == [[at(200), at(300)]]
-    assert chunk_map.take_gone(runs) == [
-        (GONE_BUCKET, chunk_key(at(200)), None),
-        (GONE_BUCKET, chunk_key(at(300)), None),
-        (GONE_BUCKET, chunk_key(at(100)), encode_gone([at(100)])),
-    ]
-    chunk_map.replace(runs[0], 4)
-    assert not chunk_map.has_stale
-    assert chunk_map.take_gone([]) == []
-    assert (len(chunk_map), chunk_map.live_count(at(200)), chunk_map.chunk_of(at(300))) == (2, 4, at(200))
-    chunk_map.drop(at(101))
-    assert chunk_map.take_gone([[at(200)]]) == [
-        (GONE_BUCKET, chunk_key(at(100)), encode_gone([at(100), at(101)]))
-    ]
-
-
-def test_stored_gone_rows_are_not_written_again() -> None:
-    chunk_map = ChunkMap()
-    chunk_map.add(at(100), 4, [at(100)])
-    chunk_map.add(at(200), 4, [at(200), at(201), at(202)])
-    assert (chunk_map.live_count(at(100)), chunk_map.live_count(at(200))) == (3, 1)
-    assert chunk_map.take_gone([]) == []
-    assert chunk_map.has_stale
-    assert chunk_map.take_stale(1, one_byte) == [[at(200)]]
-    assert not chunk_map.has_stale
-    chunk_map.drop(at(101))
-    assert chunk_map.has_stale, "the gone row is out of date"
-
-
-def test_small_neighbors_merge_and_empty_chunks_are_deleted_alone() -> None:
-    small = CHUNK_RECORDS // 16
-    for count, run in ((small - 1, 2), (small, 1)):
-        chunk_map = mapped(4, count, 400)
-        for revision in (100, 101, 102):
-            chunk_map.drop(at(revision))
-        assert chunk_map.take_stale(9, one_byte) == [[at(100), at(200)][:run]]
-    chunk_map = mapped(1, 1, 1)
-    chunk_map.drop(at(100))
-    assert chunk_map.take_stale(1, one_byte) == [[at(100)]]
-    chunk_map.replace([at(100)], 0)
-    assert (len(chunk_map), chunk_map.chunk_of(at(150)), chunk_map.live_count(at(200))) == (2, None, 1)
-
-
-def test_runs_are_disjoint_and_the_limit_excludes_empty_chunks() -> None:
-    chunk_map = mapped(*[4] * 6)
-    for number in (4, 1):  # the fourth becomes stale before the first
-        for revision in range(3):
-            chunk_map.drop(at(100 * number + revision))
-    assert chunk_map.take_stale(99, one_byte) == [[at(400), at(500), at(600)], [at(100), at(200), at(300)]]
-    chunk_map = mapped(*[400] * 6)
-    for number in range(1, 7):
-        for revision in range(400 if number in (1, 3) else 399):
-            chunk_map.drop(at(100 * number) + revision)
-    assert chunk_map.take_stale(2, one_byte) == [[at(100)], [at(200), at(300), at(400), at(500), at(600)]]
-    chunk_map = mapped(*[400] * 6)
-    for number in (2, 4, 6):
-        for revision in range(400 if number == 4 else 399):
-            chunk_map.drop(at(100 * number) + revision)
-    assert chunk_map.take_stale(1, one_byte) == [[at(200)]]
-    assert chunk_map.take_stale(0, one_byte) == []
-    assert chunk_map.take_stale(1, one_byte) == [[at(400)], [at(600)]]
-    chunk_map = mapped(*[40] * 5)
-    for number in (1, 2, 3):
-        for revision in range(39):
-            chunk_map.drop(at(100 * number) + revision)
-    assert chunk_map.take_stale(1, one_byte) == [[at(100), at(200), at(300)]]
-
-
-@pytest.mark.parametrize(
-    ("first_bytes", "merged"), [(CHUNK_BYTES - 2, 3), (CHUNK_BYTES - 1, 2), (CHUNK_BYTES, 1)]
-)
-def test_merged_run_stays_within_the_byte_limit(first_bytes: int, merged: int) -> None:
-    chunk_map = mapped(3, 1, 1)
-    for revision in (100, 101):
-        chunk_map.drop(at(revision))
-    runs = chunk_map.take_stale(9, lambda first: first_bytes if first == at(100) else 1)
-    assert runs == [[at(100), at(200), at(300)][:merged]]

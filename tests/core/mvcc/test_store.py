@@ -365,3 +365,20 @@ def test_compacted_records_leave_the_value_cache() -> None:
         store.value_cache.limit = 3000  # two values
         store.mark_persisted(store.take_fresh()[0])
     assert [record.data is not None for record in store.records()] == [True, True]
+
+
+def test_holds_does_not_depend_on_the_progress_of_purge() -> None:
+    """A snapshot that kept a put before the purge and skipped its tombstone after it would revive the key."""
+    store = Store()
+    put = make_record(b"a", 2, 2, 0, 1, b"v", 0)
+    store.advance((Event(put, None),))
+    store.advance((Event(make_tombstone(b"a", 3, 0), put),))
+    store.advance((Event(make_record(b"b", 4, 4, 0, 1, b"v", 0), None),))
+    store.compact(4)
+    for _ in range(2):
+        assert (store.holds(b"a", 2, 0), store.holds(b"a", 3, 0), store.holds(b"b", 4, 0)) == (
+            False,
+            False,
+            True,
+        )
+        assert store.purge(100)

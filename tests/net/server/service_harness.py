@@ -17,6 +17,7 @@ from tercet.core.backend_schema import META_BUCKET, META_KEY, Meta, encode_meta,
 from tercet.core.machine import Alarm, ApplyResult, Command, Machine, encode_command
 from tercet.core.members import MemberCommand, MemberView, conf_change
 from tercet.core.mvcc.chunks import missing_value
+from tercet.core.mvcc.incremental import finish
 from tercet.core.mvcc.store import Store
 from tercet.core.raft.types import Entry, EntryKind, Role, SnapshotMeta, SoftState, encode_conf_change
 from tercet.core.rpc_errors import RpcError
@@ -189,6 +190,7 @@ class FakeCommitter:
             if index != self.meta.index:
                 meta = Meta(index, term, store.revision, store.compacted, SnapshotMeta(index, term, ()))
                 records = ChunkCommit(self.backend, chunks, store)
+                finish(records.prepare())
                 rows = [*records.rows(), *machine.take_rows(), (META_BUCKET, META_KEY, encode_meta(meta))]
                 await self.backend.commit(rows)
                 records.done()

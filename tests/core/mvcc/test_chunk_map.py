@@ -1,0 +1,55 @@
+"""The directory of chunks, compared with a sorted list."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from tercet.core.mvcc import chunk_map
+from tercet.core.mvcc.chunk_map import ChunkMap
+from tercet.core.mvcc.chunks import CHUNK_BYTES
+from tercet.core.mvcc.incremental import finish
+
+
+@given(st.lists(st.integers(1, 20), max_size=60))
+def test_lookups_match_a_sorted_list_while_chunks_are_added_and_removed(toggled: list[int]) -> None:
+    chunks, model = ChunkMap(), set[int]()
+    with patch.object(chunk_map, "_BLOCK_CHUNKS", 3):
+        for first in toggled:
+            if first in model:
+                chunks.remove(first)
+            else:
+                chunks.add(first, 1, 1)
+            model ^= {first}
+            assert len(chunks) == len(model)
+            assert all(len(block) <= 3 for block in chunks._blocks)
+    positions = list(range(22))
+    for position in positions:
+        holder = max((first for first in model if first <= position), default=None)
+        following = min((first for first in model if first > position), default=None)
+        assert (chunks.chunk_of(position), chunks.chunk_after(position)) == (holder, following)
+        assert chunks.run_of(positions, position) == (holder, following or len(positions))
+
+
+def test_dirty_chunks_are_taken_once_and_oldest_first() -> None:
+    chunks = ChunkMap()
+    for first in (10, 20, 30):
+        chunks.add(first, 4, 4, [first + 3])
+    assert not chunks.has_dirty, "these obsolete records are already listed on disk"
+    chunks.drop([31, 11, 30, 9])  # 9 belongs to no chunk
+    assert [chunks[first].live_count for first in (10, 20, 30)] == [2, 3, 1]
+    assert (chunks.take_dirty(), chunks.take_dirty(), chunks.has_dirty) == (10, 30, False)
+
+
+def test_repacking_selects_chunks_with_obsolete_records_and_small_neighbors() -> None:
+    chunks = ChunkMap()
+    for first, size in ((10, CHUNK_BYTES), (20, 1), (30, 1), (40, CHUNK_BYTES), (50, 1)):
+        chunks.add(first, 2, size)
+    chunks.add(60, 2, CHUNK_BYTES, [61])
+    finish(chunks.select_for_repacking())
+    for first in (20, 30, 60):
+        assert chunks.repacking and chunks.take_dirty() == first
+        chunks.remove(first)
+    assert (chunks.repacking, chunks.has_dirty) == (0, False)
