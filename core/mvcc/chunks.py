@@ -233,7 +233,7 @@ def values_in(row: bytes | memoryview) -> Values:
     """Return all records of a row in ``key``."""
     (count,) = _COUNT.unpack_from(row)
     base = _COUNT.size + count * _ROW.size
-    revisions, subs, ends, *_ = zip(*_ROW.iter_unpack(row[_COUNT.size : base]), strict=True)
+    revisions, subs, *_, ends = zip(*_ROW.iter_unpack(row[_COUNT.size : base]), strict=True)
     body = bytes(row[base:])
     return revisions, subs, [body[begin:end] for begin, end in pairwise((0, *ends))]
 
