@@ -273,6 +273,9 @@ class Backend(Protocol):
     def borrow(self, bucket: str, key: bytes) -> bytes | memoryview | None:
         """Like ``get``, but zero-copy. The result is valid until the next checkpoint or commit."""
 
+    def borrow_unverified(self, bucket: str, key: bytes) -> bytes | memoryview | None:
+        """Like ``borrow``, but skip the row's checksum. The caller must verify the part that it uses."""
+
     def scan(
         self, bucket: str, start: bytes = b"", end: bytes | None = None, limit: int = 0
     ) -> Iterator[tuple[bytes, bytes]]:

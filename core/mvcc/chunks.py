@@ -14,8 +14,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from struct import Struct as Layout
+from struct import error as LayoutError
 from typing import Protocol, TypeAlias
 
+import google_crc32c
 import msgspec
 
 from ..errors import Corruption
@@ -59,10 +61,14 @@ CHUNK_RECORDS = 512
 
 _KEY = Layout(">QI")
 _COUNT = Layout(">I")
-_ROW = Layout(">QII")  # mod_revision, sub, end offset of the encoded value
+_ROW = Layout(">QIII")  # mod_revision, sub, the checksum and the end offset of the encoded value
+_SPAN = Layout(">I12xII")  # the end offset of the previous ``_ROW``, then the checksum and the end offset
+#: A value's checksum starts from ``mod_revision + sub * _SUB_FACTOR``. Otherwise a damaged position in the
+#: table could select the intact value of another record.
+_SUB_FACTOR = 0x9E3779B1
 _SUB_BITS = 32
 _SUB_MASK = (1 << _SUB_BITS) - 1
-_SCAN_THRESHOLD = 16  # below this many records per chunk, binary search beats a scan
+_SCAN_THRESHOLD = 16  # below this many records per chunk, a search for each beats a scan
 
 #: A record's position: its revision and sub-revision packed into one integer that sorts by age.
 RecordPosition: TypeAlias = int
@@ -133,7 +139,7 @@ def encode_index(chunk: Chunk) -> bytes:
 
 
 def encode_data(chunk: Chunk) -> bytes:
-    """Encode a chunk's row in ``key``: the count, the offset table and the encoded values."""
+    """Encode a chunk's row in ``key``: the count, the checksums and offsets, and the encoded values."""
     table = [_COUNT.pack(len(chunk))]
     parts: list[bytes] = []
     end = 0
@@ -141,7 +147,9 @@ def encode_data(chunk: Chunk) -> bytes:
         data = record.data
         assert data is not None, position_of(record)
         end += len(data)
-        table.append(_ROW.pack(record.mod_revision, record.sub, end))
+        revision, sub = record.mod_revision, record.sub
+        checksum = google_crc32c.extend((revision + sub * _SUB_FACTOR) & _SUB_MASK, data)
+        table.append(_ROW.pack(revision, sub, checksum, end))
         parts.append(data)
     return b"".join(table + parts)
 
@@ -180,29 +188,35 @@ def decode_gone(row: bytes) -> frozenset[RecordPosition]:
 
 
 def data_in(row: bytes | memoryview, mod_revision: int, sub: int) -> bytes | None:
-    """Return one record's encoded value from a row in ``key``, or None if the row lacks it."""
-    (count,) = _COUNT.unpack_from(row)
-    low, high = 0, count
-    guess = mod_revision - _ROW.unpack_from(row, _COUNT.size)[0]  # most revisions have one record
-    wanted = (mod_revision, sub)
-    while low < high:
-        middle = guess if low <= guess < high else (low + high) // 2
-        guess = -1
-        revision, found_sub, end = _ROW.unpack_from(row, _COUNT.size + middle * _ROW.size)
-        found = (revision, found_sub)
-        if found == wanted:
-            begin = _ROW.unpack_from(row, _COUNT.size + (middle - 1) * _ROW.size)[2] if middle else 0
-            base = _COUNT.size + count * _ROW.size
-            return bytes(row[base + begin : base + end])
-        if found < wanted:
-            low = middle + 1
-        else:
-            high = middle
-    return None
+    """Return one record's encoded value from a row in ``key``, verified with the record's own checksum.
+
+    The row itself need not be verified, so the cost does not depend on the size of the other values.
+
+    Returns:
+        None if the row lacks the record, or if the record or the table is damaged.
+    """
+    wanted = _KEY.pack(mod_revision, sub)
+    try:
+        base = _COUNT.size + _COUNT.unpack_from(row)[0] * _ROW.size
+    except LayoutError:
+        return None
+    table = bytes(row[:base])
+    offset = table.find(wanted)
+    while offset >= 0 and offset % _ROW.size != _COUNT.size:  # the bytes matched across two fields
+        offset = table.find(wanted, offset + 1)
+    if offset < 0 or len(table) < base:
+        return None
+    begin, checksum, end = _SPAN.unpack_from(table, offset - _COUNT.size)
+    if offset == _COUNT.size:  # the count precedes the first entry
+        begin = 0
+    data = bytes(row[base + begin : base + end])
+    if google_crc32c.extend((mod_revision + sub * _SUB_FACTOR) & _SUB_MASK, data) != checksum:
+        return None
+    return data
 
 
 def find_all(row: bytes | memoryview, positions: Sequence[RecordPosition], found: list[bytes]) -> None:
-    """Append to ``found`` the encoded values at the sorted ``positions`` of a row in ``key``.
+    """Append to ``found`` the encoded values at the sorted ``positions`` of a verified row in ``key``.
 
     Raises:
         Corruption: A value is missing.
@@ -218,7 +232,7 @@ def find_all(row: bytes | memoryview, positions: Sequence[RecordPosition], found
     base = begin = _COUNT.size + count * _ROW.size
     wanted = iter(positions)
     position = next(wanted)
-    for revision, sub, end in _ROW.iter_unpack(row[_COUNT.size : base]):
+    for revision, sub, _, end in _ROW.iter_unpack(row[_COUNT.size : base]):
         end += base
         if revision << _SUB_BITS | sub == position:
             found.append(bytes(row[begin:end]))
@@ -233,7 +247,7 @@ def values_in(row: bytes | memoryview) -> Values:
     """Return all records of a row in ``key``."""
     (count,) = _COUNT.unpack_from(row)
     base = _COUNT.size + count * _ROW.size
-    revisions, subs, *_, ends = zip(*_ROW.iter_unpack(row[_COUNT.size : base]), strict=True)
+    revisions, subs, _, ends = zip(*_ROW.iter_unpack(row[_COUNT.size : base]), strict=True)
     body = bytes(row[base:])
     return revisions, subs, [body[begin:end] for begin, end in pairwise((0, *ends))]
 
@@ -259,7 +273,7 @@ def _records_of(key: bytes, row: bytes, index: bytes | None) -> Iterator[tuple[R
     if count != len(chunk) or base > len(row):
         raise missing_value(*_KEY.unpack(key))
     table = _ROW.iter_unpack(row[_COUNT.size : base])
-    for record, (revision, sub, end) in zip(chunk, table, strict=True):
+    for record, (revision, sub, _, end) in zip(chunk, table, strict=True):
         if record.mod_revision != revision or record.sub != sub:
             raise missing_value(revision, sub)
         yield record, row[begin : base + end]

@@ -158,6 +158,15 @@ class _View:
                 raise
         return None if found is None or self._environment is None else self._environment.value(full, found)
 
+    def borrow_unverified(self, bucket: str, key: bytes) -> memoryview | None:
+        self._check()
+        try:
+            found: memoryview | None = self._transaction.get(_full_key(bucket, key))
+        except lmdb.Error:
+            with _translated(self._path):
+                raise
+        return None if found is None else found[CHECKSUM_BYTES:]
+
     def get(self, bucket: str, key: bytes) -> bytes | None:
         found = self.borrow(bucket, key)
         return None if found is None else bytes(found)
@@ -241,6 +250,9 @@ class RealBackend:
 
     def borrow(self, bucket: str, key: bytes) -> memoryview | None:
         return self._current.borrow(bucket, key)
+
+    def borrow_unverified(self, bucket: str, key: bytes) -> memoryview | None:
+        return self._current.borrow_unverified(bucket, key)
 
     def scan(
         self, bucket: str, start: bytes = b"", end: bytes | None = None, limit: int = 0

@@ -47,6 +47,8 @@ _DELETES_PER_REWRITE: Final = 16
 _RECORD_BYTES: Final = 64
 #: A rewritten chunk absorbs its predecessor if this many times their combined contents fit in one chunk.
 _MERGE_FACTOR: Final = 4
+#: Fewer records of one chunk are verified and read one at a time.
+_SHARED_RECORDS: Final = 8
 
 
 class ValueReader:
@@ -59,9 +61,13 @@ class ValueReader:
     def fetch(self, mod_revision: int, sub: int) -> bytes:
         """See ``core.mvcc.value_cache.Fetch``."""
         first = self._chunks.chunk_of(mod_revision << 32 | sub)
-        row = None if first is None else self._backend.borrow(DATA_BUCKET, chunk_key(first))
+        if first is None:
+            raise missing_value(mod_revision, sub)
+        key = chunk_key(first)
+        row = self._backend.borrow_unverified(DATA_BUCKET, key)
         data = None if row is None else data_in(row, mod_revision, sub)
         if data is None:
+            self._backend.borrow(DATA_BUCKET, key)  # if the row is damaged, this error names the file
             raise missing_value(mod_revision, sub)
         return data
 
@@ -69,6 +75,8 @@ class ValueReader:
         """See ``core.mvcc.value_cache.FetchAll``."""
         requested = [record.mod_revision << 32 | record.sub for record in records]
         positions = sorted(requested)
+        if not self._share_chunks(positions):
+            return [self.fetch(record.mod_revision, record.sub) for record in records]
         found: list[bytes] = []
         begin = 0
         while begin < len(positions):
@@ -111,6 +119,13 @@ class ValueReader:
                     values = list(compress(values, wanted))
                 yield revisions, subs, values
             start = following
+
+    def _share_chunks(self, positions: Sequence[RecordPosition]) -> bool:
+        """Estimate from the middle of sorted positions whether it pays to verify and scan whole chunks."""
+        if len(positions) < _SHARED_RECORDS:
+            return False
+        middle = (len(positions) - _SHARED_RECORDS) // 2
+        return self._chunks.run_of(positions, middle)[1] - middle >= _SHARED_RECORDS
 
 
 class ChunkCommit:

@@ -116,6 +116,9 @@ class SimBackend:
     def borrow(self, bucket: str, key: bytes) -> bytes | None:
         return self._now().get(bucket, key)
 
+    def borrow_unverified(self, bucket: str, key: bytes) -> bytes | None:
+        return self._now().get(bucket, key)
+
     def scan(
         self, bucket: str, start: bytes = b"", end: bytes | None = None, limit: int = 0
     ) -> Iterator[tuple[bytes, bytes]]:

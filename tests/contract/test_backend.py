@@ -26,6 +26,8 @@ def test_committed_rows_persist_across_reopen(machine: Machine) -> None:
         ]
         borrowed = backend.borrow("a", b"k")
         assert borrowed is not None and bytes(borrowed) == b"2"
+        assert backend.borrow_unverified("a", b"k") == b"2"
+        assert backend.borrow_unverified("a", b"absent") is None
         backend.close()
         backend.close()
         with pytest.raises(OSError, match="closed"):

@@ -94,6 +94,24 @@ def test_lookup_finds_exactly_the_records_of_a_chunk(chunk: Chunk) -> None:
         assert data_in(row, revision, 0) is None
 
 
+def test_lookup_in_a_damaged_row_returns_the_right_value_or_none() -> None:
+    chunk = [record(revision, sub, b"%d.%d" % (revision, sub)) for revision in (2, 3) for sub in (0, 1)]
+    row = encode_data(chunk)
+    for bit in range(8 * len(row)):
+        damaged = bytearray(row)
+        damaged[bit // 8] ^= 1 << bit % 8
+        found = [data_in(bytes(damaged), one.mod_revision, one.sub) for one in chunk]
+        assert all(data in (None, one.data) for data, one in zip(found, chunk, strict=True))
+    for length in range(len(row)):
+        assert data_in(row[:length], 3, 1) is None
+
+
+def test_lookup_ignores_a_position_that_matches_across_fields() -> None:
+    # The first entry ends with the offset 1, and the second starts with the revision 2**32 + 1.
+    chunk = [record(2, data=b"a"), record(2**32 + 1, 0, b"b"), record(2**32 + 1, 1, b"c")]
+    assert data_in(encode_data(chunk), 2**32 + 1, 1) == b"c"
+
+
 @given(chunks(), st.data())
 def test_find_all_matches_individual_lookups(chunk: Chunk, data: st.DataObject) -> None:
     wanted = data.draw(st.lists(st.sampled_from(chunk), unique_by=position_of, min_size=1).map(by_age))
