@@ -3,29 +3,45 @@
 A request that changes nothing does not create a revision, so every revision above 1 has an entry and the log
 is indexed by revision. It stores only keys; events are looked up in each key's history. Entries are dropped
 one at a time, and their space is reclaimed rarely enough for an amortized constant cost.
+
+A watcher that catches up needs only the changes in its range. The first one that reads an aligned block of
+revisions sorts the block's keys (``block_at``), and all others search them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from .history import History
 
-__all__ = ["ChangeLog", "Keys"]
+__all__ = ["Block", "ChangeLog", "Keys"]
 
 #: One key, or several ordered by ``sub``.
 Keys: TypeAlias = bytes | tuple[bytes, ...]
+
+#: The number of revisions in a small block. A large block has the square of it.
+_BLOCK_REVISIONS: Final = 16
+#: A block with more changes is not sorted, because that would take too long for one step.
+_BLOCK_CHANGES_MAX: Final = 4096
+
+
+class Block(NamedTuple):
+    """Consecutive revisions up to ``last``, and the distinct keys that they changed, sorted."""
+
+    last: int
+    keys: tuple[bytes, ...]
 
 
 class ChangeLog:
     """The changed keys by revision. ``first`` is the oldest retained revision."""
 
-    __slots__ = ("_base", "_entries", "first")
+    __slots__ = ("_base", "_blocks", "_entries", "first")
 
     def __init__(self, first: int = 2) -> None:
         self._entries: list[Keys] = []
         self._base = first  # the revision of _entries[0]
+        self._blocks: dict[tuple[int, int], Block | None] = {}  # by last revision and size; None: too large
         self.first = first
 
     @property
@@ -42,11 +58,41 @@ class ChangeLog:
         keys = self._entries[revision - self._base]
         return keys if type(keys) is tuple else (keys,)  # type: ignore[return-value]
 
+    def has_more_changes(self, revision: int, changes: int) -> bool:
+        """Return whether the revisions from ``revision`` on have more than ``changes`` changes in total."""
+        if self.end - revision > changes:
+            return True
+        return sum(len(self.keys_at(later)) for later in range(revision, self.end)) > changes
+
+    def block_at(self, revision: int) -> tuple[Block | None, int]:
+        """Return the largest complete block with ``revision``, and the number of changes that this sorted.
+
+        The block is None for the newest few revisions, and for very large ones.
+        """
+        for size in (_BLOCK_REVISIONS * _BLOCK_REVISIONS, _BLOCK_REVISIONS):
+            last = revision - revision % size + size - 1
+            if last >= self.end:
+                continue
+            if (last, size) not in self._blocks:
+                entries = [self.keys_at(one) for one in range(max(self.first, last + 1 - size), last + 1)]
+                changes = sum(map(len, entries))
+                if changes <= _BLOCK_CHANGES_MAX:
+                    keys = tuple(sorted({key for entry in entries for key in entry}))
+                    self._blocks[last, size] = Block(last, keys)
+                    return self._blocks[last, size], changes
+                self._blocks[last, size] = None
+            if (block := self._blocks[last, size]) is not None:
+                return block, 0
+        return None, 0
+
     def forget(self, revision: int) -> None:
         """Drop ``revision``, which must equal ``first``."""
         assert revision == self.first
         self._entries[revision - self._base] = ()
         self.first = revision + 1
+        if self._blocks and not self.first % _BLOCK_REVISIONS:
+            self._blocks.pop((revision, _BLOCK_REVISIONS), None)
+            self._blocks.pop((revision, _BLOCK_REVISIONS * _BLOCK_REVISIONS), None)
 
     def reclaim(self) -> None:
         """Reclaim the space of dropped entries if they make up more than half of the list."""

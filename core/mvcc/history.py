@@ -11,6 +11,7 @@ and the next put starts at version 1.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
 from operator import attrgetter
 from typing import Final, TypeAlias
 
@@ -20,6 +21,7 @@ __all__ = [
     "LONG",
     "History",
     "event_at",
+    "events_between",
     "extended",
     "first_kept",
     "index_of_record",
@@ -79,6 +81,14 @@ def event_at(history: History, index: int) -> Event:
     """Return the event for the record at index ``index``."""
     before = history[index - 1] if index else None
     return Event(history[index], before if before is not None and before.version else None)
+
+
+def events_between(history: History, first: int, last: int) -> Iterator[Event]:
+    """Yield the key's events of the revisions ``first`` to ``last``. Consume them within one step."""
+    for index in range(bisect_left(history, first, key=_by_revision), len(history)):
+        if history[index].mod_revision > last:
+            return
+        yield event_at(history, index)
 
 
 def first_kept(history: History, compacted: int) -> int:

@@ -52,6 +52,8 @@ class Pageable(Readable, Protocol):
 
     def span(self, start: bytes, end: bytes | None) -> int: ...
 
+    def count_in_pages(self, start: bytes, end: bytes | None, revision: int) -> Steps[int]: ...
+
     def keys_from(self, start: bytes, end: bytes | None, limit: int) -> list[bytes]: ...
 
     def of_keys(self, keys: Iterable[bytes], revision: int) -> list[Record]: ...
@@ -77,7 +79,7 @@ def range_is_long(view: Pageable, request: rpc.RangeRequest) -> bool:
     if span_of(view, request) <= threshold:
         return False
     if 0 < request.revision < view.revision or not view.settled:
-        return True  # counting visits every key
+        return True  # counting may visit many keys or changes
     if request.count_only:
         return False
     return bool(request.sort_order) or has_bounds(request) or not 0 < request.limit <= threshold
@@ -93,8 +95,13 @@ def select_in_pages(
     """
     size = min(PAGE_KEYS, enough + FIRST_BATCH) if enough else PAGE_KEYS
     while True:
-        keys = view.keys_from(start, end, size)
-        yield view.of_keys(keys, revision)
+        if revision == view.revision and view.settled:  # skip the deleted keys without visiting them
+            records = view.select(start, end, revision, size)
+            keys = [record.key for record in records]
+        else:
+            keys = view.keys_from(start, end, size)
+            records = view.of_keys(keys, revision)
+        yield records
         if len(keys) < size:
             return
         size = PAGE_KEYS
@@ -197,9 +204,13 @@ class _RangeRead:
         self._request = request
         self._revision = revision
         self._limit = max(0, request.limit)
-        self._sorts = bool(request.sort_order or request.sort_target)
+        # Ascending keys are the order of the index.
+        self._sorts = bool(request.sort_target) or request.sort_order == rpc.RangeRequest.DESCEND
         # Without a sort order or revision bounds, the limit applies before a sort target does.
         self._limit_first = bool(self._limit) and not request.sort_order and not has_bounds(request)
+        # A read that need not visit its whole range counts the keys separately.
+        self._stops_early = self._limit_first or (bool(self._limit) and not self._sorts)
+        self._end = range_end_of(request.key, request.range_end)
         self._count = 0
         self._remaining = self._limit
         self._values: dict[tuple[int, int], _Value] = {}  # by revision and sub, when sorting by value
@@ -211,30 +222,28 @@ class _RangeRead:
         return parts
 
     def steps(self) -> Steps[None]:
-        more = yield from (self._sorted() if self._sorts else self._in_order())
+        request, more = self._request, False
+        if request.count_only or self._stops_early:
+            self._count = yield from self._view.count_in_pages(request.key, self._end, self._revision)
+        if not request.count_only:
+            more = yield from (self._sorted() if self._sorts else self._in_order())
         self.parts.append(tail(self._count, more=more))
 
     def _pages(self) -> Iterator[list[Record]]:
-        """Yield the range's records by page and count them. Stop early if the limit allows it."""
-        view, start = self._view, self._request.key
-        end = range_end_of(start, self._request.range_end)
-        counted = self._limit_first and self._revision == view.revision and view.settled
-        if counted:
-            self._count = view.count(start, end, self._revision)
-        seen = 0
-        enough = self._limit + 1 if counted else 0
-        for records in select_in_pages(view, start, end, self._revision, enough):
-            seen += len(records)
-            if not counted:
-                self._count = seen
+        """Yield the records within the revision bounds by page, until the limit is exceeded or to the end."""
+        enough = self._limit + 1 if self._stops_early else 0
+        selected = 0
+        for page in select_in_pages(self._view, self._request.key, self._end, self._revision, enough):
+            if not self._stops_early:
+                self._count += len(page)
+            records = self._filter(page)
             yield records
-            if counted and seen >= enough:
+            selected += len(records)
+            if self._stops_early and selected >= enough:
                 return
 
     def _filter(self, records: list[Record]) -> list[Record]:
         request = self._request
-        if request.count_only:
-            return []
         if has_bounds(request):
             return [record for record in records if within_bounds(record, request)]
         return records
@@ -245,10 +254,10 @@ class _RangeRead:
         for number, page in enumerate(self._pages()):
             if number:
                 yield
-            records = self._filter(page)
+            records = page
             if self._limit:
-                more = more or len(records) > self._remaining
-                records = records[: self._remaining]
+                more = more or len(page) > self._remaining
+                records = page[: self._remaining]
                 self._remaining -= len(records)
             yield from self._emit(iter(records))
         return more
@@ -262,9 +271,7 @@ class _RangeRead:
         for number, page in enumerate(self._pages()):
             if number:
                 yield
-            records = self._filter(page)
-            if self._limit_first:
-                records = records[: max(0, self._limit + 1 - total)]
+            records = page[: max(0, self._limit + 1 - total)] if self._limit_first else page
             total += len(records)
             key = yield from self._sort_key(records)
             runs.append(sorted(records, key=key, reverse=descending))

@@ -26,6 +26,7 @@ __all__ = [
     "Record",
     "drop_data",
     "encode_event",
+    "keys_added",
     "make_record",
     "make_tombstone",
     "restore_data",
@@ -93,6 +94,11 @@ def make_tombstone(key: bytes, mod_revision: int, sub: int) -> Record:
     """Build a tombstone record."""
     data = b"".join((b"\n", encode_varint(len(key)), key, b"\x18", encode_varint(mod_revision)))
     return Record(key, 0, mod_revision, sub, 0, 0, data)
+
+
+def keys_added(event: Event) -> int:
+    """Return 1 if the event creates its key, -1 if it deletes it, and 0 for an update."""
+    return bool(event.record.version) - (event.previous is not None)
 
 
 def drop_data(record: Record) -> None:

@@ -27,7 +27,8 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
+from heapq import merge
+from itertools import chain, islice
 from operator import attrgetter
 from typing import Final
 
@@ -35,6 +36,7 @@ from .changelog import ChangeLog
 from .history import (
     History,
     event_at,
+    events_between,
     extended,
     first_kept,
     index_of_record,
@@ -43,12 +45,17 @@ from .history import (
 )
 from .incremental import PAGE_KEYS, Steps, finish
 from .key_index import KeyIndex
-from .record import Delta, Event, Record, share_key
+from .range_counts import RangeCount, RangeCounts
+from .record import Delta, Event, Record, keys_added, share_key
 from .value_cache import ValueCache
 
 __all__ = ["Store"]
 
 _by_revision = attrgetter("mod_revision")
+_by_position = attrgetter("record.mod_revision", "record.sub")
+
+#: Reading events from one key's history costs about as much as scanning this many changes in the log.
+_CHANGES_PER_KEY: Final = 4
 
 #: The most records dropped from one key at a time, so that a very long history does not cause a stall.
 _TRIM_RECORDS: Final = 1_000
@@ -63,6 +70,7 @@ class Store:
 
     __slots__ = (
         "_changes",
+        "_counts",
         "_histories",
         "_keys",
         "_pins",
@@ -89,6 +97,7 @@ class Store:
         self._histories: dict[bytes, History] = {}
         self._keys = KeyIndex()
         self._changes = ChangeLog()
+        self._counts = RangeCounts()
         self._pins: list[int] = []  # revisions of reads in progress
         #: The progress of ``purge``: its target revision, and the keys done in the oldest remaining revision.
         self._purge_progress = (-1, 0)
@@ -197,6 +206,65 @@ class Store:
         """Whether no revision is partly applied, so current reads can use the fast path."""
         return not self.advancing
 
+    def count_in_pages(self, start: bytes, end: bytes | None, revision: int) -> Steps[int]:
+        """Like ``count``, but in steps. ``revision`` must be pinned.
+
+        The count of an old revision comes from the cheapest of three sources: the keys of the range, the keys
+        since the list's previous page (``range_counts``), or the changes since that revision.
+        """
+        keys = self.span(start, end)
+        if keys <= PAGE_KEYS:
+            return self.count(start, end, revision)
+        known = self._counts.preceding(revision, start, end)
+        skipped = keys if known is None else self.span(known.start, start)
+        total = yield from self._count_from_changes(start, end, revision, min(keys, skipped))
+        if total is None:
+            if known is not None and skipped < keys:
+                total = known.keys - (yield from self._count_from_keys(known.start, start, revision))
+            else:
+                total = yield from self._count_from_keys(start, end, revision)
+        self._counts.add(RangeCount(revision, start, end, total), known)
+        return total
+
+    def _count_from_keys(self, start: bytes, end: bytes | None, revision: int) -> Steps[int]:
+        total = 0
+        for keys in self._pages_of_keys(start, end):
+            total += len(self.of_keys(keys, revision))
+            if len(keys) == PAGE_KEYS:
+                yield
+        return total
+
+    def _pages_of_keys(self, start: bytes, end: bytes | None) -> Iterator[list[bytes]]:
+        """Yield the live and deleted keys of a range by page. Use each page before the store changes."""
+        while keys := self.keys_from(start, end, PAGE_KEYS):
+            yield keys
+            start = keys[-1] + b"\0"
+
+    def _count_from_changes(
+        self, start: bytes, end: bytes | None, revision: int, limit: int
+    ) -> Steps[int | None]:
+        """Take the current count, and undo the creations and deletions after ``revision``.
+
+        Returns:
+            None if there are more than ``limit`` changes, or if the index has a partly applied revision.
+        """
+        newest = self.revision
+        if self.advancing or newest - revision > limit:
+            return None
+        total, seen = self._keys.live_count(start, end), 0
+        for changed in range(revision + 1, newest + 1):
+            keys = self._changes.keys_at(changed)
+            if seen + len(keys) > limit:
+                return None
+            for sub, key in enumerate(keys):
+                if start <= key and (end is None or key < end):
+                    history = self._histories[key]
+                    total -= keys_added(event_at(history, index_of_record(history, changed, sub)))
+                seen += 1
+                if not seen % PAGE_KEYS:
+                    yield
+        return total
+
     def has_history(self, key: bytes) -> bool:
         """Return whether the key has any history."""
         return key in self._histories
@@ -291,40 +359,81 @@ class Store:
     def events_in_pages(
         self, revision: int, start: bytes, end: bytes | None, limit: int
     ) -> Steps[tuple[list[Event], int]]:
-        """Like ``events_since``, but split a large revision into steps. ``revision`` must be pinned."""
+        """Like ``events_since``, but split a large revision into steps. ``revision`` must be pinned.
+
+        A range with few keys is read from their histories. For a wider one, the sorted blocks of the change
+        log name the keys that changed. Only blocks in which many keys match are scanned.
+        """
         if end == start + b"\0":
-            return self._events_of_key(revision, start, limit)
-        found: list[Event] = []
-        seen = 0
-        changes, histories = self._changes, self._histories
+            return self._events_of_keys((start,), revision, self.revision, limit)
+        changes = self._changes
         revision = max(revision, changes.first)
+        span = self.span(start, end)
+        if span <= PAGE_KEYS and changes.has_more_changes(revision, span * _CHANGES_PER_KEY):
+            return self._events_of_keys(self._keys.known(start, end), revision, self.revision, limit)
+        found: list[Event] = []
+        seen = scan_until = 0
         while revision <= self.revision and (seen < limit or not seen):
+            block, sorted_changes = changes.block_at(revision) if revision > scan_until else (None, 0)
+            if block is not None:
+                low = bisect_left(block.keys, start)
+                high = len(block.keys) if end is None else bisect_left(block.keys, end, low)
+                if (high - low) * _CHANGES_PER_KEY <= len(block.keys):
+                    events, revision = self._events_of_keys(
+                        block.keys[low:high], revision, block.last, limit - seen
+                    )
+                    found += events
+                    seen += 1 + sorted_changes + max(high - low, len(events))
+                    continue
+                scan_until = block.last
             keys = changes.keys_at(revision)
             seen += len(keys)
-            for sub, key in enumerate(keys):
-                if sub and sub % PAGE_KEYS == 0:
-                    yield
-                if start <= key and (end is None or key < end):
-                    history = histories[key]
-                    index = index_of_record(history, revision, sub)
-                    assert index >= 0, (key, revision, sub)
-                    found.append(event_at(history, index))
+            if len(keys) > max(PAGE_KEYS, span * _CHANGES_PER_KEY):
+                found += yield from self._events_of_range(revision, start, end)
+            else:
+                for sub, key in enumerate(keys):
+                    if sub and sub % PAGE_KEYS == 0:
+                        yield
+                    if start <= key and (end is None or key < end):
+                        history = self._histories[key]
+                        index = index_of_record(history, revision, sub)
+                        assert index >= 0, (key, revision, sub)
+                        found.append(event_at(history, index))
             revision += 1
         return found, revision
 
-    def _events_of_key(self, revision: int, key: bytes, limit: int) -> tuple[list[Event], int]:
-        """Like ``events_since`` for one key. Uses its history, so the change log's length is irrelevant."""
-        history = self._histories.get(key, ())
-        index = bisect_left(history, revision, key=_by_revision)
-        end = bisect_right(history, self.revision, lo=index, key=_by_revision)
+    def _events_of_keys(
+        self, keys: Iterable[bytes], first: int, last: int, limit: int
+    ) -> tuple[list[Event], int]:
+        """Like ``events_since``, from the histories of distinct ``keys`` and up to the revision ``last``."""
+        runs = [
+            events_between(history, first, last)
+            for history in map(self._histories.get, keys)
+            if history is not None and history[-1].mod_revision >= first
+        ]
         found: list[Event] = []
-        while index < end:
-            record = history[index]
-            if len(found) >= limit and record.mod_revision != found[-1].record.mod_revision:
-                return found, record.mod_revision
-            found.append(event_at(history, index))
-            index += 1
-        return found, self.revision + 1
+        for event in merge(*runs, key=_by_position) if len(runs) > 1 else chain(*runs):
+            revision = event.record.mod_revision
+            if found and len(found) >= limit and revision != found[-1].record.mod_revision:
+                return found, revision
+            found.append(event)
+        return found, last + 1
+
+    def _events_of_range(self, revision: int, start: bytes, end: bytes | None) -> Steps[list[Event]]:
+        """Return one revision's events in a range by visiting the keys of the range, a page per step."""
+        runs: list[list[Event]] = []
+        for keys in self._pages_of_keys(start, end):
+            page = [
+                event for key in keys for event in events_between(self._histories[key], revision, revision)
+            ]
+            runs.append(sorted(page, key=_by_position))
+            yield
+        found: list[Event] = []
+        merged = merge(*runs, key=_by_position)
+        while page := list(islice(merged, PAGE_KEYS)):
+            found += page
+            yield
+        return found
 
     # ---- writing
 

@@ -16,7 +16,7 @@ from sortedcontainers import SortedList
 
 from .incremental import PAGE_KEYS, Steps
 from .key_index import count_in
-from .record import Delta, Event, Record, make_record, make_tombstone
+from .record import Delta, Event, Record, keys_added, make_record, make_tombstone
 from .store import Store
 
 __all__ = ["WriteTxn"]
@@ -106,6 +106,26 @@ class WriteTxn:
         """Like ``Store.span``, including pending writes. May overestimate."""
         new_keys = self._new_keys()
         return self.store.span(start, end) + (count_in(new_keys, start, end) if new_keys else 0)
+
+    def count_in_pages(self, start: bytes, end: bytes | None, revision: int) -> Steps[int]:
+        """Like ``Store.count_in_pages``. The newest revision includes pending writes."""
+        if revision <= self._base:
+            return (yield from self.store.count_in_pages(start, end, revision))
+        if self.span(start, end) < len(self._events):
+            total = 0
+            while keys := self.keys_from(start, end, PAGE_KEYS):
+                total += len(self.of_keys(keys, revision))
+                start = keys[-1] + b"\0"
+                yield
+            return total
+        total = yield from self.store.count_in_pages(start, end, self._base)
+        for number, event in enumerate(self._events, 1):
+            key = event.record.key
+            if start <= key and (end is None or key < end):
+                total += keys_added(event)
+            if not number % PAGE_KEYS:
+                yield
+        return total
 
     def keys_from(self, start: bytes, end: bytes | None, limit: int) -> list[bytes]:
         """Like ``Store.keys_from``, including pending writes."""

@@ -26,7 +26,7 @@ from tercet.core import rpc_errors
 from tercet.core.auth.authorize import check_keys, end_to_check
 from tercet.core.auth.values import ANONYMOUS, READ
 from tercet.core.machine import Machine
-from tercet.core.mvcc.incremental import PAGE_KEYS, Pace, Steps
+from tercet.core.mvcc.incremental import PAGE_KEYS, Pace, Steps, run_first_step
 from tercet.core.mvcc.ranges import range_end_of
 from tercet.core.mvcc.record import Event
 from tercet.core.mvcc.store import Store
@@ -389,7 +389,7 @@ class _Stream:
     async def _take_events(self, limit: int) -> list[bytes]:
         """Return about ``limit`` bytes: the next response of several ready watchers.
 
-        A replay of history is the last of them.
+        A replay of history is the last of them, unless it catches up in one step.
         """
         messages: list[bytes] = []
         budget = self._service.world.budget
@@ -406,7 +406,14 @@ class _Stream:
             if watcher.lagging:
                 history = partial(self._read_history, watcher, watcher.next_revision, limit - encoded)
                 steps = restarting(lambda: self._service.member.machine, history)
-                budget.charge(started)
+                at_once = run_first_step(steps)
+                started = budget.charge(started)
+                if isinstance(at_once, list):
+                    messages += at_once
+                    encoded += sum(map(len, at_once))
+                    if watcher.lagging or budget.is_spent:
+                        break
+                    continue
                 with closing(steps):
                     if (replay := await budget.run(_first_steps(steps))) is None:
                         async with self._service.long_read:

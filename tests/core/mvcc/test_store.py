@@ -132,9 +132,10 @@ def test_events_since_returns_whole_revisions_up_to_the_limit(limit: int, ends: 
 
 def test_events_since_limit_counts_examined_events() -> None:
     store = sample_store()
-    assert store.events_since(2, b"x", None, 4) == ([], 4)
-    events, after = store.events_since(2, b"b", b"c", 6)
-    assert (seen(events), after) == ([(2, b"b"), (3, b"b"), (4, b"b")], 5)
+    assert seen(store.events_since(2, b"c", None, 4)[0]) == [(2, b"c")]
+    assert store.events_since(2, b"c", None, 4)[1] == 4
+    events, after = store.events_since(2, b"b", b"d", 6)
+    assert (seen(events), after) == ([(2, b"b"), (2, b"c"), (3, b"b"), (4, b"b")], 5)
 
 
 @pytest.mark.parametrize(("limit", "ends"), [(1, [3, 4, 5, 7]), (2, [4, 7]), (3, [5, 7]), (4, [7]), (9, [7])])
