@@ -128,7 +128,7 @@ def load_machine(rows: Rows) -> LoadedState:
         for key, index in rows.scan(INDEX_BUCKET):
             chunk, sizes = decode_index_with_sizes(index)
             dropped = gone.get(key, ())
-            chunks.add(position_of_key(key), len(chunk), sum(sizes), dropped)
+            chunks.add(position_of_key(key), sizes, dropped)
             if dropped:
                 chunk = [record for record in chunk if position_of(record) not in dropped]
             share_revisions(chunk)

@@ -29,6 +29,7 @@ class ChunkInfo(msgspec.Struct, gc=False):
 
     count: int
     size: int  # bytes of encoded values
+    largest: int  # bytes of the largest one
     gone: list[RecordPosition] | None = None  # the obsolete records, in any order
     dirty: bool = False
     repack: bool = False  # a defragmentation waits for this chunk to be rewritten
@@ -83,10 +84,10 @@ class ChunkMap:
         end = len(positions) if following is None else bisect_left(positions, following, begin)
         return self.chunk_of(positions[begin]), end
 
-    def add(self, first: RecordPosition, count: int, size: int, gone: Iterable[RecordPosition] = ()) -> None:
-        """Register a chunk of ``count`` records and ``size`` bytes. ``gone`` is its row in ``gone``."""
+    def add(self, first: RecordPosition, sizes: Sequence[int], gone: Iterable[RecordPosition] = ()) -> None:
+        """Register a chunk whose values have these sizes in bytes. ``gone`` is its row in ``gone``."""
         assert first not in self._chunks
-        self._chunks[first] = ChunkInfo(count, size, list(gone) or None)
+        self._chunks[first] = ChunkInfo(len(sizes), sum(sizes), max(sizes, default=0), list(gone) or None)
         if not self._blocks:
             self._blocks, self._starts = [[]], [first]
         number = max(0, bisect_right(self._starts, first) - 1)

@@ -173,7 +173,7 @@ def decode_index_with_sizes(row: bytes) -> tuple[Chunk, list[int]]:
 
 def encode_gone(positions: Iterable[RecordPosition]) -> bytes:
     """Encode a row in ``gone``: the positions of obsolete records."""
-    return b"".join(map(chunk_key, positions))
+    return b"".join([_KEY.pack(position >> _SUB_BITS, position & _SUB_MASK) for position in positions])
 
 
 def decode_gone(row: bytes) -> frozenset[RecordPosition]:

@@ -510,7 +510,7 @@ class Store:
         Returns:
             True if nothing is left to drop; further calls are harmless. False while a pin blocks it.
         """
-        changes, histories = self._changes, self._histories
+        changes = self._changes
         horizon = min(self.compacted, *self._pins) if self._pins else self.compacted
         if horizon != self._purge_progress[0]:
             self._purge_progress = (horizon, 0)
@@ -518,13 +518,10 @@ class Store:
         while changes.first <= horizon:
             keys = changes.keys_at(changes.first)
             while index < len(keys) and seen < limit:
-                history = histories.get(keys[index])
-                dropped = 0
-                if history is not None and (len(history) > 1 or not history[0].version):
-                    dropped = self._trim(keys[index], history, horizon)
-                seen += 1 + dropped
-                if dropped < _TRIM_RECORDS:  # otherwise the key may have more
-                    index += 1
+                page = keys[index : index + limit - seen]
+                done, dropped = self._trim(page, horizon, limit - seen)
+                index += done
+                seen += max(done, dropped)
             if index < len(keys) or changes.first == horizon:  # keep the horizon: a watch may start there
                 break
             changes.forget(changes.first)
@@ -536,17 +533,41 @@ class Store:
         self.purged = horizon
         return horizon == self.compacted
 
-    def _trim(self, key: bytes, history: History, horizon: int) -> int:
-        """Drop a bounded number of a key's obsolete records, and return their number."""
-        index = min(first_kept(history, horizon), _TRIM_RECORDS)
-        if index:
-            self.dropped += history[:index]
-            if index < len(history):
-                self._histories[key] = without_first(history, index)
+    def _trim(self, keys: Sequence[bytes], horizon: int, limit: int) -> tuple[int, int]:
+        """Drop the obsolete records of ``keys`` in order, until about ``limit`` are dropped.
+
+        Returns:
+            The number of keys that are finished, and the number of records dropped.
+        """
+        histories, dropped = self._histories, self.dropped
+        before = len(dropped)
+        # One pass of lookups lets the processor overlap their cache misses. Most keys need nothing more.
+        found = [
+            number
+            for number, history in enumerate(list(map(histories.get, keys)))
+            if history is not None and (len(history) > 1 or not history[0].version)
+        ]
+        for number in found:
+            key = keys[number]
+            history = histories.get(key)
+            if history is None:  # the revision changed this key twice
+                continue
+            obsolete = first_kept(history, horizon)
+            if obsolete > _TRIM_RECORDS:
+                dropped += history[:_TRIM_RECORDS]
+                histories[key] = without_first(history, _TRIM_RECORDS)
+                return number, len(dropped) - before
+            if not obsolete:
+                continue
+            dropped += history[:obsolete]
+            if obsolete < len(history):
+                histories[key] = without_first(history, obsolete)
             else:
-                del self._histories[key]
+                del histories[key]
                 self._keys.forget(key)
-        return index
+            if len(dropped) - before >= limit:
+                return number + 1, len(dropped) - before
+        return len(keys), len(dropped) - before
 
     # ---- persistence
 

@@ -112,5 +112,5 @@ class ValueCache:
     def discard(self, records: Iterable[Record]) -> None:
         """Remove compacted records. They keep their values, because a watcher may still have to send them."""
         for record in records:
-            if self._records.pop(id(record), None) is not None:
-                self._bytes -= _OVERHEAD_BYTES + len(record.data or b"")
+            if record.data is not None and self._records.pop(id(record), None) is not None:
+                self._bytes -= _OVERHEAD_BYTES + len(record.data)

@@ -148,7 +148,7 @@ class ChunkCommit:
         self._run_end: RecordPosition | None = None  # the last chunk of the last run
         self._removed: list[RecordPosition] = []
         self._gone_rows: dict[RecordPosition, bytes | None] = {}  # None deletes the row
-        self._added: list[tuple[RecordPosition, int, int]] = []
+        self._added: list[tuple[RecordPosition, list[int]]] = []
 
     def prepare(self, *, clean: bool = True) -> Steps[None]:
         """Enter the dropped records in the chunk map and, if ``clean``, clean the oldest dirty chunks.
@@ -181,7 +181,7 @@ class ChunkCommit:
         for records in (*self._runs, self._fresh):
             for chunk in split_into_chunks(records):
                 first = position_of(chunk[0])
-                self._added.append((first, len(chunk), sum([len(one.data or b"") for one in chunk])))
+                self._added.append((first, [len(one.data or b"") for one in chunk]))
                 key = chunk_key(first)
                 yield INDEX_BUCKET, key, encode_index(chunk)
                 yield DATA_BUCKET, key, encode_data(chunk)
@@ -190,8 +190,8 @@ class ChunkCommit:
         """Update the chunk map after a successful commit, before anything reads a value."""
         for first in self._removed:
             self._chunks.remove(first)
-        for first, count, size in self._added:
-            self._chunks.add(first, count, size)
+        for first, sizes in self._added:
+            self._chunks.add(first, sizes)
         self._chunks.drop(self._late)
         self._chunks.purged = self._purged
 
@@ -212,9 +212,14 @@ class ChunkCommit:
     def _clean(self, first: RecordPosition) -> None:
         """Rewrite a chunk that is less than half live or awaits repacking; else list its obsolete records."""
         info = self._chunks[first]
+        gone, half = info.gone or [], _stored_bytes(info.count, info.size) / 2
+        # The index row is read only if the obsolete records could be large enough.
+        if not info.repack and _stored_bytes(len(gone), len(gone) * info.largest) <= half:
+            self._gone_rows[first] = encode_gone(gone)
+            return
         live, size = self._live_records(first)
-        if not info.repack and 2 * _stored_bytes(len(live), size) >= _stored_bytes(info.count, info.size):
-            self._gone_rows[first] = encode_gone(sorted(info.gone or ()))
+        if not info.repack and _stored_bytes(len(live), size) >= half:
+            self._gone_rows[first] = encode_gone(gone)
             return
         previous = self._chunks.chunk_of(first - 1)
         if previous is not None and previous != self._run_end:

@@ -21,7 +21,7 @@ def test_lookups_match_a_sorted_list_while_chunks_are_added_and_removed(toggled:
             if first in model:
                 chunks.remove(first)
             else:
-                chunks.add(first, 1, 1)
+                chunks.add(first, [1])
             model ^= {first}
             assert len(chunks) == len(model)
             assert all(len(block) <= 3 for block in chunks._blocks)
@@ -36,7 +36,7 @@ def test_lookups_match_a_sorted_list_while_chunks_are_added_and_removed(toggled:
 def test_dirty_chunks_are_taken_once_and_oldest_first() -> None:
     chunks = ChunkMap()
     for first in (10, 20, 30):
-        chunks.add(first, 4, 4, [first + 3])
+        chunks.add(first, [1] * 4, [first + 3])
     assert not chunks.has_dirty, "these obsolete records are already listed on disk"
     chunks.drop([31, 11, 30, 9])  # 9 belongs to no chunk
     assert [chunks[first].live_count for first in (10, 20, 30)] == [2, 3, 1]
@@ -46,8 +46,8 @@ def test_dirty_chunks_are_taken_once_and_oldest_first() -> None:
 def test_repacking_selects_chunks_with_obsolete_records_and_small_neighbors() -> None:
     chunks = ChunkMap()
     for first, size in ((10, CHUNK_BYTES), (20, 1), (30, 1), (40, CHUNK_BYTES), (50, 1)):
-        chunks.add(first, 2, size)
-    chunks.add(60, 2, CHUNK_BYTES, [61])
+        chunks.add(first, [0, size])
+    chunks.add(60, [0, CHUNK_BYTES], [61])
     finish(chunks.select_for_repacking())
     for first in (20, 30, 60):
         assert chunks.repacking and chunks.take_dirty() == first
