@@ -73,6 +73,7 @@ nav:
       - Replicated state machines: state-machines.md
       - Sessions, timers and events: state-machine-features.md
       - Inspection, maintenance, metrics and backups: state-machine-operations.md
+      - A booking service, from test to restore: examples/booking.md
       - Embed a member: embed.md
       - Examples:
           - Overview: examples/README.md

@@ -16,10 +16,12 @@ from pathlib import Path
 import pytest
 
 from .e2e.processes import CTL_TIMEOUT_ENV, TIMEOUT, Cluster, environment, wait_until
+from .test_runbooks import Shell, run_commands, sections
 
 ROOT = Path(__file__).parent.parent
 EXAMPLES = ROOT / "examples"
 PAGES = sorted(path for path in EXAMPLES.glob("*.md") if path.name != "README.md")
+BOOKING = EXAMPLES / "booking.md"  # starts its own cluster, and its commands share one shell
 
 
 @pytest.fixture(scope="module")
@@ -38,7 +40,9 @@ def test_every_example_has_a_page_a_test_and_an_index_entry() -> None:
 
 def test_examples_import_only_the_public_api() -> None:
     internal = re.compile(r"\btercet(?:\.| import )(?:core|jepsen_like|net|reports|sim)\b")
-    assert [path.name for path in (*EXAMPLES.glob("*.py"), *PAGES) if internal.search(path.read_text())] == []
+    assert [
+        path.name for path in (*EXAMPLES.rglob("*.py"), *PAGES) if internal.search(path.read_text())
+    ] == []
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda path: path.stem)
@@ -50,13 +54,33 @@ def test_every_test_cited_by_a_page_exists(page: Path) -> None:
 
 
 @pytest.mark.needs("etcdctl")
-@pytest.mark.parametrize("page", PAGES, ids=lambda path: path.stem)
+@pytest.mark.parametrize("page", [page for page in PAGES if page != BOOKING], ids=lambda path: path.stem)
 def test_page_commands_produce_the_shown_output(page: Path, cluster: Cluster, tmp_path: Path) -> None:
     (tmp_path / "examples").symlink_to(EXAMPLES)
     blocks = re.findall(r"```console\n(.*?)```", page.read_text(), re.DOTALL)
     assert blocks
     for block in blocks:
         run_console_block(block.splitlines(), cluster, tmp_path)
+
+
+@pytest.mark.needs("curl")
+def test_booking_guide_deploys_converts_rolls_back_and_restores(tmp_path: Path) -> None:
+    (tmp_path / "examples").symlink_to(EXAMPLES)
+    shell = Shell(tmp_path)
+    try:
+        for commands in sections(BOOKING.read_text()).values():
+            run_commands(commands, shell)
+    finally:
+        shell.kill()
+        shell.process.communicate()
+
+
+def test_booking_guide_quotes_the_code_of_the_example() -> None:
+    code = " ".join(
+        ((EXAMPLES / "booking.py").read_text() + (EXAMPLES / "hall/release2.py").read_text()).split()
+    )
+    quoted = re.findall(r"```python\n(.*?)```", BOOKING.read_text(), re.DOTALL)
+    assert quoted and [block for block in quoted if " ".join(block.split()) not in code] == []
 
 
 def run_console_block(lines: list[str], cluster: Cluster, directory: Path) -> None:

@@ -1,7 +1,7 @@
 """Run the units of ``packaging/`` without systemd. As a script, this stands in for ``systemctl``.
 
 It follows a unit's environment, directories, commands and readiness notification, but not its user, sandbox,
-timeouts or restarts. It imports only the standard library, so that it starts quickly.
+timeouts or automatic restarts. It imports only the standard library, so that it starts quickly.
 """
 
 from __future__ import annotations
@@ -100,6 +100,8 @@ def systemctl(*arguments: str) -> bool:
         case ["enable", "--now", name] | ["start", name] | ["stop", name]:
             unit = UNITS / (name if "." in name else f"{name}.service")
             return stop(unit) if arguments[0] == "stop" else start(unit)
+        case ["restart", name]:
+            return systemctl("stop", name) and systemctl("start", name)
     raise SystemExit(f"not supported: systemctl {shlex.join(arguments)}")
 
 

@@ -19,7 +19,8 @@ def test_guide_leads_from_empty_hosts_to_a_tls_cluster(tmp_path: Path) -> None:
     probe = "ip link add type bridge && ip link add type veth && unshare --mount mount -n --rbind /etc /etc"
     if subprocess.run([*UNSHARE, "sh", "-c", probe], capture_output=True).returncode:
         pytest.skip("this host does not allow user, network and mount namespaces")
-    (tmp_path / "packaging").symlink_to(DOCS.parent / "packaging")
+    for directory in ("packaging", "examples"):
+        (tmp_path / directory).symlink_to(DOCS.parent / directory)
     shell = Shell(tmp_path)
     try:
         status, output = shell.run(f". {shlex.quote(str(Path(__file__).with_name('three_hosts.sh')))}")

@@ -1,0 +1,77 @@
+"""A FastAPI service that sells seats: ``uvicorn --app-dir examples --factory booking:create_app``."""
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from typing import Annotated
+
+from fastapi import Depends, FastAPI, Header, Request
+from fastapi.responses import JSONResponse
+from hall.api import NotHeld, Order, SeatTaken, Ticket
+from hall.release1 import Hall  # any release will do: these methods have the same signatures in all
+
+import tercet
+
+Send = Callable[[Ticket], Awaitable[None]]
+
+
+async def print_mail(ticket: Ticket) -> None:
+    """Stand in for a mail server."""
+    print(f"mail to {ticket.guest}: seat {ticket.seat} is yours", flush=True)
+
+
+async def mail_tickets(db: tercet.Client, send: Send) -> None:
+    """Send each paid ticket at least once. Only one instance of the service does so at a time."""
+    while True:
+        try:
+            async with db.subscribe(Hall, Ticket, name="mailer") as tickets:
+                async for number, ticket in tickets:
+                    await send(ticket)
+                    await tickets.acknowledge(number)
+        except (tercet.TercetError, OSError) as error:  # the next attempt resumes at the stored position
+            logging.warning("the mailer starts again: %s", error)
+            await asyncio.sleep(1)
+
+
+async def get_db(request: Request) -> tercet.Client:
+    """Return the client that all requests share."""
+    db: tercet.Client = request.state.db
+    return db
+
+
+Db = Annotated[tercet.Client, Depends(get_db)]
+Key = Annotated[str, Header(alias="Idempotency-Key", min_length=1, max_length=100)]
+
+
+def create_app(send: Send = print_mail) -> FastAPI:
+    """Create the service. It has no state of its own, so any number of instances can run."""
+
+    @asynccontextmanager
+    async def lifespan(_: FastAPI) -> AsyncIterator[dict[str, tercet.Client]]:
+        async with tercet.connect() as db, asyncio.TaskGroup() as tasks:
+            mailer = tasks.create_task(mail_tickets(db, send))
+            yield {"db": db}
+            mailer.cancel()
+
+    app = FastAPI(lifespan=lifespan)
+
+    @app.post("/holds")
+    async def hold(order: Order, key: Key, db: Db) -> Ticket:
+        return await db.call(Hall.hold, order, idempotency_key=key)
+
+    @app.post("/payments/{seat}")
+    async def pay(seat: str, guest: str, key: Key, db: Db) -> Ticket:
+        return await db.call(Hall.pay, seat, guest, idempotency_key=key)
+
+    @app.get("/tickets")
+    async def tickets(db: Db, first: str = "") -> list[Ticket]:
+        return await db.call(Hall.tickets, first)
+
+    @app.exception_handler(tercet.TercetError)
+    async def explain(_: Request, error: tercet.TercetError) -> JSONResponse:
+        # After a 503, the caller repeats its request with the same key.
+        status = 409 if isinstance(error, SeatTaken | NotHeld) else 503
+        return JSONResponse({"detail": str(error)}, status)
+
+    return app

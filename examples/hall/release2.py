@@ -1,0 +1,64 @@
+"""Release 2: store prices in cents. That needs a version and a conversion."""
+
+from itertools import islice
+from typing import Any
+
+from pydantic import BaseModel, Field
+
+import tercet
+
+from .api import NotHeld, Order, SeatTaken, Ticket
+
+
+class Booking(BaseModel):
+    """What the cluster stores for a seat."""
+
+    guest: str
+    cents: int = Field(ge=0)
+    paid: bool = False
+
+    def ticket(self, seat: str) -> Ticket:
+        """Return what callers see of this booking."""
+        return Ticket(seat=seat, guest=self.guest, cents=self.cents, paid=self.paid)
+
+
+class Hall(tercet.StateMachine, version=2):
+    """Sells each seat once."""
+
+    bookings: tercet.Table[str, Booking]
+
+    @tercet.convert(Booking, to_version=2)
+    @staticmethod
+    def to_cents(old: dict[str, Any]) -> dict[str, Any]:
+        """Convert a booking that release 1 has stored."""
+        return {"guest": old["guest"], "cents": round(old["price"] * 100), "paid": old["paid"]}
+
+    @tercet.command
+    def hold(self, order: Order) -> Ticket:
+        """Reserve a free seat for a limited time."""
+        if order.seat in self.bookings:
+            raise SeatTaken(f"{order.seat} is taken")
+        self.bookings[order.seat] = Booking(guest=order.guest, cents=1999)
+        self.set_timer(order.seat, order.hold_seconds, self.expire, order.seat)
+        return self.bookings[order.seat].ticket(order.seat)
+
+    @tercet.command
+    def expire(self, seat: str) -> None:
+        """Free a seat that was not paid in time."""
+        del self.bookings[seat]
+
+    @tercet.command
+    def pay(self, seat: str, guest: str) -> Ticket:
+        """Turn a hold into a sale, and announce it."""
+        booking = self.bookings.get(seat)
+        if booking is None or booking.guest != guest or booking.paid:
+            raise NotHeld(f"{guest} does not hold {seat}")
+        booking.paid = True
+        self.cancel_timer(seat)
+        self.emit(booking.ticket(seat))
+        return booking.ticket(seat)
+
+    @tercet.query
+    def tickets(self, first: str) -> list[Ticket]:
+        """Return up to 100 tickets in the order of their seats, from the seat ``first``."""
+        return [booking.ticket(seat) for seat, booking in islice(self.bookings.items(start=first), 100)]
