@@ -1,0 +1,351 @@
+"""Generated releases, rollbacks, calls, timers and faults on a simulated cluster, compared with a model.
+
+``RELEASE_EXAMPLES=500 pytest tests/sim/testbed/test_release_model.py`` searches longer, with fresh examples.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from itertools import count
+from types import ModuleType
+from typing import Any
+
+import pytest
+import trio
+from hypothesis import settings
+from hypothesis import strategies as st
+from hypothesis.stateful import initialize, precondition, rule, run_state_machine_as_test
+
+import tercet
+from tercet.net.statemachine import rewrite
+from tercet.strategies import ClusterMachine
+
+MODULE = "generated_release"
+RECORDS = {
+    "dataclass": "@dataclasses.dataclass\nclass Item:",
+    "struct": "class Item(msgspec.Struct):",
+    "pydantic": "class Item(pydantic.BaseModel):",
+}
+SOURCE = """
+import dataclasses, json, msgspec, pydantic, tercet
+
+{record}
+    {amount}: int
+{attributes}
+
+@dataclasses.dataclass
+class Delivered:
+    timer: int
+    item: Item
+
+class Store(tercet.StateMachine, version={version}):
+    {table}: tercet.Table[int, Item]{formerly}
+    shelf: list[Item]
+    delivered: tercet.Table[int, tuple[int, Item]]
+    was_early: bool = False
+{counters}
+{conversions}
+
+    @tercet.command
+    def change(self, kind: str, key: int, number: int) -> tuple[int, int | None]:
+        table, result = self.{table}, None
+        if kind == "put":
+            table[key] = Item({amount}=number)
+        elif kind == "shelve":
+            self.shelf.append(Item({amount}=number))
+        elif kind == "count":
+            for name in {counter_names}:
+                setattr(self, name, getattr(self, name) + number)
+        elif kind == "schedule":
+            delay = {delays}[key % 3]
+            self.set_timer(str(number), delay, self.deliver, number, Item({amount}=key), self.now() + delay)
+        elif key not in table:
+            pass
+        elif kind == "add":
+            table[key].{amount} += number
+            result = table[key].{amount}
+        elif kind == "mark":
+            for name in {attribute_names}:
+                setattr(table[key], name, number)
+        elif kind == "move":
+            table[100 + number] = table.pop(key)
+        elif kind == "delete":
+            result = table.pop(key).{amount}
+        return {number}, result
+
+    @tercet.command
+    def deliver(self, timer: int, item: Item, due: float) -> None:
+        self.was_early |= self.now() < due
+        self.delivered[timer] = (self.delivered.get(timer, (0,))[0] + 1, item)
+        self.emit(Delivered(timer, item))
+
+    @tercet.query
+    def dump(self) -> str:
+        def plain(item):
+            return {{name: getattr(item, name) for name in ["{amount}", *{attribute_names}]}}
+
+        return json.dumps([
+            {number},
+            {{key: plain(item) for key, item in self.{table}.items()}},
+            [plain(item) for item in self.shelf],
+            {{name: getattr(self, name) for name in {counter_names}}},
+            {{timer: [times, item.{amount}] for timer, (times, item) in self.delivered.items()}},
+            self.was_early,
+        ])
+"""
+CONVERSION = """
+    @tercet.convert(Item, to_version={new})
+    @staticmethod
+    def to_{new}(old):
+        old = dict(old)
+        old["amount{new}"] = 2 * old.pop("amount{old}") + {new}
+        return old
+"""
+DELAYS = (0.2, 3.0, 20.0)
+
+
+@dataclass(frozen=True)
+class Release:
+    """Describes one class. Each version renames the amount, and changes it in a way that shows repetition."""
+
+    number: int = 0
+    version: int = 1
+    table: int = 0  # how often the table was renamed
+    record: str = "dataclass"
+    attributes: dict[str, int] = field(default_factory=dict)  # of an item, with their defaults
+    counters: dict[str, int] = field(default_factory=dict)  # ordinary fields, with their initial values
+
+    @property
+    def amount(self) -> str:
+        return f"amount{self.version}"
+
+    def load(self) -> Any:
+        """Return a module with the classes ``Store`` and ``Delivered``."""
+        source = SOURCE.format(
+            number=self.number,
+            version=self.version,
+            amount=self.amount,
+            record=RECORDS[self.record],
+            table=f"items{self.table}",
+            formerly=f" = tercet.field(formerly='items{self.table - 1}')" if self.table else "",
+            attributes="".join(f"    {name}: int = {value}\n" for name, value in self.attributes.items()),
+            attribute_names=list(self.attributes),
+            counters="".join(f"    {name}: int = {value}\n" for name, value in self.counters.items()),
+            counter_names=list(self.counters),
+            conversions="".join(CONVERSION.format(old=old, new=old + 1) for old in range(1, self.version)),
+            delays=DELAYS,
+        )
+        module = sys.modules[MODULE] = ModuleType(MODULE)
+        exec(compile(source, MODULE, "exec", dont_inherit=True), vars(module))
+        return module
+
+
+class Model:
+    """The rules of docs/state-machines.md. It converts everything at once, and has no stored form."""
+
+    def __init__(self) -> None:
+        self.version = 1
+        self.items: dict[int, dict[str, int]] = {}
+        self.shelf: list[dict[str, int]] = []
+        self.counters: dict[str, int] = {}
+        self.first_defaults: dict[str, int] = {}
+        self.timers: dict[int, int] = {}  # the amount of each timer that was ever set
+
+    def activate(self, release: Release) -> None:
+        assert release.version >= self.version, "an old version ran after a newer one"
+        items = [*self.items.values(), *self.shelf]
+        for version in range(self.version + 1, release.version + 1):
+            for item in items:
+                item["amount"] = 2 * item["amount"] + version
+            self.timers = {timer: 2 * amount + version for timer, amount in self.timers.items()}
+        self.version = release.version
+        self.first_defaults = release.attributes | self.first_defaults
+        self.counters = release.counters | self.counters
+        for item in items:
+            item.update(self.first_defaults | item)
+
+    def change(self, release: Release, kind: str, key: int, number: int) -> int | None:
+        self.activate(release)
+        new = release.attributes | {"amount": number}
+        if kind == "put":  # keeps the attributes that this release does not know
+            self.items[key] = self.items.get(key, self.first_defaults) | new
+        elif kind == "shelve":
+            self.shelf.append(self.first_defaults | new)
+        elif kind == "count":
+            self.counters |= {name: self.counters[name] + number for name in release.counters}
+        elif kind == "schedule":
+            self.timers[number] = key
+        elif key not in self.items:
+            return None
+        elif kind == "add":
+            self.items[key]["amount"] += number
+            return self.items[key]["amount"]
+        elif kind == "mark":
+            self.items[key] |= dict.fromkeys(release.attributes, number)
+        elif kind == "move":
+            self.items[100 + number] = self.items.pop(key)
+        elif kind == "delete":
+            return self.items.pop(key)["amount"]
+        return None
+
+    def view(self, release: Release) -> list[object]:
+        """Return the table, the shelf and the counters as this release sees them."""
+
+        def plain(item: dict[str, int]) -> dict[str, int]:
+            return {release.amount: item["amount"]} | {name: item[name] for name in release.attributes}
+
+        return [
+            {str(key): plain(item) for key, item in self.items.items()},
+            [plain(item) for item in self.shelf],
+            {name: self.counters[name] for name in release.counters},
+        ]
+
+
+Call = tuple[str, int]
+KINDS = ("put", "add", "mark", "schedule", "shelve", "count", "move", "delete")
+CALLS = st.lists(st.tuples(st.sampled_from(KINDS), st.integers(0, 3)), max_size=6)
+EDITS = st.sets(st.sampled_from(("version", "attribute", "default", "rename", "counter")), min_size=1)
+
+
+class Releases(ClusterMachine):
+    faults = "crash,partition,pause,clock"
+    kv_get = kv_put = None  # type: ignore[assignment]  # leave the steps to the rules below
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.model = Model()
+        self.releases = [Release()]
+        self.deployed = self.releases[0]
+        self.module: Any = None
+        self.numbers = count(1)
+        self.answered: list[tuple[tuple[str, int, int], object]] = []
+
+    @initialize(record=st.sampled_from(list(RECORDS)))
+    def first_release(self, record: str) -> None:
+        self.releases = [Release(record=record)]
+        self.run(self.deploy, self.releases[0], [])
+        self.run(self.make_calls, [("shelve", 0), ("schedule", 2), *(("put", key) for key in range(4))])
+
+    @rule(edits=EDITS, record=st.sampled_from(list(RECORDS)), calls=CALLS)
+    def release(self, edits: set[str], record: str, calls: list[Call]) -> None:
+        """Deploy a successor of the newest release, also if that one was rolled back."""
+        last, number = self.releases[-1], len(self.releases)
+        attributes = {name: value + ("default" in edits) for name, value in last.attributes.items()}
+        new = replace(
+            last,
+            number=number,
+            record=record,
+            version=last.version + ("version" in edits),
+            table=last.table + ("rename" in edits),
+            attributes=attributes | ({f"extra{number}": -100 * number} if "attribute" in edits else {}),
+            counters=last.counters | ({f"counter{number}": number} if "counter" in edits else {}),
+        )
+        self.releases.append(new)
+        self.run(self.deploy, new, calls)
+
+    @rule(calls=CALLS, later=CALLS)
+    def release_and_roll_back(self, calls: list[Call], later: list[Call]) -> None:
+        """Store data that only a new release knows, and change it with the previous one."""
+        previous = self.releases[-1]
+        self.release({"attribute", "counter"}, previous.record, [])
+        self.call([("mark", 0), ("mark", 1), ("count", 0), *calls])
+        self.run(self.deploy, previous, later)
+        self.call(later)
+
+    def compatible(self) -> list[Release]:
+        """Return the other releases that can read the stored state."""
+        now = self.deployed
+        return [
+            one
+            for one in self.releases
+            if one != now and (one.version, one.table) == (now.version, now.table)
+        ]
+
+    @precondition(lambda self: self.compatible())
+    @rule(choice=st.integers(0, 9), calls=CALLS)
+    def roll_back_or_forward(self, choice: int, calls: list[Call]) -> None:
+        self.run(self.deploy, self.compatible()[choice % len(self.compatible())], calls)
+
+    @rule(calls=CALLS)
+    def call(self, calls: list[Call]) -> None:
+        self.run(self.make_calls, calls)
+        self.run(self.compare)
+
+    @rule(choice=st.integers(0, 99))
+    def repeat_idempotency_key(self, choice: int) -> None:
+        arguments, outcome = self.answered[choice % len(self.answered)]
+        assert self.run(self.change, arguments) == outcome
+
+    async def deploy(self, release: Release, calls: list[Call]) -> None:
+        self.deployed, self.module = release, release.load()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.world.deploy, self.module.Store)
+            await self.make_calls(calls, pause=0.3)
+        await self.compare()
+
+    async def make_calls(self, calls: list[Call], pause: float = 0) -> None:
+        """Make one call at a time. Each says which release ran it, because a deployment may be under way."""
+        for kind, key in calls:
+            await trio.sleep(pause)
+            arguments = (kind, key, next(self.numbers))
+            number, result = outcome = await self.change(arguments)
+            assert result == self.model.change(self.releases[number], *arguments)
+            self.answered.append((arguments, outcome))
+
+    async def change(self, arguments: tuple[str, int, int]) -> Any:
+        async with tercet.connect(timeout=60) as db:
+            return await db.call("store.change", *arguments, idempotency_key=str(arguments[2]))
+
+    async def compare(self) -> list[int]:
+        """Compare all state with the model, and return the timers that have fired."""
+        async with tercet.connect(timeout=60) as db:
+            number, *state, delivered, was_early = json.loads(await db.call("store.dump"))
+        self.model.activate(self.deployed)
+        assert number == self.deployed.number
+        assert state == self.model.view(self.deployed)
+        assert delivered == {timer: [1, self.model.timers[int(timer)]] for timer in delivered}
+        assert not was_early
+        return [int(timer) for timer in delivered]
+
+    async def check_timers_and_events(self) -> None:
+        await self.world.wait_until_healed()
+        with trio.fail_after(120):
+            while await self.compare() != list(self.model.timers):  # noqa: ASYNC110
+                await trio.sleep(2)
+            found: list[tuple[int, int]] = []
+            async with tercet.connect(timeout=60) as db:
+                async for _, event in db.subscribe(self.module.Store, self.module.Delivered, since=0):
+                    found.append((event.timer, getattr(event.item, self.deployed.amount)))
+                    if len(found) == len(self.model.timers):
+                        break
+        assert sorted(found) == list(self.model.timers.items())
+
+    def teardown(self) -> None:
+        try:
+            if sys.exception() is None and self.module is not None:
+                self.run(self.deploy, self.releases[-1], [])  # shows the data that a rollback has kept
+                self.run(self.check_timers_and_events)
+        finally:
+            super().teardown()
+
+
+@pytest.fixture
+def _slow_rewrites(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Rewrite one value every two seconds, so that calls, faults and releases meet unfinished rewrites."""
+    monkeypatch.setattr(rewrite, "_BYTES_MAX", 1)
+    monkeypatch.setattr(rewrite, "_SECONDS", 2.0)
+    yield
+    sys.modules.pop(MODULE, None)
+
+
+@pytest.mark.usefixtures("_slow_rewrites")
+def test_cluster_equals_the_model_through_releases_rollbacks_and_faults() -> None:
+    examples = int(os.environ.get("RELEASE_EXAMPLES", 0))
+    search = settings(
+        max_examples=examples or 6, stateful_step_count=10, derandomize=not examples, phases=["generate"]
+    )
+    run_state_machine_as_test(Releases, settings=search)  # type: ignore[no-untyped-call, unused-ignore]
