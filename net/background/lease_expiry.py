@@ -11,8 +11,8 @@ A lease expires only if its client failed to renew it, never because the leader 
 - A renewal counts from its arrival, and its lease does not expire until the leader has responded.
 - A renewal does not wait for a slow entry, unless a committed entry that is not yet applied ends its lease.
 - A leader that was paused extends the leases that are about to expire, because their clients could not
-  reach it (etcd 15247). So does a leader on which a renewal waits for the log: a stream is served in order,
-  so the renewals behind that one cannot reach it either.
+  reach it (etcd 15247). So does a leader on which a renewal waits for the log: a stream responds in order,
+  so a client that waits for its responses cannot send further renewals.
 
 With checkpoints enabled, the remaining TTL of long leases is replicated, so that frequent elections cannot
 keep a lease alive forever. With checkpoints disabled (etcd's default), a new leader restarts the full TTL.

@@ -6,11 +6,11 @@ from collections.abc import Callable, Mapping, Sequence
 
 from tercet.core.rpc_errors import RpcError, Status
 
-from ..call import StreamCall, UnaryHandler, UnaryTask
+from ..call import UnaryHandler, UnaryTask
 from ..node.future import Future
 from ..response_memory import SMALL_BYTES, Account, Reservation
 
-__all__ = ["CallbackCall", "UnarySequence", "call_unary", "metadata_of"]
+__all__ = ["CallbackCall", "call_unary", "metadata_of"]
 
 
 def metadata_of(headers: Mapping[str, str]) -> dict[str, str]:
@@ -111,19 +111,3 @@ async def call_unary(
     finally:
         call.responded = True  # a queued read of a cancelled call is dropped
     return call
-
-
-class UnarySequence:
-    """A ``StreamHandler`` that serves each request of a stream as a unary call, one after another.
-
-    The first error ends the stream. The gRPC server recognizes this type and calls ``handler`` itself, which
-    saves a task per stream (``net.server.grpc.streams``).
-    """
-
-    def __init__(self, handler: UnaryHandler) -> None:
-        self.handler = handler
-
-    async def __call__(self, stream: StreamCall) -> None:
-        while (message := await stream.receive()) is not None:
-            call = await call_unary(self.handler, message, stream.metadata, stream.client_common_name)
-            await stream.send(call.response)

@@ -120,6 +120,9 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "sim.world.connection.CAPACITY": (1_000, 8_000, 40_000),  # makes partial sends common
     "pre_vote": (0,),
     "net.background.lease_expiry.RENEWALS_PER_BATCH": (1, 2),
+    "net.server.grpc.streams._BATCH_REQUESTS": (1, 2),
+    "net.server.services.renewals._SINGLE_CALLS_MAX": (8,),
+    "net.server.services.renewals._FEW_KEYS": (0, 1),
     "sim.world.backend.THREAD_DELAY_MS": (2, 20),
     # Runs with the fault stalled-readers have much smaller values: ``slow_work.SMALL_RESPONSE_MEMORY``.
     "net.response_memory.CONNECTION_BYTES": (4 << 20,),

@@ -422,9 +422,9 @@ class ServerConnection(Sender):
             if padding >= framed:
                 raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "padding exceeds the payload")
             payload = payload[1 : framed - padding]
-        if len(payload) < 16 and not flags & Flag.END_STREAM:
-            self._spend_nuisance(1.0)
         stream = self.streams.get(stream_id)
+        if len(payload) < 16 and not flags & Flag.END_STREAM and not _is_whole_request(stream, payload):
+            self._spend_nuisance(1.0)
         if not isinstance(stream, PartialRequest) and not (isinstance(stream, Stream) and stream.remote_open):
             self._on_unexpected_data(stream_id)
             return
@@ -549,10 +549,10 @@ class ServerConnection(Sender):
         stream.unread += cost
         self.buffered_bytes += cost
 
-    def consumed(self, stream: Stream, message: bytes) -> None:
-        """Record that the handler consumed a message, and release its share of the window."""
+    def consumed(self, stream: Stream, *messages: bytes) -> None:
+        """Record that the handler consumed messages, and release their share of the window."""
         if stream.unread:
-            cost = len(message) + _MESSAGE_OVERHEAD
+            cost = sum(map(len, messages)) + len(messages) * _MESSAGE_OVERHEAD
             stream.unread -= cost
             self.buffered_bytes -= cost
             if stream.remote_open and not self.closed and stream.stream_id in self.streams:
@@ -755,3 +755,12 @@ _FRAME_HANDLERS = {
     FrameType.WINDOW_UPDATE: ServerConnection._on_window_update,
     FrameType.CONTINUATION: ServerConnection._on_continuation,
 }
+
+
+def _is_whole_request(stream: object, payload: bytes) -> bool:
+    """Return whether a short payload is exactly one non-empty request of an open stream.
+
+    A lease renewal takes at most 15 bytes, and a client may send thousands, each in a frame of its own.
+    """
+    is_open = isinstance(stream, Stream) and not (stream.finished or stream.reader.pending)
+    return is_open and 0 < int.from_bytes(payload[:5], "big") == len(payload) - 5

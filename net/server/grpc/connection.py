@@ -31,9 +31,9 @@ from tercet.net.tls.connection import client_common_name
 from tercet.net.world import Connection
 
 from ...call import UnaryTask
-from ..loopback_call import UnarySequence
+from ..pipeline import PipelinedStream
 from ..state import ServerState
-from .streams import GrpcSequenceCall, GrpcStreamCall, GrpcUnaryTask
+from .streams import GrpcPipelinedCall, GrpcStreamCall, GrpcUnaryTask
 
 __all__ = ["GrpcConnection"]
 
@@ -74,7 +74,8 @@ class GrpcConnection:
         self._transport = transport
         self._backlog: deque[memoryview] = deque()
         self._deferred: deque[Callable[[], None]] = deque()  # calls to start; reading pauses meanwhile
-        self._reset: list[GrpcStreamCall | GrpcSequenceCall | GrpcUnaryTask] = []  # not cancelled yet
+        self.with_input: list[GrpcPipelinedCall] = []  # streams that received requests in this read
+        self._reset: list[GrpcStreamCall | GrpcPipelinedCall | GrpcUnaryTask] = []  # not cancelled yet
         self._writing = False
         self._broken = False
         self._closing = False
@@ -219,10 +220,17 @@ class GrpcConnection:
                 call.writable()
             else:
                 self._reset.append(call)
+        if self.with_input:
+            self._start_batches()
         if 0 < len(self._reset) <= _STREAMS_PER_STEP:
             self._cancel_some()
         elif self._reset and self._nursery is not None and not was_cancelling:
             self._nursery.start_soon(self._cancel_all)
+
+    def _start_batches(self) -> None:
+        calls, self.with_input = self.with_input, []
+        for call in calls:
+            call.start_batches()
 
     def _cancel_some(self) -> None:
         """Cancel the handlers of some reset streams; the newest first, so that none inherits a lock."""
@@ -236,8 +244,8 @@ class GrpcConnection:
 
     def _open(self, stream: Stream) -> None:
         handler = stream.head.route.handler
-        if type(handler) is UnarySequence:
-            stream.context = GrpcSequenceCall(self, stream, handler.handler)
+        if type(handler) is PipelinedStream:
+            stream.context = GrpcPipelinedCall(self, stream, handler.handler)
         else:
             stream.context = call = GrpcStreamCall(self, stream)
             self._start(partial(call.run, handler))

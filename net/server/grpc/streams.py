@@ -1,13 +1,13 @@
 """The server side of gRPC calls that outlast their dispatch: tasks, unread requests and backpressure.
 
-A stream's handler runs in a task (``GrpcStreamCall``), unless it is a ``UnarySequence``. Clients open a
+A stream's handler runs in a task (``GrpcStreamCall``), unless it is a ``PipelinedStream``. Clients open a
 stream for a single lease renewal, and a task costs several times as much as the renewal itself.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Final, Protocol
 
 import trio
@@ -16,14 +16,17 @@ from tercet.core.wire.http2.connection import ServerConnection
 from tercet.core.wire.http2.streams import Stream, UnaryRequest
 from tercet.net.response_memory import Account
 
-from ...call import Client, StreamHandler, UnaryHandler, UnaryTask
+from ...call import StreamHandler, UnaryTask
 from ...handler_errors import status_of
+from ..pipeline import RequestBatch, StreamClient
 from ..state import ServerState
 
-__all__ = ["GrpcSequenceCall", "GrpcStreamCall", "GrpcUnaryTask"]
+__all__ = ["GrpcPipelinedCall", "GrpcStreamCall", "GrpcUnaryTask"]
 
 #: Estimated work to serve a request. One read can contain thousands of them.
 _MESSAGE_SECONDS: Final = 20e-6
+#: Requests in one ``RequestBatch``. Their responses are built and written in one step.
+_BATCH_REQUESTS: Final = 1000
 
 
 class _Connection(Protocol):
@@ -34,6 +37,7 @@ class _Connection(Protocol):
     account: Account
     backlog_bytes: int
     drained: trio.lowlevel.ParkingLot
+    with_input: list[GrpcPipelinedCall]
 
     @property
     def client_common_name(self) -> str: ...
@@ -72,7 +76,6 @@ class _OpenStream:
         self.metadata: Mapping[str, str] = stream.head.metadata
         self._connection = connection
         self._stream = stream
-        self._inbox: deque[bytes] = deque()
         self._half_closed = False
         self._record_duration = connection.server.durations.start(stream.head.path)
 
@@ -80,16 +83,6 @@ class _OpenStream:
     def client_common_name(self) -> str:
         """The common name of the client certificate, or "" if there is none."""
         return self._connection.client_common_name
-
-    def deliver(self, message: bytes) -> None:
-        """Queue a request from the connection's reader."""
-        self._inbox.append(message)
-        self._on_input()
-
-    def half_close(self) -> None:
-        """Record that the client has sent its last request."""
-        self._half_closed = True
-        self._on_input()
 
     def finish(self, code: int = 0, message: str = "") -> None:
         """End the stream with a status. Does nothing if it has already ended."""
@@ -101,15 +94,6 @@ class _OpenStream:
         if self._stream.context is not None:
             self._stream.context = None
             self._record_duration(success)
-
-    def _on_input(self) -> None:
-        raise NotImplementedError
-
-    def _take_request(self) -> bytes:
-        message = self._inbox.popleft()
-        self._stream.head.route.received += 1
-        self._connection.protocol.consumed(self._stream, message)
-        return message
 
     def _write(self, *messages: bytes) -> None:
         if self._connection.protocol.send_message(self._stream, *messages):
@@ -130,6 +114,7 @@ class GrpcStreamCall(_OpenStream):
     def __init__(self, connection: _Connection, stream: Stream) -> None:
         super().__init__(connection, stream)
         self.account = connection.account
+        self._inbox: deque[bytes] = deque()
         self._arrived = trio.lowlevel.ParkingLot()
         self._room = trio.lowlevel.ParkingLot()
         self._scope = trio.CancelScope()
@@ -158,7 +143,9 @@ class GrpcStreamCall(_OpenStream):
             if self._half_closed:
                 return None
             await self._arrived.park()
-        message = self._take_request()
+        message = self._inbox.popleft()
+        self._stream.head.route.received += 1
+        self._connection.protocol.consumed(self._stream, message)
         self._connection.server.flusher.request()
         return message
 
@@ -184,73 +171,77 @@ class GrpcStreamCall(_OpenStream):
         """Cancel the handler, because the client has reset the stream or its deadline has passed."""
         self._scope.cancel()
 
-    def _on_input(self) -> None:
+    def deliver(self, message: bytes) -> None:
+        """Queue a request from the connection's reader."""
+        self._inbox.append(message)
+        self._arrived.unpark_all()
+
+    def half_close(self) -> None:
+        """Record that the client has sent its last request."""
+        self._half_closed = True
         self._arrived.unpark_all()
 
 
-class GrpcSequenceCall(_OpenStream):
-    """Serves a ``UnarySequence``. The object is also the ``UnaryCall`` of the request in progress.
+class GrpcPipelinedCall(_OpenStream):
+    """Serves a ``PipelinedStream``.
 
-    It is also its own ``Client``, so that a lease renewal never waits for the long reads or the unread
-    responses of its connection. It applies backpressure itself, so it is never behind.
+    Every request that has arrived is served, even if the client does not read. It keeps its share of the
+    flow-control window until its response is written, which bounds the requests and responses in memory.
     """
 
-    is_behind = False
-
-    def __init__(self, connection: _Connection, stream: Stream, handler: UnaryHandler) -> None:
+    def __init__(
+        self, connection: _Connection, stream: Stream, handler: Callable[[RequestBatch], None]
+    ) -> None:
         super().__init__(connection, stream)
-        self.deadline = stream.deadline
-        self.message = b""
-        self.responded = True
         self._handler = handler
-        self._serving = False  # ``_on_input`` is on the stack
+        self._client = StreamClient()
+        self._arrived: list[bytes] = []  # in the current read
+        self._batches: deque[RequestBatch] = deque()  # whose responses are not written yet
 
-    @property
-    def client(self) -> Client:
-        """The stream itself."""
-        return self
+    def deliver(self, message: bytes) -> None:
+        """Add a request from the connection's reader, which calls ``start_batches`` after the last one."""
+        if not self._arrived:
+            self._connection.with_input.append(self)
+        self._arrived.append(message)
 
-    def when_drained(self, callback: Callable[[], None]) -> None:
-        """See ``net.call.Client``."""
-        callback()
+    def start_batches(self) -> None:
+        """Pass the requests that have arrived to the handler."""
+        stream, name, arrived = self._stream, self.client_common_name, self._arrived
+        stream.head.route.received += len(arrived)
+        for start in range(0, len(arrived), _BATCH_REQUESTS):
+            if stream.finished:
+                break
+            messages = arrived[start : start + _BATCH_REQUESTS]
+            batch = RequestBatch(messages, self.metadata, name, self._client, stream.deadline, self.writable)
+            self._batches.append(batch)
+            self._handler(batch)
+        self._arrived = []
+        if self._half_closed:
+            self.writable()
 
-    def reply(self, message: bytes) -> None:
-        """Send the response, and serve the next request."""
-        self.responded = True
-        self._write(message)
-        self._connection.server.flusher.request()
-        self._on_input()
-
-    def reply_in_parts(self, parts: Sequence[bytes]) -> None:
-        """Like ``reply``."""
-        self.reply(b"".join(parts))
-
-    def fail(self, code: int, message: str) -> None:
-        """End the stream with an error."""
-        self.finish(code, message)
-        self.cancel()
+    def half_close(self) -> None:
+        """Record that the client has sent its last request."""
+        self._half_closed = True
+        self.writable()
 
     def writable(self) -> None:
-        """Resume, because the stream's queue has drained."""
-        self._on_input()
+        """Write the responses that are next in order, and end the stream after the last one."""
+        batches, stream = self._batches, self._stream
+        while batches and batches[0].responded and not stream.finished and not self._must_wait_for_window():
+            batch = batches.popleft()
+            self._connection.protocol.consumed(stream, *batch.messages)
+            if batch.responses:
+                self._write(*batch.responses)
+                self._connection.server.flusher.request()
+            if batch.error is not None:
+                self.finish(batch.error.code, batch.error.message)
+                self.cancel()
+        if self._half_closed and not (batches or self._arrived or stream.finished):
+            self.finish()
+            self._end(success=True)
 
     def cancel(self) -> None:
-        """Abandon the request in progress, because the stream was reset or its deadline has passed."""
-        self.responded = True
+        """Abandon the requests in progress, because the stream has failed, was reset or has timed out."""
+        while self._batches:
+            self._batches.pop().responded = True
         self._end(success=False)
-
-    def _on_input(self) -> None:
-        """Serve queued requests until one is pending, and end the stream after the last one."""
-        if self._serving:
-            return
-        self._serving = True
-        while self.responded and not self._stream.finished:
-            if self._inbox and not self._must_wait_for_window():
-                self.message, self.responded = self._take_request(), False
-                self._handler(self)
-            elif self._half_closed and not self._inbox:
-                self.finish()
-                self._end(success=True)
-            else:
-                break
-        self._serving = False

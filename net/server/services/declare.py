@@ -61,7 +61,7 @@ class Kind(Enum):
     SERVER_STREAM = auto()
     #: ``async (call: StreamCall) -> None``
     BIDIRECTIONAL = auto()
-    #: ``(call: UnaryCall) -> None``, for each request of a call. See ``CALLBACKS``.
+    #: ``(call: UnaryCall) -> None``; a stream of requests passes a ``RequestBatch``. See ``CALLBACKS``.
     CALLBACK = auto()
 
 

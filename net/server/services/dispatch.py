@@ -29,7 +29,7 @@ from tercet.net.world import Probe
 
 from ...call import StreamCall, StreamHandler, UnaryCall, UnaryHandler, UnaryTask
 from ...handler_errors import status_of
-from ..loopback_call import UnarySequence
+from ..pipeline import PipelinedStream
 from ..read_scheduler import ReadScheduler
 from .base import ResponseWriter
 from .caller import Caller, Reply, StreamCaller
@@ -75,7 +75,7 @@ class Dispatcher:
                 elif rule.kind != Kind.CALLBACK:
                     self.stream[path] = partial(self._serve_stream, rule, handler)
                 elif METHODS[path].client_streaming:
-                    self.stream[path] = UnarySequence(self._callback(rule, handler))
+                    self.stream[path] = PipelinedStream(self._callback(rule, handler))
                 else:
                     self.unary[path] = self._callback(rule, handler)
 

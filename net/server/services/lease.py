@@ -1,8 +1,7 @@
 """The Lease service: grants and revocations go through the log; renewals and TTL queries go to the leader.
 
 Before a grant is proposed, a missing lease ID is generated in [2**62, 2**63) and the TTL is raised to the
-minimum, so that every member applies the same values. Renewals that arrive together share one call to the
-leader and one ReadIndex round.
+minimum, so that every member applies the same values. ``renewals`` serves the keep-alive streams.
 """
 
 from __future__ import annotations
@@ -10,39 +9,31 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 from itertools import chain
-from typing import TypeAlias
-
-import msgspec
-import trio
 
 from tercet.core import rpc_errors
-from tercet.core.auth.authorize import require_keys, require_leases
+from tercet.core.auth.authorize import require_keys
 from tercet.core.auth.values import READ
 from tercet.core.lease.lessor import MAX_TTL, minimum_ttl
 from tercet.core.machine import ApplyResult, Command, Machine
 from tercet.core.mvcc.incremental import PAGE_KEYS, Steps
-from tercet.core.rpc_errors import RpcError, Status
+from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.auth.authenticator import Authenticator
-from tercet.net.background.lease_expiry import RENEWALS_PER_BATCH, LeaseExpirer
-from tercet.net.common.wakeup import Waker
+from tercet.net.background.lease_expiry import LeaseExpirer
 from tercet.net.node.node import Node
 
 from ...call import UnaryCall
 from ...storage.quota import LEASE_COST, Quota
 from ...world import World
+from ..pipeline import RequestBatch
 from ..read_scheduler import ReadScheduler
 from .base import ResponseWriter
 from .caller import Caller, Reply
 from .declare import Access, callback, unary
 from .leader_forwarding import LeaderCalls
+from .renewals import Renewals
 
 __all__ = ["LeaseService"]
-
-_MAX_PENDING_RENEWALS = 100_000
-
-#: A keep-alive request and its lease ID.
-_Renewal: TypeAlias = tuple[UnaryCall, int]
 
 
 class LeaseService:
@@ -70,9 +61,7 @@ class LeaseService:
         self._quota = quota
         self._ids = world.rng.stream("lease-ids")
         self._minimum = minimum_ttl(election_timeout_ms)
-        self._renewals: list[_Renewal] = []  # not forwarded yet
-        self._pending_renewals = 0  # queued, or in a batch in flight
-        self._waker = Waker()
+        self._renewals = Renewals(world, node, responses, authenticator, leader, read_scheduler)
 
     @callback("/etcdserverpb.Lease/LeaseGrant", access=Access.USER)
     def grant(self, call: UnaryCall) -> None:
@@ -139,62 +128,14 @@ class LeaseService:
         caller.recheck()
         return Reply(self._node.machine.revision, [body])
 
-    def _respond(self, call: UnaryCall, response: bytes | RpcError) -> None:
-        """Complete a call with the leader's response and the local header."""
-        if isinstance(response, RpcError):
-            call.fail(response.code, response.message)
-        else:
-            self._responses.reply(call, self._node.machine.revision, response)
-
     @callback("/etcdserverpb.Lease/LeaseKeepAlive", access=Access.USER)
-    def keep_alive(self, call: UnaryCall) -> None:
-        """Serve one request of a keep-alive stream. The user must be allowed to write the lease's keys."""
-        lease_id = rpc.LeaseKeepAliveRequest.FromString(call.message).ID
-        machine = self._node.machine
-        if machine.auth.enabled:
-            user = self._authenticator.identify(call)
-            check = require_leases(
-                machine.auth, self._authenticator.renew(user, call), (lease_id,), machine.lessor
-            )
-            self._read_scheduler.start(call, check, lambda _: self._queue_renewal(call, lease_id))
-        else:
-            self._queue_renewal(call, lease_id)
-
-    def _queue_renewal(self, call: UnaryCall, lease_id: int) -> None:
-        if self._pending_renewals >= _MAX_PENDING_RENEWALS:
-            self._respond(call, rpc_errors.TOO_MANY_REQUESTS)
-            return
-        self._pending_renewals += 1
-        self._renewals.append((call, lease_id))
-        if len(self._renewals) == 1:
-            self._waker.wake()
+    def keep_alive(self, batch: RequestBatch) -> None:
+        """Serve requests of a keep-alive stream. The user must be allowed to write each lease's keys."""
+        self._renewals.start(batch)
 
     async def run(self) -> None:
-        """Forward the renewals of each scheduler iteration to the leader in one call, until cancelled."""
-        while True:
-            if self._renewals:
-                await trio.lowlevel.checkpoint()
-            else:
-                await self._waker.sleep()
-            batch = self._renewals[:RENEWALS_PER_BATCH]
-            del self._renewals[:RENEWALS_PER_BATCH]
-            payload = msgspec.msgpack.encode([lease_id for _, lease_id in batch])
-            self._leader.forward("lease/renew-batch", payload, partial(self._on_renewed, batch), None)
-
-    def _on_renewed(self, batch: list[_Renewal], response: bytes | RpcError) -> None:
-        """Respond to a batch. Forward a renewal alone if it needs the log, or if the leader is too old."""
-        self._pending_renewals -= len(batch)
-        if isinstance(response, bytes):
-            ttls = msgspec.msgpack.decode(response, type=list[int | None])
-        else:
-            ttls = [None] * len(batch)
-        for (call, lease_id), ttl in zip(batch, ttls, strict=True):
-            if ttl is not None:
-                self._respond(call, rpc.LeaseKeepAliveResponse(ID=lease_id, TTL=ttl).SerializeToString())
-            elif isinstance(response, RpcError) and response.code != Status.UNIMPLEMENTED:
-                self._respond(call, response)
-            else:
-                self._leader.forward("lease/renew", call.message, partial(self._respond, call), None)
+        """Forward renewals to the leader until cancelled."""
+        await self._renewals.run()
 
 
 def _encode_leases(ids: Sequence[int]) -> Steps[list[bytes]]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+import msgspec
 import pytest
 import trio
 from google.protobuf.json_format import MessageToJson
@@ -16,6 +17,7 @@ from tercet.core.wire.services import METHODS
 from tercet.net.server.gateway.errors import GatewayFailure
 from tercet.net.server.gateway.gateway import ROUTES, Gateway
 
+from ..server.services.test_lease import start_renewals
 from .harness import PASSWORDS, AuthHarness, with_auth_harness
 
 _Z = rpc.RangeRequest(key=b"z/x")
@@ -173,6 +175,30 @@ def test_some_methods_need_only_authentication() -> None:
             rejected = await harness.complete(method, request)
             assert rejected.status == (3, "etcdserver: user name is empty")
             await harness.wait(method, request, token=harness.tokens["bob"])
+
+    with_auth_harness(test)
+
+
+@pytest.mark.parametrize("few_keys", [0, 100])
+def test_batch_of_renewals_ends_at_a_foreign_lease_and_does_not_renew_it(
+    few_keys: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tercet.net.server.services.renewals._FEW_KEYS", few_keys)
+
+    async def test(harness: AuthHarness, _: trio.Nursery) -> None:
+        await _add_foreign_lease(harness)
+        forwarded: list[int] = []
+
+        async def call_leader(method: str, payload: bytes) -> bytes:
+            forwarded.extend(msgspec.msgpack.decode(payload))
+            return await harness.member.calls[method](payload)
+
+        harness.member.call_leader = call_leader  # type: ignore[method-assign]
+        batch = start_renewals(harness, 5, 77, 9, 5, token=harness.tokens["alice"])
+        await harness.world.clock.sleep(0.01)
+        assert [rpc.LeaseKeepAliveResponse.FromString(one).TTL for one in batch.responses] == [100_000, 0]
+        assert batch.error is not None and batch.error.message == "etcdserver: permission denied"
+        assert 9 not in forwarded
 
     with_auth_harness(test)
 

@@ -33,8 +33,8 @@ from tercet.net.server.http.handlers import Handlers
 from tercet.net.server.http.parser import Head
 from tercet.net.server.http.protocol import HttpProtocol, InlineHandler
 from tercet.net.server.limits import ServerLimits
-from tercet.net.server.loopback_call import UnarySequence
 from tercet.net.server.mux import ClientServer
+from tercet.net.server.pipeline import PipelinedStream, RequestBatch
 from tercet.net.world import Connection, World
 
 from ...core.wire.http2_tools import DATA, GOAWAY, HEADERS, Frame, frame, split_frames
@@ -248,32 +248,28 @@ async def test_expired_deadline_fails_unary_calls_and_streams() -> None:
         assert len(server._connections) == 1
 
 
-async def test_unary_sequence_serves_one_request_at_a_time_until_an_error() -> None:
-    seen: list[bytes] = []
-    held: list[UnaryCall] = []
-
-    def handle(call: UnaryCall) -> None:
-        seen.append(call.message)
-        if call.message == b"bad":
-            call.fail(KEY_NOT_FOUND.code, KEY_NOT_FOUND.message)
-        elif call.message == b"hold":
-            held.append(call)
-        else:
-            call.reply(call.message)
-
-    services = Services({PUT: echo}, {WATCH: UnarySequence(handle)})
+async def test_pipelined_stream_serves_requests_at_once_and_responds_in_order_until_an_error() -> None:
+    held: list[RequestBatch] = []
+    services = Services({PUT: echo}, {WATCH: PipelinedStream(held.append)})
     async with serving(services) as (server, address), _client(address) as client:
-        stream_id = await client.begin(WATCH, message=b"hold", end=False)
+        stream_id = await client.begin(WATCH, message=b"first", end=False)
         client.h2.send_data(stream_id, frame_message(b"next") * 1500, end_stream=True)
         await client.finish(await client.begin(PUT))
-        assert seen == [b"hold"]
-        held.pop().reply(b"held")
-        assert await client.finish(stream_id) == ("0", [b"held", *[b"next"] * 1500])
+        assert sum(len(batch.messages) for batch in held) == 1501
+        while held:
+            batch = held.pop()
+            batch.complete(batch.messages)
+        assert await client.finish(stream_id) == ("0", [b"first", *[b"next"] * 1500])
 
-        stream_id = await client.begin(WATCH, message=b"bad", end=False)
-        client.h2.send_data(stream_id, frame_message(b"late"))
-        assert await client.finish(stream_id) == ("3", [])
-        assert seen[-1] == b"bad"
+        stream_id = await client.begin(WATCH, message=None)
+        for message in (b"good", b"bad", b"late"):
+            client.h2.send_data(stream_id, frame_message(message))
+            await client.finish(await client.begin(PUT))
+        good, bad, late = held
+        bad.fail(KEY_NOT_FOUND.code, KEY_NOT_FOUND.message)
+        good.reply(b"good")
+        assert await client.finish(stream_id) == ("3", [b"good"])
+        assert late.responded
 
         client.h2.reset_stream(await client.begin(WATCH, message=b"hold", end=False), 8)
         await client.finish(await client.begin(PUT))
@@ -283,28 +279,41 @@ async def test_unary_sequence_serves_one_request_at_a_time_until_an_error() -> N
         }
 
 
-async def test_unary_sequence_pauses_while_the_client_does_not_read() -> None:
-    seen: list[UnaryCall] = []
-
-    def handle(call: UnaryCall) -> None:
-        seen.append(call)
-        call.reply(bytes(ServerLimits().stream_queue_bytes + 100_000))
-
-    services = Services(stream={WATCH: UnarySequence(handle)})
-    async with serving(services) as (_, address), _client(address) as client:
+async def test_pipelined_stream_serves_requests_but_keeps_their_window_while_responses_are_unread() -> None:
+    held: list[RequestBatch] = []
+    services = Services({PUT: echo}, {WATCH: PipelinedStream(held.append)})
+    async with serving(services) as (server, address), _client(address) as client:
         stream_id = await client.begin(WATCH, message=None)
-        client.h2.send_data(stream_id, frame_message(b"") * 3, end_stream=True)
+        for _ in range(3):
+            client.h2.send_data(stream_id, frame_message(b"x"))
+            await client.finish(await client.begin(PUT))
+        (connection,) = server._connections
+        buffered = connection.protocol.buffered_bytes
+        for batch in held:
+            batch.reply(bytes(ServerLimits().stream_queue_bytes + 100_000))
+        assert connection.protocol.buffered_bytes == buffered * 2 // 3 > 0
+        client.h2.end_stream(stream_id)
         await client.push()
-        await client.until(lambda: stream_id in client.status)
-        assert len(seen) == 1
         status, messages = await client.finish(stream_id)
         assert (status, len(messages)) == ("0", 3)
 
 
-async def test_unary_sequence_is_scheduled_apart_from_the_unread_responses_of_its_connection() -> None:
+async def test_pipelined_stream_accepts_a_burst_of_short_requests_in_separate_frames() -> None:
+    held: list[RequestBatch] = []
+    count = 2 * Http2Limits().nuisance_burst
+    services = Services({PUT: echo}, {WATCH: PipelinedStream(held.append)})
+    async with serving(services) as (_, address), _client(address) as client:
+        stream_id = await client.begin(WATCH, message=None)
+        for _ in range(count):
+            client.h2.send_data(stream_id, frame_message(b"lease"))
+        await client.finish(await client.begin(PUT))
+        assert sum(len(batch.messages) for batch in held) == count
+
+
+async def test_pipelined_stream_is_scheduled_apart_from_the_unread_responses_of_its_connection() -> None:
     """Otherwise a lease expires while its renewal waits for the ``ReadScheduler`` to authorize it."""
     calls: list[UnaryCall] = []
-    services = Services({PUT: calls.append}, {WATCH: UnarySequence(calls.append)})
+    services = Services({PUT: calls.append}, {WATCH: PipelinedStream(calls.append)})
     async with serving(services) as (_, address), _client(address) as client:
         await client.begin(WATCH, end=False)
         await client.begin(PUT)

@@ -11,7 +11,8 @@ import trio
 from tercet.core import rpc_errors
 from tercet.core.machine import Command
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.server.loopback_call import UnarySequence
+from tercet.net.server.pipeline import PipelinedStream, RequestBatch, StreamClient
+from tercet.net.server.services import renewals
 from tercet.net.world import World
 
 from ....simulated_host import run_in_world
@@ -38,6 +39,17 @@ def grant(harness: ServiceHarness, ttl: int, lease_id: int = 0) -> rpc.LeaseGran
     request = rpc.LeaseGrantRequest(TTL=ttl, ID=lease_id)
     response: rpc.LeaseGrantResponse = harness.request("Lease/LeaseGrant", request)
     return response
+
+
+def start_renewals(harness: ServiceHarness, *requests: int | bytes, **metadata: str) -> RequestBatch:
+    """Start one batch of renewals. A request is a lease ID or a serialized message."""
+    messages = [
+        one if isinstance(one, bytes) else rpc.LeaseKeepAliveRequest(ID=one).SerializeToString()
+        for one in requests
+    ]
+    batch = RequestBatch(messages, metadata, "", StreamClient(), None, lambda: None)
+    cast("PipelinedStream", harness.services.stream["/etcdserverpb.Lease/LeaseKeepAlive"]).handler(batch)
+    return batch
 
 
 async def wait_for_response(harness: ServiceHarness, call: FakeCall, within: float = 20) -> FakeCall:
@@ -299,14 +311,84 @@ def test_concurrent_renewals_share_one_call_to_the_leader(leader_has_batches: bo
         harness.member.call_leader = call_leader  # type: ignore[method-assign]
         grant(harness, 60, 7)
         grant(harness, 90, -8)
-        keep_alive = cast("UnarySequence", harness.services.stream["/etcdserverpb.Lease/LeaseKeepAlive"])
-        calls = [FakeCall(rpc.LeaseKeepAliveRequest(ID=n).SerializeToString(), {}) for n in (7, 9, -8)]
-        for call in calls:
-            keep_alive.handler(call)
+        batches = [start_renewals(harness, 7), start_renewals(harness, 9, -8)]
         await harness.world.clock.sleep(0.01)
-        responses = [rpc.LeaseKeepAliveResponse.FromString(call.response) for call in calls]
+        responses = [
+            rpc.LeaseKeepAliveResponse.FromString(one) for batch in batches for one in batch.responses
+        ]
         assert [(response.ID, response.TTL) for response in responses] == [(7, 60), (9, 0), (-8, 90)]
         assert methods == ["lease/renew-batch", *["lease/renew"] * (0 if leader_has_batches else 3)]
+
+    with_harness(test)
+
+
+def test_leases_on_one_stream_survive_a_round_trip_that_is_a_third_of_their_ttl() -> None:
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        async def call_leader(method: str, payload: bytes) -> bytes:
+            await harness.world.clock.sleep(0.5)
+            response = await harness.member.calls[method](payload)
+            await harness.world.clock.sleep(0.5)
+            return response
+
+        harness.member.call_leader = call_leader  # type: ignore[method-assign]
+        ids = [grant(harness, 3, lease_id).ID for lease_id in range(1, 51)]
+        stream = harness.open(nursery, "Lease/LeaseKeepAlive")
+        for lease_id in ids * 5:
+            stream.request(rpc.LeaseKeepAliveRequest(ID=lease_id))
+            await harness.world.clock.sleep(0.02)
+        responses = [await stream.response() for _ in ids * 5]
+        assert [(response.ID, response.TTL) for response in responses] == [(one, 3) for one in ids * 5]
+
+    with_harness(test)
+
+
+def test_renewal_behind_one_that_waits_for_the_log_keeps_its_lease(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(renewals, "_SINGLE_CALLS_MAX", 2)
+
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        applied, waiting = trio.Event(), []
+
+        async def call_leader(method: str, payload: bytes) -> bytes:
+            if method == "lease/renew":
+                waiting.append(payload)
+                await applied.wait()
+            response = await harness.member.calls[method](payload)
+            return response.replace(b"\0", b"\xc0") if method == "lease/renew-batch" else response  # 0: None
+
+        harness.member.call_leader = call_leader  # type: ignore[method-assign]
+        grant(harness, 2, 7)
+        stream = harness.open(nursery, "Lease/LeaseKeepAlive")
+        for lease_id in (1, 2, 3, 7, 7, 7, 7, 7, 7):
+            stream.request(rpc.LeaseKeepAliveRequest(ID=lease_id))
+            await harness.world.clock.sleep(0.5)
+        assert 7 in harness.member.machine.lessor and len(waiting) == 2
+        applied.set()
+        responses = [await stream.response() for _ in range(9)]
+        assert [(one.ID, one.TTL) for one in responses] == [(1, 0), (2, 0), (3, 0), *[(7, 2)] * 6]
+
+    with_harness(test)
+
+
+def test_malformed_renewal_ends_its_batch_after_the_earlier_responses() -> None:
+    async def test(harness: ServiceHarness, _: trio.Nursery) -> None:
+        grant(harness, 60, 7)
+        batch = start_renewals(harness, 7, b"\x08", 7)
+        await harness.world.clock.sleep(0.01)
+        assert len(batch.responses) == 1 and batch.error is not None
+
+    with_harness(test)
+
+
+def test_renewals_beyond_the_limit_are_rejected(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(renewals, "_PENDING_MAX", 2)
+
+    async def test(harness: ServiceHarness, _: trio.Nursery) -> None:
+        for _round in range(2):
+            accepted, rejected = start_renewals(harness, 7, 8), start_renewals(harness, 9)
+            await harness.world.clock.sleep(0.01)
+            assert (len(accepted.responses), rejected.error) == (2, rpc_errors.TOO_MANY_REQUESTS)
 
     with_harness(test)
 

@@ -1,0 +1,124 @@
+"""Streams whose requests are served concurrently and answered in order, such as lease renewals.
+
+A request is passed to its handler when it arrives, without waiting for the responses to earlier ones.
+Requests that arrive together form one ``RequestBatch``, which shares the cost of a call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Final
+
+import trio
+
+from tercet.core.rpc_errors import RpcError, Status
+from tercet.net.common.tasks import in_background
+
+from ..call import Client, StreamCall
+from ..node.future import Future
+
+__all__ = ["PipelinedStream", "RequestBatch", "StreamClient"]
+
+#: Requests of a gateway or in-process stream that await their responses. Flow control limits a gRPC stream.
+_UNANSWERED_MAX: Final = 10_000
+
+
+class StreamClient:
+    """The ``Client`` of one stream, so that it never waits for the reads or responses of its connection."""
+
+    __slots__ = ()
+
+    is_behind = False  # the stream applies backpressure itself
+
+    def when_drained(self, callback: Callable[[], None]) -> None:
+        """See ``net.call.Client``."""
+        callback()
+
+
+class RequestBatch:
+    """Consecutive requests of one stream. The handler calls ``complete`` or ``fail``.
+
+    It is a ``UnaryCall`` whose ``message`` is the first request, so it is admitted and authenticated as one.
+    ``done`` is called once, when ``responses`` and ``error`` are set.
+    """
+
+    __slots__ = (
+        "_done", "client", "client_common_name", "deadline", "error", "messages", "metadata", "responded",
+        "responses",
+    )  # fmt: skip
+
+    def __init__(
+        self, messages: Sequence[bytes], metadata: Mapping[str, str], client_common_name: str, client: Client,
+        deadline: float | None, done: Callable[[], None],
+    ) -> None:  # fmt: skip
+        self.messages = messages
+        self.metadata = metadata
+        self.client_common_name = client_common_name
+        self.client = client
+        self.deadline = deadline
+        self.responses: Sequence[bytes] = ()
+        self.error: RpcError | None = None
+        self.responded = False  # also set if the stream has ended
+        self._done = done
+
+    @property
+    def message(self) -> bytes:
+        """The first request."""
+        return self.messages[0]
+
+    def complete(self, responses: Sequence[bytes], error: RpcError | None = None) -> None:
+        """Respond to every request; or to the first ones, after which ``error`` ends the stream."""
+        if not self.responded:
+            assert error is not None or len(responses) == len(self.messages)
+            self.responses, self.error, self.responded = responses, error, True
+            self._done()
+
+    def reply(self, message: bytes) -> None:
+        """Respond to a batch of one request."""
+        self.complete((message,))
+
+    def reply_in_parts(self, parts: Sequence[bytes]) -> None:
+        """Like ``reply``."""
+        self.reply(b"".join(parts))
+
+    def fail(self, code: int, message: str) -> None:
+        """End the stream with an error, after the responses to earlier batches."""
+        self.complete((), RpcError(Status(code), message))
+
+
+class PipelinedStream:
+    """A ``StreamHandler`` that passes requests to ``handler`` as they arrive. The first error ends it.
+
+    Requests behind the one that fails may have taken effect. The gRPC server recognizes this type and calls
+    ``handler`` itself, which saves two tasks per stream (``net.server.grpc.streams``).
+    """
+
+    def __init__(self, handler: Callable[[RequestBatch], None]) -> None:
+        self.handler = handler
+
+    async def __call__(self, stream: StreamCall) -> None:
+        started, unanswered = trio.open_memory_channel[tuple[RequestBatch, Future[None]]](_UNANSWERED_MAX)
+        client, open_batches = StreamClient(), set[RequestBatch]()
+
+        async def start_requests() -> None:
+            with started:
+                while (message := await stream.receive()) is not None:
+                    finished: Future[None] = Future()
+                    done, name = partial(finished.set, None), stream.client_common_name
+                    batch = RequestBatch((message,), stream.metadata, name, client, None, done)
+                    open_batches.add(batch)
+                    self.handler(batch)
+                    await started.send((batch, finished))
+
+        try:
+            async with in_background(start_requests):
+                async for batch, finished in unanswered:
+                    await finished.wait()
+                    open_batches.remove(batch)
+                    if batch.error is not None:
+                        raise batch.error.with_traceback(None)
+                    await stream.send(*batch.responses)
+        finally:
+            for batch in open_batches:
+                batch.responded = True

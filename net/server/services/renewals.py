@@ -1,0 +1,245 @@
+"""Authorize lease renewals and forward them to the leader.
+
+A renewal never waits for the response to another one. The renewals of one scheduler iteration share a call to
+the leader and a ReadIndex round, and many such calls are in flight. The leader protects a lease from the
+arrival of that call (``net.background.lease_expiry``). A renewal that needs the log is then repeated alone.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from functools import partial
+from typing import Final, TypeAlias
+
+import msgspec
+import trio
+from google.protobuf.message import DecodeError
+
+from tercet.core import rpc_errors
+from tercet.core.auth.authorize import require_leases
+from tercet.core.auth.values import Identity
+from tercet.core.mvcc.incremental import PAGE_KEYS, Steps
+from tercet.core.rpc_errors import RpcError, Status
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.auth.authenticator import Authenticator
+from tercet.net.background import lease_expiry
+from tercet.net.common.wakeup import Waker
+from tercet.net.handler_errors import status_of
+from tercet.net.node.node import Node
+from tercet.net.world import World
+
+from ..loopback_call import CallbackCall
+from ..pipeline import RequestBatch
+from ..read_scheduler import ReadScheduler
+from .base import ResponseWriter
+from .leader_forwarding import LeaderCalls
+
+__all__ = ["Renewals"]
+
+_PENDING_MAX: Final = 500_000
+_SINGLE_CALLS_MAX: Final = 256
+#: With this many calls in flight, renewals are collected for ``_COLLECT_SECONDS`` unless they fill a call.
+#: Otherwise a client that sends them one by one would start thousands of calls during an election.
+_CALLS_BEFORE_COLLECTING: Final = 32
+_COLLECT_SECONDS: Final = 0.01
+#: The permissions for a lease with more keys are checked apart, so that they delay no smaller lease.
+_FEW_KEYS: Final = 100
+
+
+class _Progress:
+    """The results of one ``RequestBatch``, by position."""
+
+    __slots__ = ("batch", "error", "failed_at", "ids", "ttls", "unsettled")
+
+    def __init__(self, batch: RequestBatch) -> None:
+        self.batch = batch
+        self.ids: list[int] = []
+        self.ttls = [0] * len(batch.messages)
+        self.unsettled = 0  # requests that have neither a TTL nor an error
+        self.error: RpcError | None = None  # of the first request that failed
+        self.failed_at = len(batch.messages)
+
+    def record_error(self, position: int, error: RpcError) -> None:
+        if position < self.failed_at:
+            self.failed_at, self.error = position, error
+
+
+#: Some requests of a batch, by their ascending positions.
+_Part: TypeAlias = tuple[_Progress, Sequence[int]]
+
+
+class Renewals:
+    """The renewals in progress on one member. ``run`` must be running while they are served."""
+
+    def __init__(
+        self, world: World, node: Node, responses: ResponseWriter, authenticator: Authenticator,
+        leader: LeaderCalls, read_scheduler: ReadScheduler,
+    ) -> None:  # fmt: skip
+        self._world = world
+        self._node = node
+        self._responses = responses
+        self._authenticator = authenticator
+        self._leader = leader
+        self._read_scheduler = read_scheduler
+        self._queue: deque[_Part] = deque()  # authorized, but not forwarded yet
+        self._singles: deque[tuple[_Progress, int]] = deque()  # to be repeated alone
+        self._pending = 0  # renewals in either queue or in a call
+        self._calls = 0  # batched calls in flight
+        self._single_calls = 0
+        self._waker = Waker()
+
+    def start(self, batch: RequestBatch) -> None:
+        """Serve a batch of ``LeaseKeepAliveRequest``. Raises ``RpcError`` if its token is invalid."""
+        progress, parse = _Progress(batch), rpc.LeaseKeepAliveRequest.FromString
+        ids = progress.ids
+        try:
+            for message in batch.messages:
+                ids.append(parse(message).ID)
+        except DecodeError as error:
+            if not ids:
+                raise
+            progress.record_error(len(ids), status_of(self._world.probe, error))
+        progress.unsettled = len(ids)
+        if self._node.machine.auth.enabled:
+            self._start_authorizing(progress, self._authenticator.identify(batch))
+        else:
+            self._enqueue(progress, range(len(ids)))
+
+    def _start_authorizing(self, progress: _Progress, user: Identity) -> None:
+        batch, lessor = progress.batch, self._node.machine.lessor
+        small: list[int] = []
+        large: list[int] = []
+        for position, lease in enumerate(map(lessor.get, progress.ids)):
+            (large if lease is not None and len(lease.keys) > _FEW_KEYS else small).append(position)
+
+        def fail(call: CallbackCall) -> None:
+            batch.complete((), call.error)
+
+        if small:  # a client of its own, because the scheduler runs the jobs of one client in order
+            call = CallbackCall(b"", batch.metadata, fail)
+            self._read_scheduler.start(call, self._authorize(progress, small, user), lambda _: None)
+        if large:
+            self._read_scheduler.enqueue(batch, self._authorize(progress, large, user), lambda _: None)
+
+    def _authorize(self, progress: _Progress, positions: list[int], user: Identity) -> Steps[None]:
+        """Check each lease, and queue the permitted ones at the end of each step."""
+        permitted: list[int] = []
+        work = 0
+        for number, position in enumerate(positions):
+            if progress.batch.responded:
+                return
+            machine, lease_id = self._node.machine, progress.ids[position]
+            try:
+                identity = self._authenticator.renew(user, progress.batch)
+                yield from require_leases(machine.auth, identity, (lease_id,), machine.lessor)
+            except RpcError as error:
+                self._fail(progress, positions[number:], error)
+                break
+            permitted.append(position)
+            lease = machine.lessor.get(lease_id)
+            work += 1 + (0 if lease is None else len(lease.keys))
+            if work >= PAGE_KEYS:
+                self._enqueue(progress, permitted)
+                permitted, work = [], 0
+                yield
+        if permitted:
+            self._enqueue(progress, permitted)
+
+    def _enqueue(self, progress: _Progress, positions: Sequence[int]) -> None:
+        if self._pending >= _PENDING_MAX:
+            self._fail(progress, positions, rpc_errors.TOO_MANY_REQUESTS)
+            return
+        self._pending += len(positions)
+        self._queue.append((progress, positions))
+        self._waker.wake()
+
+    async def run(self) -> None:
+        """Forward the queued renewals, with one batched call per scheduler iteration, until cancelled."""
+        while True:
+            if self._queue or (self._singles and self._single_calls < _SINGLE_CALLS_MAX):
+                await trio.lowlevel.checkpoint()
+            else:
+                await self._waker.sleep()
+            self._forward_singles()
+            if self._queue:
+                self._forward_batch()
+                if self._calls >= _CALLS_BEFORE_COLLECTING and not self._queue:
+                    await self._world.clock.sleep(_COLLECT_SECONDS)
+
+    def _forward_batch(self) -> None:
+        parts: list[_Part] = []
+        ids: list[int] = []
+        while self._queue and (room := lease_expiry.RENEWALS_PER_BATCH - len(ids)):
+            progress, positions = self._queue.popleft()
+            if len(positions) > room:
+                self._queue.appendleft((progress, positions[room:]))
+                positions = positions[:room]
+            parts.append((progress, positions))
+            ids += map(progress.ids.__getitem__, positions)
+        self._calls += 1
+        done = partial(self._on_batch, parts, len(ids))
+        self._leader.forward("lease/renew-batch", msgspec.msgpack.encode(ids), done, None)
+
+    def _on_batch(self, parts: list[_Part], count: int, response: bytes | RpcError) -> None:
+        """Record the leader's results. Repeat a renewal if it needs the log, or if the leader is too old."""
+        self._calls -= 1
+        if isinstance(response, bytes):
+            ttls = iter(msgspec.msgpack.decode(response, type=list[int | None]))
+        elif response.code == Status.UNIMPLEMENTED:
+            ttls = iter([None] * count)
+        else:
+            self._pending -= count
+            for progress, positions in parts:
+                self._fail(progress, positions, response)
+            return
+        for progress, positions in parts:
+            renewed = len(positions)
+            for position in positions:
+                if (ttl := next(ttls)) is None:
+                    self._singles.append((progress, position))
+                    renewed -= 1
+                else:
+                    progress.ttls[position] = ttl
+            self._pending -= renewed
+            self._settle(progress, renewed)
+        if self._singles:
+            self._waker.wake()
+
+    def _forward_singles(self) -> None:
+        for _ in range(min(len(self._singles), _SINGLE_CALLS_MAX - self._single_calls)):
+            progress, position = self._singles.popleft()
+            if progress.batch.responded or position > progress.failed_at:  # the client gets no response
+                self._pending -= 1
+                self._settle(progress, 1)
+                continue
+            self._single_calls += 1
+            done = partial(self._on_single, progress, position)
+            self._leader.forward("lease/renew", progress.batch.messages[position], done, None)
+
+    def _on_single(self, progress: _Progress, position: int, response: bytes | RpcError) -> None:
+        self._single_calls -= 1
+        self._pending -= 1
+        if isinstance(response, RpcError):
+            progress.record_error(position, response)
+        else:
+            progress.ttls[position] = rpc.LeaseKeepAliveResponse.FromString(response).TTL
+        self._settle(progress, 1)
+        if self._singles:
+            self._waker.wake()
+
+    def _fail(self, progress: _Progress, positions: Sequence[int], error: RpcError) -> None:
+        progress.record_error(positions[0], error)
+        self._settle(progress, len(positions))
+
+    def _settle(self, progress: _Progress, count: int) -> None:
+        """Count requests that have a result. After the last one, respond with the local header."""
+        progress.unsettled -= count
+        if progress.unsettled or progress.batch.responded:
+            return
+        header, response = self._responses.header(self._node.machine.revision), rpc.LeaseKeepAliveResponse()
+        responses = []
+        for lease_id, ttl in zip(progress.ids[: progress.failed_at], progress.ttls, strict=False):
+            response.ID, response.TTL = lease_id, ttl  # faster than a new message
+            responses.append(header + response.SerializeToString())
+        progress.batch.complete(responses, progress.error)
