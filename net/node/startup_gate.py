@@ -25,10 +25,10 @@ from .node import Node
 
 __all__ = ["StartupGate"]
 
-#: HTTP paths that expose no client data and are served while the gate is closed.
+#: HTTP paths that expose no client data and are served while the gate is closed. None of them may need a
+#: user, because the entry that enabled authentication may not be applied yet.
 _DIAGNOSTIC_PATHS: Final = frozenset({
-    "/config/local/log", "/debug/vars", "/health", "/livez", "/metrics", "/readyz", "/ui", "/ui/",
-    "/ui/cluster", "/version",
+    "/config/local/log", "/debug/vars", "/health", "/livez", "/metrics", "/readyz", "/ui", "/ui/", "/version",
 })  # fmt: skip
 _DIAGNOSTIC_PREFIXES: Final = ("/livez/", "/readyz/")
 

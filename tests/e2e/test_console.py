@@ -252,6 +252,9 @@ def test_with_auth_the_console_requires_login_and_shows_permitted_keys(
     token = page.evaluate("sessionStorage.getItem('token')")
     assert token and token not in page.evaluate("location.href")
     assert not any(token in one.log for one in cluster.members)
+    page.evaluate("session.token = 'expired.1'")
+    page.wait("document.querySelector('form.login') !== null")
+    assert page.evaluate("cluster.view === null && !cluster.unreachable")
 
 
 @pytest.mark.needs("pk12util", "certutil")

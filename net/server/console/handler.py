@@ -15,7 +15,7 @@ from typing import Final, TypeAlias
 import msgspec
 
 from tercet.core import rpc_errors
-from tercet.core.auth.authorize import check_admin
+from tercet.core.auth.authorize import check_admin, check_user
 from tercet.core.rpc_errors import RpcError
 from tercet.core.trace import write_trace
 from tercet.net.auth.authenticator import Authenticator, Check, Permission
@@ -97,8 +97,7 @@ class Console:
         check, serve = ENDPOINTS[request.method, request.path]
         permission = Permission(self._authenticator, _Credentials(metadata_of(request)))
         try:
-            if check is not None:
-                await permission.require(check)
+            await permission.require(check)
             response = await serve(self, world, request)
             permission.recheck()  # a trace may contain keys that were written in the meantime
         except RpcError as error:
@@ -156,10 +155,9 @@ class Console:
 
 _Serve: TypeAlias = Callable[[Console, World, Request], Awaitable[Response]]
 
-#: The access rule and the handler of each endpoint, by method and path. Like ``/metrics``, the status of the
-#: members is open to anyone.
-ENDPOINTS: Final[Mapping[tuple[str, str], tuple[Check | None, _Serve]]] = {
-    ("GET", "/ui/cluster"): (None, Console._cluster),
+#: The access rule and the handler of each endpoint, by method and path. Only the static page has no rule.
+ENDPOINTS: Final[Mapping[tuple[str, str], tuple[Check, _Serve]]] = {
+    ("GET", "/ui/cluster"): (check_user, Console._cluster),
     ("POST", "/ui/lead"): (check_admin, Console._transfer_leader),
     ("GET", "/ui/raft/page"): (check_admin, Console._raft),
     ("GET", "/ui/raft/view"): (check_admin, Console._raft),

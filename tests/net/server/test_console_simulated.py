@@ -7,6 +7,7 @@ from typing import Any
 
 from tercet.core.raft.types import Role
 from tercet.core.trace import Note, Step, read_trace
+from tercet.net.server.console.handler import ENDPOINTS
 from tercet.reports.player.live import live_view
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
@@ -17,11 +18,17 @@ from .http_harness import Client
 CONSOLE_HEADER = "X-Tercet-Console: 1"
 
 
-async def get(sim: SimWorld, name: str, path: str) -> tuple[int, dict[str, str], bytes]:
+async def get(sim: SimWorld, name: str, path: str, *headers: str) -> tuple[int, dict[str, str], bytes]:
+    return await request(sim, name, "GET", path, b"", *headers)
+
+
+async def request(
+    sim: SimWorld, name: str, method: str, path: str, body: bytes, *headers: str
+) -> tuple[int, dict[str, str], bytes]:
     connection = await sim.world_for("laptop").net.connect(name, 2379)
     try:
         client = Client(connection)
-        await client.send("GET", path, b"", CONSOLE_HEADER)
+        await client.send(method, path, body, CONSOLE_HEADER, *headers)
         return await client.response()
     finally:
         connection.close()
@@ -72,3 +79,28 @@ def test_live_trace_shows_the_election_and_the_unreachable_member() -> None:
         assert len(live_view(trace).steps) == len(trace.records)
 
     in_cluster(test, enable_ui=True)
+
+
+def test_with_auth_every_endpoint_rejects_anonymous_callers_and_a_user_sees_the_members() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        name = await leader_of(sim, cluster)
+
+        async def auth(path: str, **fields: str) -> Any:
+            status, _, body = await request(
+                sim, name, "POST", f"/v3/auth/{path}", json.dumps(fields).encode()
+            )
+            assert status == 200
+            return json.loads(body)
+
+        for user in ("root", "alice"):
+            await auth("user/add", name=user, password="secret")
+        await auth("user/grant", user="root", role="root")
+        await auth("enable")
+        for method, path in ENDPOINTS:
+            status, _, body = await request(sim, name, method, path, b"")
+            assert (status, json.loads(body)["message"]) == (400, "etcdserver: user name is empty"), path
+        token = (await auth("authenticate", name="alice", password="secret"))["token"]
+        status, _, body = await get(sim, name, "/ui/cluster", f"Authorization: {token}")
+        assert (status, len(json.loads(body)["members"])) == (200, 3)
+
+    in_cluster(test, enable_ui=True, bcrypt_cost=4)

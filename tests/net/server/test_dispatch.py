@@ -17,7 +17,6 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
 from tercet.net.common.tasks import in_background
 from tercet.net.handler_errors import HANDLER_FAILED
-from tercet.net.server.console.handler import ENDPOINTS
 from tercet.net.server.gateway.gateway import ROUTES
 from tercet.net.server.http import connection as http_connection
 from tercet.net.server.http import handlers
@@ -55,7 +54,6 @@ def test_every_route_has_the_documented_access_rule() -> None:
         }  # fmt: skip
 
     run_in_world(test)
-    assert {path for (_, path), (check, _) in ENDPOINTS.items() if check is None} == {"/ui/cluster"}
     assert sorted(handlers.OPEN_PATHS) == [
         "/config/local/log", "/debug/vars", "/health", "/livez", "/metrics", "/readyz", "/version",
     ]  # fmt: skip

@@ -1,7 +1,7 @@
 // Page shell: view routing, login, and polling of the cluster status.
 
 const POLL_SECONDS = 1.5;
-const cluster = { view: null, text: "", unreachable: false };
+const cluster = { view: null, text: "", unreachable: false, auth: false };
 const VIEWS = {
   members: { name: "Members", show: () => {}, draw: showMembers },
   keys: { name: "Keys", show: showKeys, draw: null },
@@ -47,7 +47,7 @@ function leaveKeyView() {
 // -- login ----------------------------------------------------------------------------------------------
 
 function needsLogin() {
-  if (!cluster.view?.auth || session.token) return false;
+  if (!cluster.auth || session.token) return false;
   $("view").replaceChildren(h("form", { class: "panel login", onsubmit: logIn },
     h("h1", {}, "Log in"), h("p", { class: "quiet" }, "Auth is enabled on this cluster. Your roles determine what you can see."),
     h("label", {}, "User", h("input", { name: "name", autocomplete: "username", required: true })),
@@ -66,6 +66,7 @@ async function logIn(event) {
     sessionStorage.setItem("user", name);
     controls();
     open();
+    poll();
   } catch (error) { $("login-problem").textContent = error.message; }
 }
 function logOut() {
@@ -74,6 +75,9 @@ function logOut() {
   Object.assign(tree, { roots: [], rows: [], selected: null });
   Object.assign(registry, { services: null, text: "" });
   directories.clear();
+  Object.assign(cluster, { view: null, text: "" });
+  news.length = 0;
+  before = null;
   controls();
   open();
 }
@@ -81,17 +85,28 @@ function logOut() {
 // -- cluster status polling -------------------------------------------------------------------------------
 
 async function poll() {
+  const token = session.token;
   try {
-    const view = await fetchJson("/ui/cluster", undefined, "GET"), first = !cluster.view, was = cluster.view?.auth;
+    const view = await fetchJson("/ui/cluster", undefined, "GET"), first = !cluster.view, was = cluster.auth;
+    if (token !== session.token) return; // the user has logged in or out in the meantime
     const text = JSON.stringify(view, (name, value) => (name === "load" ? undefined : value)); // the charts redraw themselves
     if (cluster.unreachable) { cluster.unreachable = false; showNotice("This member is reachable again.", "good"); }
     logChanges(view);
     recordLoad(view);
-    cluster.view = view;
-    if (first || was !== view.auth) { controls(); open(); }
+    Object.assign(cluster, { view, auth: view.auth });
+    if (was !== view.auth || (first && !page.name)) { controls(); open(); }
     else if (text !== cluster.text && page.name === "members" && !needsLogin()) draw();
     cluster.text = text;
   } catch (error) {
+    if (token !== session.token) return;
+    // A request without a token, or with an outdated JWT, is rejected as an invalid argument.
+    if ([INVALID_ARGUMENT, DENIED, UNAUTHENTICATED].includes(error.code)) {
+      const showsLogin = cluster.auth && !token;
+      if (cluster.unreachable) showNotice("This member is reachable again.", "good");
+      Object.assign(cluster, { auth: true, unreachable: false });
+      if (!showsLogin) logOut();
+      return;
+    }
     if (!cluster.unreachable) logEvent("The member that serves this page is unreachable.", "bad");
     cluster.unreachable = true;
     const others = (cluster.view?.members || []).filter((member) => member.id !== cluster.view.responder && member.client_urls[0]);

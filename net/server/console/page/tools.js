@@ -23,7 +23,7 @@ function h(tag, properties = {}, ...children) {
 class RpcError extends Error {
   constructor(code, message) { super(message.replace(/^etcdserver: /, "")); this.code = code; }
 }
-const UNAUTHENTICATED = 16, DENIED = 7, UNAVAILABLE = 14;
+const INVALID_ARGUMENT = 3, UNAUTHENTICATED = 16, DENIED = 7, UNAVAILABLE = 14;
 const session = { token: sessionStorage.getItem("token") || "", user: sessionStorage.getItem("user") || "" };
 
 function headers() {
