@@ -25,6 +25,7 @@ from typing import Final
 from .config import MemberConfig
 from .flags.goflags.go_format import parse_duration
 from .server.http.handlers import TEXT, Request, Response, plain_error
+from .telemetry.log_queue import flush_logs
 from .world import World
 
 __all__ = ["ETCD_FAILPOINTS", "FailPoints"]
@@ -113,6 +114,7 @@ class FailPoints:
                 continue
             term.left -= term.left > 0
             if term.action == "panic":
+                flush_logs()
                 sys.stderr.write(f"panic: failpoint panic: {name}\n")
                 sys.stderr.flush()
                 os._exit(2)

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import AbstractAsyncContextManager, ExitStack, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -132,11 +132,12 @@ async def _run(world: World, config: MemberConfig, task_status: trio.TaskStatus[
         start = await plan_start(world, config)  # before listening, or new members would deadlock
         await listeners.open(config)
         recovered = await recover(world, config, start, resources)
+        tracing: AbstractAsyncContextManager[None] = nullcontext()
         if config.trace_file:
             tracer = TraceWriter(world, config.trace_file, Header(program="tercet", members=start.names))
-            resources.callback(tracer.close)
-            world = tracer.world
-        await _Member(world, config, start, recovered).run(listeners, task_status)
+            world, tracing = tracer.world, tracer.writing()
+        async with tracing:
+            await _Member(world, config, start, recovered).run(listeners, task_status)
 
 
 class _Member:

@@ -42,6 +42,7 @@ from .real.world import RealProbe, default_host
 from .server.console.live_trace import Player
 from .startup.discovery import ClusterFull
 from .startup.recovery_hints import describe, recovery_steps
+from .telemetry.log_queue import flush_logs
 from .telemetry.metrics import Metrics
 from .telemetry.runtime_metrics import GcPauses
 from .world import Probe, World
@@ -134,8 +135,12 @@ def _run(
     except (OSError, TercetError, ValueError) as problem:
         world.probe.log("error", "member failed", error=describe(problem))
         steps = recovery_steps(problem, world.disk, config, command, arguments, environment)
+        flush_logs()  # so that the explanation comes last
         sys.stderr.write("\n".join(filter(None, (f"tercet: {describe(problem)}", steps))) + "\n")
         return 1
+    except BaseException:
+        flush_logs()  # so that the traceback comes last
+        raise
 
 
 def _warn_about_pure_python(probe: Probe) -> None:

@@ -46,6 +46,7 @@ NOT_DRIVERS = {
     "net/flags/config_file.py",
     "net/telemetry/log.py",
     "net/telemetry/log_outputs.py",
+    "net/telemetry/log_queue.py",
     "net/telemetry/log_rotation.py",
 }
 #: Drivers must use their World instead of these modules.

@@ -30,8 +30,10 @@ from ..flags.command_line import parse
 from ..member import RunningMember, run_member
 from ..proxies.v2.server import starts_as_proxy
 from ..real.member_world import member_world
+from ..real.world import RealProbe
 from ..startup.recovery_hints import describe, recovery_steps
 from ..startup.state_machine_loader import find_machines
+from ..telemetry.log_queue import flush_logs
 from ..world import CURRENT_WORLD, World
 from .in_process import LocalClient
 
@@ -247,6 +249,9 @@ class _EmbeddedMember:
             raise MemberStopped("\n".join(filter(None, (describe(problem), steps)))) from problem
         finally:
             gc.unfreeze()  # let the member's objects, frozen by ``gc_paused``, be collected
+            if isinstance(self.world.probe, RealProbe):  # the program may read the log file next
+                with trio.CancelScope(shield=True):
+                    await self.world.compute.run(flush_logs)
         raise MemberStopped(
             f"{self.config.name} was removed from the cluster. Its data in {self.config.data_dir} is "
             "obsolete: delete it before starting a new member there"

@@ -10,7 +10,6 @@ from prometheus_client import ProcessCollector
 
 from ..common import portable
 from ..config import MemberConfig
-from ..telemetry.log_outputs import open_outputs
 from ..telemetry.metrics import Metrics
 from ..telemetry.runtime_metrics import runtime_samples
 from ..world import World
@@ -42,7 +41,8 @@ def member_world(
         log_level=config.log_level,
         log_format=config.log_format,
         durable=not config.unsafe_no_fsync,
-        write_log=open_outputs(config.log_outputs, config.log_rotation),
+        log_outputs=config.log_outputs,
+        log_rotation=config.log_rotation,
         environment=environment,
         reuse_port=config.socket_reuse_port,
         local_address=config.local_address,

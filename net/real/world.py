@@ -24,6 +24,8 @@ from ..common import portable
 from ..common.exception_groups import only_leaf
 from ..telemetry.log import JsonLog
 from ..telemetry.log_outputs import open_outputs
+from ..telemetry.log_queue import LogQueue
+from ..telemetry.log_rotation import Rotation
 from ..work_budget import WorkBudget
 from ..world import ReceiveLoop, World
 from .bind_errors import bind_error
@@ -478,6 +480,8 @@ def real_world(
     log_level: str = "info",
     log_format: str = "json",
     durable: bool = True,
+    log_outputs: Sequence[str] = (),
+    log_rotation: Rotation | None = None,
     write_log: Callable[[str], object] | None = None,
     environment: Mapping[str, str] | None = None,
     reuse_port: bool = False,
@@ -492,18 +496,26 @@ def real_world(
         log_level: The minimum level to log.
         log_format: json or console.
         durable, directory: See ``RealDisk``.
-        write_log: Receives formatted log lines. None writes them to standard error.
+        log_outputs, log_rotation: See ``open_outputs``. A thread writes to them (``LogQueue``).
+        write_log: Receives the formatted log lines instead, on the event loop. It must not block.
         environment: The environment variables. None uses the process's.
         reuse_port: Set SO_REUSEPORT, so that other processes that set it may listen on the same ports.
         local_address: The source IP address of outgoing connections of its family; "" lets the kernel choose.
-    """
-    from ..telemetry.metrics import Metrics  # slow to import, and clients do not need it
 
-    clock = RealClock()
-    probe = RealProbe(
-        JsonLog(write_log or open_outputs(()), clock.wall, log_level, console=log_format == "console"),
-        Metrics(),
-    )
+    Raises:
+        OSError: A log file cannot be opened.
+    """
+    from ..telemetry.metrics import Metrics, Sample  # slow to import, and clients do not need it
+
+    clock, metrics, console = RealClock(), Metrics(), log_format == "console"
+    if write_log is None:
+        output = open_outputs(log_outputs, log_rotation)
+        unqueued = JsonLog(output, clock.wall, console=console)  # reports a gap at every log level
+        message = "dropped log records, because the log output is too slow"
+        queue = LogQueue(output, lambda count: unqueued.log("warn", message, {"dropped": count}))
+        metrics.add_source(lambda: [Sample("tercet_log_records_dropped_total", queue.dropped)])
+        write_log = queue.write
+    probe = RealProbe(JsonLog(write_log, clock.wall, log_level, console=console), metrics)
     return World(
         name=name,
         clock=clock,

@@ -20,7 +20,7 @@ _STANDARD = {"default": 2, "stderr": 2, "stdout": 1, "systemd/journal": 2}
 
 
 def open_outputs(outputs: Sequence[str], rotation: Rotation | None = None) -> Callable[[str], None]:
-    """Return a function that writes one line, including its newline, to every output.
+    """Return a function that writes whole lines to every output. It blocks, so ``LogQueue`` calls it.
 
     Args:
         rotation: Rotation settings for files; None disables rotation.

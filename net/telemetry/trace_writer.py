@@ -1,26 +1,31 @@
 """Write a trace of a running member through its disk interface.
 
 ``TraceWriter`` provides a world whose probe has a ``step`` hook, which the node calls for every step of its
-core. Records are written immediately (without fsync) at low rates and buffered for a few milliseconds during
-bursts, so a killed member loses at most the end of a burst. A disk error ends the trace but never stops the
-member.
+core. The hook only encodes a record. A task writes the records in a disk thread, without fsync, so a killed
+member loses only those of the last milliseconds. A disk error or a disk that falls too far behind ends the
+trace, because a trace with a gap cannot be replayed. Neither stops the member.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from dataclasses import replace
 
+import trio
+
 from tercet.core.raft.state import RaftState
-from tercet.core.raft.types import Effects, Tick
+from tercet.core.raft.types import Effects
 from tercet.core.trace import Header, TraceEncoder
 
+from ..common.tasks import in_background
+from ..common.wakeup import Waker
 from ..world import Probe, World
 
 __all__ = ["TraceWriter", "with_step_hook"]
 
-_FLUSH_BYTES = 256 << 10
-_FLUSH_NS = 5_000_000
+_UNWRITTEN_BYTES_MAX = 64 << 20
+_PAUSE_SECONDS = 0.005  # between two writes, so that a burst of records shares one
 
 
 class _TracedProbe:
@@ -57,8 +62,8 @@ def with_step_hook(probe: Probe, step: Callable[[object, object, object], None])
 class TraceWriter:
     """Writes one member's trace to a file.
 
-    The member must use ``world`` instead of the original world. An existing file is renamed to
-    ``<path>.<n>``.
+    The member must use ``world`` instead of the original world, and run inside ``writing``. An existing file
+    is renamed to ``<path>.<n>``.
 
     Args:
         world: The member's host environment.
@@ -82,42 +87,58 @@ class TraceWriter:
         self._path = path
         self._file = disk.open(path, create=True)
         self._encoder = TraceEncoder()
+        self._disk = disk
         self._parts = [self._encoder.begin(header)]
-        self._buffered_bytes = 0
-        self._flushed_ns = 0
+        self._unwritten_bytes = len(self._parts[0])
         self._offset = 0
         self._ended = False
-        self.flush()
+        self._waker = Waker()
+
+    @asynccontextmanager
+    async def writing(self) -> AsyncIterator[None]:
+        """Write records while the block runs. Then write the rest, even if cancelled, and close the file."""
+        try:
+            async with in_background(self._run):
+                yield
+        finally:
+            self._ended = True
+            try:
+                await self._write()
+            finally:
+                self._file.close()
 
     def _step(self, event: object, effects: object, state: object) -> None:
         if self._ended:
+            return
+        if self._unwritten_bytes > _UNWRITTEN_BYTES_MAX:
+            self._ended = True
+            self._probe.log("warn", "tracing stopped: the disk is too slow", path=self._path)
             return
         assert isinstance(effects, Effects) and isinstance(state, RaftState)
         time_ns = int(self._clock.wall() * 1e9)
         data = self._encoder.record(time_ns, event, effects, state)  # type: ignore[arg-type]
         self._parts.append(data)
-        self._buffered_bytes += len(data)
-        quiet = not 0 <= time_ns - self._flushed_ns < _FLUSH_NS
-        if quiet or self._buffered_bytes > _FLUSH_BYTES or type(event) is Tick:
-            self._flushed_ns = time_ns
-            self.flush()
+        self._unwritten_bytes += len(data)
+        self._waker.wake()
 
-    def flush(self) -> None:
-        """Write the buffered records without syncing."""
-        data = b"".join(self._parts)
-        self._parts.clear()
-        self._buffered_bytes = 0
+    async def _run(self) -> None:
+        while True:
+            if not self._parts:
+                await self._waker.sleep()
+            await self._write()
+            await self._clock.sleep(_PAUSE_SECONDS)
+
+    async def _write(self) -> None:
+        parts, self._parts = self._parts, []
+        if not parts:
+            return
+        size, offset = sum(map(len, parts)), self._offset
         try:
-            self._file.write_at(self._offset, data)
+            with trio.CancelScope(shield=True):  # the records would be lost
+                await self._disk.offload(lambda: self._file.write_at(offset, b"".join(parts)))
         except OSError as problem:
             self._ended = True
+            self._parts.clear()
             self._probe.log("warn", "tracing stopped: cannot write the file", path=self._path, error=problem)
-            return
-        self._offset += len(data)
-
-    def close(self) -> None:
-        """Flush and close the file. Idempotent."""
-        if not self._ended:
-            self.flush()
-        self._ended = True
-        self._file.close()
+        self._offset += size
+        self._unwritten_bytes -= size

@@ -24,7 +24,6 @@ from tercet.net.common.command_hints import command
 from tercet.net.real.bind_errors import port_owner
 from tercet.net.real.world import real_world
 from tercet.net.startup.state_machine_loader import find_machines
-from tercet.net.telemetry.log_outputs import open_outputs
 
 from .control_socket import LauncherNotRunning, serve
 from .control_socket import command as send_command
@@ -76,7 +75,7 @@ async def _serve_dns(
     config = DnsConfig(
         datacenters={"dc1": endpoints}, listen=(f"{HOST}:{port}",), http_listen=(f"{HOST}:{port + 1}",)
     )
-    world = real_world("dns", write_log=open_outputs([str(data_dir / "dns.log")]))
+    world = real_world("dns", log_outputs=[str(data_dir / "dns.log")])
     await run_dns(world, config, task_status=task_status)
 
 

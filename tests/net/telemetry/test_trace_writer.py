@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from dataclasses import replace
 from pathlib import Path
 
@@ -39,33 +40,67 @@ def lone_node() -> RaftState:
     return restart(Config(node_id=1, voters=(1, 2)), HardState())
 
 
-def test_tick_flushes_trace(world: World, tmp_path: Path) -> None:
-    path = tmp_path / "member.trace"
+def records_in(path: Path) -> int:
+    """Return the number of records in a trace file; -1 if it lacks even the header."""
+    data = path.read_bytes()
+    return len(read_trace(data).records) if data else -1
+
+
+async def until_written(path: Path, records: int) -> None:
+    for _ in range(9000):
+        if records_in(path) >= records:
+            return
+        await trio.sleep(0.01)
+    raise AssertionError("the records were not written")
+
+
+async def test_records_are_written_in_a_thread_before_the_trace_is_closed(
+    world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path, threads, write_at = tmp_path / "member.trace", set(), RealFile.write_at
+
+    def observed(file: RealFile, offset: int, data: bytes) -> None:
+        threads.add(threading.get_ident())
+        write_at(file, offset, data)
+
+    monkeypatch.setattr(RealFile, "write_at", observed)
     tracer = TraceWriter(world, str(path), Header(members=((1, "n1"),)))
-    feed(tracer, lone_node(), 30)
-    trace = read_trace(path.read_bytes())  # not closed: as after kill -9
-    assert (len(trace.records), trace.truncated) == (31, False)
-    assert verify(trace.records).verdict == "valid"
-    tracer.close()
+    async with tracer.writing():
+        feed(tracer, lone_node(), 30)
+        await until_written(path, 31)  # not closed: as after kill -9
+    assert verify(read_trace(path.read_bytes()).records).verdict == "valid"
+    assert threads and threading.get_ident() not in threads
 
 
-def test_existing_trace_is_renamed(world: World, tmp_path: Path) -> None:
+async def test_existing_trace_is_renamed(world: World, tmp_path: Path) -> None:
     path = tmp_path / "member.trace"
     for ticks in (1, 2, 3):
         tracer = TraceWriter(world, str(path), Header())
-        feed(tracer, lone_node(), ticks)
-        tracer.close()
-    lengths = [len(read_trace(file.read_bytes()).records) for file in sorted(tmp_path.iterdir())]
-    assert lengths == [4, 2, 3]
+        with trio.CancelScope() as scope:
+            async with tracer.writing():
+                feed(tracer, lone_node(), ticks)
+                scope.cancel()
+    assert [records_in(tmp_path / f"member.trace{end}") for end in ("", ".1", ".2")] == [4, 2, 3]
 
 
-def test_traced_world_differs_only_by_step_hook(world: World, tmp_path: Path) -> None:
+async def test_traced_world_differs_only_by_step_hook(world: World, tmp_path: Path) -> None:
     tracer = TraceWriter(world, str(tmp_path / "t"), Header())
-    tracer.world.probe.count("calls", 2)
+    async with tracer.writing():
+        tracer.world.probe.count("calls", 2)
     assert tracer.world.probe.metrics is world.probe.metrics  # type: ignore[attr-defined]
     assert world.probe.step is None
     assert tracer.world.clock is world.clock
-    tracer.close()
+
+
+async def test_too_many_unwritten_records_end_the_trace_without_a_gap(
+    world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tercet.net.telemetry.trace_writer._UNWRITTEN_BYTES_MAX", 2000)
+    tracer = TraceWriter(world, str(tmp_path / "t"), Header())
+    async with tracer.writing():
+        feed(tracer, lone_node(), 500)
+    records = read_trace((tmp_path / "t").read_bytes()).records
+    assert 1 < len(records) < 500 and verify(records).verdict == "valid"
 
 
 class _FailingFile(RealFile):
@@ -84,11 +119,12 @@ class _FailingDisk(RealDisk):
         return file
 
 
-def test_disk_error_ends_trace_without_raising(world: World, tmp_path: Path) -> None:
+async def test_disk_error_ends_trace_without_raising(world: World, tmp_path: Path) -> None:
     path = tmp_path / "t"
     tracer = TraceWriter(replace(world, disk=_FailingDisk()), str(path), Header())
-    feed(tracer, lone_node(), 5)
-    tracer.close()
+    async with tracer.writing():
+        await until_written(path, 0)
+        feed(tracer, lone_node(), 5)
     assert read_trace(path.read_bytes()).records == ()
 
 

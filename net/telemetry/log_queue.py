@@ -1,0 +1,104 @@
+"""Write log lines in a thread, so that a slow disk or a full pipe never blocks the event loop.
+
+The queue is bounded by size. When it is full, the oldest lines are dropped, so that the last lines of a
+failing process remain. The thread exists only while there are lines to write.
+
+``logging.handlers.QueueListener`` is not used, because it needs an explicit stop, which waits without limit.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+__all__ = ["LogQueue", "flush_logs"]
+
+QUEUE_CHARACTERS_MAX: Final = 4 << 20
+#: The longest wait of ``flush_logs``, so that a blocked output cannot prevent an exit.
+FLUSH_SECONDS: Final = 5.0
+#: Lines are joined up to this size, because the thread must compete for the GIL after each write. Linux does
+#: not interleave such a write to a pipe with those of other processes (PIPE_BUF).
+_WRITE_CHARACTERS: Final = 4096
+_IDLE_SECONDS: Final = 1.0
+
+_active: set[LogQueue] = set()  # the queues that have a thread
+
+
+class LogQueue:
+    """Passes lines to ``output`` in order. Any thread may call ``write``.
+
+    Args:
+        output: Writes whole lines. It may block, and must not raise.
+        report_dropped: Called in the writer thread with the number of lines that are missing at this point
+            of the output.
+    """
+
+    def __init__(self, output: Callable[[str], object], report_dropped: Callable[[int], object]) -> None:
+        #: Lines dropped so far.
+        self.dropped = 0
+        self._output = output
+        self._report_dropped = report_dropped
+        self._reported = 0
+        self._lines: deque[str] = deque()
+        self._characters = 0
+        self._is_writing = False
+        self._changed = threading.Condition()
+
+    def write(self, line: str) -> None:
+        """Queue a line, including its newline, without waiting for the output."""
+        with self._changed:
+            self._lines.append(line)
+            self._characters += len(line)
+            while self._characters > QUEUE_CHARACTERS_MAX and len(self._lines) > 1:
+                self._characters -= len(self._lines.popleft())
+                self.dropped += 1
+            self._changed.notify_all()
+            self._start_thread()
+
+    def flush(self, seconds: float) -> None:
+        """Block until the queued lines are written, for at most ``seconds``."""
+        with self._changed:
+            self._changed.wait_for(lambda: not (self._lines or self._is_writing), seconds)
+
+    def _start_thread(self) -> None:
+        if self not in _active:
+            _active.add(self)
+            try:
+                threading.Thread(target=self._run, name="log-writer", daemon=True).start()
+            except RuntimeError:  # no thread is available; the next line tries again
+                _active.discard(self)
+
+    def _run(self) -> None:
+        while True:
+            with self._changed:
+                self._is_writing = False
+                self._changed.notify_all()
+                if not self._changed.wait_for(lambda: self._lines, _IDLE_SECONDS):
+                    _active.discard(self)
+                    return
+                self._is_writing = True
+                missing, self._reported = self.dropped - self._reported, self.dropped
+                text = self._lines.popleft()
+                while self._lines and len(text) + len(self._lines[0]) <= _WRITE_CHARACTERS:
+                    text += self._lines.popleft()
+                self._characters -= len(text)
+            if missing:
+                self._report_dropped(missing)
+            self._output(text)
+
+
+@atexit.register
+def flush_logs() -> None:
+    """Block until this process has written its queued log lines, for at most ``FLUSH_SECONDS``."""
+    deadline = time.monotonic() + FLUSH_SECONDS
+    for queue in _active.copy():
+        queue.flush(max(0.0, deadline - time.monotonic()))
+
+
+if hasattr(os, "register_at_fork"):  # a child of an embedding program has none of the threads
+    os.register_at_fork(after_in_child=_active.clear)
