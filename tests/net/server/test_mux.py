@@ -316,6 +316,7 @@ async def test_pipelined_stream_is_scheduled_apart_from_the_unread_responses_of_
     services = Services({PUT: calls.append}, {WATCH: PipelinedStream(calls.append)})
     async with serving(services) as (_, address), _client(address) as client:
         await client.begin(WATCH, end=False)
+        await client.finish(await client.begin("/unknown"))
         await client.begin(PUT)
         await client.finish(await client.begin("/unknown"))
         renewal, read = calls
