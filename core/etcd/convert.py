@@ -1,26 +1,62 @@
 """Convert the replicated state to the contents of an etcd snapshot file.
 
-The state may be in memory (``state_of``) or on disk (``state_in``, ``StoredKeys``). A snapshot is built from
-the rows of one backend commit, so it reflects a single log index however slowly it is read.
+The state may be in memory (``state_of``) or on disk (``StoredState``, ``StoredKeys``). A snapshot is built
+from the rows of one backend commit, so it reflects a single log index however slowly it is read.
 """
 
 from __future__ import annotations
 
-from array import array
 from collections.abc import Callable, Iterator
+from functools import partial
+from heapq import merge
+from itertools import compress
+from typing import Final, TypeVar
 
 import msgspec
+from google.protobuf.message import DecodeError
 
-from ..auth.values import encode_role, encode_user
+from ..auth.store import ROLES, USERS
+from ..auth.values import Role, User, decode_role, decode_user, encode_role, encode_user
 from ..backend_schema import Meta
+from ..lease.commands import LEASE_BUCKET, decode_lease
 from ..machine import Machine
 from ..machine_rows import BUCKET as MACHINE_BUCKET
-from ..mvcc.chunks import Rows, stored_records
-from ..mvcc.record import Record
+from ..mvcc.chunks import (
+    DATA_BUCKET,
+    Chunk,
+    RecordPosition,
+    Rows,
+    Values,
+    missing_value,
+    position_of,
+    stored_chunks,
+    values_in,
+)
+from ..row_key import HASHED_PREFIX
 from ..v2.snapshot import saved_rows as saved_v2
-from .schema import EtcdState, StoredAuth, StoredLease, StoredMember, key_entry
+from ..wire.proto import kv_pb2
+from .schema import (
+    Batch,
+    BatchedEntries,
+    Entries,
+    EtcdState,
+    StoredAuth,
+    StoredLease,
+    StoredMember,
+    encode_lease,
+    encode_revisions,
+    encode_state,
+    tombstone_entry,
+)
 
-__all__ = ["StoredKeys", "state_in", "state_of"]
+__all__ = ["StoredKeys", "StoredState", "state_of"]
+
+_Named = TypeVar("_Named", User, Role)
+
+#: What a snapshot does with a stored record. Only ``_SKIPPED`` is false.
+_SKIPPED: Final = 0
+_PUT: Final = 1
+_TOMBSTONE: Final = 2
 
 
 def state_of(machine: Machine) -> EtcdState:
@@ -65,28 +101,63 @@ def _auth_of(machine: Machine) -> StoredAuth:
     )
 
 
-def state_in(rows: Rows, meta: Meta) -> EtcdState:
-    """Return the state in the rows of one commit, except for the keys."""
-    machine = Machine()
-    copied = {MACHINE_BUCKET, *machine.v2.loaders()}  # these rows are copied unchanged
-    for bucket, load in machine.loaders().items():
-        for key, value in rows.scan(bucket) if bucket not in copied else ():
-            load(key, value)
-    return msgspec.structs.replace(
-        state_of(machine),
-        applied_index=meta.index,
-        compacted=meta.compacted,
-        machines=(lambda: rows.scan(MACHINE_BUCKET)) if any(rows.scan(MACHINE_BUCKET)) else None,
-        v2=saved_v2(rows.scan),
-    )
+class StoredState:
+    """The state in the rows of one commit, as etcd's buckets.
+
+    The constructor loads only the small components, such as the members. Everything that clients can create
+    in large numbers is converted while its bucket is read.
+
+    Args:
+        keys: the entries of the ``key`` bucket, usually ``StoredKeys``.
+    """
+
+    def __init__(self, rows: Rows, meta: Meta, keys: Entries) -> None:
+        machine = Machine()
+        large = {LEASE_BUCKET, USERS, ROLES, MACHINE_BUCKET, *machine.v2.loaders()}
+        for bucket, load in machine.loaders().items():
+            for key, value in rows.scan(bucket) if bucket not in large else ():
+                load(key, value)
+        state = msgspec.structs.replace(
+            state_of(machine),
+            applied_index=meta.index,
+            compacted=meta.compacted,
+            machines=(lambda: rows.scan(MACHINE_BUCKET)) if any(rows.scan(MACHINE_BUCKET)) else None,
+            v2=saved_v2(rows.scan),
+        )
+        streamed: dict[bytes, Entries] = {
+            b"lease": partial(_lease_entries, rows),
+            b"authUsers": lambda: _entries_by_name(rows, USERS, decode_user, encode_user),
+            b"authRoles": lambda: _entries_by_name(rows, ROLES, decode_role, encode_role),
+        }
+        #: All buckets, sorted by name, for ``snapshot.Export``.
+        self.buckets = [(name, streamed.get(name, entries)) for name, entries in encode_state(state, keys)]
+        self.cluster_version = state.cluster_version
 
 
-class StoredKeys:
-    """The entries of the ``key`` bucket, read from the rows of one commit (a ``schema.Entries``).
+def _lease_entries(rows: Rows) -> Iterator[tuple[bytes, bytes]]:
+    for key, value in rows.scan(LEASE_BUCKET):  # etcd uses the same keys, so the order is right
+        yield encode_lease(StoredLease(*decode_lease(key, value)))
+
+
+def _entries_by_name(
+    rows: Rows, bucket: str, decode: Callable[[bytes], _Named], encode: Callable[[_Named], bytes]
+) -> Iterator[tuple[bytes, bytes]]:
+    """Yield users or roles by name. The rows have that order, except those whose long names are hashed."""
+
+    def entries(start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        for _, value in rows.scan(bucket, start, end):
+            named = decode(value)
+            yield named.name.encode(), encode(named)
+
+    yield from merge(entries(b"", HASHED_PREFIX), sorted(entries(HASHED_PREFIX, None)))
+
+
+class StoredKeys(BatchedEntries):
+    """The entries of the ``key`` bucket, read from the rows of one commit. Each chunk is one batch.
 
     The rows may include compacted records that have not been physically removed yet. The in-memory store
     identifies them, but it may compact again in the meantime. The first pass therefore records what it
-    skipped, and later passes skip the same records.
+    skipped, and later passes skip the same records. That takes one byte per record.
 
     Args:
         holds: returns whether the store still has a record (``Store.holds``).
@@ -104,34 +175,54 @@ class StoredKeys:
         self._compacted = compacted
         self._holds = holds
         self._compacted_now = compacted_now
-        self._skipped: array[int] | None = None  # mod_revision and sub of each skipped record, in order
+        self._kinds: bytearray | None = None  # of every stored record, in order; set by the first pass
 
-    def __call__(self) -> Iterator[tuple[bytes, bytes]]:
-        return self._first_pass() if self._skipped is None else self._later_pass(self._skipped)
+    def batches(self) -> Iterator[Batch]:
+        return self._first_pass() if self._kinds is None else self._later_pass(self._kinds)
 
-    def _first_pass(self) -> Iterator[tuple[bytes, bytes]]:
-        skipped: array[int] = array("q")
-        compacted = self._compacted
-        for record, data in stored_records(self._rows):
-            if record.mod_revision <= compacted and self._is_superseded(record):
-                skipped.extend((record.mod_revision, record.sub))
-            else:
-                yield key_entry(record, data)
-        self._skipped = skipped
+    def _first_pass(self) -> Iterator[Batch]:
+        all_kinds = bytearray()
+        for chunk, values, gone in stored_chunks(self._rows):
+            kinds = self._kinds_of(chunk, gone)
+            all_kinds += kinds
+            yield _batch_of(values, kinds)
+        self._kinds = all_kinds
 
-    def _is_superseded(self, record: Record) -> bool:
-        """Return False if a later compaction may have dropped the record; keeping it is harmless."""
-        held = self._holds(record.key, record.mod_revision, record.sub)
-        return not held and self._compacted_now() == self._compacted
+    def _kinds_of(self, chunk: Chunk, gone: frozenset[RecordPosition]) -> bytearray:
+        kinds = bytearray([_PUT if record.version else _TOMBSTONE for record in chunk])
+        if gone:
+            for number, record in enumerate(chunk):
+                if position_of(record) in gone:
+                    kinds[number] = _SKIPPED
+        # After a later compaction, the store may lack a record that this commit needs. Extras are harmless.
+        compacted, holds = self._compacted, self._holds
+        if self._compacted_now() == compacted:
+            for number, record in enumerate(chunk):
+                if record.mod_revision > compacted:
+                    break
+                if not holds(record.key, record.mod_revision, record.sub):
+                    kinds[number] = _SKIPPED
+        return kinds
 
-    def _later_pass(self, skipped: array[int]) -> Iterator[tuple[bytes, bytes]]:
-        position, end = 0, len(skipped)
-        for record, data in stored_records(self._rows):
-            if (
-                position < end
-                and skipped[position] == record.mod_revision
-                and skipped[position + 1] == record.sub
-            ):
-                position += 2
-            else:
-                yield key_entry(record, data)
+    def _later_pass(self, all_kinds: bytearray) -> Iterator[Batch]:
+        end = 0
+        for _, row in self._rows.scan(DATA_BUCKET):
+            values = values_in(row)
+            begin, end = end, end + len(values[0])
+            yield _batch_of(values, all_kinds[begin:end])
+
+
+def _batch_of(chunk: Values, kinds: bytearray) -> Batch:
+    """Return the entries of a chunk, given the kind of each of its records."""
+    revisions, subs, stored = chunk
+    keys, values = encode_revisions(revisions, subs), list(stored)
+    number = -1
+    while (number := kinds.find(_TOMBSTONE, number + 1)) >= 0:
+        try:
+            deleted = kv_pb2.KeyValue.FromString(values[number]).key
+        except DecodeError:  # only a restore that ignores checksums reads a damaged row
+            raise missing_value(revisions[number], subs[number]) from None
+        keys[number], values[number] = tombstone_entry(keys[number], deleted)
+    if _SKIPPED in kinds:
+        return list(compress(keys, kinds)), list(compress(values, kinds))
+    return keys, values

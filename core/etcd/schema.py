@@ -14,7 +14,9 @@ key.
 from __future__ import annotations
 
 import re
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import repeat
 from struct import Struct as Layout
 from typing import TypeAlias
 
@@ -34,6 +36,8 @@ __all__ = [
     "MACHINES",
     "V2_STORE",
     "VERSIONS",
+    "Batch",
+    "BatchedEntries",
     "Entries",
     "EtcdState",
     "StoredAuth",
@@ -41,11 +45,13 @@ __all__ = [
     "StoredMember",
     "decode_record",
     "decode_state",
+    "encode_lease",
     "encode_revision",
+    "encode_revisions",
     "encode_state",
     "key_entries",
-    "key_entry",
     "read_versions",
+    "tombstone_entry",
 ]
 
 #: All root buckets, in order.
@@ -68,9 +74,24 @@ V2_STORE = b"tercetV2"
 #: Yields one bucket's entries by ascending key. Called twice; both calls must yield the same entries.
 Entries: TypeAlias = Callable[[], Iterable[tuple[bytes, bytes]]]
 
+#: The keys and the values of consecutive entries, as two sequences of equal length. Both may be empty.
+Batch: TypeAlias = tuple[Sequence[bytes], Sequence[bytes]]
+
 _REVISION_KEY = Layout(">qcq")
 _NUMBER = Layout(">Q")
 _SIGNED = Layout(">q")
+
+
+class BatchedEntries(ABC):
+    """``Entries`` that are read in batches, which is faster than one at a time."""
+
+    @abstractmethod
+    def batches(self) -> Iterator[Batch]:
+        """Yield the entries in order. Producing one batch must take a bounded amount of work."""
+
+    def __call__(self) -> Iterator[tuple[bytes, bytes]]:
+        for keys, values in self.batches():
+            yield from zip(keys, values, strict=True)
 
 
 class StoredLease(msgspec.Struct, frozen=True, array_like=True):
@@ -125,19 +146,22 @@ def encode_revision(revision: int, sub: int) -> bytes:
     return _REVISION_KEY.pack(revision, b"_", sub)
 
 
+def encode_revisions(revisions: Iterable[int], subs: Iterable[int]) -> list[bytes]:
+    """Like ``encode_revision``, for many revisions."""
+    return list(map(_REVISION_KEY.pack, revisions, repeat(b"_"), subs))
+
+
 def key_entries(records: Iterable[Record]) -> Iterator[tuple[bytes, bytes]]:
     """Convert records with encoded values, in revision order, to entries of the ``key`` bucket."""
     for record in records:
         assert record.data is not None, record
-        yield key_entry(record, record.data)
+        name = encode_revision(record.mod_revision, record.sub)
+        yield (name, record.data) if record.version else tombstone_entry(name, record.key)
 
 
-def key_entry(record: Record, data: bytes) -> tuple[bytes, bytes]:
-    """Convert a record and its encoded value to an entry of the ``key`` bucket."""
-    revision_key = _REVISION_KEY.pack(record.mod_revision, b"_", record.sub)
-    if record.version:
-        return revision_key, data
-    return revision_key + b"t", kv_pb2.KeyValue(key=record.key).SerializeToString()
+def tombstone_entry(revision_key: bytes, key: bytes) -> tuple[bytes, bytes]:
+    """Return the entry of the ``key`` bucket that deletes ``key`` at an encoded revision."""
+    return revision_key + b"t", kv_pb2.KeyValue(key=key).SerializeToString()
 
 
 def decode_record(name: bytes, value: bytes) -> tuple[int, int, bool, kv_pb2.KeyValue]:
@@ -187,7 +211,7 @@ def encode_state(state: EtcdState, keys: Entries) -> list[tuple[bytes, Entries]]
         b"authRoles": auth.roles.items(),
         b"authUsers": auth.users.items(),
         b"cluster": version_rows(state.cluster_version, state.downgrade),
-        b"lease": [_encode_lease(lease) for lease in state.leases],
+        b"lease": [encode_lease(lease) for lease in state.leases],
         b"members": [(b"%x" % member.id, msgspec.json.encode(member)) for member in state.members],
         b"members_removed": [(b"%x" % member, b"removed") for member in state.removed],
         b"meta": meta,
@@ -202,7 +226,8 @@ def _fixed(entries: list[tuple[bytes, bytes]]) -> Entries:
     return lambda: entries
 
 
-def _encode_lease(lease: StoredLease) -> tuple[bytes, bytes]:
+def encode_lease(lease: StoredLease) -> tuple[bytes, bytes]:
+    """Return the entry of the ``lease`` bucket."""
     stored = stored_pb2.Lease(ID=lease.id, TTL=lease.ttl, remaining_TTL=lease.remaining)
     return _SIGNED.pack(lease.id), stored.SerializeToString()
 

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 import google_crc32c
 
 from ..apply_version import check_supported
-from ..mvcc.incremental import Steps
+from ..mvcc.incremental import PAGE_BYTES, Steps
 from ..mvcc.record import Record, make_record, make_tombstone
 from ..v2.snapshot import restored_store
 from ..v2.store import V2Store
@@ -26,6 +26,8 @@ from .schema import (
     MACHINES,
     V2_STORE,
     VERSIONS,
+    Batch,
+    BatchedEntries,
     Entries,
     EtcdState,
     decode_record,
@@ -72,33 +74,51 @@ class Export:
         Raises:
             DamagedDatabase: the entries differ from those of the first pass.
         """
+        return chain.from_iterable(self.chunks_in_steps(chunk_bytes))
+
+    def chunks_in_steps(self, chunk_bytes: int) -> Iterator[list[bytes]]:
+        """Like ``chunks``, but yield the chunks of each bounded step. A step may complete none."""
         assert self._plan is not None, "measure first"
         writer = DatabaseWriter(self._plan)
         digest = hashlib.sha256()
         rest = b""
-        for last in chain(self._feed(writer, chunk_bytes), (True,)):
+        for last in chain(self._feed(writer), (True,)):
             if last:
                 writer.finish()
-            rest += writer.take()
-            while len(rest) >= chunk_bytes or (last and rest):
-                piece, rest = rest[:chunk_bytes], rest[chunk_bytes:]
-                digest.update(piece)
-                yield piece
-        yield digest.digest()
+            data = writer.take()
+            digest.update(data)
+            rest += data
+            end = len(rest) if last else len(rest) - len(rest) % chunk_bytes
+            yield [rest[begin : begin + chunk_bytes] for begin in range(0, end, chunk_bytes)]
+            rest = rest[end:]
+        yield [digest.digest()]
 
-    def _feed(self, writer: DatabaseWriter, flush_bytes: int = 0) -> Iterator[bool]:
-        """Add all entries to the writer, yielding after a number of entries or when enough bytes are
-        pending.
-        """
-        seen = 0
+    def _feed(self, writer: DatabaseWriter) -> Iterator[bool]:
+        """Add all entries to the writer, and yield False after each batch."""
         for name, entries in self._buckets:
             bucket = writer.bucket(name)
-            for key, value in entries():
-                bucket.add(key, value)
-                seen += 1
-                if seen >= _ENTRIES_PER_STEP or (flush_bytes and writer.pending_bytes >= flush_bytes):
-                    seen = 0
-                    yield False
+            for keys, values in _batches(entries):
+                bucket.add_all(keys, values)
+                yield False
+
+
+def _batches(entries: Entries) -> Iterator[Batch]:
+    """Yield the entries in batches of bounded length and size."""
+    if isinstance(entries, BatchedEntries):
+        yield from entries.batches()
+        return
+    keys: list[bytes] = []
+    values: list[bytes] = []
+    size = 0
+    for key, value in entries():
+        keys.append(key)
+        values.append(value)
+        size += len(key) + len(value)
+        if len(keys) >= _ENTRIES_PER_STEP or size >= PAGE_BYTES:
+            yield keys, values
+            keys, values, size = [], [], 0
+    if keys:
+        yield keys, values
 
 
 class Import:
@@ -204,15 +224,14 @@ class DatabaseHash:
 
     def compute(self) -> Steps[None]:
         """Compute the hash, a bounded number of entries per step."""
-        total = seen = 0
+        total = 0
         for name, entries in self._buckets:
             total = google_crc32c.extend(total, name)
-            for key, value in entries():
-                if name != b"meta" or key not in (b"consistent_index", b"term", b"storageVersion"):
-                    total = google_crc32c.extend(google_crc32c.extend(total, key), value)
-                seen += 1
-                if seen % _ENTRIES_PER_STEP == 0:
-                    yield
+            for keys, values in _batches(entries):
+                for key, value in zip(keys, values, strict=True):
+                    if name != b"meta" or key not in (b"consistent_index", b"term", b"storageVersion"):
+                        total = google_crc32c.extend(google_crc32c.extend(total, key), value)
+                yield
         self.value = total
 
 

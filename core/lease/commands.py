@@ -21,9 +21,17 @@ from ..wire.proto import internal_pb2 as internal
 from ..wire.proto import rpc_pb2 as rpc
 from .lessor import Lease, Lessor
 
-__all__ = ["LeaseCommands"]
+__all__ = ["LEASE_BUCKET", "LeaseCommands", "decode_lease"]
+
+LEASE_BUCKET = "lease"
 
 _KEY = Layout(">q")
+_decode_ttls = msgspec.msgpack.Decoder(tuple[int, int]).decode
+
+
+def decode_lease(key: bytes, value: bytes) -> tuple[int, int, int]:
+    """Decode a backend row into the ID, the granted TTL and the remaining TTL of a lease."""
+    return _KEY.unpack(key)[0], *_decode_ttls(value)
 
 
 class LeaseCommands:
@@ -63,8 +71,7 @@ class LeaseCommands:
 
     def load(self, key: bytes, value: bytes) -> None:
         """Load one backend row."""
-        (lease_id,) = _KEY.unpack(key)
-        ttl, remaining = msgspec.msgpack.decode(value, type=tuple[int, int])
+        lease_id, ttl, remaining = decode_lease(key, value)
         self._lessor.grant(lease_id, ttl)
         self._lessor.checkpoint(lease_id, remaining)
 
@@ -133,4 +140,4 @@ class LeaseCommands:
     def _changed(self, lease_id: int) -> None:
         lease = self._lessor.get(lease_id)
         value = None if lease is None else msgspec.msgpack.encode((lease.ttl, lease.remaining))
-        self._change("lease", _KEY.pack(lease_id), value)
+        self._change(LEASE_BUCKET, _KEY.pack(lease_id), value)

@@ -46,7 +46,7 @@ __all__ = [
     "position_of",
     "position_of_key",
     "split_into_chunks",
-    "stored_records",
+    "stored_chunks",
     "values_in",
 ]
 
@@ -252,32 +252,23 @@ def values_in(row: bytes | memoryview) -> Values:
     return revisions, subs, [body[begin:end] for begin, end in pairwise((0, *ends))]
 
 
-def stored_records(rows: Rows) -> Iterator[tuple[Record, bytes]]:
-    """Yield every stored record that is not compacted, with its encoded value, oldest first."""
-    for key, row in rows.scan(DATA_BUCKET):
-        gone = decode_gone(rows.get(GONE_BUCKET, key) or b"")
-        for record, data in _records_of(key, row, rows.get(INDEX_BUCKET, key)):
-            if position_of(record) not in gone:
-                yield record, data
-
-
-def _records_of(key: bytes, row: bytes, index: bytes | None) -> Iterator[tuple[Record, bytes]]:
-    """Yield the records of one chunk with their encoded values.
+def stored_chunks(rows: Rows) -> Iterator[tuple[Chunk, Values, frozenset[RecordPosition]]]:
+    """Yield every chunk, oldest first: its records, their values, and the positions of the compacted ones.
 
     Raises:
-        Corruption: The index row and the value row disagree.
+        Corruption: The index row and the value row of a chunk disagree.
     """
-    chunk = decode_index(index) if index is not None else []
-    (count,) = _COUNT.unpack_from(row)
-    base = begin = _COUNT.size + count * _ROW.size
-    if count != len(chunk) or base > len(row):
-        raise missing_value(*_KEY.unpack(key))
-    table = _ROW.iter_unpack(row[_COUNT.size : base])
-    for record, (revision, sub, _, end) in zip(chunk, table, strict=True):
-        if record.mod_revision != revision or record.sub != sub:
-            raise missing_value(revision, sub)
-        yield record, row[begin : base + end]
-        begin = base + end
+    for key, row in rows.scan(DATA_BUCKET):
+        index = rows.get(INDEX_BUCKET, key)
+        chunk = decode_index(index) if index is not None else []
+        (count,) = _COUNT.unpack_from(row)
+        if not chunk or count != len(chunk) or _COUNT.size + count * _ROW.size > len(row):
+            raise missing_value(*_KEY.unpack(key))
+        values = values_in(row)
+        revisions, subs = [record.mod_revision for record in chunk], [record.sub for record in chunk]
+        if revisions != list(values[0]) or subs != list(values[1]):
+            raise missing_value(*_KEY.unpack(key))
+        yield chunk, values, decode_gone(rows.get(GONE_BUCKET, key) or b"")
 
 
 def missing_value(mod_revision: int, sub: int) -> Corruption:

@@ -1,13 +1,14 @@
 """Migrate an etcd data directory in place, keeping the member's name and IDs.
 
 ``member/snap/db`` holds etcd's state up to some index, and ``member/wal`` its log. They are converted into a
-Tercet backend and a WAL with the entries after that index. etcd's files are preserved (its WAL is moved to
-another directory), so a rollback is possible until the first write.
+Tercet backend and a WAL with the entries after that index. etcd's files are preserved as ``db.etcd`` and
+``wal.etcd``, so a rollback is possible until the first write. They lose their names because they become
+stale, and a recovery that follows etcd's guides would silently restore the old ``member/snap/db``.
 
 The migration is crash-safe, and a rejected one changes nothing. etcd's files are only moved, and only after
 they have been read and a temporary backend is written. The new WAL is created next, and the backend is
-renamed into place last. Without a backend, the next start finds etcd's files in either directory and repeats
-the migration.
+renamed into place. Without a backend, the next start finds etcd's WAL in either directory and repeats the
+migration. The database is renamed last; if a crash prevents that, the next start does it.
 """
 
 from __future__ import annotations
@@ -62,9 +63,14 @@ async def adopt_etcd_directory(
     member = posixpath.join(data_dir, "member")
     database = posixpath.join(member, "snap", "db")
     disk = world.disk
-    if not disk.exists(database) or disk.exists(posixpath.join(member, "backend")):
+    if not disk.exists(database):
         return
     segments = _segments(world, wal_dir)
+    if disk.exists(posixpath.join(member, "backend")):
+        # After a rollback, etcd's WAL is back in its directory, and etcd may be using the database.
+        if all(posixpath.dirname(path) == _etcd_wal_dir(wal_dir) for path in segments):
+            _retire_database(world, database)
+        return
     if not segments:
         return
     try:
@@ -81,6 +87,13 @@ async def adopt_etcd_directory(
     finally:
         file.close()
         lock.release()
+    _retire_database(world, database)
+
+
+def _retire_database(world: World, database: str) -> None:
+    """Rename etcd's database, whose content is in the backend, so that nobody takes it for current data."""
+    world.disk.rename(database, f"{database}.etcd")
+    world.disk.sync_dir(posixpath.dirname(database))
 
 
 def _etcd_wal_dir(wal_dir: str) -> str:

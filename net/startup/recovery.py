@@ -133,6 +133,7 @@ def _committer_config(config: MemberConfig) -> CommitterConfig:
         snapshot_count=config.snapshot_count,
         catchup_entries=config.snapshot_catchup_entries,
         value_cache_bytes=config.value_cache_bytes,
+        quota_bytes=config.quota_backend_bytes,
         purge_records=config.compaction_batch_limit,
         purge_seconds=config.compaction_sleep_interval,
     )

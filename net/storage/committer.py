@@ -46,7 +46,9 @@ from tercet.core.raft.types import HardState, SnapshotMeta, SnapshotReady
 from ..common.wakeup import Waker
 from ..node.node import Node
 from ..world import Backend, BackendView, Change, Clock, World, stall
+from .quota import DEFAULT_QUOTA_BYTES
 from .record_chunks import ChunkCommit, ValueReader
+from .views import OpenViews
 from .wal import Storage, failure
 
 __all__ = ["COMMIT_SECONDS", "Committer", "CommitterConfig"]
@@ -69,6 +71,7 @@ class CommitterConfig(msgspec.Struct, frozen=True, kw_only=True):
     purge_records: int = 1_000  # dropped per compaction step
     purge_seconds: float = 0.01  # between steps
     value_cache_bytes: int = VALUE_CACHE_BYTES  # size of the in-memory value cache
+    quota_bytes: int = 0  # as in ``Quota``; limits the space that views may retain
 
 
 class Committer:
@@ -95,6 +98,7 @@ class Committer:
         self._staging = trio.Lock()  # the file for a received snapshot is being created or deleted
         self._discarded = False  # that file is closed, and ``run`` has yet to delete it
         self._progress: deque[tuple[int, int]] = deque()  # (index, WAL bytes written) per commit
+        self._views = OpenViews(world.probe, self.sizes, limits.quota_bytes or DEFAULT_QUOTA_BYTES)
         #: Called after each commit, when the sizes may have changed.
         self.on_commit: list[Callable[[], None]] = []
         self._compaction_waiters: list[Callable[[None], None]] = []
@@ -117,8 +121,11 @@ class Committer:
         node.on_applied.append(self._waker.wake)
 
     def view(self) -> tuple[SnapshotMeta, BackendView]:
-        """Return snapshot metadata and a consistent view to send to a peer. The caller closes the view."""
-        view = self.backend.view()
+        """Return snapshot metadata and a consistent view. The caller closes the view.
+
+        Its reads raise ``ViewRevoked`` if it stays open for so long that it endangers the quota.
+        """
+        view = self._views.track(self.backend.view())
         row = view.get(META_BUCKET, META_KEY)
         if row is None:
             view.close()
@@ -238,6 +245,7 @@ class Committer:
         return self.backend.size(), self.backend.size_in_use()
 
     def _notify_commit(self) -> None:
+        self._views.enforce()
         for listener in self.on_commit:
             listener()
 

@@ -187,13 +187,14 @@ class Adoption:
         for program in (self.adopt, self.adopt, self.read):  # the second adoption is a no-op
             await sim.start("n", program).done.wait()
         self.assert_etcd_files_intact()
+        assert "/data/member/snap/db" not in host.disk.files
         return crashed
 
     def assert_etcd_files_intact(self) -> None:
-        """Assert that each etcd file is unchanged, at its original path or in ``wal.etcd``."""
+        """Assert that each etcd file is unchanged: at its own path, in ``wal.etcd`` or as ``db.etcd``."""
         now = self.sim.host("n").disk.files
         for path, data in self.files.items():
-            paths = (path, path.replace("/wal/", "/wal.etcd/"))
+            paths = (path, path.replace("/wal/", "/wal.etcd/"), f"{path}.etcd")
             assert data in [bytes(now[write_files].data) for write_files in paths if write_files in now], path
 
 

@@ -14,6 +14,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.startup.restore import RestoreOptions, restore
 from tercet.sim.checkers.convergence import ConvergenceChecker
 from tercet.sim.cluster import Cluster
+from tercet.sim.faults.knobs import override_knobs
 from tercet.sim.world.world import SimWorld
 
 from .test_membership import in_cluster
@@ -120,3 +121,25 @@ def test_restore_on_a_full_disk_removes_its_database() -> None:
         assert world.disk.list("/restored/member/snap") == []
 
     in_cluster(test, size=1)
+
+
+def test_slow_snapshot_download_fails_when_its_view_endangers_the_quota() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        backend = cluster.parts["n1"].committer.backend
+        async with cluster.client("laptop") as client:
+            for number in range(20):
+                await client.put(b"key%d" % number, bytes(30_000))
+            call = (await client.connection()).start(_SERVICE + "Snapshot")
+            call.send(b"", end=True)
+            await call.receive()
+            backend.size = lambda: 9_000_000  # simulated views retain no space
+            await client.put(b"key", b"value")
+            await sim.sleep(0.5)
+            with pytest.raises(RpcError, match="read too slowly") as failed:
+                while await call.receive() is not None:
+                    pass
+            assert failed.value.code == Status.RESOURCE_EXHAUSTED
+            await client.put(b"key", b"value")
+
+    with override_knobs({"net.client.rpc.framing.STREAM_WINDOW": 40_000}):
+        in_cluster(test, size=1, quota_backend_bytes=10_000_000)

@@ -10,6 +10,11 @@ fit gets overflow pages. A small bucket is inlined in the root page, as in bbolt
 
 from __future__ import annotations
 
+from bisect import bisect_right
+from collections.abc import Sequence
+from itertools import accumulate
+from operator import lt
+
 from .format import (
     BRANCH,
     BRANCH_ELEMENT,
@@ -141,6 +146,26 @@ class BucketWriter:
         self._flags = flags
         self._size += size
         self._elements.append((key, value))
+
+    def add_all(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
+        """Like ``add`` for each key and value, but fill a leaf at a time."""
+        if not keys:
+            return
+        if not all(map(lt, (self._last or b"", *keys), keys)):
+            raise ValueError(f"keys must ascend, but those from {keys[0]!r} to {keys[-1]!r} do not")
+        self._last = keys[-1]
+        elements = list(zip(keys, values, strict=True))
+        offsets = [0, *accumulate([ELEMENT_BYTES + len(key) + len(value) for key, value in elements])]
+        begin = 0
+        while begin < len(elements):
+            end = bisect_right(offsets, offsets[begin] + PAGE_BYTES - self._size, begin + 1) - 1
+            if len(self._elements) + end - begin < 2:  # a leaf takes two elements even if they overflow it
+                end = min(begin + 2 - len(self._elements), len(elements))
+            self._elements += elements[begin:end]
+            self._size += offsets[end] - offsets[begin]
+            if end < len(elements):
+                self._flush()
+            begin = end
 
     def inline(self) -> bytes | None:
         """Return the inline encoding of the bucket, or None if it is too large."""

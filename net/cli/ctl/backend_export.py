@@ -14,8 +14,7 @@ from typing import Final
 
 from tercet.core.backend_schema import load_machine
 from tercet.core.errors import Corruption
-from tercet.core.etcd.convert import StoredKeys, state_in
-from tercet.core.etcd.schema import encode_state
+from tercet.core.etcd.convert import StoredKeys, StoredState
 from tercet.core.etcd.snapshot import Export
 from tercet.core.mvcc.chunks import DATA_BUCKET, INDEX_BUCKET, decode_index
 from tercet.net.real.backend import RealBackend
@@ -42,9 +41,10 @@ def as_snapshot(path: str, *, allow_damaged: bool = False, directory: str | None
         directory: Directory for the temporary file; None uses the system default.
 
     Raises:
-        Failure: The database is in use or corrupt.
+        Failure: The database is in use or corrupt, or ``path`` is etcd's database in Tercet's directory.
         UnsupportedFormat, CannotApply: This build does not support its format or its apply version.
     """
+    _reject_etcd_path(path)
     if os.path.isdir(path):
         check_data_format(path)
     inside = os.path.join(path, "member", "backend")
@@ -59,6 +59,15 @@ def as_snapshot(path: str, *, allow_damaged: bool = False, directory: str | None
             file.write(piece)
         file.flush()
         yield file.name
+
+
+def _reject_etcd_path(path: str) -> None:
+    """Raise ``Failure`` for ``member/snap/db`` of a Tercet member, which etcd's recovery guides name."""
+    snap, name = os.path.split(os.path.abspath(path))
+    member, directory = os.path.split(snap)
+    backend = os.path.join(member, "backend")
+    if (directory, name) == ("snap", "db") and _is_tercet_backend(backend):
+        raise Failure(ERROR, f"{path} does not hold the data of a Tercet member: use {backend}")
 
 
 def _is_tercet_backend(path: str) -> bool:
@@ -83,7 +92,7 @@ def _export_chunks(path: str, allow_damaged: bool) -> Iterator[bytes]:
                 raise Failure(ERROR, f"{path} is empty: the member has never committed any state")
             store = loaded.machine.store
             keys = StoredKeys(backend, loaded.meta.compacted, store.holds, lambda: store.compacted)
-            export = Export(encode_state(state_in(backend, loaded.meta), keys))
+            export = Export(StoredState(backend, loaded.meta, keys).buckets)
             for _ in export.measure():
                 pass
             yield from export.chunks(_CHUNK_BYTES)

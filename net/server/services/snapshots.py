@@ -1,27 +1,28 @@
 """``Maintenance.Snapshot`` and ``Maintenance.Hash``: stream or hash the state as an etcd database.
 
 Both read an immutable view incrementally, so the member keeps serving. A snapshot needs two passes, because
-the first chunk announces the total size (see ``core.etcd.bbolt``). Only the current chunk is in memory.
+the first chunk announces the total size (see ``core.etcd.bbolt``). Only a few chunks are in memory.
+A call that is so slow that its view endangers the quota fails (``net.storage.views``).
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from typing import Final, TypeAlias
 
-import trio
-
 from tercet.core.backend_schema import META_BUCKET, META_KEY, decode_meta
-from tercet.core.etcd.convert import StoredKeys, state_in
-from tercet.core.etcd.schema import Entries, encode_state
+from tercet.core.etcd.convert import StoredKeys, StoredState
+from tercet.core.etcd.schema import Entries
 from tercet.core.etcd.snapshot import DatabaseHash, Export
-from tercet.core.rpc_errors import TOO_MANY_REQUESTS
+from tercet.core.rpc_errors import TOO_MANY_REQUESTS, RpcRejected, Status
 from tercet.core.versions import storage_version
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
 from ...node.node import Node
 from ...parts import MemberParts
+from ...storage.views import ViewRevoked
 from ...world import BackendView, World
 from .caller import Caller, Reply, StreamCaller
 from .declare import Access, server_stream, unary
@@ -53,8 +54,8 @@ class SnapshotView(AbstractContextManager["SnapshotView"]):
             lambda key, revision, sub: node.machine.store.holds(key, revision, sub),
             lambda: node.machine.store.compacted,
         )
-        state = state_in(view, meta)
-        self.buckets = encode_state(state, keys)
+        state = StoredState(view, meta, keys)
+        self.buckets = state.buckets
         self.revision, self.cluster_version = meta.revision, state.cluster_version
 
     def __exit__(self, *_: object) -> None:
@@ -87,12 +88,18 @@ class SnapshotService:
 
     @contextmanager
     def _counted(self) -> Iterator[None]:
-        """Count a view for the duration of the block. Raises ``RpcError`` if too many are open."""
+        """Count a view for the duration of the block.
+
+        Raises:
+            RpcError: Too many views are open, or the member has revoked this one.
+        """
         if self._views >= VIEWS_MAX:
             raise TOO_MANY_REQUESTS.with_traceback(None)
         self._views += 1
         try:
             yield
+        except ViewRevoked as revoked:
+            raise RpcRejected(Status.RESOURCE_EXHAUSTED, f"etcdserver: {revoked}") from None
         finally:
             self._views -= 1
 
@@ -104,11 +111,12 @@ class SnapshotService:
             export = Export(view.buckets)
             await self._world.budget.run(export.measure())
             left, version = export.size, storage_version(view.cluster_version)
-            for chunk in export.chunks(SNAPSHOT_CHUNK_BYTES):
-                left = max(0, left - len(chunk))
-                message = rpc.SnapshotResponse(remaining_bytes=left, blob=chunk, version=version)
-                await caller.send(message.SerializeToString())
-                await trio.lowlevel.checkpoint()
+            step = partial(next, export.chunks_in_steps(SNAPSHOT_CHUNK_BYTES), None)
+            while (chunks := await self._world.budget.call(step)) is not None:
+                for chunk in chunks:
+                    left = max(0, left - len(chunk))
+                    message = rpc.SnapshotResponse(remaining_bytes=left, blob=chunk, version=version)
+                    await caller.send(message.SerializeToString())
         self._observe_duration("etcd_disk_backend_snapshot_duration_seconds", started)
 
     @unary("/etcdserverpb.Maintenance/Hash", access=Access.ADMIN_PLAIN_ERRORS, may_block=True)

@@ -181,3 +181,27 @@ def test_garbage_after_valid_meta_raises_only_damaged_database(garbage: bytes, r
     except DamagedDatabase:
         return
     assert all(len(key) <= len(data) for bucket in found.values() for key in bucket)
+
+
+@given(st.lists(st.lists(st.sampled_from([0, 300, 2_000, PAGE_BYTES - 36, 9_000]), max_size=20), max_size=5))
+def test_adding_entries_in_batches_writes_the_same_file(batches: list[list[int]]) -> None:
+    content: dict[bytes, bytes] = {}
+    plan: Meta | None = None
+    for _ in range(2):
+        writer = DatabaseWriter(plan)
+        bucket = writer.bucket(b"bucket")
+        for number, sizes in enumerate(batches):
+            entries = {b"%d-%02d" % (number, place): bytes(size) for place, size in enumerate(sizes)}
+            bucket.add_all(list(entries), list(entries.values()))
+            content |= entries
+        plan = writer.finish()
+    assert writer.take() == write({b"bucket": content})
+
+
+@pytest.mark.parametrize("batches", [[[b""]], [[b"b", b"a"]], [[b"a"], [b"a"]]])
+def test_batch_with_keys_that_do_not_ascend_is_rejected(batches: list[list[bytes]]) -> None:
+    bucket = DatabaseWriter(None).bucket(b"bucket")
+    for keys in batches[:-1]:
+        bucket.add_all(keys, keys)
+    with pytest.raises(ValueError, match="must ascend"):
+        bucket.add_all(batches[-1], batches[-1])

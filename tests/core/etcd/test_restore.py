@@ -7,11 +7,12 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 
+from tercet.core.auth.values import Role, User, encode_role, encode_user
 from tercet.core.backend_schema import META_BUCKET, META_KEY, decode_meta, load_machine
 from tercet.core.etcd.bbolt import DamagedDatabase
-from tercet.core.etcd.convert import StoredKeys, state_in
+from tercet.core.etcd.convert import StoredKeys, StoredState
 from tercet.core.etcd.restore import RestoreJob
-from tercet.core.etcd.schema import EtcdState, StoredLease, encode_state, key_entries
+from tercet.core.etcd.schema import EtcdState, StoredAuth, StoredLease, key_entries
 from tercet.core.etcd.snapshot import Export, Import
 from tercet.core.machine import Machine
 from tercet.core.members import MemberView
@@ -78,7 +79,7 @@ def export(table: Table, machine: Machine) -> bytes:
     assert row is not None
     meta = decode_meta(row)
     keys = StoredKeys(table, meta.compacted, machine.store.holds, lambda: machine.store.compacted)
-    made = Export(encode_state(state_in(table, meta), keys))
+    made = Export(StoredState(table, meta, keys).buckets)
     for _ in made.measure():
         pass
     return b"".join(made.chunks(4096))
@@ -151,3 +152,17 @@ def test_restore_rejects_invalid_state(lease: StoredLease) -> None:
 def test_tombstone_keys_have_a_suffix() -> None:
     rows = dict(key_entries(history(20)))
     assert len({len(name) for name in rows}) == 2  # with and without the tombstone suffix
+
+
+def test_export_sorts_negative_lease_ids_and_long_names_as_etcd_does() -> None:
+    names = ["a", "b" * 300, "c", "d" * 300, "é"]
+    auth = StoredAuth(
+        enabled=False,
+        revision=9,
+        users={name.encode(): encode_user(User(name)) for name in names},
+        roles={name.encode(): encode_role(Role(name)) for name in names},
+    )
+    leases = [StoredLease(5, 60, 30), StoredLease(-5, 60)]
+    table = restored(save(EtcdState(auth=auth, leases=leases), ()))
+    state, _ = load(export(table, machine_in(table)))
+    assert (state.auth, state.leases) == (auth, leases)

@@ -121,7 +121,7 @@ def test_database_hash_excludes_applied_index() -> None:
         state = msgspec.structs.replace(FULL, applied_index=index, cluster_version=version)
         summed = DatabaseHash(encode_state(state, lambda: key_entries(history(1500))))
         steps = sum(1 for _ in summed.compute())
-        assert steps == 1
+        assert steps > 1
         return summed.value
 
     assert computed(1, "3.4.0") == computed(2, "3.4.0")

@@ -26,7 +26,7 @@ from tercet.core.mvcc.chunks import (
     position_of,
     position_of_key,
     split_into_chunks,
-    stored_records,
+    stored_chunks,
 )
 from tercet.core.mvcc.record import Record
 
@@ -142,7 +142,7 @@ def by_age(chunk: Chunk) -> Chunk:
 
 
 @given(chunks(), chunks(), st.data())
-def test_stored_records_round_trip_except_gone_ones(one: Chunk, other: Chunk, data: st.DataObject) -> None:
+def test_stored_chunks_round_trip_except_gone_ones(one: Chunk, other: Chunk, data: st.DataObject) -> None:
     last = one[-1].mod_revision
     other = [Record(r.key, 0, r.mod_revision + last, r.sub, 0, 0, r.data) for r in other]
     memory = MemoryRows()
@@ -155,7 +155,13 @@ def test_stored_records_round_trip_except_gone_ones(one: Chunk, other: Chunk, da
     bare = [Record(r.key, r.create_revision, r.mod_revision, r.sub, r.version, r.lease) for r in every]
     assert [decode_index(row) for _, row in memory.scan(INDEX_BUCKET)] == [bare[: len(one)], bare[len(one) :]]
     expected = [(b, r.data) for b, r in zip(bare, every, strict=True) if r not in gone]
-    assert list(stored_records(memory)) == expected
+    found = [
+        (record, value)
+        for records, (_, _, values), dropped in stored_chunks(memory)
+        for record, value in zip(records, values, strict=True)
+        if position_of(record) not in dropped
+    ]
+    assert found == expected
 
 
 def test_mismatched_index_and_value_rows_are_corruption() -> None:
@@ -166,16 +172,16 @@ def test_mismatched_index_and_value_rows_are_corruption() -> None:
         key = memory.store(chunk)
         memory.rows[INDEX_BUCKET, key] = encode_index(wrong)
         with pytest.raises(Corruption, match="lacks the value of revision"):
-            list(stored_records(memory))
+            list(stored_chunks(memory))
     memory = MemoryRows()
     key = memory.store(chunk)
     del memory.rows[INDEX_BUCKET, key]
     with pytest.raises(Corruption, match=r"revision 2\.0"):
-        list(stored_records(memory))
+        list(stored_chunks(memory))
     memory.store(chunk)
     memory.rows[DATA_BUCKET, key] = memory.rows[DATA_BUCKET, key][:30]  # inside the offset table
     with pytest.raises(Corruption, match=r"revision 2\.0"):
-        list(stored_records(memory))
+        list(stored_chunks(memory))
     with pytest.raises(Corruption, match="cannot be decoded"):
         decode_index(b"\xc1")
 

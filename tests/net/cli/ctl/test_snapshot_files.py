@@ -13,10 +13,13 @@ from tercet.core.etcd.snapshot import Export
 from tercet.core.machine import Machine
 from tercet.core.mvcc.incremental import finish
 from tercet.net.cli.ctl.definitions.etcdctl import ETCDCTL
+from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
 from tercet.net.cli.ctl.errors import INTERRUPTED, Failure
 from tercet.net.cli.ctl.files import PartFile
 from tercet.net.cli.ctl.run import run_program
+from tercet.net.real.backend import RealBackend
 from tercet.net.real.disk import RealFile
+from tercet.net.real.thread_pool import DiskThreads
 
 
 @pytest.fixture
@@ -94,3 +97,19 @@ def test_part_file_does_not_replace_directory(here: Path) -> None:
     text = "could not rename folder.part to folder (rename folder.part folder: file exists)"
     assert (failed.value.status, failed.value.text) == (INTERRUPTED, text)
     assert not (here / "folder.part").exists()
+
+
+@pytest.mark.parametrize("leftover", [True, False])
+def test_restore_of_etcds_database_path_in_a_tercet_directory_names_the_backend(
+    here: Path, capsys: pytest.CaptureFixture[str], leftover: bool
+) -> None:
+    member = here / "old" / "member"
+    (member / "snap").mkdir(parents=True)
+    RealBackend(str(member / "backend"), DiskThreads(1)).close()
+    if leftover:
+        export = Export(encode_state(state_of(Machine()), tuple))
+        finish(export.measure())
+        (member / "snap" / "db").write_bytes(b"".join(export.chunks(4096)))
+    assert run_program(ETCDUTL, ["snapshot", "restore", "old/member/snap/db", "--skip-hash-check"], {}) == 1
+    assert f"use {member / 'backend'}" in capsys.readouterr().err
+    assert not (here / "default.etcd").exists()

@@ -1,0 +1,107 @@
+"""Revoke long-lived views of the backend before they drive it into the quota.
+
+While a view is open, the backend reuses no page that is freed, so every commit extends the file. A slow
+download of a snapshot would raise the NOSPACE alarm although the data does not grow. A failed download harms
+less than a cluster that rejects writes, so a view may use only half of the room between the data and the
+quota.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from ..world import BackendView, Probe
+
+__all__ = ["OpenViews", "ViewRevoked"]
+
+_REASON: Final = (
+    "the snapshot was read too slowly, and the space that it retains would exceed the quota: "
+    "use a faster connection, or raise --quota-backend-bytes"
+)
+
+
+class ViewRevoked(OSError):
+    """The member has closed the view to protect its quota. A new view can be opened."""
+
+
+class OpenViews:
+    """The open views of one member's backend.
+
+    Args:
+        sizes: Returns the backend's size on disk and its size in use, in bytes.
+        quota: In bytes; negative if there is none.
+    """
+
+    def __init__(self, probe: Probe, sizes: Callable[[], tuple[int, int]], quota: int) -> None:
+        self._probe = probe
+        self._sizes = sizes
+        self._quota = quota
+        self._limits: dict[_RevocableView, int] = {}  # the file size above which a view may be revoked
+
+    def track(self, view: BackendView) -> BackendView:
+        """Take ownership of a new view. Reads of the result raise ``ViewRevoked`` once it is revoked."""
+        size, in_use = self._sizes()
+        # A full backend already rejects writes, and its operator needs a backup before the cleanup.
+        if self._quota < 0 or size >= self._quota:
+            return view
+        tracked = _RevocableView(view, self._forget)
+        self._limits[tracked] = max(size, self._halfway(in_use))
+        return tracked
+
+    def enforce(self) -> None:
+        """Revoke the views that have used their share of the quota. Call this after each commit."""
+        if not self._limits:
+            return
+        size, in_use = self._sizes()
+        if size <= self._halfway(in_use):  # the data has grown, so closing a view would free little
+            return
+        for view in [view for view, limit in self._limits.items() if size > limit]:
+            view.revoke()
+            self._probe.log(
+                "warn", "ended a slow snapshot to stay within the quota",
+                size_bytes=size, size_in_use_bytes=in_use, quota_bytes=self._quota,
+            )  # fmt: skip
+
+    def _halfway(self, in_use: int) -> int:
+        return (in_use + self._quota) // 2
+
+    def _forget(self, view: _RevocableView) -> None:
+        self._limits.pop(view, None)
+
+
+class _RevocableView:
+    """A ``BackendView`` that can be closed while its reader is in the middle of a scan."""
+
+    def __init__(self, view: BackendView, on_close: Callable[[_RevocableView], None]) -> None:
+        self._view = view
+        self._on_close = on_close
+        self._revoked = False
+
+    def get(self, bucket: str, key: bytes) -> bytes | None:
+        self._check()
+        return self._view.get(bucket, key)
+
+    def scan(
+        self, bucket: str, start: bytes = b"", end: bytes | None = None, limit: int = 0
+    ) -> Iterator[tuple[bytes, bytes]]:
+        self._check()
+        for row in self._view.scan(bucket, start, end, limit):
+            yield row
+            self._check()  # the cursor must not advance in a closed transaction
+
+    def buckets(self) -> tuple[str, ...]:
+        self._check()
+        return self._view.buckets()
+
+    def close(self) -> None:
+        self._view.close()
+        self._on_close(self)
+
+    def revoke(self) -> None:
+        self._revoked = True
+        self.close()
+
+    def _check(self) -> None:
+        if self._revoked:
+            raise ViewRevoked(_REASON)

@@ -1,0 +1,80 @@
+"""A view that stays open does not drive the real backend into its quota."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tercet.net.real.backend import RealBackend
+from tercet.net.real.thread_pool import DiskThreads
+from tercet.net.storage.views import OpenViews, ViewRevoked
+from tercet.net.world import BackendView
+
+from ..node_bench import RecordingProbe
+
+ROWS, VALUE = 100, bytes(2_000)
+QUOTA = 1_000_000
+
+
+class Member:
+    """An LMDB backend with 0.4 MB of data."""
+
+    def __init__(self, backend: RealBackend) -> None:
+        self.backend = backend
+        self.probe: Any = RecordingProbe()
+        backend.commit_now([("rows", b"%03d" % number, VALUE) for number in range(ROWS)])
+        self.set_quota(QUOTA)
+
+    def set_quota(self, quota: int) -> None:
+        self.views = OpenViews(self.probe, lambda: (self.backend.size(), self.backend.size_in_use()), quota)
+
+    def view(self) -> BackendView:
+        return self.views.track(self.backend.view())
+
+    def overwrite(self, commits: int) -> None:
+        for _ in range(commits):
+            self.backend.commit_now([("rows", b"000", VALUE)])
+            self.views.enforce()
+
+
+@pytest.fixture
+def member(tmp_path: Path) -> Iterator[Member]:
+    backend = RealBackend(str(tmp_path / "backend"), DiskThreads(1))
+    yield Member(backend)
+    backend.close()
+
+
+def test_slow_view_is_revoked_in_mid_scan_before_the_file_reaches_the_quota(member: Member) -> None:
+    for _ in range(3):  # a client that retries
+        view = member.view()
+        rows = view.scan("rows")
+        next(rows)
+        member.overwrite(60)
+        assert member.backend.size() < QUOTA
+        assert member.backend.readers() == 1
+        for read in (rows.__next__, view.buckets):
+            with pytest.raises(ViewRevoked, match="too slowly"):
+                read()
+        view.close()
+    assert member.probe.logged == ["ended a slow snapshot to stay within the quota"] * 3
+
+
+@pytest.mark.parametrize("quota", [-1, 100_000, 10 * QUOTA], ids=["no quota", "already full", "enough room"])
+def test_slow_view_stays_open_if_revoking_it_prevents_no_alarm(member: Member, quota: int) -> None:
+    member.set_quota(quota)
+    view = member.view()
+    member.overwrite(60)
+    assert member.backend.size() > QUOTA
+    assert len(list(view.scan("rows"))) == ROWS
+    view.close()
+
+
+def test_view_stays_open_if_new_data_extends_the_file(member: Member) -> None:
+    view = member.view()
+    member.backend.commit_now([("new", b"key", bytes(400_000))])
+    member.views.enforce()
+    assert len(list(view.scan("rows"))) == ROWS
+    view.close()
