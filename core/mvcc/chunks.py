@@ -62,7 +62,8 @@ CHUNK_RECORDS = 512
 _KEY = Layout(">QI")
 _COUNT = Layout(">I")
 _ROW = Layout(">QIII")  # mod_revision, sub, the checksum and the end offset of the encoded value
-_SPAN = Layout(">I12xII")  # the end offset of the previous ``_ROW``, then the checksum and the end offset
+_SPAN = Layout(">IQIII")  # the end offset of the previous ``_ROW``, and a ``_ROW``
+_HEAD = Layout(">IQI")  # the count, and the position in the first ``_ROW``
 #: A value's checksum starts from ``mod_revision + sub * _SUB_FACTOR``. Otherwise a damaged position in the
 #: table could select the intact value of another record.
 _SUB_FACTOR = 0x9E3779B1
@@ -195,24 +196,38 @@ def data_in(row: bytes | memoryview, mod_revision: int, sub: int) -> bytes | Non
     Returns:
         None if the row lacks the record, or if the record or the table is damaged.
     """
-    wanted = _KEY.pack(mod_revision, sub)
     try:
-        base = _COUNT.size + _COUNT.unpack_from(row)[0] * _ROW.size
+        count, revision, found_sub = _HEAD.unpack_from(row)
+        base = _COUNT.size + count * _ROW.size
+        # Guess the index: most chunks have one record per revision, or parts of two large transactions.
+        if not sub or mod_revision == revision:
+            index = mod_revision - revision + sub - found_sub
+        else:
+            index = count - 1 + sub - _KEY.unpack_from(row, base - _ROW.size)[1]
+        if not 0 <= index < count:
+            index = 0
+        begin, revision, found_sub, checksum, end = _SPAN.unpack_from(row, index * _ROW.size)
+        if revision != mod_revision or found_sub != sub:
+            index = _search(bytes(row[_COUNT.size : base]), _KEY.pack(mod_revision, sub))
+            if index < 0:
+                return None
+            begin, _, _, checksum, end = _SPAN.unpack_from(row, index * _ROW.size)
     except LayoutError:
         return None
-    table = bytes(row[:base])
-    offset = table.find(wanted)
-    while offset >= 0 and offset % _ROW.size != _COUNT.size:  # the bytes matched across two fields
-        offset = table.find(wanted, offset + 1)
-    if offset < 0 or len(table) < base:
-        return None
-    begin, checksum, end = _SPAN.unpack_from(table, offset - _COUNT.size)
-    if offset == _COUNT.size:  # the count precedes the first entry
+    if not index:  # the count precedes the first entry
         begin = 0
     data = bytes(row[base + begin : base + end])
     if google_crc32c.extend((mod_revision + sub * _SUB_FACTOR) & _SUB_MASK, data) != checksum:
         return None
     return data
+
+
+def _search(table: bytes, position: bytes) -> int:
+    """Return the index of the table's entry for an encoded position, or -1 if there is none."""
+    offset = table.find(position)
+    while offset > 0 and offset % _ROW.size:  # the bytes matched across two fields
+        offset = table.find(position, offset + 1)
+    return offset // _ROW.size
 
 
 def find_all(row: bytes | memoryview, positions: Sequence[RecordPosition], found: list[bytes]) -> None:

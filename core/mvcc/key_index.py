@@ -63,7 +63,7 @@ class KeyIndex:
         """Return all live and deleted keys of a range, sorted."""
         inclusive = (True, False)
         live = list(self._live.irange(start, end, inclusive))
-        dead = list(self._dead.irange(start, end, inclusive))
+        dead = list(self._dead.irange(start, end, inclusive)) if self._dead else []
         return sorted(live + dead) if dead else live
 
     def known_count(self, start: bytes, end: bytes | None) -> int:

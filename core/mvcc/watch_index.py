@@ -9,7 +9,9 @@ in insertion order.
 from __future__ import annotations
 
 from collections.abc import Hashable
-from typing import Final, Generic, NamedTuple, TypeAlias, TypeVar
+from typing import Final, Generic, TypeAlias, TypeVar
+
+import msgspec
 
 __all__ = ["WatchIndex"]
 
@@ -70,7 +72,7 @@ def _interval(start: bytes, end: bytes | None) -> _Interval:
     return _KEY + start, _UNBOUNDED if end is None else _KEY + end
 
 
-class _Node(NamedTuple):
+class _Node(msgspec.Struct, frozen=True, gc=False):
     """An immutable subtree. The heights of ``left`` and ``right`` differ by at most one."""
 
     left: _Node | None
@@ -85,8 +87,14 @@ def _height(node: _Node | None) -> int:
 
 
 def _node(left: _Node | None, interval: _Interval, right: _Node | None) -> _Node:
-    max_end = max(interval[1], left.max_end if left else b"", right.max_end if right else b"")
-    return _Node(left, interval, right, 1 + max(_height(left), _height(right)), max_end)
+    height, max_end = 0, interval[1]
+    for child in (left, right):
+        if child is not None:
+            if child.height > height:
+                height = child.height
+            if child.max_end > max_end:
+                max_end = child.max_end
+    return _Node(left, interval, right, height + 1, max_end)
 
 
 def _balanced(left: _Node | None, interval: _Interval, right: _Node | None) -> _Node:

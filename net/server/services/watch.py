@@ -411,7 +411,7 @@ class _Stream:
                 if isinstance(at_once, list):
                     messages += at_once
                     encoded += sum(map(len, at_once))
-                    if watcher.lagging or budget.is_spent:
+                    if watcher.has_output or budget.is_spent:
                         break
                     continue
                 with closing(steps):

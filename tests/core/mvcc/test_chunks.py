@@ -108,7 +108,7 @@ def test_lookup_in_a_damaged_row_returns_the_right_value_or_none() -> None:
 
 def test_lookup_ignores_a_position_that_matches_across_fields() -> None:
     # The first entry ends with the offset 1, and the second starts with the revision 2**32 + 1.
-    chunk = [record(2, data=b"a"), record(2**32 + 1, 0, b"b"), record(2**32 + 1, 1, b"c")]
+    chunk = [record(2, data=b"a"), record(2**32 + 1, 0, b"b"), record(2**32 + 1, 1, b"c"), record(2**33)]
     assert data_in(encode_data(chunk), 2**32 + 1, 1) == b"c"
 
 

@@ -68,6 +68,25 @@ def events_of(response: rpc.WatchResponse) -> list[tuple[bytes, int, bool]]:
     return [(e.kv.key, e.kv.mod_revision, e.type == kv_pb2.Event.PUT) for e in response.events]
 
 
+def test_watchers_that_resume_together_receive_their_history_and_later_events() -> None:
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        keys = [b"%03d/k" % number for number in range(100)]
+        for key in keys:
+            harness.request("KV/Put", rpc.PutRequest(key=key))
+        stream = harness.open(nursery, "Watch/Watch")
+        for key in keys:
+            stream.request(create(key[:4], range_end=key[:3] + b"0", start_revision=2))
+        responses = [await stream.response() for _ in range(2 * len(keys))]
+        for key in keys:
+            harness.request("KV/Put", rpc.PutRequest(key=key))
+        responses += [await stream.response() for _ in keys]
+        for number, key in enumerate(keys):
+            received = [events_of(response) for response in responses if response.watch_id == number]
+            assert received == [[], [(key, number + 2, True)], [(key, number + 102, True)]]
+
+    with_harness(test)
+
+
 def test_watch_receives_all_changes_of_its_key_and_no_others() -> None:
     async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
         stream = harness.open(nursery, "Watch/Watch")
