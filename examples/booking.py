@@ -70,8 +70,13 @@ def create_app(send: Send = print_mail) -> FastAPI:
 
     @app.exception_handler(tercet.TercetError)
     async def explain(_: Request, error: tercet.TercetError) -> JSONResponse:
-        # After a 503, the caller repeats its request with the same key.
-        status = 409 if isinstance(error, SeatTaken | NotHeld) else 503
+        match error:
+            case SeatTaken() | NotHeld():
+                status = 409
+            case tercet.Unreachable() | tercet.OutcomeUnknown():
+                status = 503  # the caller repeats its request with the same key
+            case _:
+                status = 500  # nothing was changed; for example, the key belongs to another request
         return JSONResponse({"detail": str(error)}, status)
 
     return app

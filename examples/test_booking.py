@@ -54,7 +54,9 @@ async def test_each_seat_is_sold_once_and_mailed_through_all_releases(world: ter
         mailed.append(ticket)
 
     async def buy(seat: str, guest: str) -> None:
-        if await post("/holds", f"hold/{seat}/{guest}", Order(seat=seat, guest=guest)) == 200:
+        status = await post("/holds", f"hold/{seat}/{guest}", Order(seat=seat, guest=guest))
+        assert status in (200, 409)
+        if status == 200:
             assert await post(f"/payments/{seat}?guest={guest}", f"pay/{seat}/{guest}") == 200
             sold.append(Ticket(seat=seat, guest=guest, cents=1999, paid=True))
 

@@ -473,6 +473,7 @@ class Client:
             Conflict: ``held`` was lost. The state is unchanged.
             StateMachineError: The method raised another exception. The state is unchanged.
             OutcomeUnknown: No attempt got a response in time. The command is applied at most once.
+                Also raised if it was applied, but another release has returned a result of another type.
             SessionExpired: The command has run before, but its outcome is no longer stored.
             TypeError: An argument would reach the method as another value. Nothing was sent.
         """

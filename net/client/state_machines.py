@@ -11,7 +11,7 @@ from typing import Any, Final, Generic, Self, TypeVar
 import msgspec
 import trio
 
-from tercet.core.errors import Rejected, TercetError
+from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
 from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.statemachine.arguments import arguments_to_json, encode_arguments, json_reader
@@ -61,7 +61,10 @@ async def call_machine(
             else:
                 outcome = await client.commands.call((method.machine, method.name), arguments, options)
             if isinstance(outcome, str):
-                return json_reader(function, "return")(outcome)
+                try:
+                    return json_reader(function, "return")(outcome)
+                except msgspec.ValidationError as problem:
+                    raise _unreadable_result(method, problem) from None
             module = function.__module__
         else:
             name, _, method_name = method.partition(".")
@@ -82,6 +85,14 @@ async def call_machine(
     if held is not None and outcome.cause == rpc.CallFailure.NOT_HELD:
         raise Conflict(f"{decode(held.key)!r} is no longer held at revision {held.revision}")
     raise error_of(outcome, module) or rpc_error(outcome.code, outcome.message)
+
+
+def _unreadable_result(method: Method[..., Any], problem: Exception) -> TercetError:
+    name = f"{method.machine}.{method.name}"
+    cause = f"does not have the type that this program declares: {problem}. It comes from another release"
+    if method.is_query:
+        return Rejected(f"the result of {name} {cause}")
+    return OutcomeUnknown(f"{name} was applied, but its result {cause}")
 
 
 def _options(held: LockHandle | None, idempotency_key: str | None, serializable: bool) -> rpc.CallRequest:
@@ -123,7 +134,7 @@ class EventsLost(Rejected):
         cause = (
             f"events {after + 1} to {first - 1} of {machine} are no longer retained"
             if after < first
-            else f"{machine} has only {last} events, not {after}: the cluster was restored or replaced"
+            else f"{machine} has only {last} events, not {after}: its state was restored or deleted"
         )
         super().__init__(f"{cause}; query the state and self.last_event(), and subscribe from that number")
         self.first = first
@@ -338,7 +349,8 @@ class NamedSubscription(Subscription[E]):
             number: The number of a delivered event.
 
         Raises:
-            Conflict: This consumer has lost its turn. The next one may get these events again.
+            Conflict: This consumer has lost its turn, or the state machine was imported. The next consumer
+                may get these events again.
             Rejected: The subscription was removed.
             ValueError: That event has not been delivered.
         """

@@ -9,7 +9,7 @@ from typing import Any, Final, get_type_hints
 
 import msgspec
 
-from .codec import EXACT_IN_JSON, check_round_trip, type_parts
+from .codec import EXACT_IN_JSON, check_round_trip, to_json, type_parts
 from .models import model_as_given, reader
 
 __all__ = ["arguments_to_json", "encode_arguments", "json_reader"]
@@ -23,16 +23,22 @@ def json_reader(function: Callable[..., Any], name: str) -> Callable[[str | byte
     return reader(msgspec.json.Decoder, get_type_hints(function).get(name, Any), validate=name != "return")
 
 
-def encode_arguments(function: Callable[..., Any], args: Sequence[Any], named: Mapping[str, Any]) -> str:
+def encode_arguments(
+    function: Callable[..., Any], args: Sequence[Any], named: Mapping[str, Any], *, is_stored: bool = False
+) -> str:
     """Return the arguments of a method as JSON. Arguments of the wrong type are left to the member.
 
     A built-in value is converted to the declared type of its parameter, such as a tuple to ``list[int]``.
+
+    Args:
+        is_stored: Include the unset fields of models, because a later class may have other defaults.
 
     Raises:
         TypeError: the names do not match the signature, or the method would receive another value.
     """
     if not named and EXACT_IN_JSON.issuperset(map(type, args)):
         return arguments_to_json(args).decode()
+    encode = to_json if is_stored else arguments_to_json
     given = dict(zip(_parameters(function), args, strict=False))
     if named:
         try:
@@ -42,12 +48,12 @@ def encode_arguments(function: Callable[..., Any], args: Sequence[Any], named: M
     for name, value in given.items():
         if type(value) not in EXACT_IN_JSON:
             try:
-                decoded = json_reader(function, name)(arguments_to_json(value))
+                decoded = json_reader(function, name)(encode(value))
             except msgspec.ValidationError:
                 continue
             what = f"the argument {name} of {function.__qualname__}"
             check_round_trip(value, decoded, what, convert=_is_fully_typed(function, name))
-    return arguments_to_json(given if named else args).decode()
+    return encode(given if named else args).decode()
 
 
 @cache

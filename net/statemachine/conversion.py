@@ -83,6 +83,8 @@ class Converter:
                 text = (
                     f"the conversion {name} to version {version} raised {type(problem).__name__}: {problem}"
                 )
+                if self._is_json and isinstance(problem, KeyError):
+                    text += f". If it was added after this was written, use old.get({problem}, DEFAULT)"
                 raise TypeError(text) from problem
             if converted is None:
                 raise TypeError(f"the conversion {name} to version {version} returned None")

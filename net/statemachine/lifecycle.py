@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from tercet.core.machine_rows import Group, GroupWrites, Writes, decode_writes
+from tercet.core.machine_rows import GroupWrites, Writes, decode_writes
 from tercet.core.rpc_errors import NO_SPACE, RpcError, RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 
@@ -41,7 +41,7 @@ from .layout import (
 from .operations import Operation, groups_of, require_stored, stored_operations
 from .rewrite import Position
 from .schema import Schema
-from .subscriptions import SUBSCRIPTIONS, positions
+from .subscriptions import SUBSCRIPTIONS, without_consumer
 from .table_keys import decode_key
 from .timers import TimerQueue
 
@@ -325,7 +325,10 @@ def _imported(row: rpc.MachineRow, shift: float) -> bytes:
             if event_key(msgspec.msgpack.decode(row.value, type=Event).number) != row.key:
                 raise ValueError("its key is not its number")
         elif row.group == SUBSCRIPTIONS:
-            next(positions(Group({row.key: row.value})))
+            row.key.decode()
+            # A consumer that is still running has seen later events, whose numbers will be used again. Its
+            # acknowledgment would skip the new events with those numbers.
+            return without_consumer(row.value)
         elif row.group.startswith("."):
             decode_key(row.key)
         elif row.group == REWRITES:

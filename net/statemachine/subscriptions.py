@@ -22,7 +22,7 @@ from .requests import SubscriptionChange
 
 __all__ = [
     "SUBSCRIPTIONS", "SUBSCRIPTIONS_MAX", "UNACKNOWLEDGED_MAX", "change_subscription", "check_name",
-    "method_of", "positions", "slowest",
+    "method_of", "positions", "slowest", "without_consumer",
 ]  # fmt: skip
 
 #: This follows the name of a state machine.
@@ -36,7 +36,7 @@ _NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
 
 class _Subscription(msgspec.Struct, array_like=True):
     position: int  # the number of the last acknowledged event
-    consumer: Fence
+    consumer: Fence | None  # None: it was imported, and has not been opened since
 
 
 _decode: Final = msgspec.msgpack.Decoder(_Subscription).decode
@@ -60,6 +60,11 @@ def method_of(name: str) -> str:
 def positions(rows: Group) -> Iterator[tuple[int, str]]:
     """Yield the position and the name of each subscription in a group."""
     return ((_decode(data).position, name.decode()) for name, data in rows.items())
+
+
+def without_consumer(row: bytes) -> bytes:
+    """Return the row of a subscription that must be opened again. Raises ``msgspec.DecodeError``."""
+    return msgspec.msgpack.encode(_Subscription(_decode(row).position, None))
 
 
 def slowest(rows: Rows, machine: str) -> tuple[int, str] | None:
@@ -91,7 +96,7 @@ def change_subscription(
         return stored.position
     elif change.action == rpc.SubscriptionRequest.OPEN:
         position = stored.position
-    elif stored.consumer != held:
+    elif held is None or stored.consumer != held:
         return NOT_HELD
     elif position > log.last:
         text = f"cannot acknowledge event {position}: the last event of {machine} is {log.last}"

@@ -211,7 +211,7 @@ class Transaction(msgspec.Struct):
                 f"the timer {name!r} needs a command of {definition.machine.__name__}: mark the "
                 "method with @tercet.command and pass it without calling it, as in self.retry"
             )
-        arguments = encode_arguments(found.function, args, named)
+        arguments = encode_arguments(found.function, args, named, is_stored=True)
         try:
             found.read(arguments)
         except InvalidCall as problem:

@@ -150,7 +150,7 @@ def test_subscription_reports_a_gap_and_misuse(monkeypatch: pytest.MonkeyPatch) 
             assert (await anext(db.subscribe(Counter, Added, since=2)))[0] == 3
             with pytest.raises(tercet.EventsLost, match="events 2 to 2 of counter are no longer retained"):
                 await anext(db.subscribe(Counter, Added, since=1))
-            with pytest.raises(tercet.EventsLost, match="the cluster was restored"):
+            with pytest.raises(tercet.EventsLost, match="its state was restored"):
                 await anext(db.subscribe(Counter, Added, since=5))
             with pytest.raises(tercet.Rejected, match="unknown state machine 'count'; available: counter"):
                 await anext(db.subscribe("count", Added))

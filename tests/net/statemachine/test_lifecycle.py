@@ -276,6 +276,23 @@ def test_target_with_only_a_subscription_is_overwritten_and_timers_keep_their_wa
     with_cluster(test, options=options(Votes, Ballots))
 
 
+def test_consumer_from_before_an_import_cannot_acknowledge_the_new_events_with_its_numbers() -> None:
+    async def test(setting: ClusterEnv) -> None:
+        async with setting.connect() as db:
+            async with db.subscribe(Votes, Added, name="mailer") as events:
+                first, rows = await export(db, "votes")
+                await db.call(Votes.add, 1)
+                assert await anext(events) == (1, Added(1))
+                await send_rows(db, importing(first, "votes", replace=True), rows)
+                await db.call(Votes.add, 2)
+                with pytest.raises(tercet.Conflict, match="lost its turn"):
+                    await events.acknowledge(1)
+            async with db.subscribe(Votes, Added, name="mailer") as events:
+                assert await anext(events) == (1, Added(2))
+
+    with_cluster(test, options=options(Votes))
+
+
 def test_members_without_any_class_import_warn_and_delete() -> None:
     async def test(setting: ClusterEnv) -> None:
         first = ExportResponse(schema=encode(Harness(Votes).evaluator.schemas["votes"]), row_count=12)

@@ -312,3 +312,101 @@ def test_stored_model_is_converted_to_the_next_version_and_still_validated() -> 
     assert not harness.deploy(TillV2)
     assert "Cents.cents: Input should be greater than 0" in harness.call("add", -150).message
     assert harness.call("add", 1) == {"cents": 151, "currency": "EUR"}
+
+
+class Payment(BaseModel):
+    price: float
+    currency: str = "EUR"
+
+
+class PaymentV2(BaseModel):
+    cents: int
+    currency: str = "USD"
+
+
+class Bills(tercet.StateMachine):
+    paid: list[Payment]
+
+    @tercet.command
+    def schedule(self) -> None:
+        self.set_timer("bill", 10, self.pay, Payment(price=1.5))
+
+    @tercet.command
+    def pay(self, payment: Payment) -> None:
+        self.paid.append(payment)
+
+
+class BillsV2(tercet.StateMachine, name="bills", version=2):
+    paid: list[PaymentV2]
+
+    @tercet.convert(PaymentV2, to_version=2)
+    @staticmethod
+    def in_cents(old: dict[str, Any]) -> dict[str, Any]:
+        return {"cents": round(old["price"] * 100), "currency": old["currency"]}
+
+    @tercet.command
+    def pay(self, payment: PaymentV2) -> None:
+        self.paid.append(payment)
+
+    @tercet.query
+    def read(self) -> list[PaymentV2]:
+        return self.paid
+
+
+def test_model_in_a_timer_is_stored_with_its_unset_fields() -> None:
+    harness = Harness(Bills)
+    harness.call("schedule")
+    assert not harness.deploy(BillsV2)
+    harness.time += 10
+    assert harness.call("read") == [{"cents": 150, "currency": "EUR"}]
+
+
+def test_result_that_the_caller_cannot_decode_says_whether_the_call_had_an_effect() -> None:
+    class Old(tercet.StateMachine, name="till"):
+        @tercet.command
+        def add(self, cents: int) -> Euros:
+            raise NotImplementedError
+
+        @tercet.query
+        def last(self) -> Euros:
+            raise NotImplementedError
+
+    class New(tercet.StateMachine, name="till"):
+        total: int = 0
+
+        @tercet.command
+        def add(self, cents: int) -> Cents:
+            self.total += cents
+            return Cents(cents=self.total)
+
+        @tercet.query
+        def last(self) -> Cents:
+            return Cents(cents=self.total)
+
+    async def test(_: tercet.SimulatedWorld) -> None:
+        async with tercet.connect() as db:
+            with pytest.raises(tercet.OutcomeUnknown, match=r"till.add was applied, but .*field `price`"):
+                await db.call(Old.add, 5)
+            with pytest.raises(tercet.Rejected, match=r"till.last .*field `price`.*another release"):
+                await db.call(Old.last)
+            assert await db.call(New.last) == Cents(cents=5)
+
+    tercet.SimulatedWorld(0, members=1, machines=[New]).run(test)
+
+
+def test_conversion_that_misses_an_attribute_of_an_older_timer_says_how_to_read_it() -> None:
+    class First(tercet.StateMachine, name="bills"):
+        @tercet.command
+        def schedule(self) -> None:
+            self.set_timer("bill", 10, self.pay, Euros(price=1.5))
+
+        @tercet.command
+        def pay(self, payment: Euros) -> None:
+            pass
+
+    harness = Harness(First)
+    harness.call("schedule")
+    assert harness.deploy(Bills) == harness.deploy(BillsV2) == ""
+    harness.rewrite()
+    [position] = harness.state()["bills/rewrites"].values()
+    assert b"use old.get('currency', DEFAULT)" in position

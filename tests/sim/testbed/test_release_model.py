@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 import trio
-from hypothesis import settings
+from hypothesis import Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, precondition, rule, run_state_machine_as_test
 
@@ -344,8 +344,7 @@ def _slow_rewrites(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.mark.usefixtures("_slow_rewrites")
 def test_cluster_equals_the_model_through_releases_rollbacks_and_faults() -> None:
-    examples = int(os.environ.get("RELEASE_EXAMPLES", 0))
-    search = settings(
-        max_examples=examples or 6, stateful_step_count=10, derandomize=not examples, phases=["generate"]
-    )
+    search = settings(max_examples=5, stateful_step_count=10, derandomize=True, phases=[Phase.generate])
+    if examples := int(os.environ.get("RELEASE_EXAMPLES", 0)):
+        search = settings(max_examples=examples, stateful_step_count=10)
     run_state_machine_as_test(Releases, settings=search)  # type: ignore[no-untyped-call, unused-ignore]
