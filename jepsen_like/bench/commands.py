@@ -68,7 +68,7 @@ def _members(_: click.Context, __: click.Parameter, value: str) -> list[int]:
 @click.option("--keys", default=1_000_000, show_default=True, type=click.IntRange(0, 10_000_000),
               help="With --scale: number of keys, and of revisions to compact.")  # fmt: skip
 @click.option("--watchers", default=10_000, show_default=True, type=click.IntRange(0, 1_000_000),
-              help="With --scale: watchers on one prefix; 0 skips them.")  # fmt: skip
+              help="With --scale: number of watchers; 0 skips them.")  # fmt: skip
 @click.option("--leases", default=100_000, show_default=True, type=click.IntRange(0, 10_000_000),
               help="With --scale: number of leases; 0 skips them.")  # fmt: skip
 @click.option("--connections", default=5_000, show_default=True, type=click.IntRange(0, 100_000),
@@ -211,8 +211,8 @@ def _scale_rows(targets: tuple[str, str], counts: dict[str, int], progress: _Pro
     from .scale import measure_scale
 
     for row in measure_scale(targets, counts, progress):
-        ours, theirs = (f"{figure:,.1f}" for figure in row.figures)
+        ours, theirs = (f"{figure:,.2f}" for figure in row.figures)
         yield row.as_json(), {
             "what": row.what, "unit": row.unit, "tercet": ours, "reference": theirs,
-            "reference / tercet": _ratio(row.ratio),
+            "tercet / reference": _ratio(row.ratio),
         }  # fmt: skip

@@ -13,8 +13,8 @@ from tercet.net.common.portable import raise_open_files_limit
 from tercet.net.real.world import real_world
 from tercet.net.world import Connection
 
+from .stalls import Figure
 from .targets import Target, TargetFailed
-from .watch_lease_scale import Figure
 
 __all__ = ["connection_figures"]
 

@@ -16,9 +16,8 @@ from tercet.net.client.rpc.connection import GrpcConnection
 from tercet.net.dial import Dialer
 from tercet.net.real.world import real_world
 
-from .stalls import large_request, scale_client, slowest_put_during
+from .stalls import Figure, large_request, scale_client, slowest_put_during
 from .targets import Target
-from .watch_lease_scale import Figure
 
 __all__ = ["large_value_figures"]
 

@@ -1,10 +1,9 @@
 """Scale benchmark: startup time, memory and stalls with many keys and revisions.
 
-One member of each target is filled with the same keys by transactions. The benchmark measures its memory,
-reads all keys, restarts it and measures memory again. It then writes as many revisions of one key and
-compacts them, while one client keeps writing; that client's slowest put is the stall that users would see.
-``stalls`` does the same for other large requests. Watchers and leases (``watch_lease_scale``) use separate
-members. A ratio is the reference's value divided by Tercet's.
+One member of each target is filled with the same keys by transactions, and restarted. The benchmark measures
+its memory, and the CPU time of lists and maintenance (``key_costs``). ``stalls`` measures how long other
+large requests delay a put. Watchers and leases (``watch_lease_scale``) use separate members. A ratio is
+Tercet's value divided by the reference's, so lower is better.
 
 Wall-clock times depend on other load on the host, so the server's CPU time is shown next to them.
 """
@@ -24,20 +23,21 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 
 from .connections import connection_figures
 from .h2load import Load, run_h2load
+from .key_costs import list_figures, maintenance_figures
 from .large_values import large_value_figures
 from .payloads import VALUE_BYTES, grpc_frame
-from .stalls import deletion_figures, fill, large_request, reading_figures, scale_client, slowest_put
+from .stalls import Figure, deletion_figures, fill, large_request, reading_figures
 from .targets import Target
 from .v2_watchers import v2_watcher_figures
-from .watch_lease_scale import Figure, lease_figures, watcher_figures
+from .watch_lease_scale import lease_figures, watcher_figures
 
 __all__ = ["PARTS", "ScaleRow", "measure_scale"]
 
 _PREFIX = b"/scale/"
 _LEASED = 100_000  # keys on one lease
-_STALL_SECONDS = 15.0  # how long the client keeps writing after the compaction request
 _RESTART_SECONDS = 120.0
-_TIMEOUT_SECONDS = 1_800.0  # allows for a busy host
+#: They push the large transactions out of the Raft log, which would distort memory after a restart.
+_SINGLE_PUTS = 10_100
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,8 +50,8 @@ class ScaleRow:
 
     @property
     def ratio(self) -> float | None:
-        """The reference's value divided by Tercet's, so above 1 Tercet is better. None: not comparable."""
-        return self.figures[1] / self.figures[0] if len(self.figures) > 1 and self.figures[0] else None
+        """Tercet's value divided by the reference's, so below 1 Tercet is better. None: not comparable."""
+        return self.figures[0] / self.figures[1] if len(self.figures) > 1 and self.figures[1] else None
 
     def as_json(self) -> dict[str, object]:
         return {**asdict(self), "ratio": self.ratio}
@@ -83,30 +83,26 @@ def _figures(name: str, keys: int, directory: Path, progress: Callable[[str], No
     with Target(name, 1, directory) as target:
         progress(f"{name}: filling {keys:,} keys")
         what = f"filling {keys:,} keys of {VALUE_BYTES} bytes"
-        yield from _timed(target, what, lambda: trio.run(fill, target.url(""), _PREFIX, keys))
+        yield from _timed(target, what, lambda: trio.run(fill, target.url(""), _PREFIX, range(keys)))
+        put = grpc_frame(rpc.PutRequest(key=b"/single").SerializeToString())
+        run_h2load(target.url("/etcdserverpb.KV/Put"), put, Load(16, 16), _SINGLE_PUTS)
         yield "memory after filling", "MB", target.memory_bytes() / 1e6
-        progress(f"{name}: reading everything")
-        request = rpc.RangeRequest(key=_PREFIX, range_end=_PREFIX[:-1] + b"0", serializable=True)
-        body, path = request.SerializeToString(), target.url("/etcdserverpb.KV/Range")
-        what = f"a range over {keys:,} keys"
-        yield from _timed(target, what, large_request(path, body))
-        progress(f"{name}: writing during large reads")
-        yield from reading_figures(target, _PREFIX)
         progress(f"{name}: restarting")
         began = time.monotonic()
         target.restart(_RESTART_SECONDS)
         yield "restart until healthy, including shutdown", "s", time.monotonic() - began
         yield "restart, CPU", "s", target.cpu_seconds()
         yield "memory after the restart", "MB", target.memory_bytes() / 1e6
-        progress(f"{name}: putting {keys:,} revisions")
-        put = grpc_frame(rpc.PutRequest(key=_PREFIX + b"hot", value=b"v" * VALUE_BYTES).SerializeToString())
-        path = target.url("/etcdserverpb.KV/Put")
-        run_h2load(path, put, Load(16, 16), keys, timeout_seconds=_TIMEOUT_SECONDS)
-        progress(f"{name}: compacting")
-        baseline, stalled = trio.run(_compact, target.url(""))
-        yield "slowest put before the compaction", "ms", baseline * 1e3
-        yield f"slowest put while {keys:,} revisions are compacted", "ms", stalled * 1e3
-        yield "memory after the compaction", "MB", target.memory_bytes() / 1e6
+        progress(f"{name}: listing")
+        yield from list_figures(target, _PREFIX, keys)
+        progress(f"{name}: reading everything")
+        request = rpc.RangeRequest(key=_PREFIX, range_end=_PREFIX[:-1] + b"0", serializable=True)
+        body, path = request.SerializeToString(), target.url("/etcdserverpb.KV/Range")
+        yield from _timed(target, f"a range over {keys:,} keys", large_request(path, body))
+        progress(f"{name}: writing during large reads")
+        yield from reading_figures(target, _PREFIX)
+        progress(f"{name}: updating, compacting and saving")
+        yield from maintenance_figures(target, _PREFIX, keys)
         progress(f"{name}: deleting")
         yield from deletion_figures(target, _PREFIX, min(keys, _LEASED))
 
@@ -117,16 +113,6 @@ def _timed(target: Target, what: str, work: Callable[[], object]) -> Iterator[Fi
     work()
     yield what, "s", time.monotonic() - began
     yield f"{what}, CPU", "s", target.cpu_seconds() - cpu
-
-
-async def _compact(endpoint: str) -> tuple[float, float]:
-    """Return the slowest put before and during a full compaction, in seconds."""
-    async with scale_client(endpoint) as client:
-        before = await slowest_put(client, 5.0)
-        revision = (await client.get(_PREFIX + b"hot")).header.revision
-        await client.compact(revision, timeout=60.0)
-        after = await slowest_put(client, _STALL_SECONDS)
-    return before, after
 
 
 #: The benchmark for each dimension of scale.

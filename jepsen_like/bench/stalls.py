@@ -1,42 +1,54 @@
 """Stall benchmark: the latency of one client's puts during another client's large request.
 
-Each metric is the slowest put while the whole store is read, hashed, sent as a snapshot, defragmented or
-deleted. On any server, a put that commits after a large deletion waits until the deletion is applied. A read
-should not delay puts.
+Each metric is the slowest put while the whole store is read or deleted. On any server, a put that commits
+after a large deletion waits until the deletion is applied. A read should not delay puts. ``cost_figures``
+also reports the server's CPU time for an operation.
 """
 
 from __future__ import annotations
 
 import base64
+import hashlib
 import http.client
 import json
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
+from typing import TypeAlias
 
 import trio
 
-from tercet.core.errors import OutcomeUnknown
+from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.client.rpc.values import Put
+from tercet.net.common.exception_groups import only_leaf
 from tercet.net.real.world import real_world
 
-from .h2load import Load, run_h2load
+from .h2load import Load, LoadFailed, run_h2load
 from .payloads import VALUE_BYTES, grpc_frame
 from .targets import Target
-from .watch_lease_scale import Figure
 
 __all__ = [
+    "NAMESPACES",
+    "PODS",
+    "Figure",
+    "cost_figures",
     "deletion_figures",
     "fill",
     "large_request",
     "reading_figures",
     "scale_client",
-    "slowest_put",
     "slowest_put_during",
 ]
 
+#: A metric's name, unit and value.
+Figure: TypeAlias = tuple[str, str, float]
+
+#: After its prefix, every second key of ``fill`` has this, and then the three digits of a namespace.
+PODS = b"pods/"
+NAMESPACES = 500
+_PUT_INTERVAL_SECONDS = 0.1
 _PROBE_KEY = b"/beside"
 _VALUE = b"v" * VALUE_BYTES
 _PUTS_PER_TXN = 100  # puts per transaction while filling
@@ -52,28 +64,32 @@ def scale_client(endpoint: str) -> RpcClient:
     return open_client(world, [endpoint], request_timeout=60.0)
 
 
-async def fill(endpoint: str, prefix: bytes, keys: int, lease: int = 0) -> None:
-    """Write ``keys`` keys, 100 per transaction, from several concurrent tasks."""
+def _key(prefix: bytes, number: int) -> bytes:
+    """Return a key of about 60 bytes, whose position among the keys is unrelated to ``number``."""
+    digest = hashlib.blake2b(b"%d" % number, digest_size=22).digest()
+    namespace = int.from_bytes(digest) % NAMESPACES
+    return b"%b%b%03d/%b" % (prefix, b"maps/" if number % 2 else PODS, namespace, digest.hex().encode())
+
+
+async def fill(endpoint: str, prefix: bytes, numbers: Sequence[int], lease: int = 0) -> None:
+    """Write the key of each number, 100 per transaction, from several concurrent tasks."""
 
     async def part(client: RpcClient, first: int) -> None:
-        for start in range(first * _PUTS_PER_TXN, keys, _FILLERS * _PUTS_PER_TXN):
-            numbers = range(start, min(start + _PUTS_PER_TXN, keys))
-            await client.txn(success=[Put(prefix + b"%09d" % number, _VALUE, lease) for number in numbers])
+        for start in range(first * _PUTS_PER_TXN, len(numbers), _FILLERS * _PUTS_PER_TXN):
+            batch = dict.fromkeys(numbers[start : start + _PUTS_PER_TXN])  # a transaction puts a key once
+            await client.txn(success=[Put(_key(prefix, number), _VALUE, lease) for number in batch])
 
     async with scale_client(endpoint) as client, trio.open_nursery() as nursery:
         for first in range(_FILLERS):
             nursery.start_soon(part, client, first)
 
 
-async def slowest_put(client: RpcClient, seconds: float) -> float:
-    """Write sequentially for ``seconds``, and return the latency of the slowest put in seconds."""
-    longest, end = 0.0, trio.current_time() + seconds
-    while trio.current_time() < end:
-        began = trio.current_time()
-        with suppress(OutcomeUnknown):  # a server timeout counts with the time that it took
-            await client.put(_PROBE_KEY, _VALUE)
-        longest = max(longest, trio.current_time() - began)
-    return longest
+async def _timed_put(client: RpcClient) -> float:
+    """Return the latency of one put in seconds."""
+    began = trio.current_time()
+    with suppress(OutcomeUnknown):  # a server timeout counts with the time that it took
+        await client.put(_PROBE_KEY, _VALUE)
+    return trio.current_time() - began
 
 
 async def slowest_put_during(endpoint: str, work: Callable[[], object]) -> float:
@@ -89,8 +105,35 @@ async def slowest_put_during(endpoint: str, work: Callable[[], object]) -> float
 
         nursery.start_soon(run)
         while not done.is_set():
-            longest = max(longest, await slowest_put(client, 0.05))
+            longest = max(longest, await _timed_put(client))
     return longest
+
+
+async def cost_figures(target: Target, what: str, work: Callable[[], Awaitable[None]]) -> list[Figure]:
+    """Return the server's CPU time during ``work``, and the slowest of ten concurrent puts per second.
+
+    Raises:
+        LoadFailed: A request failed, or ``work`` timed out.
+    """
+    longest, is_done = 0.0, False
+
+    async def write() -> None:
+        nonlocal longest
+        while not is_done:
+            longest = max(longest, await _timed_put(client))
+            await trio.sleep(_PUT_INTERVAL_SECONDS)
+
+    try:
+        async with scale_client(target.url("")) as client, trio.open_nursery() as nursery:
+            await client.put(_PROBE_KEY, b"")  # establishes the connection
+            nursery.start_soon(write)
+            before = target.cpu_seconds()
+            with trio.fail_after(_TIMEOUT_SECONDS):
+                await work()
+            seconds, is_done = target.cpu_seconds() - before, True
+    except* (LoadFailed, TercetError, trio.TooSlowError) as errors:
+        raise LoadFailed(f"{target.name}: {what}: {only_leaf(errors)!r}") from errors
+    return [(f"{what}, CPU", "s", seconds), (f"{what}, slowest put", "ms", longest * 1e3)]
 
 
 def reading_figures(target: Target, prefix: bytes) -> Iterator[Figure]:
@@ -100,8 +143,6 @@ def reading_figures(target: Target, prefix: bytes) -> Iterator[Figure]:
     requests = {
         "read": ("etcdserverpb.KV/Range", everything.SerializeToString()),
         "read in a transaction": ("etcdserverpb.KV/Txn", in_txn.SerializeToString()),
-        "hashed": ("etcdserverpb.Maintenance/HashKV", b""),
-        "sent as a snapshot": ("etcdserverpb.Maintenance/Snapshot", b""),
     }
     for what, (method, message) in requests.items():
         began = time.monotonic()
@@ -112,16 +153,13 @@ def reading_figures(target: Target, prefix: bytes) -> Iterator[Figure]:
         yield f"slowest put while all keys are {what}", "ms", stalled * 1e3
     stalled = trio.run(slowest_put_during, target.url(""), lambda: _read_json(target, everything))
     yield "slowest put while all keys are read as JSON", "ms", stalled * 1e3
-    path = target.url("/etcdserverpb.Maintenance/Defragment")
-    stalled = trio.run(slowest_put_during, target.url(""), large_request(path, b""))
-    yield "slowest put while the file is defragmented", "ms", stalled * 1e3
 
 
 def deletion_figures(target: Target, prefix: bytes, leased: int) -> Iterator[Figure]:
     """Measure stalls while a lease with ``leased`` keys is revoked, and while all keys are deleted."""
     grant = rpc.LeaseGrantRequest(ID=_LEASE_ID, TTL=3600).SerializeToString()
     large_request(target.url("/etcdserverpb.Lease/LeaseGrant"), grant)()
-    trio.run(fill, target.url(""), b"/leased/", leased, _LEASE_ID)
+    trio.run(fill, target.url(""), b"/leased/", range(leased), _LEASE_ID)
     revoke = rpc.LeaseRevokeRequest(ID=_LEASE_ID).SerializeToString()
     path = target.url("/etcdserverpb.Lease/LeaseRevoke")
     stalled = trio.run(slowest_put_during, target.url(""), large_request(path, revoke))

@@ -3,7 +3,7 @@
 The watchers share one prefix and one connection, with 200 per stream. Each of several sequential puts
 produces an event for every watcher. Its latency lasts until the last watcher receives the event, so it
 includes the client's work; the CPU time per event isolates the server's part. The leases are granted by
-h2load and survive a restart.
+h2load and survive a restart. ``stream_costs`` adds watchers that resume, and renewals.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import statistics
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TypeAlias
 
 import trio
 
@@ -23,12 +22,11 @@ from tercet.net.real.world import real_world
 
 from .h2load import Load, run_h2load
 from .payloads import VALUE_BYTES, grpc_frame
+from .stalls import Figure
+from .stream_costs import renewal_figures, resuming_figures
 from .targets import Target
 
-__all__ = ["Figure", "lease_figures", "watcher_figures"]
-
-#: A metric's name, unit and value.
-Figure: TypeAlias = tuple[str, str, float]
+__all__ = ["lease_figures", "watcher_figures"]
 
 _PREFIX = b"/crowd/"
 _WATCHERS_PER_STREAM = 200
@@ -55,6 +53,7 @@ def watcher_figures(
         yield f"{what}: memory", "MB", (watcher_set.memory - before) / 1e6
         yield f"{what}: put to last delivery, median", "ms", statistics.median(watcher_set.delays) * 1e3
         yield f"{what}: CPU per event", "µs", watcher_set.cpu_seconds / (_EVENTS * watchers) * 1e6
+        yield from trio.run(resuming_figures, target, watchers)
 
 
 class _WatcherSet:
@@ -131,6 +130,7 @@ def lease_figures(
         yield f"{leases:,} leases: memory", "MB", (target.memory_bytes() - before) / 1e6
         listed = run_h2load(target.url("/etcdserverpb.Lease/LeaseLeases"), grpc_frame(b""), Load(1, 1), 1)
         yield f"{leases:,} leases: listed in", "ms", listed.seconds * 1e3
+        yield from trio.run(renewal_figures, target)
         progress(f"{name}: restarting with {leases:,} leases")
         began = time.monotonic()
         target.restart(_RESTART_SECONDS)
