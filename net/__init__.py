@@ -14,5 +14,6 @@ Layers (``pyproject.toml`` enforces them). A row imports only from the rows belo
     node  tls
     statemachine  telemetry  handler_errors  channel  http_client  connection_limits
     world
+    request_memory
     common  call  response_memory  work_budget
 """

@@ -8,11 +8,15 @@ reserved for responses that are being built. A producer reserves memory before i
 - Unless the response is small, it also waits while the member would exceed ``MEMBER_BYTES``.
 - One account at a time is exempt from the member's limit, so that a response of any size can be built.
 
+A client on a slow link must not make the others wait. While a producer waits for the member's limit, the
+bytes of clients that are reading become ``slow``: they count against ``SLOW_BYTES`` instead.
+
 Clients that do not read must not make the others wait forever. While a producer waits for the member's limit,
 connections whose output has stalled are closed. Some responses cannot wait, such as the result of a write. If
 those take the member above ``MEMBER_BYTES_MAX``, the connections that have stalled longest close immediately.
 
-Invariant: all accounts but the largest hold at most ``MEMBER_BYTES_MAX`` together.
+Invariants: without their slow bytes, all accounts but the largest hold at most ``MEMBER_BYTES_MAX`` together.
+The slow bytes of all accounts but the one with the most are at most ``SLOW_BYTES``.
 """
 
 from __future__ import annotations
@@ -25,10 +29,14 @@ from typing import Final
 import trio
 
 __all__ = [
+    "CHECKS",
     "CONNECTION_BYTES",
     "MEMBER_BYTES",
     "MEMBER_BYTES_MAX",
+    "PROGRESS_BYTES",
+    "SLOW_BYTES",
     "SMALL_BYTES",
+    "STALL_SECONDS",
     "Account",
     "Reservation",
     "ResponseMemory",
@@ -38,13 +46,16 @@ __all__ = [
 CONNECTION_BYTES: Final = 8 << 20
 MEMBER_BYTES: Final = 16 << 20
 MEMBER_BYTES_MAX: Final = 32 << 20
+SLOW_BYTES: Final = 96 << 20
 #: A response of at most this size does not wait for other connections.
 SMALL_BYTES: Final = 16 << 10
-#: Output has stalled if the client has read less than ``_PROGRESS_BYTES`` in this time.
+#: Output has stalled if the client has read less than ``PROGRESS_BYTES`` in this time.
 STALL_SECONDS: Final = 2.0
-_PROGRESS_BYTES: Final = 64 << 10
+PROGRESS_BYTES: Final = 64 << 10
 _TURNS: Final = 3  # see ``_wake_one``
-_CHECKS: Final = 4  # per ``STALL_SECONDS``; counted, so that a pause of the member is not blamed on clients
+CHECKS: Final = 4  # per ``STALL_SECONDS``; counted, so that a pause of the member is not blamed on clients
+#: TCP reports a slow client's progress in bursts, so a burst counts for up to this many further checks.
+_CREDIT_CHECKS: Final = 3 * CHECKS
 
 
 class ResponseMemory:
@@ -53,6 +64,8 @@ class ResponseMemory:
     def __init__(self) -> None:
         #: The bytes of all accounts.
         self.total = 0
+        #: The part of ``total`` that the member's limits apply to: all but the slow bytes.
+        self.counted = 0
         #: Whether large responses must wait.
         self.is_full = False
         #: The number of connections that were closed to free memory.
@@ -102,12 +115,26 @@ class ResponseMemory:
         while True:
             if not any(account.unread for account in self.holders):
                 await self._has_unread.park()
-            await sleep(STALL_SECONDS / _CHECKS)
+            await sleep(STALL_SECONDS / CHECKS)
             is_needed = bool(self._waiters)
             for account in list(self.holders):
                 account.idle_checks += bool(account.unread)
-                if is_needed and account.idle_checks > _CHECKS:
+                if is_needed and account.idle_checks > CHECKS:
                     self._evict(account)
+            if is_needed:
+                self._set_slow_aside()
+
+    def _set_slow_aside(self) -> None:
+        """Take the bytes of clients that are reading out of the member's limits, the largest first."""
+        readers = [account for account in self.holders if account.is_reading and account.unread]
+        largest = max((account.slow for account in self.holders), default=0)
+        for account in sorted(readers, key=lambda account: -account.held):
+            if self.total - self.counted + account.counted - max(largest, account.held) <= SLOW_BYTES:
+                largest = max(largest, account.held)
+                self.counted -= account.counted
+                account.slow = account.held
+                self._on_release(account)
+        self.is_full = self.counted > MEMBER_BYTES
 
     def _evict(self, account: Account) -> None:
         self.evictions += 1
@@ -116,7 +143,7 @@ class ResponseMemory:
 
     def _fits(self, account: Account, size: int) -> bool:
         exempt = self._exempt
-        return account is exempt or self.total - (exempt.held if exempt else 0) + size <= MEMBER_BYTES
+        return account is exempt or self.counted - (exempt.counted if exempt else 0) + size <= MEMBER_BYTES
 
     def _admit(self, account: Account, size: int) -> bool:
         """Return whether the account may take ``size`` more bytes, and make it exempt if necessary."""
@@ -131,28 +158,36 @@ class ResponseMemory:
     def _add(self, account: Account, size: int) -> None:
         """Record that the account's bytes have changed by ``size``."""
         self.total += size
+        self.counted += size
+        if account.slow > account.held:
+            self.counted += account.slow - account.held
+            account.slow = account.held
         if account.held:
             self.holders[account] = None
         else:
             self.holders.pop(account, None)
+            account.is_reading, account.idle_checks = False, 0
         if size < 0:
-            if account is self._exempt and (account.held <= SMALL_BYTES or self.total <= MEMBER_BYTES):
-                self._exempt = None
-            if self._waiters:
-                self._changed.unpark()
-        self.is_full = self.total > MEMBER_BYTES
-        if size > 0 and self.total > MEMBER_BYTES_MAX:
+            self._on_release(account)
+        self.is_full = self.counted > MEMBER_BYTES
+        if size > 0 and self.counted > MEMBER_BYTES_MAX:
             self._enforce_maximum()
+
+    def _on_release(self, account: Account) -> None:
+        if account is self._exempt and (account.counted <= SMALL_BYTES or self.counted <= MEMBER_BYTES):
+            self._exempt = None
+        if self._waiters:
+            self._changed.unpark()
 
     def _enforce_maximum(self) -> None:
         exempt = self._exempt
-        if exempt is not None and self.total - exempt.held <= MEMBER_BYTES_MAX:
+        if exempt is not None and self.counted - exempt.counted <= MEMBER_BYTES_MAX:
             return
-        largest = max(self.holders, key=lambda account: account.held)
-        for account in sorted(self.holders, key=lambda account: not account.unread):
-            if self.total - largest.held <= MEMBER_BYTES_MAX:
+        largest = max(self.holders, key=lambda account: account.counted)
+        for account in sorted(self.holders, key=lambda account: (account.is_reading, not account.unread)):
+            if self.counted - largest.counted <= MEMBER_BYTES_MAX:
                 break
-            if account is not largest:
+            if account is not largest and account.counted:
                 self._evict(account)
 
 
@@ -165,7 +200,7 @@ class Account:
 
     __slots__ = (
         "_line", "_memory", "_progress", "_room", "_unary", "disconnect", "held", "idle_checks", "is_closed",
-        "streamed", "unread", "waiters",
+        "is_reading", "slow", "streamed", "unread", "waiters",
     )  # fmt: skip
 
     def __init__(self, memory: ResponseMemory, disconnect: Callable[[], None]) -> None:
@@ -174,15 +209,24 @@ class Account:
         self.held = 0
         #: The part of ``held`` that belongs to streams.
         self.streamed = 0
+        #: The part of ``held`` that counts against ``SLOW_BYTES``.
+        self.slow = 0
+        #: The client has made progress after a check found it behind, so not only the kernel took bytes.
+        self.is_reading = False
         self.unread = 0
         self._unary = 0  # the part of ``unread`` that belongs to unary calls
         self.is_closed = False
-        self.idle_checks = 0  # since the last progress
+        self.idle_checks = 0  # since the last progress; negative after a burst
         self.waiters: list[Callable[[], None]] = []  # may be waiting for the member's limit
         self._memory = memory
         self._progress = 0  # bytes sent since ``idle_checks`` was reset
         self._line: trio.Lock | None = None  # of the tasks that wait in ``reserve``
         self._room: trio.Event | None = None  # of the first of them
+
+    @property
+    def counted(self) -> int:
+        """The part of ``held`` that the member's limits apply to."""
+        return self.held - self.slow
 
     def set_unread(self, size: int, sent: int = 0, unary: int = 0) -> None:
         """Record that ``size`` bytes wait for the client, and that it has taken ``sent`` further bytes.
@@ -192,8 +236,11 @@ class Account:
         if self.is_closed:
             return
         self._progress += sent
-        if self._progress >= _PROGRESS_BYTES or not size:
-            self._progress = self.idle_checks = 0
+        if self._progress >= PROGRESS_BYTES or not size:
+            self.is_reading |= self.idle_checks > 0 and sent > 0
+            earned = self._progress * CHECKS // PROGRESS_BYTES
+            idle_checks = min(0, min(self.idle_checks, CHECKS) - earned)
+            self._progress, self.idle_checks = 0, max(idle_checks, -_CREDIT_CHECKS if self.is_reading else 0)
             if self in self._memory.holders:
                 self._memory.holders[self] = self._memory.holders.pop(self)
         if size and not self.unread:
@@ -237,7 +284,7 @@ class Account:
 
     def has_room(self, size: int) -> bool:
         """Return whether ``size`` more bytes are within both limits."""
-        return self.streamed + size <= CONNECTION_BYTES and self._memory.total + size <= MEMBER_BYTES
+        return self.streamed + size <= CONNECTION_BYTES and self._memory.counted + size <= MEMBER_BYTES
 
     async def reserve(self, size: int) -> Reservation:
         """Wait until a stream may build a response of ``size`` bytes. A checkpoint only if it has to wait.

@@ -17,6 +17,7 @@ from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 import trio
 
+from .request_memory import RequestMemory
 from .response_memory import ResponseMemory
 from .work_budget import WorkBudget
 
@@ -478,6 +479,8 @@ class World:
     descriptors: int = 1 << 20  # open file limit
     budget: WorkBudget = field(kw_only=True)  # shared by the tasks that do expensive work
     response_memory: ResponseMemory = field(default_factory=ResponseMemory, kw_only=True)
+    #: Admits the large requests of all client connections.
+    request_memory: RequestMemory = field(default_factory=RequestMemory, kw_only=True)
 
 
 #: The current task's world, for code that is not passed one. Unset in production.

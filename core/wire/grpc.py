@@ -74,6 +74,11 @@ class MessageReader:
         """The number of buffered bytes of an incomplete message."""
         return len(self._buffer)
 
+    @property
+    def expected(self) -> int:
+        """The total bytes of the incomplete message, with its prefix; 0 until the prefix is complete."""
+        return self._checked
+
     def clear(self) -> None:
         """Discard the incomplete message."""
         self._buffer.clear()

@@ -53,6 +53,10 @@ __all__ = [
     "real_world",
 ]
 
+#: Linux reports a socket as writable only once a third of its buffer is free, which can be a megabyte. It
+#: accepts bytes earlier, so retrying shows that a slow client is still reading.
+_SEND_RETRY_SECONDS = 0.5
+
 T = TypeVar("T")
 
 #: accept() errors that mean that the process is short of resources.
@@ -119,7 +123,8 @@ class RealConnection:
             rest = rest[taken:]
             if rest:
                 self._awaited = waited = True
-                await trio.lowlevel.wait_writable(self._descriptor)
+                with trio.move_on_after(_SEND_RETRY_SECONDS):
+                    await trio.lowlevel.wait_writable(self._descriptor)
         if not waited:
             await trio.lowlevel.cancel_shielded_checkpoint()
 

@@ -90,6 +90,7 @@ class ClientServer(ServerState):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.flusher.run)
             nursery.start_soon(self.world.response_memory.run, self.world.clock.sleep)
+            nursery.start_soon(self.world.request_memory.run, self.world.clock.sleep)
             nursery.start_soon(self._sweep)
             nursery.start_soon(self._close_idle_connections)
             if self.limits.keepalive_timeout > 0:

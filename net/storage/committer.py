@@ -104,6 +104,7 @@ class Committer:
         self._compaction_waiters: list[Callable[[None], None]] = []
         self._compaction = CompactionRunner(world, limits.purge_records)
         self._retention = LogRetention(world.clock)
+        self._saved_wal_bytes = 0  # ``written_bytes`` of the WAL when the last finished commit began
         self._announced = 0  # the last log base reported to Raft and the WAL
         self._remove_leftovers()
         self.backend: Backend = world.disk.open_backend(self._path)
@@ -119,6 +120,14 @@ class Committer:
         """Set the node whose state is committed. Call this before ``run``."""
         self._node = node
         node.on_applied.append(self._waker.wake)
+        self._world.request_memory.unsaved_bytes = self._unsaved_bytes
+        self.on_commit.append(self._world.request_memory.on_commit)
+
+    def _unsaved_bytes(self) -> int:
+        """Estimate the bytes that were applied but not committed. Unless it is 0, a commit will follow."""
+        assert self._node is not None
+        is_behind = self._node.machine.applied_index != self.meta.index
+        return self._storage.written_bytes - self._saved_wal_bytes if is_behind else 0
 
     def view(self) -> tuple[SnapshotMeta, BackendView]:
         """Return snapshot metadata and a consistent view. The caller closes the view.
@@ -329,7 +338,7 @@ class Committer:
 
     async def _commit(self, node: Node) -> None:
         machine, state = node.machine, node.state
-        changes = machine.take_rows()
+        changes, wal_bytes = machine.take_rows(), self._storage.written_bytes
         meta = self._next_meta(machine, state)
         records = ChunkCommit(self.backend, self._chunks, machine.store)
         await _run_in_steps(records.prepare(clean=not self._compaction.is_midway(machine)))
@@ -349,7 +358,7 @@ class Committer:
         records.done()
         await stall(self._world, self._world.probe.point("committer.commit.after"))
         self._world.probe.observe("etcd_disk_backend_commit_duration_seconds", clock.monotonic() - started)
-        self.meta = meta
+        self.meta, self._saved_wal_bytes = meta, wal_bytes
         for first in range(0, len(records.records), _SETTLE_BATCH):
             if first:
                 await trio.lowlevel.checkpoint()

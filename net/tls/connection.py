@@ -145,8 +145,8 @@ class TlsConnection:
             raise trio.BusyResourceError("another task is sending on this connection")
         if not self._flush():
             return 0
-        taken, self._encrypted_ahead = self._encrypted_ahead, 0
         view = memoryview(data)
+        taken = self._skip_encrypted(len(view))
         while taken < len(view):
             count = self._tls.write(view[taken : taken + CHUNK_BYTES])
             if not self._flush():
@@ -161,7 +161,7 @@ class TlsConnection:
             raise trio.BusyResourceError("another task is sending on this connection")
         await trio.lowlevel.checkpoint()
         view = memoryview(data)
-        taken, self._encrypted_ahead = self._encrypted_ahead, 0
+        taken = self._skip_encrypted(len(view))
         self._sending = True
         try:
             await self._push()
@@ -170,6 +170,12 @@ class TlsConnection:
                 await self._push()
         finally:
             self._sending = False
+
+    def _skip_encrypted(self, size: int) -> int:
+        """Return how many of the next ``size`` bytes ``try_send`` has encrypted, but not reported as sent."""
+        skipped = min(size, self._encrypted_ahead)
+        self._encrypted_ahead -= skipped
+        return skipped
 
     def _flush(self) -> bool:
         """Pass pending ciphertext to the kernel without blocking; return whether it accepted everything."""

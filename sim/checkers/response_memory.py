@@ -1,6 +1,7 @@
 """Check that the responses that wait for gRPC clients stay within the limits of ``net.response_memory``.
 
-The checker measures the send queues themselves, and does not trust the member's own accounts.
+The checker measures the send queues themselves, and takes from the member's accounts only which of the two
+limits applies to them.
 """
 
 from __future__ import annotations
@@ -48,13 +49,15 @@ class ResponseMemoryChecker:
 
 
 def _excesses(server: ClientServer) -> Iterator[tuple[str, str]]:
-    sizes = [0]
+    sizes, slow = [0], [0]
     for connection in server._connections:
         protocol = connection.protocol
         if connection._broken or not protocol.queued_bytes:
             continue
         if protocol not in server.flusher.dirty:  # the flush has yet to enforce the limit
-            sizes.append(protocol.queued_bytes + connection.backlog_bytes)
+            size = protocol.queued_bytes + connection.backlog_bytes
+            slow.append(min(size, connection.account.slow))
+            sizes.append(size - slow[-1])
         watches = [
             one for one in protocol.streams.values() if type(one) is Stream and one.head.path == _WATCH
         ]
@@ -68,6 +71,8 @@ def _excesses(server: ClientServer) -> Iterator[tuple[str, str]]:
                 yield "bounded watch responses", f"{detail}; the limit is {watcher.CHUNK_BYTES}"
     if sum(sizes) - max(sizes) > response_memory.MEMBER_BYTES_MAX:
         yield "bounded memory per member", f"its connections hold {sum(sizes)} bytes of unread responses"
+    if sum(slow) - max(slow) > response_memory.SLOW_BYTES:
+        yield "bounded memory per member", f"its slow clients hold {sum(slow)} bytes of unread responses"
 
 
 def _largest_batch(stream: Stream) -> int:

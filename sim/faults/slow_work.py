@@ -46,6 +46,7 @@ SMALL_RESPONSE_MEMORY: Final[Mapping[str, int]] = MappingProxyType({
     "net.response_memory.CONNECTION_BYTES": 12_000,
     "net.response_memory.MEMBER_BYTES": 24_000,
     "net.response_memory.MEMBER_BYTES_MAX": 48_000,
+    "net.response_memory.SLOW_BYTES": 24_000,
     "net.response_memory.SMALL_BYTES": 500,
     "net.server.services.watcher.CHUNK_BYTES": 1_000,
 })  # fmt: skip

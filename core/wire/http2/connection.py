@@ -11,7 +11,7 @@ enters as the ``now`` argument of ``receive``, in monotonic seconds.
 
 The connection's receive window is replenished as bytes arrive; ``max_buffered_bytes`` bounds the memory. A
 stream's window is replenished as its handler consumes messages, so a slow handler applies backpressure only
-to its own client.
+to its own client. A unary request that exceeds the initial window gets more once the driver admits it.
 
 Source: RFC 9113; RFC 7541; https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md
 """
@@ -95,7 +95,7 @@ def server_preface(limits: Http2Limits) -> bytes:
     settings = settings_frame(
         (
             (Setting.MAX_CONCURRENT_STREAMS, limits.max_streams),
-            (Setting.INITIAL_WINDOW_SIZE, limits.stream_window),
+            (Setting.INITIAL_WINDOW_SIZE, limits.announced_window),
             (Setting.MAX_FRAME_SIZE, limits.max_frame_bytes),
             (Setting.MAX_HEADER_LIST_SIZE, limits.max_header_list_bytes),
         )
@@ -117,6 +117,11 @@ class ServerConnection(Sender):
         super().__init__(limits, dirty)
         #: Graceful shutdown has started.
         self.draining = False
+        #: Set by a driver that calls ``admit``. Otherwise every request is admitted immediately.
+        self.needs_admission = False
+        #: The size of each unary request that needs admission, by stream ID. The driver removes them.
+        self.large_requests: dict[int, int] = {}
+        self._initial_window = limits.announced_window
         self._now = 0.0
         self._table_cleared = False
         #: The client preface and the first SETTINGS frame have been received.
@@ -390,7 +395,7 @@ class ServerConnection(Sender):
         reader = MessageReader(self.limits.max_message_bytes, head.encoding)
         window = self._initial_send_window
         kind = Stream if head.route.streaming else PartialRequest
-        stream = kind(stream_id, head, reader, deadline, window, self.limits.stream_window)
+        stream = kind(stream_id, head, reader, deadline, window, self._initial_window)
         self.streams[stream_id] = stream
         if isinstance(stream, Stream):
             self._events.append(StreamOpened(stream))
@@ -537,12 +542,32 @@ class ServerConnection(Sender):
         self._uncredited_bytes = 0
 
     def _grant(self, stream: PartialRequest | Stream) -> None:
-        unread = stream.unread if isinstance(stream, Stream) else 0
-        window = self.limits.stream_window
+        window, unread = self._initial_window, 0
+        if isinstance(stream, Stream):
+            unread = stream.unread
+            if stream.received * 2 >= window:  # not earlier, so that a short call needs no WINDOW_UPDATE
+                window = self.limits.stream_window
+        elif stream.is_admitted or not self.needs_admission:
+            window = self.limits.stream_window
+        elif stream.reader.expected > window:
+            self.large_requests[stream.stream_id] = stream.reader.expected
+            return
         missing = window - stream.recv_window - unread
         if missing * 2 >= window:
             stream.recv_window += missing
             self._put(window_frame(stream.stream_id, missing))
+
+    def admit(self, stream: PartialRequest) -> None:
+        """Let the client send the rest of a request in ``large_requests``. Does nothing if it has ended."""
+        if self.streams.get(stream.stream_id) is stream:
+            stream.is_admitted = True
+            self._grant(stream)
+
+    def refuse(self, stream: PartialRequest, error: RpcError) -> None:
+        """Fail an open request in ``large_requests`` without receiving the rest."""
+        self.responses += 1
+        stream.head.route.count(error.code)
+        self._reject_message(stream, error, ended=False)
 
     def _account_message(self, stream: Stream, message: bytes) -> None:
         cost = len(message) + _MESSAGE_OVERHEAD

@@ -26,19 +26,22 @@ from tercet.core.wire.http2.streams import (
     StreamWritable,
     UnaryRequest,
 )
+from tercet.net.request_memory import RequestAccount
 from tercet.net.response_memory import Account
 from tercet.net.tls.connection import client_common_name
 from tercet.net.world import Connection
 
 from ...call import UnaryTask
 from ..pipeline import PipelinedStream
+from ..sending import send_some
 from ..state import ServerState
+from .large_requests import LargeRequests
 from .streams import GrpcPipelinedCall, GrpcStreamCall, GrpcUnaryTask
 
 __all__ = ["GrpcConnection"]
 
 _READ_BYTES = 256 * 1024
-_PIECE_BYTES = 256 * 1024  # granularity of stall detection
+_PIECE_BYTES = 256 * 1024  # per write
 #: Estimated work to start or to cancel the handler of a stream. A connection can have thousands.
 _STREAM_SECONDS = 200e-6
 _STREAMS_PER_STEP = 16
@@ -62,6 +65,9 @@ class GrpcConnection:
         self.protocol = ServerConnection(server.limits.http2, server.routes, server.flusher.dirty)
         self.protocol.owner = self
         self.protocol.account = self.account = Account(server.world.response_memory, self._evict)
+        self.protocol.needs_admission = True
+        requests = RequestAccount(server.world.request_memory, self._evict_sender)
+        self._large_requests = LargeRequests(self.protocol, requests, server.flusher.request)
         self._completed: list[Completion] = []
         self.protocol.completed = self._completed
         #: Bytes that the kernel has not accepted yet.
@@ -111,7 +117,7 @@ class GrpcConnection:
             self.server.durations.record_unary(self._completed, self.remote)
             # Break the reference cycles. Garbage collections are rare, so closed connections would pile up.
             self.protocol.owner = None
-            self.account.disconnect = _already_closed
+            self.account.disconnect = self._large_requests.account.disconnect = _already_closed
 
     async def _read(self, data: bytes) -> None:
         protocol = self.protocol
@@ -144,6 +150,8 @@ class GrpcConnection:
         self.last_received = now
         server.received_bytes += len(data)
         self.dispatch(protocol.receive(data, now))
+        if protocol.large_requests and not self._broken:
+            self._large_requests.update()
         server.flusher.flush()
         if self.account.unread:  # the client may have reset a stream
             self.count_unread()
@@ -267,6 +275,8 @@ class GrpcConnection:
         """Write the protocol's output without blocking, and hand the remainder to the writer task."""
         if self._completed:
             self.server.durations.record_unary(self._completed, self.remote)
+        if self.protocol.large_requests and not self._broken:
+            self._large_requests.update()
         data = self.protocol.take_output()
         if self._broken or not data:
             return
@@ -305,6 +315,12 @@ class GrpcConnection:
         )
         self.abort()
 
+    def _evict_sender(self) -> None:
+        self.server.world.probe.log(
+            "warn", "closing a client connection that has stopped sending its request", remote=self.remote
+        )
+        self.abort()
+
     async def _write(self) -> None:
         """Write the backlog until it is empty."""
         backlog = self._backlog
@@ -312,20 +328,18 @@ class GrpcConnection:
         while backlog and not self._broken:
             rest = backlog.popleft()
             while rest:
-                piece = rest[:_PIECE_BYTES]
-                rest = rest[_PIECE_BYTES:]
-                sent = False
-                with clock.timeout(self.server.limits.stall_seconds):
-                    try:
-                        await self._transport.send_all(bytes(piece))
-                        sent = True
-                    except (OSError, trio.ClosedResourceError):
-                        pass
+                sent = 0
+                with (
+                    clock.timeout(self.server.limits.stall_seconds),
+                    contextlib.suppress(OSError, trio.ClosedResourceError),
+                ):
+                    sent = await send_some(self._transport, rest[:_PIECE_BYTES])
                 if not sent:
                     self.abort()
                     return
-                self.backlog_bytes -= len(piece)
-                self.count_unread(len(piece))
+                rest = rest[sent:]
+                self.backlog_bytes -= sent
+                self.count_unread(sent)
         self._writing = False
         self._resume_output()
         self.drained.unpark_all()
@@ -350,5 +364,6 @@ class GrpcConnection:
             self._broken = True
             self._backlog.clear()
             self.account.close()
+            self._large_requests.close()
             self._transport.close()
             self._reading.cancel()

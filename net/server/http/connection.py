@@ -122,9 +122,7 @@ class _HttpConnection:
         self._gateway = router.gateway if router.config.enable_grpc_gateway else None
         self._errors = router.gateway.errors if router.gateway else ErrorFormat()
         self._connected = trio.CancelScope()  # see ``_while_connected``
-        self._http = HttpProtocol(
-            world.clock, connection, router.config.max_request_bytes, world.response_memory
-        )
+        self._http = HttpProtocol(world, connection, router.config.max_request_bytes)
 
     @property
     def _origin(self) -> str:
@@ -150,6 +148,7 @@ class _HttpConnection:
                             raise
                         status = status_of(self._world.probe, error)
                         await self._fail(GatewayFailure(status.code, status.message, from_service=False))
+                    del found, body, request  # an idle connection must not keep its last body
             except ProtocolError as error:
                 await self._send(plain_error(error.status, error.text))
 

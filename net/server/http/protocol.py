@@ -16,10 +16,12 @@ from typing import Final, Protocol, TypeAlias
 
 import trio
 
-from tercet.net.response_memory import Account, ResponseMemory
+from tercet.net.request_memory import Admission, RequestAccount
+from tercet.net.response_memory import Account
 from tercet.net.work_budget import SLICE_SECONDS
-from tercet.net.world import Clock, Connection
+from tercet.net.world import Connection, World
 
+from ..sending import send_some
 from .parser import BODY_BYTES_MAX, HEAD_BYTES_MAX, Head, RequestParser
 
 __all__ = [
@@ -37,10 +39,10 @@ __all__ = [
 IDLE_SECONDS: Final = 120.0
 #: Go's HTTP server sends Content-Length only if the body fits in its buffer.
 BUFFER_BYTES: Final = 2048
-_INLINE_BODY_BYTES_MAX: Final = 64 * 1024
 _READ_BYTES: Final = 64 * 1024
-#: Bytes per write. Must exceed what the TLS layer encrypts and buffers at a time.
 _WRITE_BYTES: Final = 256 * 1024
+#: A larger body is not served inline, and waits for admission (``net.request_memory``).
+SMALL_BODY_BYTES: Final = 64 << 10
 
 _STATUS: Final[Mapping[int, bytes]] = {
     status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n".encode() for status in HTTPStatus
@@ -83,15 +85,14 @@ class HttpProtocol:
     Headers and trailers are passed as CRLF-terminated lines.
     """
 
-    def __init__(
-        self, clock: Clock, connection: Connection, max_request_bytes: int, memory: ResponseMemory
-    ) -> None:
-        self.account = Account(memory, connection.close)
+    def __init__(self, world: World, connection: Connection, max_request_bytes: int) -> None:
+        self.account = Account(world.response_memory, connection.close)
+        self._requests = RequestAccount(world.request_memory, connection.close)
         self.headers: Mapping[str, str] = {}  # of the task's request
         self.legacy = False  # the task's request is HTTP/1.0, which has no chunks
         self.streaming = False  # the task has begun a response and not ended it
         self._bodiless = False  # the task's response must not have a body
-        self._clock = clock
+        self._clock = world.clock
         self._connection = connection
         self._router: InlineRouter | None = None
         self._inline_headers = b""
@@ -117,6 +118,7 @@ class HttpProtocol:
         self._router = self._unfinished = None
         self._parser.clear()
         self.account.close()
+        self._requests.close()
         self._release()
 
     # ---- receiving
@@ -140,15 +142,33 @@ class HttpProtocol:
             await self._send(_STATUS[100] + b"\r\n")
         body = None
         with self._clock.timeout(IDLE_SECONDS):
-            while (body := self._parser.read_body()) is None and await self._receive():
-                pass
+            body = await self._read_body()
         if body is None:
             return None
         self._keep_alive = head.fields.keep_alive and not head.legacy and head.method != "CONNECT"
         return head, body
 
+    async def _read_body(self) -> bytes | None:
+        """Return the body, or None at EOF. A large one is admitted, and counts until its response begins."""
+        parser, admission = self._parser, None
+        while True:
+            if admission is None and (size := parser.large_body_bytes(SMALL_BODY_BYTES)):
+                admitted = trio.Event()
+                admission = Admission(size, admitted.set)
+                self._requests.request(admission)
+                await admitted.wait()
+            if (body := parser.read_body()) is not None:
+                break
+            if not await self._receive():
+                return None
+            self._requests.progress += len(parser.buffer)
+        if admission is not None:
+            admission.has_arrived = True
+        return body
+
     async def wait_disconnect(self) -> None:
         """Return when the client disconnects or pipelines too much. Pipelined bytes are kept."""
+        self._requests.close()  # a call that can wait for other clients must not hold up their writes
         while len(self._parser.buffer) <= HEAD_BYTES_MAX and await self._receive():
             pass
 
@@ -214,7 +234,7 @@ class HttpProtocol:
         self._blocked = self._busy and (self._ended or bool(parser.buffer))
 
     def _bind(self, head: Head) -> InlineHandler | None:
-        if head.fields.plain and not head.legacy and (head.fields.length or 0) <= _INLINE_BODY_BYTES_MAX:
+        if head.fields.plain and not head.legacy and (head.fields.length or 0) <= SMALL_BODY_BYTES:
             assert self._router is not None
             head.handler = self._router.bind(head, self)
         return head.handler
@@ -339,14 +359,20 @@ class HttpProtocol:
         return b"".join((_STATUS[status], headers, framing, self._date, body))
 
     async def _send(self, data: bytes) -> None:
-        for start in range(0, len(data), _WRITE_BYTES):
-            self.account.set_unread(len(data))
-            try:
-                with self._clock.timeout(IDLE_SECONDS) as scope:
-                    await self._connection.send_all(data[start : start + _WRITE_BYTES])
-            except (OSError, trio.BrokenResourceError, trio.ClosedResourceError) as error:
-                raise ConnectionError("the client disconnected") from error
-            finally:
-                self.account.set_unread(0)
-            if scope.cancelled_caught:
-                raise ConnectionError("the client is not reading")
+        self._requests.close()
+        rest, sent = memoryview(data), 0
+        try:
+            while rest:
+                self.account.set_unread(len(data), sent)
+                sent = 0
+                with self._clock.timeout(IDLE_SECONDS):
+                    sent = await send_some(self._connection, rest[:_WRITE_BYTES])
+                if not sent:
+                    break
+                rest = rest[sent:]
+        except (OSError, trio.BrokenResourceError, trio.ClosedResourceError) as error:
+            raise ConnectionError("the client disconnected") from error
+        finally:
+            self.account.set_unread(0, sent)
+        if rest:
+            raise ConnectionError("the client is not reading")

@@ -20,11 +20,14 @@ from wsproto.utilities import LocalProtocolError, RemoteProtocolError, generate_
 from tercet.net.response_memory import Account
 from tercet.net.world import Connection
 
+from ..sending import send_some
+
 __all__ = ["MESSAGE_BYTES_MAX", "WebSocket", "accepting_headers", "is_websocket_upgrade", "with_token"]
 
 #: A larger message closes the connection.
 MESSAGE_BYTES_MAX: Final = 4 * 1024 * 1024
 _READ_BYTES: Final = 64 * 1024
+_WRITE_BYTES: Final = 256 * 1024
 _BEARER: Final = "Bearer"
 _TOO_BIG: Final = 1009
 
@@ -116,8 +119,11 @@ class WebSocket:
 
     async def _send(self, frame: bytes) -> None:
         async with self._sending:
-            self._account.set_unread(len(frame))
+            rest, sent = memoryview(frame), 0
             try:
-                await self._connection.send_all(frame)
+                while rest:
+                    self._account.set_unread(len(frame), sent)
+                    sent = await send_some(self._connection, rest[:_WRITE_BYTES])
+                    rest = rest[sent:]
             finally:
-                self._account.set_unread(0)
+                self._account.set_unread(0, sent)

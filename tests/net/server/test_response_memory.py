@@ -82,7 +82,12 @@ class Member:
         return connection
 
 
-def on_member(test: Callable[[Member], Awaitable[None]], *, has_machine: bool = False) -> None:
+def on_member(
+    test: Callable[[Member], Awaitable[None]],
+    *,
+    has_machine: bool = False,
+    knobs: dict[str, int] | None = None,
+) -> None:
     sim = SimWorld(1)
     limits = {"max_unread_bytes": 4000, "stream_queue_bytes": 500}
     machines = (definition_of(Text),) if has_machine else ()
@@ -102,7 +107,7 @@ def on_member(test: Callable[[Member], Awaitable[None]], *, has_machine: bool = 
         "net.server.services.base._LONG_BYTES": 500,
         "net.server.gateway.json_stream.PIECE_BYTES": 500,
     }
-    with override_knobs({**SMALL_RESPONSE_MEMORY, **more}):
+    with override_knobs({**SMALL_RESPONSE_MEMORY, **more, **(knobs or {})}):
         sim.run(main)
 
 
@@ -390,5 +395,58 @@ def test_unread_watch_responses_stop_at_the_limit_of_their_connection() -> None:
         await member.send(REQUESTS["watch"]())
         await member.world.clock.sleep(0.5)
         assert 0 <= member.memory.total - response_memory.CONNECTION_BYTES < 3 * VALUE
+
+    on_member(test)
+
+
+@pytest.mark.parametrize("kind", ["range", "json-range"])
+def test_slow_readers_do_not_block_a_large_read_and_are_not_closed(
+    kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The slow clients read at exactly the documented rate, scaled down."""
+    monkeypatch.setattr(response_memory, "PROGRESS_BYTES", 1000)
+    monkeypatch.setattr("tercet.net.server.sending._WAIT_BYTES", 250)
+    monkeypatch.setattr("tercet.net.server.http.connection.BUFFER_BYTES", 200)  # must be below a piece
+    path = "/etcdserverpb.KV/Range"
+
+    async def read_slowly(member: Member) -> None:
+        grpc_range = grpc_without_window([(path, RANGE.SerializeToString())], ())
+        connection = await member.send(grpc_range if kind == "range" else REQUESTS[kind]())
+        while True:
+            await member.world.clock.sleep(response_memory.STALL_SECONDS / 4)
+            if kind == "range":
+                await connection.send_all(window_frame(1, 250))
+            assert await connection.receive(LARGE if kind == "range" else 250)
+
+    async def test(member: Member) -> None:
+        clock = member.world.clock
+        for number in range(KEYS, KEYS + 10):
+            await member.client.put(b"k/%02d" % number, bytes(VALUE))
+        async with trio.open_nursery() as nursery:
+            for _ in range(2):
+                nursery.start_soon(read_slowly, member)
+                await clock.sleep(1)
+                with trio.fail_after(3 * response_memory.STALL_SECONDS):
+                    response = await member.client.call(path, RANGE, rpc.RangeResponse.FromString)
+                assert len(response.kvs) == KEYS + 10
+            assert sum(account.slow > KEYS * VALUE for account in member.memory.holders) == 2
+            nursery.cancel_scope.cancel()
+        assert not member.memory.evictions
+
+    on_member(test, knobs={"net.response_memory.SLOW_BYTES": 3 * KEYS * VALUE})
+
+
+def test_slow_readers_beyond_their_limit_keep_counting_against_the_member() -> None:
+    async def test(member: Member) -> None:
+        memory, size = member.memory, response_memory.SLOW_BYTES
+        exempt, waiter, *readers = (Account(memory, lambda: None) for _ in range(5))
+        assert exempt.try_add(10 * size)
+        waiter.when_room(10 * size, lambda: None)
+        for _ in range(6):
+            for reader in readers if readers[1].slow else readers[:2]:
+                reader.set_unread(size, sent=response_memory.PROGRESS_BYTES)
+            await member.world.clock.sleep(0.5)
+        assert sorted(reader.slow for reader in readers) == [0, size, size]
+        assert (memory.counted, memory.evictions) == (11 * size, 0)
 
     on_member(test)

@@ -1,0 +1,24 @@
+"""Sending to a client in steps that show the progress of a slow one (``net.response_memory``)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import trio
+
+from tercet.net.world import Connection
+
+__all__ = ["send_some"]
+
+#: Much less than ``response_memory.PROGRESS_BYTES``.
+_WAIT_BYTES: Final = 16 << 10
+
+
+async def send_some(connection: Connection, data: memoryview) -> int:
+    """Send at least one byte of ``data``, and return how many were sent. Raises like ``send_all``."""
+    if len(data) > _WAIT_BYTES:
+        await trio.lowlevel.checkpoint()
+        if sent := connection.try_send(bytes(data)):
+            return sent
+    await connection.send_all(bytes(data[:_WAIT_BYTES]))
+    return min(len(data), _WAIT_BYTES)
