@@ -6,7 +6,6 @@ dropped when they reach the top, and the heap is rebuilt when most of it is stal
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from heapq import heapify, heappop, heappush
 from typing import Generic, TypeVar
 
@@ -31,11 +30,6 @@ class Deadlines(Generic[_Id]):
     def get(self, lease_id: _Id) -> float | None:
         """Return the lease's deadline, or None if it is not tracked."""
         return self._ends.get(lease_id)
-
-    def in_order(self, lease_ids: Iterable[_Id]) -> list[_Id]:
-        """Sort leases by deadline, then by id. Untracked leases come last."""
-        ends, never = self._ends, float("inf")
-        return sorted(sorted(lease_ids), key=lambda lease_id: ends.get(lease_id, never))
 
     def set(self, lease_id: _Id, end: float) -> None:
         """Set or replace the lease's deadline."""

@@ -10,6 +10,7 @@ A checkpoint records a lease's remaining TTL, so that a new leader need not rese
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import takewhile
 
 import msgspec
 
@@ -88,7 +89,9 @@ class Lessor:
         The task that tracks deadlines calls this frequently.
         """
         granted, self._granted = self._granted, {}
-        return [self._leases[lease_id] for lease_id, since in granted.items() if since >= term]
+        # Nobody takes a follower's grants, so a new leader has many of earlier terms. Terms ascend.
+        newest_first = list(takewhile(lambda lease_id: granted[lease_id] >= term, reversed(granted)))
+        return [self._leases[lease_id] for lease_id in reversed(newest_first)]
 
     def take_removed(self) -> list[int]:
         """Return the IDs that were removed since the last call, except those never taken as granted."""

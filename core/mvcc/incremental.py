@@ -25,6 +25,7 @@ __all__ = [
 ]
 
 T = TypeVar("T")
+_Sortable = TypeVar("_Sortable", bytes, tuple[float, int])
 
 #: An incremental computation. Each ``next`` takes at most a few milliseconds.
 Steps: TypeAlias = Generator[None, None, T]
@@ -79,9 +80,9 @@ def next_batch(records: int, size: int, budget: int = PAGE_BYTES) -> int:
     return max(1, min(PAGE_KEYS, records * budget // max(1, size)))
 
 
-def sorted_in_pages(keys: Iterable[bytes]) -> Steps[Iterator[bytes]]:
+def sorted_in_pages(keys: Iterable[_Sortable]) -> Steps[Iterator[_Sortable]]:
     """Sort keys one page per step and return a lazy merge of the pages. All keys are held in memory."""
-    runs: list[list[bytes]] = []
+    runs: list[list[_Sortable]] = []
     rest = iter(keys)
     while run := sorted(islice(rest, PAGE_KEYS)):
         if runs:

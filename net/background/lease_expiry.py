@@ -33,7 +33,9 @@ from tercet.core import rpc_errors
 from tercet.core.auth.commands import unwrap
 from tercet.core.command import HEADER
 from tercet.core.lease.deadlines import Deadlines
+from tercet.core.lease.lessor import Lease
 from tercet.core.machine import ApplyResult, Command
+from tercet.core.mvcc.incremental import PAGE_KEYS, Steps, sorted_in_pages
 from tercet.core.raft.types import Entry, EntryKind
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import internal_pb2 as internal
@@ -81,6 +83,8 @@ class LeaseExpirer:
         self._checkpoint_interval = checkpoint_interval
         self._deadlines = Deadlines[int]()
         self._term = 0  # term in which deadlines are tracked; 0 if not the leader
+        self._untracked: list[Lease] = []  # from earlier terms; they get their deadlines a page at a time
+        self._checkpoint_queue: list[Lease] = []  # not yet visited in this checkpoint interval
         self._expiring: dict[int, trio.Event] = {}  # leases with an expiry in flight
         self._renewing: dict[object, tuple[Sequence[int], float]] = {}  # lease IDs and their arrival time
         self._blocking: list[float] = []  # arrival times of the renewals that wait for the log, in order
@@ -106,12 +110,17 @@ class LeaseExpirer:
             self._sweep_at = self._clock.monotonic() + seconds
             await self._clock.sleep(seconds)
             if self._refresh():
+                self._track_page()
                 self._expire()
                 if self._checkpoint_interval is not None:
                     self._checkpoint(self._checkpoint_interval)
 
     def _until_sweep(self) -> float:
-        """Return the clamped seconds until the next deadline."""
+        """Return the clamped seconds until the next deadline, or less during a pass over all leases."""
+        if self._untracked:
+            return 0.0
+        if self._checkpoint_queue:  # each page is a proposal, and a burst would crowd out those of clients
+            return _SWEEP_SECONDS_MIN
         end = self._deadlines.next_deadline() if self._term and not self._expiry_failed else None
         left = _SWEEP_SECONDS if end is None else end - self._clock.monotonic()
         return min(max(left, _SWEEP_SECONDS_MIN), _SWEEP_SECONDS)
@@ -179,7 +188,7 @@ class LeaseExpirer:
         """Restart the TTL of the leases that were not overdue at the time ``arrived``."""
         now, lessor = self._clock.monotonic(), self._member.machine.lessor
         for lease_id in lease_ids:
-            lease, end = lessor.get(lease_id), self._deadlines.get(lease_id)
+            lease, end = lessor.get(lease_id), self._deadline(lease_id)
             if lease is not None and end is not None and arrived < end < now + lease.ttl:
                 self._deadlines.set(lease_id, now + lease.ttl)
 
@@ -201,7 +210,7 @@ class LeaseExpirer:
         return self._ending
 
     def _restart(self, lease_id: int, arrived: float, now: float) -> int | None:
-        lease, end = self._member.machine.lessor.get(lease_id), self._deadlines.get(lease_id)
+        lease, end = self._member.machine.lessor.get(lease_id), self._deadline(lease_id)
         if lease is None or end is None:
             return 0
         if end <= arrived:
@@ -220,15 +229,18 @@ class LeaseExpirer:
         """
         self._require_leader()
         self._restart_renewing()
-        end = self._deadlines.get(lease_id)
+        end = self._deadline(lease_id)
         left = -1.0 if end is None else end - self._clock.monotonic()
         lease = self._member.machine.lessor.get(lease_id)
         return min(int(left), lease.ttl) if left > 0 and lease is not None else None
 
-    def ids(self) -> list[int]:
-        """Return all lease IDs, sorted by deadline on the leader and by ID on other members."""
+    def ids(self) -> Steps[Iterator[int]]:
+        """Return the IDs of the leases at the first step: by deadline on the leader, and otherwise by ID."""
         self._refresh()
-        return self._deadlines.in_order(lease.id for lease in self._member.machine.lessor)
+        leases = list(self._member.machine.lessor)
+        ends = ((self._deadline(lease.id), lease.id) for lease in leases)
+        in_order = yield from sorted_in_pages((inf if end is None else end, one) for end, one in ends)
+        return (lease_id for _, lease_id in in_order)
 
     def on_grant(self) -> None:
         """Start tracking newly granted leases now instead of at the next sweep."""
@@ -261,7 +273,7 @@ class LeaseExpirer:
         """Give the clients time to renew after a pause of at most ``paused`` seconds."""
         lessor = self._member.machine.lessor
         for lease_id in self._deadlines.due(now + self._grace, len(self._deadlines)):
-            lease, end = lessor.get(lease_id), self._deadlines.get(lease_id)
+            lease, end = lessor.get(lease_id), self._deadline(lease_id)
             extended_to, count = self._extended.get(lease_id, (end, 0))
             count = count if extended_to == end else 0  # a renewal has changed the deadline
             if lease is not None and end is not None and end > now - paused and count < _EXTENSIONS_MAX:
@@ -282,17 +294,34 @@ class LeaseExpirer:
         self._expiring.clear()
         self._extended.clear()
         self._checkpointing.clear()
+        self._untracked, self._checkpoint_queue = [], []
         if not term:
             return
         now = self._clock.monotonic()
         self._next_checkpoint = now + (self._checkpoint_interval or 0.0)
         lessor = self._member.machine.lessor
         lessor.take_removed()
-        own = lessor.take_granted(term)  # granted in this term, so no grace period is needed
-        for lease in lessor:
-            self._deadlines.set(lease.id, now + (lease.remaining or lease.ttl) + self._grace)
-        for lease in own:
+        for lease in lessor.take_granted(term):  # granted in this term, so no grace period is needed
             self._deadlines.set(lease.id, now + lease.ttl)
+        self._untracked = list(lessor)
+        self._track_page()
+
+    def _track_page(self) -> None:
+        """Give a page of the leases from earlier terms their deadlines."""
+        for lease in self._untracked[-PAGE_KEYS:]:
+            self._deadline(lease.id)
+        del self._untracked[-PAGE_KEYS:]
+
+    def _deadline(self, lease_id: int) -> float | None:
+        """Return a lease's deadline; None if the lease is unknown or this member is not the leader.
+
+        A lease from an earlier term restarts when it is first visited, which can only delay its expiry.
+        """
+        end = self._deadlines.get(lease_id)
+        if end is None and self._untracked and (lease := self._member.machine.lessor.get(lease_id)):
+            end = self._clock.monotonic() + (lease.remaining or lease.ttl) + self._grace
+            self._deadlines.set(lease_id, end)
+        return end
 
     def _restart_renewing(self) -> None:
         """Restart the TTL of the leases with a renewal in progress, if any lease is overdue."""
@@ -346,20 +375,28 @@ class LeaseExpirer:
         return done
 
     def _checkpoint(self, interval: float) -> None:
-        now = self._clock.monotonic()
-        if now < self._next_checkpoint:
-            return
-        self._next_checkpoint = now + interval
+        """Propose the checkpoints of one page of leases, if an interval has passed."""
+        now, queue = self._clock.monotonic(), self._checkpoint_queue
+        if not queue:
+            if now < self._next_checkpoint:
+                return
+            self._next_checkpoint = now + interval
+            queue += self._member.machine.lessor
+        page = queue[-_CHECKPOINTS_PER_SWEEP:]
+        del queue[-_CHECKPOINTS_PER_SWEEP:]
         batch: list[rpc.LeaseCheckpoint] = []
-        for lease in self._member.machine.lessor:
-            end = self._deadlines.get(lease.id)
+        for queued in page:
+            lease = self._member.machine.lessor.get(queued.id)  # the ID may have been revoked or reused
+            if lease is None:
+                continue
+            end = self._deadline(lease.id)
             if end is None or lease.ttl <= interval or end <= now:
                 continue
             left = ceil(end - now)
             if left < (lease.remaining or lease.ttl):
                 batch.append(rpc.LeaseCheckpoint(ID=lease.id, remaining_TTL=left))
-        for start in range(0, len(batch), _CHECKPOINTS_PER_SWEEP):
-            self._propose_checkpoints(batch[start : start + _CHECKPOINTS_PER_SWEEP])
+        if batch:
+            self._propose_checkpoints(batch)
 
     def _propose_checkpoints(self, checkpoints: list[rpc.LeaseCheckpoint]) -> None:
         """Propose checkpoints. If the proposal is lost, the next interval repeats it."""

@@ -6,16 +6,16 @@ minimum, so that every member applies the same values. ``renewals`` serves the k
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator
 from functools import partial
-from itertools import chain
+from itertools import chain, islice
 
 from tercet.core import rpc_errors
 from tercet.core.auth.authorize import require_keys
 from tercet.core.auth.values import READ
 from tercet.core.lease.lessor import MAX_TTL, minimum_ttl
 from tercet.core.machine import ApplyResult, Command, Machine
-from tercet.core.mvcc.incremental import PAGE_KEYS, Steps
+from tercet.core.mvcc.incremental import PAGE_KEYS, Steps, sorted_in_pages
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.auth.authenticator import Authenticator
@@ -94,10 +94,15 @@ class LeaseService:
         """List all lease IDs. Since etcd 3.5, the caller must be allowed to read all of their keys."""
 
         def read(machine: Machine) -> Steps[Reply]:
-            ids, revision, auth = self._expirer.ids(), machine.revision, machine.auth
+            revision, auth = machine.revision, machine.auth
             is_strict = self._authenticator.behavior.strict_authorization
-            if auth.enabled and is_strict and not auth.is_root(caller.user.name):
-                keys = [*chain.from_iterable(lease.keys for lease in machine.lessor)]
+            must_check = auth.enabled and is_strict and not auth.is_root(caller.user.name)
+            to_check = list(machine.lessor) if must_check else []
+            ids = yield from self._expirer.ids()
+            for start in range(0, len(to_check), PAGE_KEYS):
+                if start:
+                    yield
+                keys = [*chain.from_iterable(lease.keys for lease in to_check[start : start + PAGE_KEYS])]
                 yield from require_keys(auth, self._authenticator.renew(caller.user, caller.call), keys, READ)
             return Reply(revision, (yield from _encode_leases(ids)))
 
@@ -113,11 +118,15 @@ class LeaseService:
             response = rpc.LeaseTimeToLiveResponse.FromString(body)
             if lease is None:  # it has ended since the leader responded
                 response = rpc.LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
-            elif response.TTL >= 0:
-                response.keys.extend(sorted(lease.keys))
+            keys = list(lease.keys) if lease is not None and response.TTL >= 0 else []
             if machine.auth.enabled:
-                yield from require_keys(machine.auth, caller.user, response.keys, READ)
-            return Reply(revision, [response.SerializeToString()])
+                yield from require_keys(machine.auth, caller.user, keys, READ)
+            parts, in_order = [response.SerializeToString()], (yield from sorted_in_pages(keys))
+            while page := list(islice(in_order, PAGE_KEYS)):
+                parts.append(rpc.LeaseTimeToLiveResponse(keys=page).SerializeToString())
+                if len(page) == PAGE_KEYS:
+                    yield
+            return Reply(revision, parts)
 
         # The keys are read here, so that a call holds none of them while it waits for its client.
         without_keys = rpc.LeaseTimeToLiveRequest(ID=request.ID).SerializeToString()
@@ -138,12 +147,11 @@ class LeaseService:
         await self._renewals.run()
 
 
-def _encode_leases(ids: Sequence[int]) -> Steps[list[bytes]]:
+def _encode_leases(ids: Iterator[int]) -> Steps[list[bytes]]:
     """Encode the body of a ``LeaseLeasesResponse`` incrementally and return its parts."""
     parts: list[bytes] = []
-    for start in range(0, len(ids), PAGE_KEYS):
-        if start:
-            yield
-        page = [rpc.LeaseStatus(ID=lease_id) for lease_id in ids[start : start + PAGE_KEYS]]
+    while page := [rpc.LeaseStatus(ID=lease_id) for lease_id in islice(ids, PAGE_KEYS)]:
         parts.append(rpc.LeaseLeasesResponse(leases=page).SerializeToString())
+        if len(page) == PAGE_KEYS:
+            yield
     return parts

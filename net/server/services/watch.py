@@ -26,7 +26,7 @@ from tercet.core import rpc_errors
 from tercet.core.auth.authorize import check_keys, end_to_check
 from tercet.core.auth.values import ANONYMOUS, READ
 from tercet.core.machine import Machine
-from tercet.core.mvcc.incremental import PAGE_KEYS, Pace, Steps, run_first_step
+from tercet.core.mvcc.incremental import PAGE_KEYS, Pace, Steps, finish, run_first_step
 from tercet.core.mvcc.ranges import range_end_of
 from tercet.core.mvcc.record import Event
 from tercet.core.mvcc.store import Store
@@ -99,6 +99,7 @@ class WatchService:
         self.encoder = EventEncoder()
         self.long_read = trio.Lock()
         self._leaderless_checks = 0
+        self._nursery: trio.Nursery | None = None  # while ``run`` runs
         self._streams: dict[_Stream, None] = {}
         self._need_leader: dict[_Stream, None] = {}  # streams opened with hasleader
         self.hub = WatchHub(lambda: member.machine.store, member.subscribe)
@@ -110,10 +111,30 @@ class WatchService:
             nursery.start_soon(self.fanout.run)
             nursery.start_soon(self._monitor_leader)
             nursery.start_soon(self._monitor_permissions)
-            while True:
-                await self.world.clock.sleep(interval)
-                for stream in list(self.hub.streams):
-                    stream.notify_idle()
+            self._nursery = nursery
+            try:
+                while True:
+                    await self.world.clock.sleep(interval)
+                    for stream in list(self.hub.streams):
+                        stream.notify_idle()
+            finally:
+                self._nursery = None
+
+    def release(self, watchers: list[Watcher]) -> None:
+        """Remove the watchers of a closed stream from the hub: a page now, the rest in the background."""
+        remaining = run_first_step(self._remove_in_pages(watchers))
+        if remaining is None:
+            return
+        if self._nursery is None:
+            finish(remaining)
+        else:
+            self._nursery.start_soon(self.world.budget.run, remaining)
+
+    def _remove_in_pages(self, watchers: list[Watcher]) -> Steps[None]:
+        for number, watcher in enumerate(watchers, 1):
+            self.hub.remove_watcher(watcher)
+            if not number % PAGE_KEYS:
+                yield
 
     async def _monitor_leader(self) -> None:
         """End the streams that require a leader if there is none for several election timeouts."""
@@ -183,8 +204,7 @@ class _Stream:
                     await self._receive_all()
                     await trio.Event().wait()  # a half-closed client still receives events
         finally:
-            for watcher in self._watchers.values():
-                self._hub.remove_watcher(watcher)
+            self._service.release(list(self._watchers.values()))
             del self._hub.streams[self]
 
     # ---- callbacks from the hub

@@ -11,7 +11,7 @@ memory for it (``net.response_memory``).
 
 from __future__ import annotations
 
-from tercet.core.mvcc.incremental import Pace, Steps, finish
+from tercet.core.mvcc.incremental import PAGE_KEYS, Pace, Steps, finish
 from tercet.core.mvcc.record import Event, encode_event
 from tercet.core.mvcc.store import Store
 from tercet.core.wire.varint import encode_varint
@@ -202,8 +202,12 @@ class Watcher:
         found, after = yield from store.events_in_pages(
             self.next_revision, self.start, self.end, _READ_EVENTS
         )
-        wanted = [event for event in found if self.wants(event)]
-        store.prefetch([event.record for event in wanted], limit)
+        wanted: list[Event] = []
+        for begin in range(0, len(found), PAGE_KEYS):  # one revision can have any number of events
+            if begin:
+                yield
+            wanted += filter(self.wants, found[begin : begin + PAGE_KEYS])
+        store.prefetch([event.record for event in wanted[:_READ_EVENTS]], limit)
         size = yield from self._cut(wanted, store, limit, most)
         if size < len(wanted):
             after = wanted[size].record.mod_revision
