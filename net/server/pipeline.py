@@ -109,7 +109,10 @@ class PipelinedStream:
                     batch = RequestBatch((message,), stream.metadata, name, client, None, done)
                     open_batches.add(batch)
                     self.handler(batch)
-                    await started.send((batch, finished))
+                    try:  # without a checkpoint, so that the requests share a call to the leader
+                        started.send_nowait((batch, finished))
+                    except trio.WouldBlock:
+                        await started.send((batch, finished))
 
         try:
             async with in_background(start_requests):

@@ -27,6 +27,8 @@ __all__ = ["More", "StreamingCall"]
 #: Returns at least one further request, or None at the end of the stream.
 More: TypeAlias = Callable[[], Awaitable["list[bytes] | None"]]
 _WATCH: Final = "/etcdserverpb.Watch/Watch"
+#: Estimated work to serve a request. One body can contain thousands of them.
+_MESSAGE_SECONDS: Final = 20e-6
 
 
 class StreamingCall:
@@ -70,7 +72,8 @@ class StreamingCall:
         self._ended = trio.CancelScope()
 
     async def receive(self) -> bytes | None:
-        await trio.lowlevel.checkpoint()
+        await trio.lowlevel.checkpoint_if_cancelled()
+        await self._budget.reserve(_MESSAGE_SECONDS)
         while not self._messages and self._more is not None:
             try:
                 found = await self._more()
