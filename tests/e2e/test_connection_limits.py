@@ -79,6 +79,7 @@ def test_idle_clients_leave_descriptors_for_the_wal_and_peers(tmp_path: Path) ->
             assert open_idle_connections(member.client_port, stack)
             for writer in writers:
                 writer.put(b"on")
+        cluster.members[0].stop()  # which writes the queued log records
         warnings = [line for line in cluster.members[0].log.splitlines() if "too many client" in line]
         assert len(warnings) == 2  # once per process start
 

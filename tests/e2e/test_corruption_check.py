@@ -61,7 +61,10 @@ def test_diverged_state_machine_raises_the_alarm_and_a_restore_recovers(tmp_path
         assert winner != "4"
         alarms = wait_until("an alarm", lambda: (first.http("/v3/maintenance/alarm", {}) or {}).get("alarms"))
         assert alarms == [{"alarm": "CORRUPT"}]  # of member 0: no two members agree
-        assert "state machine raffle" in "".join(member.log for member in cluster.members)
+        wait_until(
+            "the log record",
+            lambda: "state machine raffle" in "".join(member.log for member in cluster.members),
+        )
         assert "corrupt cluster" in ctl(first, "call", "raffle.play")
         assert "Snapshot saved" in ctl(first, "snapshot", "save", snapshot)
 

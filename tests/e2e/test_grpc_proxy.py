@@ -187,5 +187,5 @@ def test_proxy_syncs_endpoints_orders_reads_and_logs_messages(tmp_path: Path) ->
         wait_until("the endpoints are updated", lambda: f'["http://{cluster.endpoints}"]' in log.read_text())
         assert etcdctl(address, "put", "k", "private") == "OK\n"
         assert etcdctl(address, "get", "k", "--consistency=s") == "k\nprivate\n"
-        assert '"method":"/etcdserverpb.KV/Put"' in log.read_text()
+        wait_until("the log record", lambda: '"method":"/etcdserverpb.KV/Put"' in log.read_text())
         assert "private" not in log.read_text()

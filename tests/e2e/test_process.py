@@ -32,7 +32,7 @@ def test_member_warns_about_a_library_that_runs_in_pure_python(
 ) -> None:
     monkeypatch.setenv("PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION", "python")
     with Cluster(tmp_path) as cluster:
-        assert "protobuf runs in pure Python" in cluster.members[0].log
+        wait_until("the log record", lambda: "protobuf runs in pure Python" in cluster.members[0].log)
         assert "google-crc32c runs in pure Python" not in cluster.members[0].log
 
 
@@ -83,7 +83,7 @@ def test_readiness_is_logged_and_sent_to_systemd_only_with_a_quorum(
             second.start()
             supervisor.settimeout(TIMEOUT)
             assert supervisor.recv(100) == b"READY=1"
-            assert READY in first.log
+            wait_until("the log record", lambda: READY in first.log)
         finally:
             cluster.kill_all()
 
@@ -112,7 +112,7 @@ def test_http_and_metrics_can_use_separate_ports(tmp_path: Path) -> None:
 def test_unsafe_no_fsync_logs_a_warning_and_serves(tmp_path: Path) -> None:
     with Cluster(tmp_path, flags=["--unsafe-no-fsync"]) as cluster:
         member = cluster.members[0]
-        assert "--unsafe-no-fsync" in member.log
+        wait_until("the log record", lambda: "--unsafe-no-fsync" in member.log)
         member.http("/v3/kv/put", {"key": "YQ==", "value": "Yg=="})
         member.stop()
         member.start()
@@ -128,10 +128,9 @@ def test_log_level_can_be_raised_at_runtime(tmp_path: Path) -> None:
         )
         with urllib.request.urlopen(request, timeout=TIMEOUT) as response:
             assert response.status == 204
-        quiet = len(member.log)
         member.stop()
         wait_until("the member exits", lambda: not member.running())
-        assert len(member.log) == quiet
+        assert "received signal" not in member.log and "closed etcd server" not in member.log
 
 
 def test_force_new_cluster_recovers_from_a_single_survivor(tmp_path: Path) -> None:

@@ -54,6 +54,7 @@ def test_memory_mlock_locks_the_process_or_says_why_not(tmp_path: Path) -> None:
         (member,) = cluster.members
         assert member.process is not None
         locked = memory_usage(member.process.pid).get("VmLck", 0) > 0
+        member.stop()  # which writes the queued log records
         assert locked != ("CAP_IPC_LOCK" in member.log)
 
 

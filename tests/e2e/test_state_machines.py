@@ -109,7 +109,9 @@ def test_calls_that_loop_or_sleep_are_interrupted(tmp_path: Path) -> None:
         for how in ("loop", "sleep"):
             with pytest.raises(tercet.StateMachineError, match=r"hostile.add was interrupted after"):
                 db.call("hostile.add", how)
-        assert any('hostile.py\\", line' in member.log for member in cluster.members)
+        wait_until(
+            "the log record", lambda: any('hostile.py\\", line' in member.log for member in cluster.members)
+        )
         assert db.call("hostile.add") == 1
 
 

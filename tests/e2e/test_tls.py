@@ -67,7 +67,8 @@ def test_mutual_tls_between_members_and_with_clients(tmp_path: Path) -> None:
             assert etcdctl("--endpoints", urls, *bad_flags, "get", "a", long_timeout=False).returncode != 0
         plain = urls.replace("https", "http")
         assert etcdctl("--endpoints", plain, "get", "a", long_timeout=False).returncode != 0
-        assert "tls: client didn't provide a certificate" in "".join(one.log for one in cluster.members)
+        rejection = "tls: client didn't provide a certificate"
+        wait_until("the log record", lambda: any(rejection in one.log for one in cluster.members))
         assert cluster.members[0].http("/version")["etcdserver"] == "3.7.4"
 
 
