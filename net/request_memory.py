@@ -26,10 +26,9 @@ from .response_memory import CHECKS, PROGRESS_BYTES, STALL_SECONDS
 __all__ = ["CONNECTION_BYTES", "MEMBER_BYTES", "WAITING_MAX", "Admission", "RequestAccount", "RequestMemory"]
 
 CONNECTION_BYTES: Final = 4 << 20
-MEMBER_BYTES: Final = 16 << 20
 #: Limit on the admitted requests together with the writes that the backend has not committed. Those stay in
-#: memory after their response, and a commit copies them several times.
-UNSAVED_BYTES: Final = 24 << 20
+#: memory after their response. A commit copies them several times, and the log keeps them for two more.
+MEMBER_BYTES: Final = 12 << 20
 #: Limit on waiting requests, each of which holds its first bytes. A connection's first one is exempt.
 WAITING_MAX: Final = 1000
 #: Longer than the default timeout of a write.
@@ -73,7 +72,7 @@ class RequestMemory:
             self._admit_in_turn()  # an installed snapshot replaces unsaved writes without a commit
 
     def on_commit(self) -> None:
-        """Admit requests after a backend commit; at least one, so that other writes cannot starve them."""
+        """Admit requests after a commit. The first ignores unsaved writes, so that they cannot starve it."""
         self._has_committed = True
         self._admit_in_turn()
 
@@ -82,11 +81,9 @@ class RequestMemory:
         while turns:
             account = next(iter(turns))
             admission = next(iter(account._waiting))
-            if self.total and self.total + admission.size > MEMBER_BYTES:
+            held = self.total + (0 if self._has_committed else self.unsaved_bytes())
+            if held and held + admission.size > MEMBER_BYTES:
                 return  # smaller requests must not overtake it, or it could wait forever
-            unsaved = 0 if self._has_committed else self.unsaved_bytes()
-            if unsaved and unsaved + self.total + admission.size > UNSAVED_BYTES:
-                return
             self._has_committed = False
             del turns[account], account._waiting[admission]
             self.waiting -= 1

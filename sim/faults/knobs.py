@@ -131,8 +131,7 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "net.response_memory.SMALL_BYTES": (500,),
     "net.response_memory.SLOW_BYTES": (8 << 20,),
     "net.request_memory.CONNECTION_BYTES": (1, 200_000),
-    "net.request_memory.MEMBER_BYTES": (1, 400_000),
-    "net.request_memory.UNSAVED_BYTES": (20_000,),
+    "net.request_memory.MEMBER_BYTES": (20_000, 400_000),
     "net.server.http.protocol.SMALL_BODY_BYTES": (10,),
     "net.server.services.watch_hub._QUEUED_BYTES": (500, 5_000),
 })  # fmt: skip

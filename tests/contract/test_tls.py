@@ -104,7 +104,8 @@ def test_try_send_reports_partial_writes_and_loses_nothing(machine: Machine, fil
             while not received:
                 await world.clock.sleep(0.01)
             sent += near.try_send(data[sent:])
-            await near.send_all(data[sent:])
+            await near.send_all(data[sent : sent + 10])  # less than ``try_send`` has encrypted ahead
+            await near.send_all(data[sent + 10 :])
             while near.try_send(b"done") == 0:
                 await world.clock.sleep(0.01)
         assert bytes(received) == data + b"done"

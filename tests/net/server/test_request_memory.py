@@ -200,15 +200,13 @@ def test_connections_take_turns_and_unread_responses_pause_only_their_own() -> N
     assert [account for account, _ in order] == [busy, other, busy, busy, behind]
 
 
-def test_large_puts_wait_while_the_backend_is_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_puts_wait_while_the_backend_is_behind() -> None:
     async def test(member: Member) -> None:
         peak = 0
-        with monkeypatch.context() as patch:
-            patch.setattr(request_memory, "UNSAVED_BYTES", 3 * VALUE)
-            for _ in range(20):
-                await member.client.put(b"k", bytes(VALUE))
-                peak = max(peak, member.memory.unsaved_bytes())
-        assert VALUE < peak < 4 * VALUE
+        for _ in range(20):
+            await member.client.put(b"k", bytes(VALUE))
+            peak = max(peak, member.memory.unsaved_bytes())
+        assert VALUE < peak < MEMBER_BYTES + VALUE
 
     on_member(test)
 
