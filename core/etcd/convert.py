@@ -160,7 +160,8 @@ class StoredKeys(BatchedEntries):
     skipped, and later passes skip the same records. That takes one byte per record.
 
     Args:
-        holds: returns whether the store still has a record (``Store.holds``).
+        holds: returns whether the store still has a record (``Store.holds``). None if the rows already omit
+            or mark all compacted records, which saves a lookup for each record.
         compacted_now: returns the current compaction revision of that store.
     """
 
@@ -168,7 +169,7 @@ class StoredKeys(BatchedEntries):
         self,
         rows: Rows,
         compacted: int,
-        holds: Callable[[bytes, int, int], bool],
+        holds: Callable[[bytes, int, int], bool] | None,
         compacted_now: Callable[[], int],
     ) -> None:
         self._rows = rows
@@ -196,7 +197,7 @@ class StoredKeys(BatchedEntries):
                     kinds[number] = _SKIPPED
         # After a later compaction, the store may lack a record that this commit needs. Extras are harmless.
         compacted, holds = self._compacted, self._holds
-        if self._compacted_now() == compacted:
+        if holds is not None and self._compacted_now() == compacted:
             for number, record in enumerate(chunk):
                 if record.mod_revision > compacted:
                     break

@@ -141,6 +141,10 @@ class Committer:
             raise OSError("nothing has been written yet")
         return decode_meta(row).configuration, view
 
+    def has_stored_compaction(self, revision: int) -> bool:
+        """Return whether the last commit omits or marks all records that this compaction has dropped."""
+        return self._chunks.purged == revision and not self._chunks.has_dirty and not self._busy.locked()
+
     def view_for_peer(self, member_id: int) -> tuple[SnapshotMeta, BackendView]:
         """Like ``view``, but retain the log after the snapshot while ``member_id`` installs it."""
         meta, view = self.view()

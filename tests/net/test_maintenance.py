@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import trio
 
+from tercet.core.etcd.snapshot import HASH_BYTES, Import
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.startup.restore import RestoreOptions, restore
@@ -143,3 +144,23 @@ def test_slow_snapshot_download_fails_when_its_view_endangers_the_quota() -> Non
 
     with override_knobs({"net.client.rpc.framing.STREAM_WINDOW": 40_000}):
         in_cluster(test, size=1, quota_backend_bytes=10_000_000)
+
+
+@pytest.mark.parametrize("seconds", [0, 0.1, 0.2, 0.3, 0.5, 2])
+def test_snapshot_omits_compacted_records_at_any_stage_of_the_compaction(seconds: float) -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        async with cluster.client("laptop") as client:
+            for number in range(40):
+                await client.put(b"key%d" % (number % 25), b"value")
+            await sim.sleep(0.2)
+            await client.compact(41)
+            await sim.sleep(seconds)
+            call = (await client.connection()).start(_SERVICE + "Snapshot")
+            call.send(b"", end=True)
+            file = b""
+            while (message := await call.receive()) is not None:
+                file += rpc.SnapshotResponse.FromString(message).blob
+        saved = Import(lambda offset, length: file[offset : offset + length], len(file) - HASH_BYTES)
+        assert [record.mod_revision for record in saved.records()] == list(range(17, 42))
+
+    in_cluster(test, size=1, compaction_batch_limit=2, compaction_sleep_interval=0.03)

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Sequence
-from itertools import accumulate
-from operator import lt
+from itertools import accumulate, repeat
+from operator import add, lt
 
 from .format import (
     BRANCH,
@@ -155,7 +155,8 @@ class BucketWriter:
             raise ValueError(f"keys must ascend, but those from {keys[0]!r} to {keys[-1]!r} do not")
         self._last = keys[-1]
         elements = list(zip(keys, values, strict=True))
-        offsets = [0, *accumulate([ELEMENT_BYTES + len(key) + len(value) for key, value in elements])]
+        sizes = map(add, map(add, map(len, keys), map(len, values)), repeat(ELEMENT_BYTES))
+        offsets = list(accumulate(sizes, initial=0))
         begin = 0
         while begin < len(elements):
             end = bisect_right(offsets, offsets[begin] + PAGE_BYTES - self._size, begin + 1) - 1

@@ -20,10 +20,9 @@ from tercet.core.rpc_errors import TOO_MANY_REQUESTS, RpcRejected, Status
 from tercet.core.versions import storage_version
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
-from ...node.node import Node
 from ...parts import MemberParts
 from ...storage.views import ViewRevoked
-from ...world import BackendView, World
+from ...world import World
 from .caller import Caller, Reply, StreamCaller
 from .declare import Access, server_stream, unary
 
@@ -43,16 +42,19 @@ class SnapshotView(AbstractContextManager["SnapshotView"]):
     revision: int  # the newest revision in the view
     cluster_version: str
 
-    def __init__(self, view: BackendView, node: Node) -> None:
-        self._view = view
+    def __init__(self, parts: MemberParts) -> None:
+        node, committer = parts.node, parts.committer
+        self._view = view = committer.view()[1]
         row = view.get(META_BUCKET, META_KEY)
         assert row is not None, "the backend has no commit"
         meta = decode_meta(row)
+
+        def holds(key: bytes, revision: int, sub: int) -> bool:
+            return node.machine.store.holds(key, revision, sub)  # a received snapshot may replace the store
+
+        is_settled = committer.has_stored_compaction(meta.compacted)
         keys = StoredKeys(
-            view,
-            meta.compacted,
-            lambda key, revision, sub: node.machine.store.holds(key, revision, sub),
-            lambda: node.machine.store.compacted,
+            view, meta.compacted, None if is_settled else holds, lambda: node.machine.store.compacted
         )
         state = StoredState(view, meta, keys)
         self.buckets = state.buckets
@@ -68,7 +70,7 @@ async def open_view(world: World, parts: MemberParts) -> SnapshotView:
     wanted = node.machine.applied_index
     while committer.meta.index < wanted:
         await world.clock.sleep(_COMMIT_POLL_SECONDS)
-    return SnapshotView(committer.view()[1], node)
+    return SnapshotView(parts)
 
 
 OpenView: TypeAlias = Callable[[], Awaitable[SnapshotView]]

@@ -202,6 +202,9 @@ class FakeCommitter:
     def view(self) -> tuple[SnapshotMeta, BackendView]:
         return self.meta.configuration, self.backend.view()
 
+    def has_stored_compaction(self, revision: int) -> bool:
+        return False
+
     def when_compacted(self, done: Callable[[None], None]) -> None:
         done(None)
 
