@@ -55,7 +55,8 @@ def _costs(target: Target, what: str, work: Callable[[RpcClient], Awaitable[None
 
 async def _with_client(target: Target, work: Callable[[RpcClient], Awaitable[_T]]) -> _T:
     async with scale_client(target.url("")) as client:
-        return await work(client)
+        result = await work(client)
+    return result
 
 
 async def _page(client: RpcClient, pods: bytes, start: bytes, limit: int, revision: int) -> rpc.RangeResponse:

@@ -40,7 +40,8 @@ async def renewal_figures(target: Target) -> list[Figure]:
     async with scale_client(target.url("")) as client:
         path, read = "/etcdserverpb.Lease/LeaseLeases", rpc.LeaseLeasesResponse.FromString
         leases = (await client.call(path, rpc.LeaseLeasesRequest(), read)).leases
-        return await cost_figures(target, f"renewing {len(leases):,} leases on one stream", renew)
+        figures = await cost_figures(target, f"renewing {len(leases):,} leases on one stream", renew)
+    return figures
 
 
 async def resuming_figures(target: Target, watchers: int) -> list[Figure]:
@@ -65,7 +66,8 @@ async def resuming_figures(target: Target, watchers: int) -> list[Figure]:
         start = (await client.get(b"/resume")).header.revision + 1
         await _write_to(client, prefixes)
         what = f"{watchers:,} watchers resume {_MISSED_REVISIONS:,} revisions back"
-        return await cost_figures(target, what, resume)
+        figures = await cost_figures(target, what, resume)
+    return figures
 
 
 async def _write_to(client: RpcClient, prefixes: Sequence[bytes]) -> None:
