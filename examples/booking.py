@@ -18,7 +18,7 @@ Send = Callable[[Ticket], Awaitable[None]]
 
 async def print_mail(ticket: Ticket) -> None:
     """Stand in for a mail server."""
-    print(f"mail to {ticket.guest}: seat {ticket.seat} is yours", flush=True)
+    print(f"mail to {ticket.buyer}: seat {ticket.seat} is yours", flush=True)
 
 
 async def mail_tickets(db: tercet.Client, send: Send) -> None:
@@ -61,8 +61,8 @@ def create_app(send: Send = print_mail) -> FastAPI:
         return await db.call(Hall.hold, order, idempotency_key=key)
 
     @app.post("/payments/{seat}")
-    async def pay(seat: str, guest: str, key: Key, db: Db) -> Ticket:
-        return await db.call(Hall.pay, seat, guest, idempotency_key=key)
+    async def pay(seat: str, buyer: str, key: Key, db: Db) -> Ticket:
+        return await db.call(Hall.pay, seat, buyer, idempotency_key=key)
 
     @app.get("/tickets")
     async def tickets(db: Db, first: str = "") -> list[Ticket]:

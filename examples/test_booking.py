@@ -18,10 +18,10 @@ TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # or httpx loads the system's cer
 
 def test_unpaid_hold_expires_and_a_paid_one_stays() -> None:
     hall = release1.Hall()
-    hall.hold(Order(seat="A1", guest="ann"))
-    hall.hold(Order(seat="A2", guest="bob"))
+    hall.hold(Order(seat="A1", buyer="ann"))
+    hall.hold(Order(seat="A2", buyer="bob"))
     with pytest.raises(SeatTaken):
-        hall.hold(Order(seat="A1", guest="bob"))
+        hall.hold(Order(seat="A1", buyer="bob"))
     paid = hall.pay("A1", "ann")
     hall.advance_time(900)
     with pytest.raises(NotHeld):
@@ -30,8 +30,8 @@ def test_unpaid_hold_expires_and_a_paid_one_stays() -> None:
 
 
 def test_price_becomes_cents() -> None:
-    converted = release2.Hall.to_cents({"guest": "ann", "price": 19.99, "paid": True})
-    assert release2.Booking(**converted) == release2.Booking(guest="ann", cents=1999, paid=True)
+    converted = release2.Hall.to_cents({"buyer": "ann", "price": 19.99, "paid": True})
+    assert release2.Booking(**converted) == release2.Booking(buyer="ann", cents=1999, paid=True)
 
 
 async def post(path: str, key: str, order: Order | None = None) -> int:
@@ -53,15 +53,15 @@ async def test_each_seat_is_sold_once_and_mailed_through_all_releases(world: ter
     async def send(ticket: Ticket) -> None:
         mailed.append(ticket)
 
-    async def buy(seat: str, guest: str) -> None:
-        status = await post("/holds", f"hold/{seat}/{guest}", Order(seat=seat, guest=guest))
+    async def buy(seat: str, buyer: str) -> None:
+        status = await post("/holds", f"hold/{seat}/{buyer}", Order(seat=seat, buyer=buyer))
         assert status in (200, 409)
         if status == 200:
-            assert await post(f"/payments/{seat}?guest={guest}", f"pay/{seat}/{guest}") == 200
-            sold.append(Ticket(seat=seat, guest=guest, cents=1999, paid=True))
+            assert await post(f"/payments/{seat}?buyer={buyer}", f"pay/{seat}/{buyer}") == 200
+            sold.append(Ticket(seat=seat, buyer=buyer, cents=1999, paid=True))
 
     world.host("web", lambda: uvicorn.run(create_app(send), host="0.0.0.0", port=80, log_config=None))
-    assert await post("/holds", "unpaid", Order(seat="B1", guest="cy", hold_seconds=3)) == 200
+    assert await post("/holds", "unpaid", Order(seat="B1", buyer="cy", hold_seconds=3)) == 200
     for seat, release in {"A1": release2.Hall, "A2": release3.Hall, "A3": release2.Hall}.items():
         async with trio.open_nursery() as nursery:
             nursery.start_soon(world.deploy, release)

@@ -9,7 +9,7 @@ class Order(BaseModel):
     """A request to hold a seat."""
 
     seat: str = Field(pattern=r"^[A-Z][0-9]{1,2}$")
-    guest: str = Field(min_length=1, max_length=100)
+    buyer: str = Field(min_length=1, max_length=100)
     hold_seconds: float = Field(default=900, gt=0, le=3600)
 
 
@@ -17,7 +17,7 @@ class Ticket(BaseModel):
     """A seat that is held or paid. It is also the event of a payment."""
 
     seat: str
-    guest: str
+    buyer: str
     cents: int
     paid: bool
 
@@ -27,4 +27,4 @@ class SeatTaken(tercet.Rejected):
 
 
 class NotHeld(tercet.Rejected):
-    """The guest does not hold the seat: the hold has expired, or is already paid."""
+    """The buyer does not hold the seat: the hold has expired, or is already paid."""

@@ -12,13 +12,13 @@ from .api import NotHeld, Order, SeatTaken, Ticket
 class Booking(BaseModel):
     """What the cluster stores for a seat."""
 
-    guest: str
+    buyer: str
     price: float = Field(ge=0)
     paid: bool = False
 
     def ticket(self, seat: str) -> Ticket:
         """Return what callers see of this booking."""
-        return Ticket(seat=seat, guest=self.guest, cents=round(self.price * 100), paid=self.paid)
+        return Ticket(seat=seat, buyer=self.buyer, cents=round(self.price * 100), paid=self.paid)
 
 
 class Hall(tercet.StateMachine):
@@ -31,7 +31,7 @@ class Hall(tercet.StateMachine):
         """Reserve a free seat for a limited time."""
         if order.seat in self.bookings:
             raise SeatTaken(f"{order.seat} is taken")
-        self.bookings[order.seat] = Booking(guest=order.guest, price=19.99)
+        self.bookings[order.seat] = Booking(buyer=order.buyer, price=19.99)
         self.set_timer(order.seat, order.hold_seconds, self.expire, order.seat)
         return self.bookings[order.seat].ticket(order.seat)
 
@@ -41,11 +41,11 @@ class Hall(tercet.StateMachine):
         del self.bookings[seat]
 
     @tercet.command
-    def pay(self, seat: str, guest: str) -> Ticket:
+    def pay(self, seat: str, buyer: str) -> Ticket:
         """Turn a hold into a sale, and announce it."""
         booking = self.bookings.get(seat)
-        if booking is None or booking.guest != guest or booking.paid:
-            raise NotHeld(f"{guest} does not hold {seat}")
+        if booking is None or booking.buyer != buyer or booking.paid:
+            raise NotHeld(f"{buyer} does not hold {seat}")
         booking.paid = True
         self.cancel_timer(seat)
         self.emit(booking.ticket(seat))

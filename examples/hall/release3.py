@@ -13,14 +13,14 @@ from .api import NotHeld, Order, SeatTaken, Ticket
 class Booking(BaseModel):
     """What the cluster stores for a seat."""
 
-    guest: str
+    buyer: str
     cents: int = Field(ge=0)
     paid: bool = False
     note: str = ""
 
     def ticket(self, seat: str) -> Ticket:
         """Return what callers see of this booking."""
-        return Ticket(seat=seat, guest=self.guest, cents=self.cents, paid=self.paid)
+        return Ticket(seat=seat, buyer=self.buyer, cents=self.cents, paid=self.paid)
 
 
 class Hall(tercet.StateMachine, version=2):
@@ -32,14 +32,14 @@ class Hall(tercet.StateMachine, version=2):
     @staticmethod
     def to_cents(old: dict[str, Any]) -> dict[str, Any]:
         """Convert a booking that release 1 has stored."""
-        return {"guest": old["guest"], "cents": round(old["price"] * 100), "paid": old["paid"]}
+        return {"buyer": old["buyer"], "cents": round(old["price"] * 100), "paid": old["paid"]}
 
     @tercet.command
     def hold(self, order: Order) -> Ticket:
         """Reserve a free seat for a limited time."""
         if order.seat in self.bookings:
             raise SeatTaken(f"{order.seat} is taken")
-        self.bookings[order.seat] = Booking(guest=order.guest, cents=1999)
+        self.bookings[order.seat] = Booking(buyer=order.buyer, cents=1999)
         self.set_timer(order.seat, order.hold_seconds, self.expire, order.seat)
         return self.bookings[order.seat].ticket(order.seat)
 
@@ -49,11 +49,11 @@ class Hall(tercet.StateMachine, version=2):
         del self.bookings[seat]
 
     @tercet.command
-    def pay(self, seat: str, guest: str) -> Ticket:
+    def pay(self, seat: str, buyer: str) -> Ticket:
         """Turn a hold into a sale, and announce it."""
         booking = self.bookings.get(seat)
-        if booking is None or booking.guest != guest or booking.paid:
-            raise NotHeld(f"{guest} does not hold {seat}")
+        if booking is None or booking.buyer != buyer or booking.paid:
+            raise NotHeld(f"{buyer} does not hold {seat}")
         booking.paid = True
         self.cancel_timer(seat)
         self.emit(booking.ticket(seat))
