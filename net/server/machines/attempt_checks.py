@@ -59,6 +59,10 @@ class AttemptChecks:
     async def _request(self, token: bytes, member: int) -> bytes:
         if member == self._parts.node.member_id:
             return await self._answer(token)
+        if member in self._parts.node.machine.members.removed:
+            # An operator has replaced the leader that made the attempt, so it can never respond. The call
+            # gets another attempt. ``ATTEMPTS_MAX`` still bounds those of a harmful one.
+            return b"not stopped"
         try:
             return await self._parts.peer_calls.call_member(member, _METHOD, token, _RESPONSE_SECONDS)
         except RpcError:
