@@ -135,12 +135,13 @@ def test_leader_without_quorum_rejects_writes_over_the_uncommitted_limit(tmp_pat
         assert other.process is not None
         other.process.send_signal(signal.SIGSTOP)
         limit = MemberConfig().max_uncommitted_bytes
+        size = 64_000  # larger requests wait for admission, so they would take minutes to reach the limit
         errors: list[str] = []
         output = ""
 
         async def put(client: RpcClient, number: int) -> None:
             try:
-                await client.put(b"%d" % number, bytes(LARGE))
+                await client.put(b"%d" % number, bytes(size))
                 errors.append("")
             except RpcError as error:
                 errors.append(error.message)
@@ -149,7 +150,7 @@ def test_leader_without_quorum_rejects_writes_over_the_uncommitted_limit(tmp_pat
             nonlocal output
             world, urls = real_world("filler", write_log=lambda line: None), (f"http://{leader.endpoint}",)
             async with open_client(world, urls, request_timeout=60) as client, trio.open_nursery() as nursery:
-                for number in range(limit // LARGE + 5):
+                for number in range(limit // size + 5):
                     nursery.start_soon(put, client, number)
                 while len(errors) < 5:  # noqa: ASYNC110 - 5 rejections; the rest wait for a quorum
                     await trio.sleep(0.05)
@@ -161,7 +162,7 @@ def test_leader_without_quorum_rejects_writes_over_the_uncommitted_limit(tmp_pat
         trio.run(main)
         assert output.strip().endswith(f"Error: {TOO_MANY}"), output
         assert set(errors) == {"", TOO_MANY}
-        assert limit - LARGE < errors.count("") * LARGE <= limit
+        assert limit - LARGE < errors.count("") * size <= limit
         cluster.wait_healthy()
         etcdctl(cluster, "put", "small", "v")
 

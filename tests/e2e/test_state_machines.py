@@ -121,7 +121,7 @@ def test_class_that_cannot_read_the_state_is_rejected_at_startup(tmp_path: Path,
         assert ctl(member, "call", "counter.add", "ann") == "1\n"
         member.stop(signal.SIGKILL)
         source = tmp_path / "counter.py"
-        source.write_text(source.read_text().replace("dict[str, int]", "dict[str, bytes]"))
+        source.write_text(source.read_text().replace("[str, int]", "[str, bytes]"))
         member.start()
         assert member.process is not None and member.process.wait(TIMEOUT) == 1
         assert "counter: the field votes.value is stored as int, but the class declares bytes" in member.log

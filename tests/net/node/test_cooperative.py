@@ -22,7 +22,7 @@ KEYS = 3 * PAGE_KEYS
 EVERYTHING = rpc.RangeRequest(key=b"\0", range_end=b"\0", serializable=True)
 
 
-def with_many_keys(test: Callable[[ServiceHarness], Awaitable[None]]) -> None:
+def with_many_keys(test: Callable[[ServiceHarness], Awaitable[None]], steps_max: int = 3) -> None:
     """Run ``test`` against the services of a member with more than one page of keys."""
 
     async def run(world: World) -> None:
@@ -38,7 +38,7 @@ def with_many_keys(test: Callable[[ServiceHarness], Awaitable[None]]) -> None:
             await test(desk)
             nursery.cancel_scope.cancel()
 
-    with override_knobs({"net.work_budget.STEPS_MAX": 3}):
+    with override_knobs({"net.work_budget.STEPS_MAX": steps_max}):
         run_in_world(run)
 
 
@@ -80,14 +80,14 @@ def test_hash_of_a_long_history_runs_incrementally() -> None:
     async def test(desk: ServiceHarness) -> None:
         expected = hash_history(desk.member.machine.store, desk.member.machine.revision)
         call = desk.call("Maintenance/HashKV", rpc.HashKVRequest())
-        while not desk.member.machine.store._pins:
+        while not (desk.member.machine.store._pins or call.responded):
             await trio.lowlevel.checkpoint()
         assert not call.responded
         desk.put(b"meanwhile")
         await wait_for_response(call)
         assert rpc.HashKVResponse.FromString(call.response).hash == expected
 
-    with_many_keys(test)
+    with_many_keys(test, steps_max=1)
 
 
 class SlowClient:
