@@ -4,6 +4,9 @@ The core is pure, so any trace (from a real member, a simulation or an explored 
 ``verify`` starts from the recorded initial state, re-executes every step, and compares effects and digests. A
 trace recorded with modified code (a planted bug) diverges at the first step that the modification affects.
 
+Faults are data. A note that changes the state of links, hosts or rules carries the new ``Conditions``, which
+the writer reads from its links and hosts. The text of a note is only for people.
+
 File format: 8 magic bytes, then frames that consist of a length (u32, little-endian) and msgpack data. The
 first frame is the ``Header``; all others are records. The last frame may be truncated if the member was
 killed.
@@ -13,7 +16,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator
-from typing import TypeAlias
+from typing import Literal, TypeAlias
 
 import msgspec
 
@@ -21,14 +24,16 @@ from .errors import Corruption, Rejected
 from .raft.initial_state import restart
 from .raft.state import Config, RaftState, state_digest
 from .raft.step import step
-from .raft.types import Effects, Entry, Event, HardState, SnapshotMeta
+from .raft.types import Effects, Entry, Event, HardState, Message, SnapshotMeta
 
 __all__ = [
-    "BadTrace", "Header", "Mismatch", "Note", "Record", "Replay", "Start", "Step", "Trace",
-    "TraceEncoder", "Verification", "merge", "read_trace", "start_of", "verify", "write_trace",
+    "FORMAT_VERSION",
+    "BadTrace", "Component", "Conditions", "Header", "Mismatch", "Note", "Record", "Replay", "Start", "Step",
+    "Trace", "TraceEncoder", "Verification", "mark_down", "merge", "read_trace", "start_of", "verify",
+    "write_trace",
 ]  # fmt: skip
 
-FORMAT_VERSION = 1
+FORMAT_VERSION = 2
 _MAGIC = b"TERCETTR"
 _LENGTH = struct.Struct("<I")
 
@@ -100,13 +105,51 @@ class Step(msgspec.Struct, frozen=True, array_like=True, tag="Step"):
     digest: bytes  # of the state after the step
 
 
+#: The work of a node that a transcript can hold: disk writes, applying entries, or installing a snapshot.
+Component: TypeAlias = Literal["apply", "disk", "install"]
+
+
+class Conditions(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The faults that are in effect. Nodes are given by ID, and nodes and links are sorted."""
+
+    down: tuple[int, ...] = ()
+    paused: tuple[int, ...] = ()
+    cut: tuple[tuple[int, int], ...] = ()  # links that deliver nothing, as (sender, receiver)
+    held: tuple[tuple[int, Component], ...] = ()
+    disabled_rules: tuple[str, ...] = ()  # in the order in which they were disabled
+    rejected_changes: tuple[int, ...] = ()  # indexes of configuration changes that state machines reject
+
+    def after(self, record: Record) -> Conditions:
+        """Return the conditions after the next record. A node that starts or takes a step is not down."""
+        if isinstance(record, Note):
+            return record.conditions or self
+        if record.node not in self.down:
+            return self
+        return msgspec.structs.replace(self, down=tuple([node for node in self.down if node != record.node]))
+
+
 class Note(msgspec.Struct, frozen=True, array_like=True, tag="Note"):
-    """An annotation, such as a fault, a crash or a client call. ``node`` 0 means the whole cluster."""
+    """An event other than a step, such as a fault or a client call. ``node`` 0 means the whole cluster.
+
+    Attributes:
+        kind: One of fault, heal, crash, lost, rule, client, broken (a violated property), verdict (the
+            failure of the whole run), reset (a new cluster replaces the old one), branch and other.
+        text: An English description. If it is empty, the player describes the change in ``conditions``.
+        arguments: If there are any, ``text`` is a translatable template with the fields {0}, {1} and so on.
+        conditions: The faults that are in effect from this record on; None leaves them unchanged.
+        lost: The message that is lost, or None.
+        in_flight: All messages in flight, in delivery order; None leaves them unchanged. After a note that
+            lists them, the trace reports every lost message.
+    """
 
     node: int
     time_ns: int
-    kind: str  # fault, heal, crash, client, verdict (the failure of the whole run) or other
+    kind: str
     text: str
+    arguments: tuple[str, ...] = ()
+    conditions: Conditions | None = None
+    lost: Message | None = None
+    in_flight: tuple[Message, ...] | None = None
 
 
 Record: TypeAlias = Start | Step | Note
@@ -126,6 +169,7 @@ class TraceEncoder:
 
     def __init__(self) -> None:
         self._sequences: dict[int, int] = {}
+        self.conditions = Conditions()  # after the last encoded record
 
     def begin(self, header: Header) -> bytes:
         """Return the magic bytes and the header frame."""
@@ -138,13 +182,26 @@ class TraceEncoder:
         node = state.config.node_id
         if event is None:
             self._sequences[node] = 0
-            return _frame(start_of(state, time_ns))
+            return self.encode(start_of(state, time_ns))
         self._sequences[node] = sequence = self._sequences.get(node, 0) + 1
-        return _frame(Step(node, sequence, time_ns, event, effects, state_digest(state)))
+        return self.encode(Step(node, sequence, time_ns, event, effects, state_digest(state)))
 
-    def note(self, time_ns: int, kind: str, text: str, node: int = 0) -> bytes:
-        """Encode a note, such as the start of a fault."""
-        return _frame(Note(node, time_ns, kind, text))
+    def encode(self, record: Record) -> bytes:
+        """Encode a complete record, such as a note."""
+        self.conditions = self.conditions.after(record)
+        return _frame(record)
+
+    def update(self, time_ns: int, conditions: Conditions) -> bytes:
+        """Encode a note without text if the conditions have changed. Otherwise return no bytes."""
+        old = self.conditions
+        if conditions == old:
+            return b""
+        kind = "heal"
+        if set(conditions.down) - set(old.down):
+            kind = "crash"
+        elif set(conditions.cut) - set(old.cut) or set(conditions.paused) - set(old.paused):
+            kind = "fault"
+        return self.encode(Note(0, time_ns, kind, "", conditions=conditions))
 
 
 class Trace(msgspec.Struct, frozen=True):
@@ -238,7 +295,24 @@ def merge(traces: Iterable[Trace]) -> Trace:
         keyed += [(latest, position, len(trace.records), note) for note in _silence(trace, latest, end)]
     keyed.sort(key=lambda row: row[:3])
     header = msgspec.structs.replace(trace_list[0].header, members=tuple(sorted(members.items())))
-    return Trace(header, tuple(row[3] for row in keyed), any(trace.truncated for trace in trace_list))
+    return Trace(header, mark_down(row[3] for row in keyed), any(trace.truncated for trace in trace_list))
+
+
+def mark_down(records: Iterable[Record]) -> tuple[Record, ...]:
+    """Give each crash note that lacks conditions the current ones, with its node down.
+
+    This completes the merged records of real members, each of which knows only its own state.
+    """
+    conditions = Conditions()
+    marked: list[Record] = []
+    for record in records:
+        if isinstance(record, Note) and record.kind == "crash" and record.conditions is None:
+            now = msgspec.structs.replace(conditions, down=tuple(sorted({*conditions.down, record.node})))
+            marked.append(msgspec.structs.replace(record, conditions=now))
+        else:
+            marked.append(record)
+        conditions = conditions.after(marked[-1])
+    return tuple(marked)
 
 
 #: A running member ticks 10 times per second.
@@ -249,7 +323,7 @@ def _silence(trace: Trace, latest: int, end: int) -> Iterator[Note]:
     nodes = {record.node: None for record in trace.records if not isinstance(record, Note)}
     if end - latest > _SILENCE_NS and len(nodes) == 1:
         for node in nodes:
-            yield Note(node, latest, "crash", f"{trace.name_of(node)} falls silent")
+            yield Note(node, latest, "crash", "{0} falls silent", (trace.name_of(node),))
 
 
 class Mismatch(msgspec.Struct, frozen=True):

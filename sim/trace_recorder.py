@@ -7,25 +7,33 @@ from collections.abc import Callable
 from tercet.core import __version__
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Effects
-from tercet.core.trace import Header, TraceEncoder
+from tercet.core.trace import Conditions, Header, Note, TraceEncoder
 
 from .cluster import Cluster
+from .world.host import Process
 from .world.world import SimWorld, StepRecorder
 
 __all__ = ["Recording"]
 
 
 class Recording:
-    """Writes one trace for all members in virtual time, with faults recorded as notes."""
+    """Writes one trace for all members in virtual time.
+
+    The state of the links and hosts is read for every record, so the trace includes a change of any origin.
+    """
 
     def __init__(self, sim: SimWorld, sink: Callable[[bytes], None]) -> None:
         self._engine = sim.engine
         self._encoder = TraceEncoder()
         self._sink = sink
+        self._sim = sim
+        self._ids: dict[str, int] = {}  # the latest member ID of each host
+        self._processes: dict[int, Process] = {}  # the process in which each member last started
 
     def begin(self, cluster: Cluster) -> None:
         """Write the header. Call this before the members start."""
         members = cluster.member_ids().items()
+        self._ids = {name: node for node, name in members}
         header = Header(
             program=f"tercet {__version__}", world="simulated", seed=self._engine.seed, members=tuple(members)
         )
@@ -36,10 +44,28 @@ class Recording:
 
         def step(event: object, effects: object, state: object) -> None:
             assert isinstance(effects, Effects) and isinstance(state, RaftState)
+            node, process = state.config.node_id, self._sim.hosts[name].process
+            self._ids[name] = node
+            if change := encoder.update(engine.now, self._conditions()):
+                sink(change)
+            if event is None and process is not None:
+                self._processes[node] = process
             sink(encoder.record(engine.now, event, effects, state))  # type: ignore[arg-type]
 
         return step
 
     def note(self, kind: str, text: str) -> None:
-        """Record an event that is not a member's step."""
-        self._sink(self._encoder.note(self._engine.now, kind, text))
+        """Record an event that is not a member's step. The text of a "heal" names the fault that ends."""
+        text, arguments = ("healed: {0}", (text,)) if kind == "heal" else (text, ())
+        self._sink(self._encoder.encode(Note(0, self._engine.now, kind, text, arguments, self._conditions())))
+
+    def _conditions(self) -> Conditions:
+        ids, processes = self._ids, sorted(self._processes.items())
+        blocked = self._sim.network.blocked_links()
+        return Conditions(
+            down=tuple(node for node, process in processes if not process.alive),
+            paused=tuple(node for node, process in processes if process.alive and process.host.paused),
+            cut=tuple(
+                sorted((ids[one], ids[other]) for one, other in blocked if one in ids and other in ids)
+            ),
+        )

@@ -12,7 +12,7 @@ from tercet.reports.ablations import without
 from tercet.reports.player.page import Choice, LocalizedText, Play, StageView, packed
 from tercet.reports.trace.view import STATE_CHANGE, StepView, view_of
 from tercet.sim.model.transcript import BadCommand, InteractionEnv, Transcript
-from tercet.sim.model.transcript.fork import TRANSCRIPT_WORLD
+from tercet.sim.model.transcript.messages import TRANSCRIPT_WORLD
 
 from .lesson import BadLesson, Lesson, Stage, in_language
 

@@ -14,7 +14,6 @@ from tercet.core.trace import Trace, read_trace, write_trace
 from tercet.sim.model.transcript import BadCommand, fork
 
 from ..ablations import without
-from ..trace.notes import down_at
 from ..trace.view import View, view_of
 
 __all__ = ["Branch", "WhatIfRequest", "WhatIfResponse", "handle_packed", "handle_request", "what_if"]
@@ -54,7 +53,7 @@ def what_if(trace: Trace, turns: tuple[Branch, ...]) -> Trace:
     if len(turns) > MAX_BRANCHES or any(len(branch.do) > MAX_BRANCHES for branch in turns):
         raise BadCommand(f"request too large: at most {MAX_BRANCHES} branches of {MAX_BRANCHES} commands")
     for branch in turns:
-        play = fork(trace, branch.at, down_at(trace, branch.at), without)
+        play = fork(trace, branch.at, without)
         play.run(branch.do)
         records = trace.records[: branch.at + 1] + tuple(play.env.records)
         trace = msgspec.structs.replace(trace, records=records)

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from tercet.core.trace import BadTrace, Header, Note, Record, Start, Step, Trace, read_trace
+from tercet.core.trace import FORMAT_VERSION, BadTrace, Header, Note, Record, Start, Step, Trace, read_trace
 from tercet.jepsen_like.history.cbor_seq import is_sequence, read_sequence, write_sequence
 
 __all__ = ["load_trace", "pack_trace"]
@@ -22,7 +22,7 @@ def pack_trace(trace: Trace) -> bytes:
     """Encode the trace as a CBOR sequence."""
     fields = {kind.__name__: kind.__struct_fields__ for kind in (Start, Step, Note)}
     metadata = {"header": trace.header, "truncated": trace.truncated, "fields": fields}
-    return b"".join(write_sequence(_FORMAT, 1, trace.records, **metadata))
+    return b"".join(write_sequence(_FORMAT, FORMAT_VERSION, trace.records, **metadata))
 
 
 def load_trace(data: bytes) -> Trace:
@@ -30,7 +30,7 @@ def load_trace(data: bytes) -> Trace:
     if not is_sequence(data):
         return read_trace(data)
     try:
-        metadata, records = read_sequence(data, _FORMAT, 1, Record)
+        metadata, records = read_sequence(data, _FORMAT, FORMAT_VERSION, Record)
         header = msgspec.convert(metadata.get("header"), Header)
     except ValueError as error:
         raise BadTrace(f"not a trace: {error}") from None

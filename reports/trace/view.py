@@ -3,16 +3,15 @@
 Pure: takes a ``Trace`` and returns plain values. States come from replaying the trace through the core. If
 the replay of a node diverges (``verify`` reports why), its state is derived from the recorded effects alone.
 
-A sent message is matched with its delivery by value. A message that is never delivered was lost, or was still
-in flight when the trace ended. Messages that wait for an fsync depart when the node's next write completes.
+Cut links, crashed nodes and disabled rules come from the trace's ``Conditions``, and messages from
+``MessageTracker``. What-if branches start from the same two sources.
 """
 
 from __future__ import annotations
 
 import re
-from collections import deque
 from contextlib import ExitStack
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -21,8 +20,6 @@ from tercet.core.raft import (
     Applied,
     Configuration,
     Event,
-    Message,
-    Persisted,
     ProposeConfChange,
     RaftState,
     Receive,
@@ -36,18 +33,18 @@ from tercet.core.raft import (
     Unreachable,
 )
 from tercet.core.raft.types import Effects, HeartbeatReply, HeartbeatRequest
-from tercet.core.trace import Note, Record, Replay, Start, Step, Trace
+from tercet.core.trace import Conditions, Note, Record, Replay, Start, Step, Trace
 from tercet.sim.model.lab import LAB_WORLD
-from tercet.sim.model.transcript.fork import TRANSCRIPT_WORLD
+from tercet.sim.model.transcript.messages import MessageTracker
 
 from ..ablations import without
 from ..i18n import Phrase
 from .describe import consequences, event_text, message_text, rejection_text
 from .differences import differences
 from .entry_labels import entry_label
-from .notes import Links, find_crashes, note_text
+from .notes import change_text, note_text
 
-__all__ = ["InFlightMessage", "StepView", "View", "view_of"]
+__all__ = ["CutLink", "InFlightMessage", "StepView", "View", "view_of"]
 
 QUIET, MESSAGES_ONLY, STATE_CHANGE, MILESTONE = 0, 1, 2, 3
 VOTER, LEARNER, NON_MEMBER = 0, 1, 2
@@ -66,6 +63,15 @@ class InFlightMessage(msgspec.Struct, frozen=True):
     kind: str  # vote, append, beat, read, propose; replies end with "+"
     text: Phrase
     lost: int = -1  # the step that reports its loss; -1 if none
+    pending: bool = False  # known to be in flight when the trace ends
+
+
+class CutLink(NamedTuple):
+    """A link that delivers nothing from ``sender`` to ``to``, which index the list of nodes."""
+
+    sender: int
+    to: int
+    both_ways: bool  # the other direction is also cut, and is not listed separately
 
 
 class StepView(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -82,7 +88,8 @@ class StepView(msgspec.Struct, frozen=True, omit_defaults=True):
     flight: int = -1  # index of the message received or lost
     mismatch: str = ""
     downs: tuple[int, ...] = ()  # nodes that crashed
-    cuts: tuple[tuple[int, int], ...] | None = None  # the cut links after this step; None if unchanged
+    cuts: tuple[CutLink, ...] | None = None  # the cut links after this step; None if unchanged
+    stalls: tuple[tuple[int, str], ...] | None = None  # likewise, nodes with "process" or a held component
     differences: tuple[str, ...] = ()  # from the Raft paper
 
 
@@ -94,7 +101,6 @@ class View(msgspec.Struct, frozen=True):
     nodes: tuple[tuple[str, str], ...]  # name and hexadecimal ID
     steps: tuple[StepView, ...]
     flights: tuple[InFlightMessage, ...]
-    complete: bool = False  # the trace records every loss, so other undelivered messages are in flight
 
 
 class _Node:
@@ -107,8 +113,6 @@ class _Node:
         self.known = dict.fromkeys(_FACTS, 0)
         self.last_index = 0
         self.clock = (0, 0)
-        self.held: list[Message] = []  # messages waiting for an fsync
-        self.unsynced = False
 
     def facts(self, effects: Effects, event: Event) -> dict[str, int]:
         """Return the node's current state from the replay or, if that diverged, from the effects."""
@@ -161,18 +165,12 @@ class _ViewBuilder:
         self.ids = sorted(self.names, key=lambda node: _natural(self.names[node]))
         self.nodes = {node: _Node(offset, node) for offset, node in enumerate(self.ids)}
         self.steps: list[StepView] = []
-        self.flights: list[InFlightMessage] = []
-        self.in_flight: dict[bytes, deque[int]] = {}
-        self.by_link: dict[
-            tuple[int, int], dict[int, bytes]
-        ] = {}  # messages in flight, by (sender, receiver)
-        self.links = Links({self.names[node]: offset for offset, node in enumerate(self.ids)})
+        self.conditions = Conditions()
+        self.messages = MessageTracker(trace.header)
+        self.drawn: dict[int, int] = {}  # message number -> index in ``View.flights``
         self.is_lab = trace.header.world == LAB_WORLD  # lab servers cannot be replayed through the core
-        self.complete = trace.header.world == TRANSCRIPT_WORLD  # every message loss is recorded
         self.replay = Replay()
         self.replayed = self.mismatches = 0
-        self.crashes = find_crashes(trace)
-        self.faults: dict[str, None] = {}
         self.verdict = ""  # set if the run failed
         self.context = ExitStack()  # holds the rules that the transcript disabled
 
@@ -184,17 +182,33 @@ class _ViewBuilder:
             for position, record in enumerate(self.trace.records):
                 self.steps.append(self._record(position, record))
         names = tuple((self.name_of(node), f"{node:x}") for node in self.ids)
-        flights = tuple(self.flights)
-        return View(title or self._title(), self._facts(), names, tuple(self.steps), flights, self.complete)
+        flights = tuple(map(self._flight, self.drawn))
+        return View(title or self._title(), self._facts(), names, tuple(self.steps), flights)
+
+    def _flight(self, number: int) -> InFlightMessage:
+        sent = self.messages.sent[number]
+        message = sent.message
+        return InFlightMessage(
+            self._index_of(message.sender), self._index_of(message.to), sent.left, sent.arrived,
+            _KINDS[type(message).__name__], message_text(message), sent.lost,
+            pending=self.messages.complete and number in self.messages.in_flight,
+        )  # fmt: skip
 
     def _record(self, position: int, record: Record) -> StepView:
+        before, self.conditions = self.conditions, self.conditions.after(record)
+        first = len(self.messages.sent)
+        flight = self.drawn.get(self.messages.add(record, self.conditions), -1)
+        leaving = self.messages.sent[first:]
+        for number, sent in enumerate(leaving, first):
+            if sent.message.sender in self.nodes and sent.message.to in self.nodes:
+                self.drawn[number] = len(self.drawn)
         match record:
             case Note():
-                return self._note(position, record)
+                return self._note(record, before, flight)
             case Start():
                 return self._start(position, record)
             case Step():
-                return self._step(position, record)
+                return self._step(position, record, flight, len(leaving))
 
     def _title(self) -> Phrase:
         header = self.trace.header
@@ -222,25 +236,23 @@ class _ViewBuilder:
             rows.append(("comment", header.comment))
         return tuple(rows)
 
-    def _note(self, position: int, record: Note) -> StepView:
-        crashed = [self.nodes[node] for node in self.crashes.get(position, ())]
+    def _note(self, record: Note, before: Conditions, flight: int) -> StepView:
+        now = self.conditions
+        crashed = [node for each, node in self.nodes.items() if each in now.down and each not in before.down]
         for node in crashed:
             node.up = False
-            node.held.clear()
         downs = tuple(node.index for node in crashed)
-        over = record.kind == "heal" and record.text in self.faults and record.text != "all links work"
-        self.faults[record.text] = None
-        title = ("healed: {0}", record.text) if over else note_text(record.text)
+        title = note_text(record) if record.text else change_text(before, now, self.name_of)
         details: list[str] = []
         if record.kind == "verdict":
             self.verdict, *details = record.text.split("\n")
             title = ("verdict: {0}", self.verdict)
-        weight = STATE_CHANGE if record.kind == "client" else MILESTONE
+        weight = {"client": STATE_CHANGE, "branch": QUIET}.get(record.kind, MILESTONE)
         offset = self._index_of(record.node) if record.node or len(downs) != 1 else downs[0]
-        if record.kind == "rule":
-            self.context.enter_context(without(record.text.partition(": ")[2]))
-        cuts = self.links.note(record)
-        flight = self._loss(record) if record.kind == "lost" else -1
+        if now.disabled_rules != before.disabled_rules:
+            self.context.close()
+            for rule in now.disabled_rules:
+                self.context.enter_context(without(rule))
         return StepView(
             record.time_ns,
             offset,
@@ -250,26 +262,24 @@ class _ViewBuilder:
             tuple(details),
             flight=flight,
             downs=downs,
-            cuts=cuts,
+            cuts=None if now.cut == before.cut else self._cuts(),
+            stalls=None if (now.paused, now.held) == (before.paused, before.held) else self._stalls(),
         )
 
-    def _loss(self, record: Note) -> int:
-        """Mark as lost the oldest message on the link that the note names: ``lost: n1->n2 VoteRequest``."""
-        way = re.match(r"lost: (\S+)->(\S+) ", record.text)
-        positions = {name: self._index_of(node) for node, name in self.names.items()}
-        flights = self.by_link.get((positions.get(way[1], -1), positions.get(way[2], -1))) if way else None
-        if not flights:
-            return -1
-        flight = next(iter(flights))
-        self.in_flight[flights.pop(flight)].remove(flight)
-        self.flights[flight] = msgspec.structs.replace(self.flights[flight], lost=len(self.steps))
-        return flight
+    def _cuts(self) -> tuple[CutLink, ...]:
+        cut = {(self._index_of(sender), self._index_of(to)) for sender, to in self.conditions.cut}
+        links = [CutLink(sender, to, (to, sender) in cut) for sender, to in sorted(cut)]
+        return tuple(link for link in links if link.sender < link.to or not link.both_ways)
+
+    def _stalls(self) -> tuple[tuple[int, str], ...]:
+        paused = [(self._index_of(node), "process") for node in self.conditions.paused]
+        return *paused, *((self._index_of(node), component) for node, component in self.conditions.held)
 
     def _start(self, position: int, record: Start) -> StepView:
         node = self.nodes[record.node]
         mismatch = self._replay_record(position, record)
         node.state = self.replay.states.get(record.node)
-        node.up, node.held, node.unsynced = True, [], False
+        node.up = True
         hard = record.hard_state
         base = 0 if record.snapshot is None or not self.is_lab else record.snapshot.index
         seat = NON_MEMBER if self.is_lab and record.node not in record.config.voters else VOTER
@@ -298,7 +308,7 @@ class _ViewBuilder:
             record.time_ns, node.index, "start", MILESTONE, "starts", details, (), change, mismatch=mismatch
         )
 
-    def _step(self, position: int, record: Step) -> StepView:
+    def _step(self, position: int, record: Step, flight: int, sent: int) -> StepView:
         node = self.nodes[record.node]
         mismatch = self._replay_record(position, record)
         node.state = self.replay.states.get(record.node)
@@ -311,8 +321,6 @@ class _ViewBuilder:
         change = self._change(node, effects, now)
         different = () if self.is_lab else tuple(differences(record, node.known, now))
         node.known = now
-        flight = self._arrival(event.message) if isinstance(event, Receive) else -1
-        sent = self._departures(node, record)
         weight = self._weight(record, change, sent, lines)
         if not node.up:  # the trace starts while the node is already running
             node.up = change["up"] = True
@@ -364,42 +372,6 @@ class _ViewBuilder:
                 node.clock = clock
                 change["clock"] = clock
 
-    def _arrival(self, message: Message) -> int:
-        waiting = self.in_flight.get(_key(message))
-        if not waiting:
-            return -1
-        # If losses are not recorded, assume that an identical earlier message was lost.
-        flight = waiting.popleft() if self.complete else waiting.pop()
-        self.by_link[self.flights[flight].sender, self.flights[flight].to].pop(flight)
-        self.flights[flight] = msgspec.structs.replace(self.flights[flight], arrived=len(self.steps))
-        return flight
-
-    def _departures(self, node: _Node, record: Step) -> int:
-        """Put the outgoing messages of a step in flight and return their number."""
-        effects = record.effects
-        leaving: list[Message] = []
-        if isinstance(record.event, Persisted):
-            leaving += node.held
-            node.held, node.unsynced = [], False
-        if effects.entries:
-            node.unsynced = True
-        leaving += effects.send
-        if node.unsynced:
-            node.held += effects.send_after_persist
-        else:
-            leaving += effects.send_after_persist
-        for message in leaving:
-            if message.to not in self.nodes:
-                continue
-            key, to = _key(message), self.nodes[message.to].index
-            self.in_flight.setdefault(key, deque()).append(len(self.flights))
-            self.by_link.setdefault((node.index, to), {})[len(self.flights)] = key
-            kind = _KINDS[type(message).__name__]
-            self.flights.append(
-                InFlightMessage(node.index, to, len(self.steps), -1, kind, message_text(message))
-            )
-        return len(leaving)
-
     def _weight(self, record: Step, change: dict[str, Any], sent: int, lines: list[Phrase]) -> int:
         if change.keys() & {"role", "term", "leader", "up", "seat", "joint"} or record.effects.install:
             return MILESTONE
@@ -434,10 +406,3 @@ _KINDS = {
 def _natural(name: str) -> list[tuple[int, str]]:
     """Return a natural sort key, which orders n2 before n10."""
     return [(int(part), "") if part.isdigit() else (0, part) for part in re.split(r"(\d+)", name)]
-
-
-_encode = msgspec.msgpack.Encoder().encode
-
-
-def _key(message: Message) -> bytes:
-    return _encode(message)

@@ -77,6 +77,10 @@ class SimNetwork:
         """Return the number of active cuts of each cut link, by the names of its source and its target."""
         return {names: link.cut for names, link in self._links.items() if link.cut}
 
+    def blocked_links(self) -> list[tuple[str, str]]:
+        """Return the source and the target of each link that is cut or clogged, and so delivers nothing."""
+        return [names for names, link in self._links.items() if link.cut or link.clogged]
+
     def address_of(self, name: str) -> str:
         """Return the IPv4 address of a name or address. Raises ``socket.gaierror`` for an unknown name."""
         address = self.hosts[name].address if name in self.hosts else _ALIASES.get(name.strip("[]"), name)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable
-from itertools import count
+from itertools import count, permutations
 
 from tercet.core.raft import (
     NO_EFFECTS,
@@ -23,7 +23,7 @@ from tercet.core.raft import (
     Tick,
     step,
 )
-from tercet.core.trace import Header, TraceEncoder
+from tercet.core.trace import Conditions, Header, Note, TraceEncoder
 from tercet.sim.model.disk import Disk
 
 MILLISECOND = 1_000_000
@@ -68,7 +68,14 @@ class TracedCluster:
         self.note("crash", f"{self.names[node]} loses power", node)
 
     def note(self, kind: str, text: str, node: int = 0) -> None:
-        self.data += self._encoder.note(self.now, kind, text, node)
+        links = permutations(sorted(self.names), 2)
+        conditions = Conditions(
+            down=tuple(sorted({*self._encoder.conditions.down, *([node] if kind == "crash" else [])})),
+            cut=tuple(
+                (sender, to) for sender, to in links if sender in self.cut or to in self.cut + self.deaf
+            ),
+        )
+        self.data += self._encoder.encode(Note(node, self.now, kind, text, conditions=conditions))
 
     def isolate(self, *nodes: int) -> None:
         self.cut = list(nodes)

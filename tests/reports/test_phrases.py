@@ -55,7 +55,7 @@ def untranslated(found: set[str]) -> set[str]:
 def test_transcript_phrases_are_translated() -> None:
     found = {template for file in TRANSCRIPTS for template in view_templates(transcript_view(file))}
     assert len(found) > 100
-    assert {each for each in untranslated(found) if not each.startswith("{0} stops: ")} == set()
+    assert untranslated(found) == set()
 
 
 def test_rejection_reasons_and_rule_names_are_translated() -> None:

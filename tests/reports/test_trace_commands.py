@@ -38,7 +38,7 @@ def test_cbor_export_round_trips_and_detects_truncation(file: Path, trace: Trace
     written = file.with_suffix(".cbor")
     assert run("verify", written).output == run("verify", file).output
     first = cbor2.loads(written.read_bytes())
-    assert (first["format"], first["version"], first["fields"]["Note"][0]) == ("tercet-trace", 1, "node")
+    assert (first["format"], first["version"], first["fields"]["Note"][0]) == ("tercet-trace", 2, "node")
     written.write_bytes(written.read_bytes()[:-1])
     cut = run("verify", written)
     assert cut.exit_code == 2

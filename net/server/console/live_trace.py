@@ -14,7 +14,7 @@ import trio
 
 from tercet.core.raft.types import Message, Receive
 from tercet.core.rpc_errors import RpcError
-from tercet.core.trace import Header, Note, Record, Step, Trace
+from tercet.core.trace import Header, Note, Record, Step, Trace, mark_down
 from tercet.net.parts import MemberParts
 from tercet.net.telemetry.flight_recorder import STEPS_MAX, is_heartbeat
 from tercet.net.world import World
@@ -130,8 +130,8 @@ class Recordings:
             if known.unreachable_since is not None:
                 # A member without a recording is shown as unreachable throughout the trace.
                 time_ns = known.unreachable_since if known.steps or not steps else first_ns
-                records.append(Note(member, time_ns, "crash", f"{names[member]} is unreachable"))
-        return tuple(sorted(records, key=lambda record: record.time_ns))
+                records.append(Note(member, time_ns, "crash", "{0} is unreachable", (names[member],)))
+        return mark_down(sorted(records, key=lambda record: record.time_ns))
 
     def _unreachable(self) -> set[int]:
         return {member for member, known in self._known.items() if known.unreachable_since is not None}

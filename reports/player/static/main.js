@@ -173,10 +173,14 @@ async function follow(turns, cursor) {
   player.turns = turns;
   player.saved = reply.trace;
   showBoards([recorded, reply.view]);
-  player.boards[0].name(translate("original run"));
-  player.boards[1].name(translate(["what if: {0}", turns.map((turn) => turn.do.filter((command) => command !== STEPS).map(commandLabel).join(", ")).filter(Boolean).join("; ")]));
+  nameBoards(turns);
   updateStops(0);
   go(Math.max(1, cursor));
+}
+
+function nameBoards(turns) {
+  player.boards[0].name(translate("original run"));
+  player.boards[1].name(translate(["what if: {0}", turns.map((turn) => turn.do.filter((command) => command !== STEPS).map(commandLabel).join(", ")).filter(Boolean).join("; ")]));
 }
 
 function back() {
@@ -250,6 +254,7 @@ function redraw() { if (player.play) go(player.cursor); else drawCourse(open); }
 function setLanguage(language) {
   i18n.language = language;
   label();
+  if (player.turns.length) nameBoards(player.turns);
   redraw();
 }
 

@@ -1,6 +1,14 @@
 /* The members, arranged in a ring and scaled to the available space. Each member is a shape with labels. Sizes shrink
    until nothing overlaps. */
 const CROWN = "M-11 0L-13 -11L-6 -5L0 -14L6 -5L13 -11L11 0Z";
+const CUT_MARK = "M-6 7L0 -7M1 7L7 -7";
+/* A one-way cut has an arrow that ends at a bar for the cut direction, and a plain arrow for the other one. */
+const BLOCKED_ARROW = "M-16 8H9M3 3L9 8L3 13M15 1V15", OPEN_ARROW = "M15 -8H-16M-10 -13L-16 -8L-10 -3";
+/* The badge, the menu text and the command that ends each kind of stall. */
+const STALLS = {
+  process: ["paused", "it resumes", "resume {0}"], disk: ["slow disk", "its disk writes complete", "disk release {0}"],
+  apply: ["slow apply", "it applies its entries", "apply release {0}"], install: ["slow install", "it installs its snapshot", "install release {0}"],
+};
 const boxesMeet = (a, b, gap = 0) => a.x < b.x + b.w + gap && b.x < a.x + a.w + gap && a.y < b.y + b.h + gap && b.y < a.y + a.h + gap;
 
 /* Return the width of a text. Width is proportional to font size, so each text is measured once. */
@@ -34,11 +42,14 @@ class Ring {
     this.pairs = [];
     for (let one = 0; one < timeline.nodes.length; one++)
       for (let two = one + 1; two < timeline.nodes.length; two++) {
-        const group = element(this.links, "g", { class: "link" });
+        const group = element(this.links, "g", { class: "link", "data-link": `${timeline.nodes[one][0]} ${timeline.nodes[two][0]}` });
         const parts = ["grip", "line"].map((name) => element(group, "line", { class: name }));
-        const cross = element(group, "path", { class: "cross", d: "M-6 7L0 -7M1 7L7 -7" });
+        const cross = element(group, "path", { class: "cross", d: CUT_MARK });
+        const arrows = element(group, "g", { class: "arrows" }), title = element(group, "title");
+        element(arrows, "path", { class: "blocked", d: BLOCKED_ARROW });
+        element(arrows, "path", { class: "open", d: OPEN_ARROW });
         group.addEventListener("click", (event) => act({ link: [one, two] }, event));
-        this.pairs.push({ one, two, group, parts, cross });
+        this.pairs.push({ one, two, group, parts, cross, arrows, title });
       }
     this.trails = element(svg, "g");
     this.nodes = timeline.nodes.map((node, place) => this.member(node, (event) => act({ node: place }, event)));
@@ -159,8 +170,16 @@ class Ring {
   draw(state, current, index) {
     this.layout(state);
     state.forEach((node, place) => this.drawMember(this.nodes[place], node, current.node === place));
-    const cut = new Set(this.timeline.cutAt(index).map(String));
-    for (const { one, two, group } of this.pairs) group.setAttribute("class", `link${cut.has(`${one},${two}`) ? " cut" : ""}`);
+    for (const pair of this.pairs) this.drawLink(pair, index);
+  }
+
+  drawLink({ one, two, group, arrows, title }, index) {
+    const cut = [[one, two], [two, one]].filter((ends) => this.timeline.isCut(index, ...ends));
+    group.setAttribute("class", ["link", "link one-way", "link cut"][cut.length]);
+    title.textContent = cut.length ? translate(["links cut: {0}", cut[0].map((end) => this.timeline.nodes[end][0]).join(cut[1] ? " ↔ " : " → ")]) : "";
+    if (cut.length !== 1 || !this.places?.[one] || !this.places[two]) return;
+    const [[x1, y1], [x2, y2]] = cut[0].map((end) => this.places[end]), degrees = (Math.atan2(y2 - y1, x2 - x1) * 180) / Math.PI;
+    arrows.setAttribute("transform", `translate(${(x1 + x2) / 2} ${(y1 + y2) / 2}) rotate(${degrees}) scale(${Math.min(1, this.radius / 30)})`);
   }
 
   drawMember(made, node, active) {
@@ -178,9 +197,9 @@ class Ring {
     made.clock.setAttribute("stroke-dasharray", `${timeout ? Math.min(1, elapsed / timeout) * around : 0} ${around}`);
   }
 
-  /* Show the membership status of a member that is not a plain voter. */
+  /* Show a stall, or the membership status of a member that is not a plain voter. */
   badge({ badge, above }, node) {
-    const word = !node.up ? "" : [node.joint ? "joint" : "", node.joint ? "learner, joint" : "learner", "non-member"][node.seat];
+    const word = !node.up ? "" : node.stalls.length ? STALLS[node.stalls[0]][0] : [node.joint ? "joint" : "", node.joint ? "learner, joint" : "learner", "non-member"][node.seat];
     const [rect, text] = badge.children, size = this.size * 0.82;
     badge.style.display = word ? "" : "none";
     badge.setAttribute("class", `badge ${node.joint ? "joint" : MEMBERSHIP[node.seat]}`);

@@ -11,7 +11,7 @@ class Timeline {
     for (const step of this.steps) step.title ??= "tick";
     this.keyframes = [];
     this.written = this.nodes.map(() => []); // member -> entry (from 0) -> [[step, term, label], ...]
-    this.cuts = []; // [step, pairs]
+    this.cuts = []; // [step, [[sender, receiver, both ways], ...]]
     const state = this.blank();
     this.steps.forEach((step, at) => {
       if (at % KEYFRAME === 0) this.keyframes.push(state.map((node) => ({ ...node })));
@@ -24,11 +24,12 @@ class Timeline {
   }
 
   blank() {
-    return this.nodes.map(() => ({ up: false, started: false, crashed: false, role: 0, term: 0, vote: -1, leader: -1, commit: 0, applied: 0, base: 0, seat: 0, joint: 0, clock: [0, 0], last: 0 }));
+    return this.nodes.map(() => ({ up: false, started: false, crashed: false, role: 0, term: 0, vote: -1, leader: -1, commit: 0, applied: 0, base: 0, seat: 0, joint: 0, clock: [0, 0], last: 0, stalls: [] }));
   }
 
   change(state, step) {
     for (const place of step.downs || []) Object.assign(state[place], { up: false, crashed: true });
+    if (step.stalls) state.forEach((node, place) => { node.stalls = step.stalls.filter(([stalled]) => stalled === place).map(([, part]) => part); });
     if (step.node < 0 || !step.change) return;
     const node = state[step.node], { cut, add, ...facts } = step.change;
     Object.assign(node, facts);
@@ -64,6 +65,11 @@ class Timeline {
     return found;
   }
 
+  /* Return whether messages from one member to another are dropped after a step. */
+  isCut(index, from, to) {
+    return this.cutAt(index).some(([sender, receiver, both]) => (sender === from && receiver === to) || (both && sender === to && receiver === from));
+  }
+
   /* Return the first step of a run of consecutive message losses, which are shown together. */
   lostSince(index) {
     while (index > 0 && this.steps[index].kind === "lost" && this.steps[index - 1].kind === "lost") index--;
@@ -85,8 +91,8 @@ class Timeline {
         const part = end <= index ? 1 : whole ? Math.min(1, (moment - start) / whole) : 0;
         found.push([flight, lost ? part / 2 : part, lost && end <= index, at, held && !lost]);
       } else {
-        const part = (moment - start) / this.usual, open = this.complete || times.at(-1) - start <= 2.5 * this.usual; // may still be delivered
-        if (open || part < 2.5) found.push([flight, Math.min(part, 0.5), !open && part >= 0.5, at, held && this.complete]);
+        const part = (moment - start) / this.usual, open = flight.pending || times.at(-1) - start <= 2.5 * this.usual; // may still be delivered
+        if (open || part < 2.5) found.push([flight, Math.min(part, 0.5), !open && part >= 0.5, at, held && flight.pending]);
       }
     }
     return found.reverse();

@@ -2,21 +2,23 @@
    each of which runs the commands `do` after record `at`. `docs/teaching.md` lists the commands. */
 const STEPS = "go 20";
 
+const HOST = [["it crashes", "crash {0}"], ["it is isolated", "cut {0}"]];
 const NODE = [
-  ["its election timeout expires", "campaign {0}"], ["it crashes", "crash {0}"], ["it is isolated", "cut {0}"],
+  ["its election timeout expires", "campaign {0}"], ...HOST,
   ["a client writes through it", "propose {0} new"], ["a client reads from it", "read {0} {1}"],
 ];
 const DOWN_NODE = [["it restarts", "restart {0}"], ["it restarts with an empty disk", "wipe {0}"]];
 const MESSAGE = [["it is lost", "drop {0}"], ["it arrives now", "deliver {0}"], ["it arrives last", "late {0}"], ["it arrives twice", "duplicate {0}"]];
 
 /* The menu text of each command, for the heading of a branch. */
-const COMMAND_LABELS = { campaign: "its election timeout expires", crash: "it crashes", cut: "it is isolated", propose: "a client writes through it", read: "a client reads from it", restart: "it restarts", wipe: "it restarts with an empty disk", drop: "it is lost", deliver: "it arrives now", late: "it arrives last", duplicate: "it arrives twice" };
+const COMMAND_LABELS = Object.fromEntries([...NODE, ...DOWN_NODE, ...MESSAGE, ...Object.values(STALLS).map((row) => row.slice(1))].map(([text, command]) => [command.split(" ")[0], text]));
 function commandLabel(command) {
-  const [word, ...rest] = command.split(" ");
-  if (word === "heal") return translate("all links are restored");
+  const [word, ...rest] = command.split(" "), links = rest.join(" ").replace("|", "↔").replace("->", " → ");
+  if (word === "heal") return translate(links ? ["links restored: {0}", links] : "all links are restored");
   if (word === "without") return translate(["rule disabled: {0}", rest.join(" ")]);
-  if (command.includes("|")) return translate(["{0}: {1}", rest.join(" ").replace("|", "—"), "this link is cut"]);
-  return COMMAND_LABELS[word] ? translate(["{0}: {1}", rest[0].replace(/#.*/, "").replace("->", " → "), COMMAND_LABELS[word]]) : command;
+  if (word === "cut" && /[↔→]/.test(links)) return translate(["links cut: {0}", links]);
+  const subject = rest[0] === "release" ? rest[1] : rest[0];
+  return COMMAND_LABELS[word] && subject && subject !== "hold" ? translate(["{0}: {1}", subject.replace(/#.*/, "").replace("->", " → "), COMMAND_LABELS[word]]) : command;
 }
 
 const fill = (template, ...values) => template.replace(/\{(\d)\}/g, (_, place) => values[place]);
@@ -29,13 +31,19 @@ function choices(timeline, index, { node, link, flight }) {
     const older = timeline.inFlight(index, timeline.times[index], false).filter(([other]) => other.sender === flight.sender && other.to === flight.to).findIndex(([other]) => other === flight);
     return [`${translate(shortMessage(flight))}`, MESSAGE.map(([text, command]) => [text, fill(command, older > 0 ? `${way}#${older + 1}` : way)])];
   }
+  const healAll = timeline.cutAt(index).length ? [["all links are restored", "heal"]] : [];
   if (link) {
-    const cut = timeline.cutAt(index).some(([one, two]) => one === link[0] && two === link[1]);
-    const pair = link.map(name);
-    return [pair.join(" — "), [cut ? ["all links are restored", "heal"] : ["this link is cut", `cut ${pair.join(" | ")}`]]];
+    const pair = link.map(name), ways = [link, [link[1], link[0]]], cut = ways.map((ends) => timeline.isCut(index, ...ends)), rows = [];
+    if (cut.includes(true)) rows.push(["this link is restored", `heal ${pair.join(" | ")}`]);
+    if (cut.includes(false)) rows.push(["this link is cut", `cut ${pair.join(" | ")}`]);
+    if (cut[0] === cut[1]) for (const [from, to] of ways.map((ends) => ends.map(name))) {
+      rows.push(cut[0] ? [translate(["only {0} → {1} is restored", from, to]), `heal ${from}->${to}`] : [translate(["only {0} → {1} is cut", from, to]), `cut ${from}->${to}`]);
+    }
+    return [pair.join(" — "), [...rows, ...healAll]];
   }
-  const up = timeline.stateAt(index)[node].up;
-  return [name(node), (up ? NODE : DOWN_NODE).map(([text, command]) => [text, fill(command, name(node), 1000 + index)])];
+  const { up, stalls } = timeline.stateAt(index)[node];
+  const rows = [...stalls.map((part) => STALLS[part].slice(1)), ...(!up ? DOWN_NODE : stalls.includes("process") ? HOST : NODE), ...healAll];
+  return [name(node), rows.map(([text, command]) => [text, fill(command, name(node), 1000 + index)])];
 }
 
 const shortMessage = (flight) => ["{0}", shortText(flight)];

@@ -13,7 +13,7 @@ import msgspec
 
 from tercet.core.raft import Effects, Event, HardState, Message, RaftState, restart
 from tercet.core.raft.log import empty_log
-from tercet.core.trace import Header, TraceEncoder
+from tercet.core.trace import Conditions, Header, Note, TraceEncoder
 from tercet.sim.checkers.invariants import RuleViolation
 
 from .concretize import concretize, node_config
@@ -85,6 +85,8 @@ class _Cluster:
 
     def record(self, steps: Sequence[tuple[Event | None, Effects, RaftState]]) -> None:
         for event, effects, state in steps:
+            if event is None and self.now_ns:  # in this model, a crashed node restarts immediately
+                self.chunks.append(self.encoder.update(self.now_ns, Conditions(down=(state.config.node_id,))))
             self.chunks.append(self.encoder.record(self.now_ns, event, effects, state))
 
     def move(self, move: Move) -> None:
@@ -93,7 +95,7 @@ class _Cluster:
         kind = "crash" if move.how in (IoMode.LOST, IoMode.TORN) else "client"
         if kind == "crash" or move.kind != Kind.DELIVER:
             kind = "other" if move.kind == Kind.CAMPAIGN and kind == "client" else kind
-            self.chunks.append(self.encoder.note(self.now_ns, kind, describe_move(move), move.node))
+            self.chunks.append(self.encoder.encode(Note(move.node, self.now_ns, kind, describe_move(move))))
         if move.kind == Kind.READ:
             self.history = with_read(self.history, move.number)
         steps: Steps = []
@@ -142,7 +144,7 @@ def replay_moves(scope: Scope, moves: Sequence[Move], comment: str = "") -> Repl
             cluster.move(move)
         except RuleViolation as violation:
             rule, text = violation.rule, violation.text
-            cluster.chunks.append(cluster.encoder.note(cluster.now_ns, "other", f"{rule}: {text}"))
+            cluster.chunks.append(cluster.encoder.encode(Note(0, cluster.now_ns, "other", f"{rule}: {text}")))
         digests.append(cluster.chunks[-1])
         if rule:
             break

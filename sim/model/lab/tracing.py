@@ -74,7 +74,7 @@ class LabRecorder(ScheduleRecorder):
 
     def client(self, now_us: int, text: str, server: int) -> None:
         """Record a client's call or result."""
-        self._note(now_us, "client", text, server)
+        self._note(now_us, "client", _printable(text), server)
 
     def response(self, request: Request, result: str | None) -> None:
         """Record a response after the current step. ``result`` is None if the response is lost."""
@@ -89,9 +89,10 @@ class LabRecorder(ScheduleRecorder):
         if act == LabAction.SPLIT:
             groups = unpack_groups(action.amount, self._ids)
             sides = " | ".join(" ".join(f"n{each}" for each in group) for group in groups)
-            self._note(
-                now_us, *(("fault", f"partition: {sides}") if groups[1:] else ("heal", "all links work"))
-            )
+            if groups[1:]:
+                self._note(now_us, "fault", "partition: {0}", arguments=(sides,))
+            else:
+                self._note(now_us, "heal", "all links work")
         elif act == LabAction.REPLAY:
             text = f"the network delivers an old message from {node // 16} to {node % 16}"
             self._note(now_us, "fault", text)
@@ -102,17 +103,13 @@ class LabRecorder(ScheduleRecorder):
             when = " after save(), before its messages leave" if act == ActionKind.CRASH_WRITE else ""
             self._note(now_us, "crash", f"node {node} crashes for {action.amount / 1000:g} ms{when}", node)
         else:
+            super().note(now_us, action)
             if act == ActionKind.FINALE:
                 self._note(now_us, "heal", "all links work")
-            super().note(now_us, action)
 
     def stopped(self, now_us: int, node: int, reason: str) -> None:
         """Record that the liveness phase stops a server."""
-        self._note(now_us, "crash", f"n{node} stops: {reason}", node)
-
-    def _note(self, now_us: int, kind: str, text: str, node: int = 0) -> None:
-        self._heal(now_us)
-        self.chunks.append(self._encoder.note(now_us * 1000, kind, _printable(text), node))
+        self._note(now_us, "crash", "{0} stops: {1}", node, (f"n{node}", reason))
 
     def _message(self, envelope: Envelope) -> raft.Message:
         message = envelope.message

@@ -67,6 +67,12 @@ _TICKED = Tick()
 class Recorder(Protocol):
     """A read-only observer of a run."""
 
+    def attach(self, world: World) -> None:
+        """Receive the world before its run starts."""
+
+    def update(self, now_us: int) -> None:
+        """Record the changes to links and nodes since the last record."""
+
     def step(self, now_us: int, event: Event | None, effects: Effects, state: RaftState) -> None:
         """Record a step that produced ``state``. ``event`` is None when a node starts."""
 
@@ -129,6 +135,8 @@ class World:
         self._reads = 0
         self.faults = True
         self.bridged = False  # links are cut during the liveness phase
+        if recorder is not None:
+            recorder.attach(self)
 
     # --- the run ---------------------------------------------------------------------------------------
 
@@ -494,6 +502,8 @@ class World:
         node.disk.crash(extra % 3)
         if extra < 3:  # the state machine was in memory; otherwise it is as durable as the log
             node.applied = 0 if node.disk.snapshot is None else node.disk.snapshot.index
+        if self.recorder is not None:  # the node may restart before any other node takes a step
+            self.recorder.update(self.now)
 
     def start(self, node: Node) -> None:
         """Start an incarnation of ``node`` from its disk."""

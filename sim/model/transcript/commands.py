@@ -21,7 +21,9 @@ complete immediately except after ``disk hold``, and messages are delivered only
                                              until one sends
     drop FROM->TO | duplicate FROM->TO | late FROM->TO       late moves it to the end of the queue
     lose                                     drop all in-flight messages
-    cut NODE ... | cut NODE ... | NODE ... | heal    with |, cut only between the two sides
+    cut LINKS | heal [LINKS]                 other links keep their state; heal alone restores all. LINKS is
+                                             "1 2" (all their links), "1 | 2 3" (between the sides) or "1->2"
+    resume NODE                              a node that was paused in a forked trace
     disk hold NODE | disk release NODE
     apply hold NODE | apply release NODE     the state machine
     apply refuse INDEX                       every state machine rejects the change in that entry
@@ -36,6 +38,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from itertools import permutations
 from typing import TypeAlias
 
 import msgspec
@@ -56,6 +59,7 @@ from tercet.core.raft import (
     ReadIndex,
     Role,
     SnapshotReady,
+    SnapshotRequest,
     SnapshotSent,
     Tick,
     TransferLeader,
@@ -91,16 +95,19 @@ class Transcript:
     Args:
         env: The environment. Defaults to a new one.
         without: Implements the ``without`` command. By default, no rule can be disabled.
+        bounded_drift: Let ``campaign`` also advance the clock of a leader with a lease, as leases assume
+            (thesis 6.4.1). Otherwise an isolated leader keeps its lease, and can serve stale reads.
     """
 
     def __init__(
         self,
         env: InteractionEnv | None = None,
         without: Without = no_such_rule,
+        *,
+        bounded_drift: bool = False,
     ) -> None:
+        self._bounded_drift = bounded_drift
         self.env = env or InteractionEnv()
-        self.settings: dict[str, bool | int] = {}
-        self.disabled_rules: dict[str, None] = {}
         self._without = without
         self._commands: dict[str, Callable[[list[str]], None]] = {
             name.removeprefix("_do_"): getattr(self, name) for name in dir(self) if name.startswith("_do_")
@@ -128,7 +135,7 @@ class Transcript:
     def context(self) -> Iterator[None]:
         """Disable, for the duration of the body, the rules that this transcript has removed."""
         with ExitStack() as stack:
-            for rule in self.disabled_rules:
+            for rule in self.env.disabled_rules:
                 stack.enter_context(self._without(rule))
             yield
 
@@ -168,25 +175,23 @@ class Transcript:
                 raise BadCommand(unknown_name_message("setting", name, Config.__struct_fields__))
             if value not in ("yes", "no") and not value.isdecimal():
                 raise BadCommand(f"{name}={value}: need yes, no or a number")
-        self.settings = {
+        settings = {
             name: value == "yes" if value in ("yes", "no") else int(value) for name, value in given.items()
         }
-        self.env.clear()
-        self.disabled_rules.clear()
+        self.env.reset()
         for node_id in voters + learners:
-            self._add(node_id, voters, learners, bootstrap)
+            fields = {"node_id": node_id, "voters": voters, "learners": learners, **settings}
+            self.env.peers[node_id] = Peer(msgspec.convert(fields, Config), bootstrap)
+            self.env.begin(node_id)
 
-    def _add(
-        self,
-        node_id: int,
-        voters: tuple[int, ...] = (),
-        learners: tuple[int, ...] = (),
-        bootstrap: tuple[Entry, ...] = (),
-    ) -> None:
-        config = msgspec.convert(
-            {"node_id": node_id, "voters": voters, "learners": learners, **self.settings}, Config
+    def _add(self, node_id: int) -> None:
+        """Start a node with an empty disk and the settings of the cluster."""
+        if not self.env.peers:
+            raise BadCommand("there is no cluster; start one with the command cluster")
+        config = next(iter(self.env.peers.values())).config
+        self.env.peers[node_id] = Peer(
+            msgspec.structs.replace(config, node_id=node_id, voters=(), learners=())
         )
-        self.env.peers[node_id] = Peer(config, bootstrap)
         self.env.begin(node_id)
 
     def _do_join(self, args: list[str]) -> None:
@@ -204,22 +209,31 @@ class Transcript:
         self.env.begin(node_id)
 
     def _do_crash(self, args: list[str]) -> None:
+        self.env.crash(self.env.node(args[0]), "{0} crashes")
+
+    def _do_resume(self, args: list[str]) -> None:
         node_id = self.env.node(args[0])
         peer = self.env.peers[node_id]
-        self.env.note("crash", f"{self.env.name(node_id)} crashes", node_id)
-        peer.state = None
-        peer.held = peer.held_applied = peer.held_install = None
+        if not peer.paused:
+            raise BadCommand(f"{self.env.name(node_id)} is not paused")
+        peer.paused = False
+        self.env.note("heal", "", node_id=node_id)
+        self.env.complete_pending(node_id)
+        for _ in range(peer.config.election_ticks):  # the clock ran during the pause, so a lease has expired
+            self._tick_lease_holders([node_id])
 
     def _do_restart(self, args: list[str]) -> None:
         node_id = self.env.node(args[0])
         peer = self.env.peers[node_id]
+        if peer.paused or peer.held_components():  # neither outlasts the process
+            self._do_crash(args)
         peer.state = peer.disk.restart(peer.config)
         self.env.begin(node_id)
 
     def _do_wipe(self, args: list[str]) -> None:
         for word in args:
             node_id = self.env.node(word)
-            self.env.note("crash", f"{self.env.name(node_id)} loses its disk", node_id)
+            self.env.crash(node_id, "{0} loses its disk")
             self._add(node_id)
 
     # --- client requests, ticks and administration --------------------------------------------------------
@@ -230,8 +244,23 @@ class Transcript:
             self.env.step(node_id, Tick())
 
     def _do_campaign(self, args: list[str]) -> None:
-        state = self.env.running(self.env.node(args[0]))
-        self._do_tick([args[0], str(state.election_timeout - state.election_elapsed)])
+        node_id = self.env.node(args[0])
+        state = self.env.running(node_id)
+        for _ in range(state.election_timeout - state.election_elapsed):
+            if self._bounded_drift:
+                self._tick_lease_holders([other for other in self.env.peers if other != node_id])
+            self.env.step(node_id, Tick())
+
+    def _tick_lease_holders(self, nodes: list[int]) -> None:
+        """Tick each of ``nodes`` that is a leader and serves reads from a lease."""
+        for node_id in nodes:
+            peer = self.env.peers[node_id]
+            if (
+                peer.is_active
+                and peer.config.read_only_lease
+                and self.env.running(node_id).role == Role.LEADER
+            ):
+                self.env.step(node_id, Tick())
 
     def _do_propose(self, args: list[str]) -> None:
         self.env.step(self.env.node(args[0]), Propose(tuple(word.encode() for word in args[1:])))
@@ -263,32 +292,44 @@ class Transcript:
     # --- messages -------------------------------------------------------------------------------------
 
     def _do_deliver(self, args: list[str]) -> None:
-        if not args and not self.env.in_flight:
+        if args:
+            self.env.deliver(self._take(args[0]))
+        elif not self.env.deliver_next():
             raise BadCommand("no message is in flight")
-        self.env.deliver(self._take(args[0]) if args else self.env.in_flight.pop(0))
 
     def _do_settle(self, args: list[str]) -> None:
         for _ in range(1000):
-            if not self.env.in_flight:
+            if not self.env.deliver_next():
                 return
-            self.env.deliver(self.env.in_flight.pop(0))
         raise BadCommand("messages are still in flight after 1000 deliveries")
 
     def _do_go(self, args: list[str]) -> None:
         for _ in range(_times(args[0]) if args else 1):
-            if self.env.in_flight:
-                self.env.deliver(self.env.in_flight.pop(0))
-            else:
+            if not self.env.deliver_next():
                 self._wait()
 
     def _wait(self) -> None:
         """Tick all running nodes until one sends a message, for at most 50 ticks."""
+        waiting = len(self.env.in_flight)  # for paused nodes
         for _ in range(50):
             for node_id, peer in self.env.peers.items():
-                if peer.state is not None:
+                if peer.is_active:
+                    self._report_lost_snapshots(node_id)
                     self.env.step(node_id, Tick())
-            if self.env.in_flight:
+            if len(self.env.in_flight) > waiting:
                 return
+
+    def _report_lost_snapshots(self, node_id: int) -> None:
+        """Report failed transfers, as a driver does. Until then, a leader sends the follower no entries."""
+        leadership = self.env.running(node_id).leadership
+        for follower in () if leadership is None else leadership.progress:
+            if follower.state != ProgressState.SNAPSHOT:
+                continue
+            links = [
+                (each.sender, each.to) for each in self.env.in_flight if isinstance(each, SnapshotRequest)
+            ]
+            if (node_id, follower.node_id) not in links:
+                self.env.step(node_id, SnapshotSent(follower.node_id, False))
 
     def _do_drop(self, args: list[str]) -> None:
         message = self._take(args[0])
@@ -303,40 +344,72 @@ class Transcript:
     def _do_duplicate(self, args: list[str]) -> None:
         message = self._take(args[0])
         self.env.in_flight[:0] = [message, message]
+        self._note_reordering("a message from {0} to {1} is duplicated", message)
 
     def _do_late(self, args: list[str]) -> None:
-        self.env.in_flight.append(self._take(args[0]))
+        message = self._take(args[0])
+        self.env.in_flight.append(message)
+        self._note_reordering("a message from {0} to {1} is delayed", message)
+
+    def _note_reordering(self, text: str, message: Message) -> None:
+        self.env.note(
+            "fault", text, self.env.name(message.sender), self.env.name(message.to), with_in_flight=True
+        )
+
+    def _sides(self, args: list[str]) -> list[list[int]]:
+        return [list(map(self.env.node, side.split())) for side in " ".join(args).split("|")]
+
+    def _links(self, args: list[str]) -> set[tuple[int, int]]:
+        """Return the links that the arguments of ``cut`` or ``heal`` select, as (sender, receiver)."""
+        if any("->" in word for word in args):
+            links = set(map(self._link, args))
+        else:
+            sides = self._sides(args)
+            if len(sides) == 1:
+                sides.append(list(self.env.peers))
+            links = {(sender, to) for one, other in permutations(sides, 2) for sender in one for to in other}
+        if not links:
+            raise BadCommand("no link is selected; write 1, 1 | 2 3 or 1->2")
+        return {(sender, to) for sender, to in links if sender != to}
 
     def _do_cut(self, args: list[str]) -> None:
-        sides = " ".join(args).split("|")
-        named = [tuple(self.env.node(word) for word in side.split()) for side in sides]
-        self.env.cut, self.env.sides = ((), tuple(named)) if len(named) > 1 else (named[0], ())
-        text = " | ".join(", ".join(map(self.env.name, side)) for side in named)
-        self.env.note("fault", f"{'partition' if len(named) > 1 else 'cut off'}: {text}")
+        self.env.cut |= self._links(args)
+        if "->" in args[0]:
+            self.env.note("fault", "")
+            return
+        sides = [", ".join(map(self.env.name, side)) for side in self._sides(args)]
+        self.env.note("fault", "partition: {0}" if sides[1:] else "cut off: {0}", " | ".join(sides))
 
     def _do_heal(self, args: list[str]) -> None:
-        self.env.cut = self.env.sides = ()
-        self.env.note("heal", "all links work")
+        self.env.cut = self.env.cut - self._links(args) if args else set()
+        self.env.note("heal", "" if self.env.cut else "all links work")
 
     # --- disks, state machines, rules ---------------------------------------------------------------------
+
+    def _note_hold(self, args: list[str]) -> None:
+        self.env.note("fault" if args[0] == "hold" else "heal", "", node_id=self.env.node(args[1]))
 
     def _do_disk(self, args: list[str]) -> None:
         node_id = self.env.node(args[1])
         peer = self.env.peers[node_id]
         if args[0] == "hold":
-            peer.held = []
+            peer.held = peer.held or []
+            self._note_hold(args)
             return
         held, peer.held = peer.held or [], None
+        self._note_hold(args)
         for effects, term in held:
             self.env.write(node_id, effects, term)
 
     def _do_apply(self, args: list[str]) -> None:
         if args[0] == "refuse":
             self.env.rejected_changes += (int(args[1]),)
+            self.env.note("fault", "state machines reject the change in entry {0}", args[1])
             return
         node_id = self.env.node(args[1])
         peer = self.env.peers[node_id]
         held, peer.held_applied = peer.held_applied, 0 if args[0] == "hold" else None
+        self._note_hold(args)
         if held:
             self.env.step(node_id, Applied(held, self.env.rejected_changes))
 
@@ -344,14 +417,16 @@ class Transcript:
         node_id = self.env.node(args[1])
         peer = self.env.peers[node_id]
         held, peer.held_install = peer.held_install, 0 if args[0] == "hold" else None
+        self._note_hold(args)
         if held:
             self.env.installed(node_id)
 
     def _do_without(self, args: list[str]) -> None:
         rule = " ".join(args)
         with self._without(rule):
-            self.disabled_rules[rule] = None
-        self.env.note("rule", f"rule disabled: {rule}")
+            if rule not in self.env.disabled_rules:
+                self.env.disabled_rules += (rule,)
+        self.env.note("rule", "rule disabled: {0}", rule)
 
     # --- inspection -------------------------------------------------------------------------------------
 

@@ -27,7 +27,7 @@ from tercet.core.raft import (
     state_digest,
     step,
 )
-from tercet.core.trace import Note, Record, Step, start_of
+from tercet.core.trace import Component, Conditions, Note, Record, Step, start_of
 from tercet.sim.checkers.invariants import Invariants, RuleViolation
 
 from ..disk import Disk
@@ -51,16 +51,37 @@ class Peer:
         self.held: list[tuple[Effects, int]] | None = None  # held writes, each with its term
         self.held_applied: int | None = None  # None: the state machine is not held
         self.held_install: int | None = None
+        self.paused = False
+        self.unacknowledged: list[tuple[Effects, int]] = []  # durable writes that a fork has yet to report
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the node is neither down nor paused."""
+        return self.state is not None and not self.paused
+
+    def held_components(self) -> list[Component]:
+        """Return the components that are held, sorted."""
+        held: dict[Component, object] = {
+            "apply": self.held_applied,
+            "disk": self.held,
+            "install": self.held_install,
+        }
+        return [component for component, work in held.items() if work is not None]
+
+    def crash(self) -> None:
+        """Discard everything but the disk."""
+        self.state = self.held = self.held_applied = self.held_install = None
+        self.paused, self.unacknowledged = False, []
 
     @classmethod
-    def of(cls, state: RaftState, sequence: int) -> Peer:
+    def of(cls, state: RaftState) -> Peer:
         """Return a running node whose disk is up to date with ``state``."""
         peer = cls(state.config)
         log = state.log
         hard_state = HardState(state.current_term, state.voted_for, state.commit_index)
         disk = peer.disk = Disk(hard_state, log.entries(log.base_index + 1, log.last_index))
         disk.base_index, disk.base_term, disk.snapshot = log.base_index, log.base_term, state.snapshot
-        peer.state, peer.sequence = state, sequence
+        peer.state = state
         return peer
 
 
@@ -83,11 +104,33 @@ class InteractionEnv:
         """Remove all nodes, messages and faults. The records are preserved."""
         self.peers: dict[int, Peer] = {}
         self.in_flight: list[Message] = []
-        self.cut: tuple[int, ...] = ()  # isolated nodes
-        self.sides: tuple[tuple[int, ...], ...] = ()  # the sides of a partition
+        self.cut: set[tuple[int, int]] = set()  # (sender, receiver)
+        self.disabled_rules: tuple[str, ...] = ()
         self.rejected_changes: tuple[int, ...] = ()
         self.violation = ""  # description of the first violation
         self._invariants = Invariants() if self._watch else None
+
+    def conditions(self) -> Conditions:
+        """Return the faults that are in effect."""
+        peers = sorted(self.peers.items())
+        return Conditions(
+            down=tuple(node for node, peer in peers if peer.state is None),
+            paused=tuple(node for node, peer in peers if peer.paused),
+            cut=tuple(sorted(self.cut)),
+            held=tuple((node, component) for node, peer in peers for component in peer.held_components()),
+            disabled_rules=self.disabled_rules,
+            rejected_changes=self.rejected_changes,
+        )
+
+    def reset(self) -> None:
+        """Record that all nodes stop and that all messages and faults disappear, and then ``clear``."""
+        if self.peers:
+            conditions = Conditions(down=tuple(sorted(self.peers)))
+            now_ns = self.next_timestamp()
+            self.records.append(
+                Note(0, now_ns, "reset", "a new cluster starts", (), conditions, in_flight=())
+            )
+        self.clear()
 
     # --- members --------------------------------------------------------------------------------------
 
@@ -120,16 +163,22 @@ class InteractionEnv:
         state = self.running(node_id)
         peer.sequence = 0
         self.records.append(start_of(state, self.next_timestamp()))
-        self._check(lambda seen: seen.restarted(node_id, state))
+        self.check_start(node_id)
 
-    def resume(self, node_id: int, state: RaftState, sequence: int) -> None:
-        """Resume a node from ``state``, which is ``sequence`` steps into its incarnation."""
-        self.peers[node_id] = Peer.of(state, sequence)
-        self._check(lambda seen: seen.restarted(node_id, state))
+    def crash(self, node_id: int, text: str, *arguments: str) -> None:
+        """Crash a node and record it. The node's name is the first argument of the template ``text``."""
+        self.peers[node_id].crash()
+        self.note("crash", text, self.name(node_id), *arguments, node_id=node_id)
 
-    def note(self, kind: str, text: str, node_id: int = 0) -> None:
-        """Record an event that is not a node's step."""
-        self.records.append(Note(node_id, self.next_timestamp(), kind, text))
+    def note(
+        self, kind: str, text: str, *arguments: str, node_id: int = 0, lost: Message | None = None,
+        with_in_flight: bool = False,
+    ) -> None:  # fmt: skip
+        """Record a ``Note`` with the current conditions. Call this after the event has taken effect."""
+        in_flight = tuple(self.in_flight) if with_in_flight else None
+        self.records.append(
+            Note(node_id, self.next_timestamp(), kind, text, arguments, self.conditions(), lost, in_flight)
+        )
 
     def next_timestamp(self) -> int:
         """Advance the clock and return the timestamp for the next record."""
@@ -150,37 +199,44 @@ class InteractionEnv:
     def deliver(self, message: Message) -> None:
         """Deliver a message. It is lost if the receiver is down or the link is cut."""
         gone = message.to not in self.peers or self.peers[message.to].state is None
-        if gone or self.is_partitioned(message.sender, message.to):
+        if gone or (message.sender, message.to) in self.cut:
             self.lose([message])
             self.lines.append(f"   {message_text(message)} is lost")
             return
         self.step(message.to, Receive(message))
 
-    def is_partitioned(self, one: int, other: int) -> bool:
-        """Return whether the link between two nodes is cut."""
-        here = {node: at for at, side in enumerate(self.sides) for node in side}
-        apart = one in here and other in here and here[one] != here[other]
-        return apart or one in self.cut or other in self.cut
+    def deliver_next(self) -> bool:
+        """Deliver the oldest message whose receiver is not paused. Return False if there is none."""
+        for position, message in enumerate(self.in_flight):
+            if message.to not in self.peers or not self.peers[message.to].paused:
+                self.deliver(self.in_flight.pop(position))
+                return True
+        return False
 
     def lose(self, messages: Iterable[Message]) -> None:
         """Record that messages were lost."""
         for message in messages:
-            text = f"lost: {self.name(message.sender)}->{self.name(message.to)} {type(message).__name__}"
-            self.note("lost", text, message.sender)
+            ends = self.name(message.sender), self.name(message.to)
+            self.note(
+                "lost", "a message from {0} to {1} is lost", *ends, node_id=message.sender, lost=message
+            )
 
     # --- steps and effects ----------------------------------------------------------------------------
 
     def step(self, node_id: int, event: Event) -> None:
         """Apply an event to a node and execute the effects."""
         peer, state = self.peers[node_id], self.running(node_id)
+        if peer.paused:
+            raise BadCommand(f"{self.name(node_id)} is paused: resume it first")
         if isinstance(event, Receive):
             self.lines.append(f"{event.message.sender}->{node_id} {_without_link(event.message)}")
         try:
             peer.state, effects = step(state, event)
         except Corruption as error:
             self.lines.append(f"   {node_id}: stops: {error}")
-            self.note("crash", f"{self.name(node_id)} stops: {error}", node_id)
-            peer.state = None
+            if isinstance(event, Receive):  # no step records its arrival
+                self.lose([event.message])
+            self.crash(node_id, "{0} stops: {1}", str(error))
             return
         self._record(peer, event, effects)
         self.lines += effect_lines(node_id, effects)
@@ -203,6 +259,9 @@ class InteractionEnv:
     def write(self, node_id: int, effects: Effects, term: int) -> None:
         """Persist a step's effects and release the messages that waited for them."""
         self.peers[node_id].disk.persist(effects.hard_state, effects.entries)
+        self._acknowledge(node_id, effects, term)
+
+    def _acknowledge(self, node_id: int, effects: Effects, term: int) -> None:
         self.in_flight += effects.send_after_persist
         if effects.entries:
             last = effects.entries[-1]
@@ -215,6 +274,17 @@ class InteractionEnv:
         peer.disk.persist(install=state.installing.meta)
         self.step(node_id, SnapshotInstalled(state.installing.meta.index))
 
+    def complete_pending(self, node_id: int) -> None:
+        """Complete the work that a node had started when its trace was forked, unless that work is held."""
+        peer = self.peers[node_id]
+        while peer.unacknowledged:
+            self._acknowledge(node_id, *peer.unacknowledged.pop(0))
+        if self.running(node_id).installing is not None and peer.held_install is None:
+            self.installed(node_id)
+        state = self.running(node_id)
+        if state.applied_index < state.released_index and peer.held_applied is None:
+            self.step(node_id, Applied(state.released_index, self.rejected_changes))
+
     def _record(self, peer: Peer, event: Event, effects: Effects) -> None:
         state, node_id = peer.state, peer.config.node_id
         assert state is not None
@@ -222,6 +292,16 @@ class InteractionEnv:
         self.records.append(
             Step(node_id, peer.sequence, self.next_timestamp(), event, effects, state_digest(state))
         )
+        self.check_step(node_id, event, effects)
+
+    def check_start(self, node_id: int) -> None:
+        """Check the state that a node starts with, and record the first violation."""
+        state = self.running(node_id)
+        self._check(lambda seen: seen.restarted(node_id, state))
+
+    def check_step(self, node_id: int, event: Event, effects: Effects) -> None:
+        """Check the step that a node has just taken, and record the first violation."""
+        state = self.running(node_id)
         self._check(lambda seen: seen.observe(node_id, state, effects))
         if isinstance(event, ReadIndex):
             self._check(lambda seen: seen.read_requested(node_id, event.context))

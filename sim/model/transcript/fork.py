@@ -1,197 +1,148 @@
 """Fork a trace: start a transcript from any step of a recorded run.
 
-The nodes are replayed through the core, and pending writes and applies complete immediately. The in-flight
-messages are those that arrive later in the trace, so a message lost in the trace is also lost in the fork.
+The records up to that step are replayed through the core and the safety checks. The fork inherits the nodes,
+their disks, the messages in flight and the trace's ``Conditions``. Pending writes and applies complete
+immediately unless they are held.
+
+A trace that no transcript wrote does not report lost messages or lost writes. Its fork starts with the
+messages that arrive later in the trace, and a crashed node has kept all its writes.
 """
 
 from __future__ import annotations
 
-import re
-from collections import deque
-from collections.abc import Collection
 from contextlib import ExitStack
 
-import msgspec
-
-from tercet.core.raft import (
-    Applied,
-    Effects,
-    Message,
-    Persisted,
-    RaftState,
-    Receive,
-    step,
-)
-from tercet.core.trace import Note, Record, Start, Step, Trace
+from tercet.core.raft import Message, SnapshotInstalled, SnapshotReady, step
+from tercet.core.trace import Conditions, Note, Record, Start, Step, Trace
 
 from .commands import Transcript, Without, no_such_rule
-from .env import BadCommand, InteractionEnv
+from .env import BadCommand, InteractionEnv, Peer
+from .messages import MessageTracker
 
-__all__ = ["TRANSCRIPT_WORLD", "fork"]
-
-#: The ``Header.world`` of traces produced by transcripts, which record every lost message.
-TRANSCRIPT_WORLD = "transcript"
-
-_encode = msgspec.msgpack.Encoder().encode
+__all__ = ["fork"]
 
 
-def fork(
-    trace: Trace,
-    at: int,
-    down: Collection[int] = (),
-    without: Without = no_such_rule,
-    *,
-    watch: bool = True,
-) -> Transcript:
+def fork(trace: Trace, at: int, without: Without = no_such_rule) -> Transcript:
     """Return a transcript that continues after record ``at`` (0-based) of ``trace``.
 
     Args:
         trace: A trace from any world. It must replay on the production core.
         at: The last record to replay.
-        down: IDs of the nodes that are down at that point, which a trace records only in free text.
-        without: See ``Transcript``. Rules disabled in the trace stay disabled.
-        watch: See ``InteractionEnv``.
+        without: See ``Transcript``. Rules that are disabled at that record stay disabled.
 
     Raises:
         BadCommand: The record does not exist, or the trace does not replay up to it.
     """
     if not 0 <= at < len(trace.records):
         raise BadCommand(f"the trace has {len(trace.records)} records; there is no record {at}")
-    replay = _Replay()
-    with ExitStack() as context:
-        for record in trace.records[: at + 1]:
-            if isinstance(record, Note) and record.kind == "rule":
-                rule = record.text.partition(": ")[2]
-                context.enter_context(without(rule))
-                replay.disabled_rules[rule] = None
-            replay.add(record, trace)
-    env = InteractionEnv(watch=watch)
-    env.names = {trace.name_of(node): node for node in trace.nodes}
-    env.now_ns = replay.now_ns
-    for node, incarnation in replay.incarnations.items():
-        env.resume(node, incarnation.state, incarnation.sequence)
-        if node in down:
-            env.peers[node].state = None
-    complete = trace.header.world == TRANSCRIPT_WORLD
-    env.in_flight = replay.in_flight.remaining(None if complete else trace.records[at + 1 :])
-    transcript = Transcript(env, without)
-    transcript.disabled_rules = replay.disabled_rules
-    with transcript.context():
-        _finish(
-            env, {node: incarnation for node, incarnation in replay.incarnations.items() if node not in down}
-        )
+    replay = _Replay(trace)
+    env, past = replay.env, trace.records[: at + 1]
+    transcript = Transcript(env, without, bounded_drift=True)
+    with ExitStack() as rules:
+        for record in past:
+            disabled = env.disabled_rules
+            replay.add(record)
+            if env.disabled_rules != disabled:
+                rules.close()
+                rules.enter_context(transcript.context())
+        env.now_ns = max(record.time_ns for record in past)
+        replay.finish(trace.records[at + 1 :])
     return transcript
 
 
-class _Incarnation:
-    """One incarnation of a node during replay."""
+class _Replay:
+    """Rebuilds an ``InteractionEnv`` from records."""
 
-    def __init__(self, start: Start) -> None:
-        self.state: RaftState = start.state()
-        self.sequence = 0
-        self.pending: list[tuple[Effects, int]] = []  # effects not yet known to be persisted
+    def __init__(self, trace: Trace) -> None:
+        self.env = InteractionEnv(watch=True)
+        self.env.names = {trace.name_of(node): node for node in trace.nodes}
+        self._conditions = Conditions()
+        self._messages = MessageTracker(trace.header)
 
-    def step(self, record: Step) -> list[Message]:
-        """Replay one step and return the messages sent."""
-        self.state, effects = step(self.state, record.event)
+    def add(self, record: Record) -> None:
+        env = self.env
+        env.records.clear()  # the trace already reports a violation in an earlier record
+        self._conditions = self._conditions.after(record)
+        self._messages.add(record, self._conditions)
+        if isinstance(record, Start):
+            env.peers[record.node] = Peer.of(record.state())
+            env.check_start(record.node)
+        elif isinstance(record, Step):
+            self._step(record)
+        elif record.kind == "reset":
+            env.clear()
+        if isinstance(record, Note):
+            env.disabled_rules = self._conditions.disabled_rules
+            self._update_disks()
+
+    def _step(self, record: Step) -> None:
+        peer, event = self.env.peers.get(record.node), record.event
+        if peer is None or peer.state is None:
+            raise BadCommand(
+                f"this trace does not include the start of {self.env.name(record.node)}, which a replay "
+                "requires; start members with --trace"
+            )
+        if isinstance(event, SnapshotInstalled) and peer.state.installing is not None:
+            peer.disk.persist(install=peer.state.installing.meta)
+        peer.state, effects = step(peer.state, event)
         if effects != record.effects:
             raise BadCommand("this trace does not replay on the core; run tercet trace verify for details")
-        self.sequence = record.sequence
-        leaving = list(effects.send)
-        if isinstance(record.event, Persisted):
-            leaving += [message for pending, _ in self.pending for message in pending.send_after_persist]
-            self.pending.clear()
-        if effects.entries or self.pending:
-            self.pending.append((effects, self.state.current_term))
+        peer.sequence = record.sequence
+        self.env.check_step(record.node, event, effects)
+        if peer.held is None:
+            peer.disk.persist(effects.hard_state, effects.entries)
         else:
-            leaving += effects.send_after_persist
-        return leaving
+            peer.held.append((effects, peer.state.current_term))
+        if isinstance(event, SnapshotReady) and peer.state.snapshot == event.meta:
+            peer.disk.save(event.meta, peer.state.log.base_index)
 
+    def _update_disks(self) -> None:
+        """Hold and release disks. A crash loses the held writes."""
+        for node, peer in self.env.peers.items():
+            if (node, "disk") in self._conditions.held:
+                peer.held = peer.held or []
+                continue
+            if node not in self._conditions.down:
+                for effects, _ in peer.held or ():
+                    peer.disk.persist(effects.hard_state, effects.entries)
+            peer.held = None
 
-class _InFlight:
-    """The in-flight messages, in send order."""
+    def finish(self, future: tuple[Record, ...]) -> None:
+        """Put the conditions and the messages in place, and complete the work that is not held."""
+        env, conditions = self.env, self._conditions
+        env.cut, env.rejected_changes = set(conditions.cut), conditions.rejected_changes
+        for node, peer in env.peers.items():
+            state = env.running(node)
+            peer.paused = node in conditions.paused
+            if peer.held is None:
+                peer.unacknowledged = list(self._messages.writes[node])
+            if (node, "apply") in conditions.held:
+                peer.held_applied = state.released_index if state.applied_index < state.released_index else 0
+            if (node, "install") in conditions.held:
+                peer.held_install = 0 if state.installing is None else state.installing.meta.index
+            if node in conditions.down:
+                peer.crash()
+        is_unreported = bool(env.records)  # the last record violates a property
+        env.records.clear()
+        if self._messages.complete:
+            env.in_flight = list(self._messages.in_flight.values())
+        else:
+            env.in_flight = self._arriving_in(future)
+            env.note("branch", "the branch starts", with_in_flight=True)
+            # The checks also fail if real members start from a snapshot, whose entries are unknown.
+            if env.violation and not is_unreported:
+                env.note("other", "safety is not checked, because the recorded steps fail a check: {0}",
+                         env.violation)  # fmt: skip
+        if is_unreported:
+            env.note("broken", env.violation)
+        for node, peer in env.peers.items():
+            if peer.is_active:
+                env.complete_pending(node)
 
-    def __init__(self) -> None:
-        self._positions: dict[bytes, deque[int]] = {}
-        self._messages: dict[int, Message] = {}
-        self._count = 0
-
-    def send(self, message: Message) -> None:
-        self._count += 1
-        self._messages[self._count] = message
-        self._positions.setdefault(_encode(message), deque()).append(self._count)
-
-    def arrive(self, message: Message) -> None:
-        positions = self._positions.get(_encode(message))
-        if positions:
-            del self._messages[positions.popleft()]
-
-    def lose(self, sender: int, to: int) -> None:
-        for message in self._messages.values():
-            if (message.sender, message.to) == (sender, to):
-                self.arrive(message)
-                return
-
-    def remaining(self, future: tuple[Record, ...] | None) -> list[Message]:
-        """Return the in-flight messages. If ``future`` is given, return only those that arrive in it."""
-        if future is None:
-            return list(self._messages.values())
-        arrive: dict[bytes, int] = {}
+    def _arriving_in(self, future: tuple[Record, ...]) -> list[Message]:
+        """Return the messages in flight that ``future`` delivers. This advances the tracker."""
+        candidates = [self._messages.sent[number] for number in self._messages.in_flight]
         for record in future:
-            if isinstance(record, Step) and isinstance(record.event, Receive):
-                key = _encode(record.event.message)
-                arrive[key] = arrive.get(key, 0) + 1
-        return [message for message in self._messages.values() if _taken(arrive, _encode(message))]
-
-
-def _taken(counts: dict[bytes, int], key: bytes) -> bool:
-    left = counts.get(key, 0)
-    counts[key] = left - 1
-    return left > 0
-
-
-class _Replay:
-    """The state replayed up to the fork point."""
-
-    def __init__(self) -> None:
-        self.incarnations: dict[int, _Incarnation] = {}
-        self.in_flight = _InFlight()
-        self.now_ns = 0
-        self.disabled_rules: dict[str, None] = {}
-
-    def add(self, record: Record, trace: Trace) -> None:
-        self.now_ns = max(self.now_ns, record.time_ns)
-        if isinstance(record, Start):
-            self.incarnations[record.node] = _Incarnation(record)
-        elif isinstance(record, Note):
-            self._note(record, trace)
-        elif record.node not in self.incarnations:
-            name = trace.name_of(record.node)
-            raise BadCommand(
-                f"this trace does not include the start of {name}, which a replay requires; "
-                "start members with --trace"
-            )
-        else:
-            if isinstance(record.event, Receive):
-                self.in_flight.arrive(record.event.message)
-            for message in self.incarnations[record.node].step(record):
-                self.in_flight.send(message)
-
-    def _note(self, note: Note, trace: Trace) -> None:
-        link = re.match(r"lost: (\S+)->(\S+) ", note.text) if note.kind == "lost" else None
-        if link:
-            names = {trace.name_of(node): node for node in trace.nodes}
-            self.in_flight.lose(names[link[1]], names[link[2]])
-
-
-def _finish(env: InteractionEnv, incarnations: dict[int, _Incarnation]) -> None:
-    """Complete all pending writes, snapshot installations and applies."""
-    for node, incarnation in incarnations.items():
-        for effects, term in incarnation.pending:
-            env.write(node, effects, term)
-        state = env.running(node)
-        if state.installing is not None:
-            env.installed(node)
-        state = env.running(node)
-        if state.applied_index < state.released_index:
-            env.step(node, Applied(state.released_index))
+            self._conditions = self._conditions.after(record)
+            self._messages.add(record, self._conditions)
+        return [sent.message for sent in candidates if sent.arrived >= 0]

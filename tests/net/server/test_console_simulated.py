@@ -6,7 +6,7 @@ import json
 from typing import Any
 
 from tercet.core.raft.types import Role
-from tercet.core.trace import Note, Step, read_trace
+from tercet.core.trace import Conditions, Note, Step, read_trace
 from tercet.net.server.console.handler import ENDPOINTS
 from tercet.reports.player.live import live_view
 from tercet.sim.cluster import Cluster
@@ -71,8 +71,9 @@ def test_live_trace_shows_the_election_and_the_unreachable_member() -> None:
         status, _, body = await get(sim, follower, f"/ui/raft/trace?since={since}")
         trace = read_trace(body)
         assert status == 200
-        notes = [record.text for record in trace.records if isinstance(record, Note)]
-        assert notes == [f"{leader} is unreachable"]
+        notes = [record for record in trace.records if isinstance(record, Note)]
+        assert [note.text.format(*note.arguments) for note in notes] == [f"{leader} is unreachable"]
+        assert notes[0].conditions == Conditions(down=(notes[0].node,))
         happened = [record for record in trace.records if isinstance(record, Step) and record.sequence]
         roles = [(record.node, record.effects.soft_state) for record in happened]
         assert len({node for node, state in roles if state is not None and state.role == Role.LEADER}) == 2

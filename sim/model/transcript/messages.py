@@ -1,0 +1,134 @@
+"""Reconstruct the messages in flight from the records of a trace.
+
+The player's view and ``fork`` both use ``MessageTracker``, so a branch starts with the messages that the
+player draws. A sent message is matched with its delivery by value.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+import msgspec
+
+from tercet.core.raft import Effects, Message, Persisted, Receive
+from tercet.core.trace import Conditions, Header, Note, Record, Start, Step
+
+__all__ = ["TRANSCRIPT_WORLD", "MessageTracker", "SentMessage"]
+
+#: The ``Header.world`` of traces produced by transcripts, which record every lost message.
+TRANSCRIPT_WORLD = "transcript"
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+@dataclass(slots=True)
+class SentMessage:
+    """A message, and the positions of the records that send, deliver and lose it; -1 if there is none."""
+
+    message: Message
+    left: int
+    arrived: int = -1
+    lost: int = -1
+
+
+class MessageTracker:
+    """Follows the messages of a trace, one record at a time.
+
+    Attributes:
+        sent: Every message so far. A message's number is its position in this list.
+        in_flight: The messages that were neither delivered nor reported lost, by number, in delivery order.
+        writes: By node, the effects that wait for the disk, each with the node's term at that step.
+        complete: Whether the trace reports every loss. If not, ``in_flight`` includes lost messages.
+    """
+
+    def __init__(self, header: Header) -> None:
+        self.sent: list[SentMessage] = []
+        self.in_flight: dict[int, Message] = {}
+        self.writes: defaultdict[int, deque[tuple[Effects, int]]] = defaultdict(deque)
+        self.complete = header.world == TRANSCRIPT_WORLD
+        self._numbers: defaultdict[bytes, deque[int]] = defaultdict(deque)  # of ``in_flight``, by value
+        self._terms: dict[int, int] = {}
+        self._position = -1
+
+    def add(self, record: Record, conditions: Conditions) -> int:
+        """Process the next record, after which ``conditions`` are in effect.
+
+        Return the number of the message that the record delivers or loses, or -1.
+        """
+        self._position += 1
+        if isinstance(record, Start):
+            self.writes.pop(record.node, None)
+            self._terms[record.node] = record.hard_state.current_term
+            return -1
+        return self._note(record, conditions) if isinstance(record, Note) else self._step(record, conditions)
+
+    def _note(self, note: Note, conditions: Conditions) -> int:
+        for node in conditions.down:
+            self.writes.pop(node, None)
+        for node in self.writes:
+            self._release(node, conditions)
+        if note.in_flight is not None:
+            self._replace(note.in_flight)
+        number = -1 if note.lost is None else self._take(note.lost)
+        if number >= 0:
+            self.sent[number].lost = self._position
+        return number
+
+    def _step(self, record: Step, conditions: Conditions) -> int:
+        node, event, effects = record.node, record.event, record.effects
+        number = self._take(event.message) if isinstance(event, Receive) else -1
+        if number >= 0:
+            self.sent[number].arrived = self._position
+        writes = self.writes[node]
+        while writes and isinstance(event, Persisted):
+            written, _ = writes.popleft()
+            self._send(written.send_after_persist)
+            if any((last.index, last.term) == (event.index, event.term) for last in written.entries[-1:]):
+                break
+        self._send(effects.send)
+        if effects.hard_state is not None:
+            self._terms[node] = effects.hard_state.current_term
+        writes.append((effects, self._terms.get(node, 0)))
+        self._release(node, conditions)
+        return number
+
+    def _release(self, node: int, conditions: Conditions) -> None:
+        """Complete the oldest writes if they have no entries, because no event reports their completion."""
+        writes = self.writes[node]
+        while writes and not writes[0][0].entries and (node, "disk") not in conditions.held:
+            self._send(writes.popleft()[0].send_after_persist)
+
+    def _send(self, messages: Iterable[Message]) -> None:
+        for message in messages:
+            self._enqueue(len(self.sent), message)
+            self.sent.append(SentMessage(message, self._position))
+
+    def _enqueue(self, number: int, message: Message) -> None:
+        self.in_flight[number] = message
+        self._numbers[_encode(message)].append(number)
+
+    def _take(self, message: Message) -> int:
+        """Remove a message from ``in_flight``. Return its number, or -1 if its sending was not recorded."""
+        numbers = self._numbers.get(_encode(message))
+        if not numbers:
+            return -1
+        # If losses are not recorded, assume that an identical earlier message was lost.
+        number = numbers.popleft() if self.complete else numbers.pop()
+        del self.in_flight[number]
+        return number
+
+    def _replace(self, messages: tuple[Message, ...]) -> None:
+        numbers = [self._take(message) for message in messages]
+        if self.complete:  # otherwise, the remaining messages were lost at an unknown time
+            for number in self.in_flight:
+                self.sent[number].lost = self._position
+        self.in_flight.clear()
+        self._numbers.clear()
+        self.complete = True
+        for number, message in zip(numbers, messages, strict=True):
+            if number < 0:
+                self._send([message])
+            else:
+                self._enqueue(number, message)
