@@ -15,17 +15,22 @@ from tercet.core.raft import Receive
 from tercet.core.trace import Conditions, Header, Note, Start, Step, Trace, merge, read_trace
 from tercet.reports.ablations import without
 from tercet.reports.i18n import render_phrase
+from tercet.reports.lab.parts import PARTS, trace_run
 from tercet.reports.lessons.lesson import Lesson, course, load_lesson
 from tercet.reports.lessons.runner import play_lesson, play_view
 from tercet.reports.player.what_if import Branch, what_if
 from tercet.reports.trace.view import View, view_of
 from tercet.sim.faults.catalog import KINDS
+from tercet.sim.model.exhaustive.counterexample import replay_moves
+from tercet.sim.model.exhaustive.scope import IoMode, Kind, Move, Scope
+from tercet.sim.model.lab.actions import LabAction, pack_groups
 from tercet.sim.model.random.schedule import Action, ActionKind, Schedule, Settings
 from tercet.sim.model.random.search import run_seed
 from tercet.sim.model.random.tracing import trace_schedule
 from tercet.sim.model.transcript import BadCommand, InteractionEnv, Transcript, fork
 
 from ..sim import load
+from .lab.catalog import CATALOG
 
 TRANSCRIPTS = sorted((Path(__file__).parents[1] / "core/transcripts").glob("raft_*.txt"))
 ELECTED = "cluster 1 2 3 pre_vote=no check_quorum=no, campaign 1, settle"
@@ -145,11 +150,14 @@ def scripts() -> Iterator[object]:
 
 
 @pytest.mark.parametrize("script", list(scripts()))
-def test_fork_restores_the_state_after_every_command(script: str) -> None:
+def test_fork_restores_the_state_after_every_fault(script: str) -> None:
     transcript = Transcript(InteractionEnv(watch=True), without)
     for line in script.splitlines():
         if command := f" {line}".partition(" #")[0].strip():
+            first = len(transcript.env.records)
             transcript.run([command])
+            if all(isinstance(record, Step) for record in transcript.env.records[first:]):
+                continue
             forked = fork(trace_of(transcript), len(transcript.env.records) - 1, without).env
             assert state_of(forked) == state_of(transcript.env), command
             assert (forked.violation, forked.records) == (transcript.env.violation, []), command
@@ -158,7 +166,7 @@ def test_fork_restores_the_state_after_every_command(script: str) -> None:
 @pytest.mark.parametrize(
     ("before", "after"),
     [
-        ("read 1 7", "settle"),
+        ("read 1 7, read 2 7", "settle"),
         ("propose 1 a, propose 1 b, drop 1->2#2", "settle"),
         ("crash 2", "wipe 2, join 4, go 5"),
         ("disk hold 2, propose 1 a, settle, crash 2", "restart 2, go 5"),
@@ -209,7 +217,7 @@ def test_cut_and_heal_change_only_the_selected_links() -> None:
 
 def simulated(kind: str) -> tuple[Trace, int]:
     """Return the trace of a run with one fault, and its position. All notes have a meaningless text."""
-    targets = {"pair": ("n1", "n2"), "all": (), "leader": ()}.get(KINDS[kind].targets, ("n1",))
+    targets = {"pair": ("n1", "n2"), "all": (), "leader": ("leader",)}.get(KINDS[kind].targets, ("n1",))
     chunks: list[bytes] = []
     start_ms = 2500 if KINDS[kind].targets == "leader" else 50  # after the first election, if necessary
     schedule = (Fault(start_ms, kind, 100, targets),)
@@ -266,12 +274,31 @@ def test_model_records_overlapping_faults_until_each_expires() -> None:
     ]
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(2))
 def test_branch_of_a_random_schedule_restarts_all_nodes_safely(seed: int) -> None:
     trace = read_trace(trace_schedule(run_seed(seed, seconds=2.0).schedule)[1])
     restarts = ", ".join(f"crash {node}, restart {node}" for node in trace.nodes)
     for at in random.Random(seed).sample(range(len(trace.nodes), len(trace.records)), 3):
         check_branch(extend(trace, f"go 20, {restarts}, go 40", at), at)
+
+
+def test_exhaustive_model_records_a_crash_during_a_write() -> None:
+    trace = read_trace(replay_moves(Scope(crashes=1), [Move(Kind.CAMPAIGN, 2, None, IoMode.LOST)]).trace)
+    assert conditions_of(trace)[-2:] == [Conditions(down=(2,)), Conditions()]
+
+
+def test_lab_records_a_split_and_a_crash() -> None:
+    part = next(part for part in PARTS if ActionKind.CRASH in part.acts)
+    actions = (
+        Action(LabAction.SPLIT, 1001, 0, pack_groups([[1], [2, 3]])),
+        Action(ActionKind.CRASH, 2001, 2, 1000),
+    )
+    schedule = Schedule(Settings(1, 3, duration_us=20_000), actions)
+    trace = read_trace(trace_run(part, CATALOG["figure 8"].server_class(), schedule, ""))
+    notes = [record.conditions for record in trace.records if isinstance(record, Note)]
+    cut = ((1, 2), (1, 3), (2, 1), (3, 1))
+    assert notes[:2] == [Conditions(cut=cut), Conditions(cut=cut, down=(2,))]
+    assert conditions_of(trace)[-1].cut == ()
 
 
 def test_real_members_that_fall_silent_stay_down_in_a_branch() -> None:

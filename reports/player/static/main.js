@@ -45,6 +45,8 @@ function updateStops(keep) {
 /* Both branches advance together, each to its next state change. */
 function forkStops(boards, at) {
   const after = boards.map(({ timeline }) => timeline.steps.map((step, index) => [step, index]).filter(([step, index]) => index > at && step.weight >= 2).map(([, index]) => index));
+  const reset = after[0].findIndex((index) => boards[0].timeline.steps[index].kind === "reset");
+  if (reset >= 0) after[0].length = reset; // the lesson continues with an unrelated cluster
   const stops = [{ step: at, other: at }];
   for (let place = 0; place < Math.max(after[0].length && 1, after[1].length); place++)
     stops.push({ step: after[0][place] ?? after[0].at(-1) ?? at, other: after[1][place] ?? after[1].at(-1) ?? at });
@@ -169,7 +171,7 @@ async function follow(turns, cursor) {
   try { reply = await requestBranch(player.play, turns); } catch (problem) { reply = { problem: problem.message }; }
   $("what-if").dataset.state = "";
   if (reply.problem) { drawWhatIf(reply.problem); return; }
-  keepLabels(recorded, reply.view);
+  keepLabels(recorded, reply.view, Math.min(...turns.map((turn) => turn.at)));
   player.turns = turns;
   player.saved = reply.trace;
   showBoards([recorded, reply.view]);

@@ -70,11 +70,18 @@ async function requestBranch(play, turns) {
   return JSON.parse(await (await browserCore())(play.trace, question));
 }
 
-/* Reuse the entry labels of the original run, because the in-browser core cannot decode commands. */
-function keepLabels(recorded, view) {
-  const known = {};
-  for (const step of recorded.steps) if (step.change?.add) step.change.add.forEach(([term, label], place) => { known[`${step.change.cut + place}/${term}`] = label; });
-  for (const step of view.steps) if (step.change?.add) step.change.add.forEach((entry, place) => { entry[1] = known[`${step.change.cut + place}/${entry[0]}`] ?? entry[1]; });
+/* Reuse the entry labels of the original run up to step `at`, because the in-browser core cannot decode commands. After
+   that step, and in an earlier cluster of a lesson, the same index and term can belong to a different entry. */
+function keepLabels(recorded, view, at) {
+  let known = {};
+  view.steps.forEach((step, index) => {
+    if (step.kind === "reset") known = {};
+    step.change?.add?.forEach((entry, place) => {
+      const key = `${step.change.cut + place}/${entry[0]}`;
+      if (index <= at) known[key] = recorded.steps[index].change.add[place][1];
+      entry[1] = known[key] ?? entry[1];
+    });
+  });
 }
 
 /* Encode a chain of branches for a URL: at:command,command;at:... */

@@ -108,6 +108,7 @@ class InteractionEnv:
         self.disabled_rules: tuple[str, ...] = ()
         self.rejected_changes: tuple[int, ...] = ()
         self.violation = ""  # description of the first violation
+        self._reads: dict[tuple[int, int], int] = {}
         self._invariants = Invariants() if self._watch else None
 
     def conditions(self) -> Conditions:
@@ -304,9 +305,16 @@ class InteractionEnv:
         state = self.running(node_id)
         self._check(lambda seen: seen.observe(node_id, state, effects))
         if isinstance(event, ReadIndex):
-            self._check(lambda seen: seen.read_requested(node_id, event.context))
+            self._check(lambda seen: seen.read_requested(node_id, self._read_number(node_id, event.context)))
         for read in effects.reads:
-            self._check(partial(_confirmed, node_id, read))
+            self._check(partial(self._check_read, node_id, read))
+
+    def _check_read(self, node_id: int, read: ReadState, invariants: Invariants) -> None:
+        invariants.read_confirmed(node_id, self._read_number(node_id, read.context), read.read_index)
+
+    def _read_number(self, node_id: int, context: int) -> int:
+        """Return a number that is unique in the cluster. Different members may use the same context."""
+        return self._reads.setdefault((node_id, context), len(self._reads) + 1)
 
     def _check(self, check: Callable[[Invariants], None]) -> None:
         if self._invariants is None:
@@ -317,10 +325,6 @@ class InteractionEnv:
             self._invariants = None  # later violations would be consequences of this one
             self.violation = str(violation)
             self.note("broken", self.violation)
-
-
-def _confirmed(node_id: int, read: ReadState, invariants: Invariants) -> None:
-    invariants.read_confirmed(node_id, read.context, read.read_index)
 
 
 def _without_link(message: Message) -> str:
