@@ -30,7 +30,7 @@ CONNECTION_BYTES: Final = 4 << 20
 #: memory after their response. A commit copies them several times, and the log keeps them for two more.
 MEMBER_BYTES: Final = 12 << 20
 #: Limit on waiting requests, each of which holds its first bytes. A connection's first one is exempt.
-WAITING_MAX: Final = 1000
+WAITING_MAX: Final = 4096
 #: Longer than the default timeout of a write.
 HOLD_SECONDS: Final = 10.0
 

@@ -119,9 +119,8 @@ class ServerConnection(Sender):
         self.draining = False
         #: Set by a driver that calls ``admit``. Otherwise every request is admitted immediately.
         self.needs_admission = False
-        #: The size of each unary request that needs admission, by stream ID. The driver removes them.
-        self.large_requests: dict[int, int] = {}
         self._initial_window = limits.announced_window
+        self._early_window = min(DEFAULT_WINDOW, limits.stream_window)
         self._now = 0.0
         self._table_cleared = False
         #: The client preface and the first SETTINGS frame have been received.
@@ -434,7 +433,8 @@ class ServerConnection(Sender):
             self._on_unexpected_data(stream_id)
             return
         stream.recv_window -= framed
-        if stream.recv_window < 0:
+        # A client that has not received the SETTINGS yet uses the default window (RFC 9113, 6.9.3).
+        if stream.recv_window < 0 and stream.received + framed > self._early_window:
             raise StreamFault(stream_id, ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the stream window")
         stream.received += len(payload)
         expected = stream.head.content_length
@@ -551,6 +551,7 @@ class ServerConnection(Sender):
             window = self.limits.stream_window
         elif stream.reader.expected > window:
             self.large_requests[stream.stream_id] = stream.reader.expected
+            self.active_requests[stream.stream_id] = None
             return
         missing = window - stream.recv_window - unread
         if missing * 2 >= window:
@@ -561,6 +562,7 @@ class ServerConnection(Sender):
         """Let the client send the rest of a request in ``large_requests``. Does nothing if it has ended."""
         if self.streams.get(stream.stream_id) is stream:
             stream.is_admitted = True
+            self.active_requests[stream.stream_id] = None
             self._grant(stream)
 
     def refuse(self, stream: PartialRequest, error: RpcError) -> None:

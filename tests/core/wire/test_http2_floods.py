@@ -200,7 +200,7 @@ def test_incomplete_messages_are_bounded_across_streams() -> None:
 
 
 def test_unconsumed_messages_block_only_their_stream() -> None:
-    client = Client(Http2Limits(stream_window=65535))
+    client = Client(Http2Limits(stream_window=65535, initial_window=65535))
     client.send(client.headers(1, path=WATCH))
     message = frame_message(bytes(16000))
     room = 65535

@@ -6,13 +6,17 @@ import json
 from base64 import b64encode
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from unittest.mock import patch
 
 import pytest
 import trio
 
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.grpc import frame_message
-from tercet.core.wire.http2.frames import FRAME, FrameType
+from tercet.core.wire.http2.connection import ServerConnection
+from tercet.core.wire.http2.frames import FRAME, ErrorCode, FrameType, reset_frame
+from tercet.core.wire.http2.limits import Http2Limits
+from tercet.core.wire.http2.request_head import Route
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net import request_memory
@@ -20,6 +24,7 @@ from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.client.rpc.framing import ClientFraming
 from tercet.net.request_memory import Admission, RequestAccount, RequestMemory
 from tercet.net.response_memory import STALL_SECONDS
+from tercet.net.server.grpc.large_requests import LargeRequests
 from tercet.net.world import Connection, World
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.knobs import override_knobs
@@ -68,10 +73,13 @@ class Member:
 
     async def begin_put(self) -> Connection:
         """Send only the start of a large gRPC request."""
-        framing = ClientFraming("member")
-        stream, start = framing.open(PUT, ()), frame_message(bytes(VALUE))[:100]
-        frame = FRAME.pack(0, len(start), FrameType.DATA, 0, stream) + start
-        return await self.send(framing.take_output() + frame)
+        return await self.send(start_of_put(ClientFraming("member"), 100))
+
+
+def start_of_put(framing: ClientFraming, size: int) -> bytes:
+    """Return the frames that open a large gRPC request and carry its first ``size`` bytes."""
+    header = FRAME.pack(size >> 8, size & 255, FrameType.DATA, 0, framing.open(PUT, ()))
+    return framing.take_output() + header + frame_message(bytes(VALUE))[:size]
 
 
 def on_member(test: Callable[[Member], Awaitable[None]], members: int = 1) -> None:
@@ -220,3 +228,58 @@ def test_request_without_a_response_stops_counting_after_the_hold_time() -> None
         assert 0 < member.world.clock.monotonic() - began - request_memory.HOLD_SECONDS < 1
 
     on_member(test)
+
+
+def test_client_that_begins_all_its_requests_before_it_continues_one_is_not_closed() -> None:
+    """grpc-go serves its streams in turn, so on a slow link an admitted request waits for the new ones."""
+
+    async def test(member: Member) -> None:
+        framing = ClientFraming("member")
+        connection = await member.send(start_of_put(framing, WINDOW))
+        await member.world.clock.sleep(0.1)
+        other = RequestAccount(member.memory, lambda: None)
+        other.request(Admission(MEMBER_BYTES, lambda: None))
+        for _ in range(8):
+            await connection.send_all(start_of_put(framing, WINDOW))
+            await member.world.clock.sleep(STALL_SECONDS / 4)
+        assert not other.held
+        await member.world.clock.sleep(2 * STALL_SECONDS)
+        assert other.held
+        other.close()
+
+    with patch.object(request_memory, "PROGRESS_BYTES", WINDOW):
+        on_member(test)
+
+
+def test_waiting_requests_cost_other_calls_nothing_and_leave_when_reset() -> None:
+    routes = {PUT: Route(streaming=False, handler=None)}
+    protocol = ServerConnection(Http2Limits(initial_window=WINDOW), routes, [])
+    protocol.needs_admission = True
+    memory, framing = RequestMemory(), ClientFraming("member")
+    RequestAccount(memory, lambda: None).request(Admission(request_memory.MEMBER_BYTES, lambda: None))
+    requests = LargeRequests(protocol, RequestAccount(memory, lambda: None), lambda: None)
+    protocol.receive(b"".join(start_of_put(framing, WINDOW) for _ in range(5)), 0.0)
+    requests.update()
+    assert (memory.waiting, protocol.active_requests) == (5, {})
+    protocol.receive(reset_frame(3, ErrorCode.CANCEL), 0.0)
+    requests.update()
+    assert (memory.waiting, protocol.active_requests) == (4, {})
+
+
+def test_request_that_is_sent_before_the_settings_arrive_may_use_the_default_window() -> None:
+    async def test(member: Member) -> None:
+        framing = ClientFraming("member")
+        message = frame_message(rpc.PutRequest(key=b"k", value=bytes(60_000)).SerializeToString())
+        assert framing.send(framing.open(PUT, ()), message, end=True) == len(message)
+        await member.send(framing.take_output())
+        await member.world.clock.sleep(0.5)
+        assert (await member.client.get(b"k")).count == 1
+
+    on_member(test)
+
+
+def test_default_limits_let_every_stream_of_a_connection_wait() -> None:
+    limits = Http2Limits()
+    assert limits.max_streams <= request_memory.WAITING_MAX
+    buffered = limits.max_streams * limits.initial_window + request_memory.CONNECTION_BYTES
+    assert buffered <= limits.max_buffered_bytes
