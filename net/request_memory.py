@@ -28,7 +28,7 @@ __all__ = ["CONNECTION_BYTES", "MEMBER_BYTES", "WAITING_MAX", "Admission", "Requ
 CONNECTION_BYTES: Final = 4 << 20
 #: Limit on the admitted requests together with the writes that the backend has not committed. Those stay in
 #: memory after their response. A commit copies them several times, and the log keeps them for two more.
-MEMBER_BYTES: Final = 12 << 20
+MEMBER_BYTES: Final = 8 << 20
 #: Limit on waiting requests, each of which holds its first bytes. A connection's first one is exempt.
 WAITING_MAX: Final = 4096
 #: Longer than the default timeout of a write.

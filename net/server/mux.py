@@ -33,7 +33,7 @@ from .state import ServerState
 __all__ = ["ClientServer"]
 
 _MAGIC = PREFACE[:14]  # "PRI * HTTP/2.0", never the start of an HTTP/1.1 request
-_FIRST_BYTES = 64 * 1024
+_FIRST_BYTES = 4096  # the connection keeps this buffer until it ends
 _SWEEP_SECONDS = 0.1
 _KEEPALIVE_CHECK_SECONDS = 10.0
 
