@@ -111,8 +111,9 @@ class ClientFraming:
         """
         if stream_id not in self._stream_windows:
             return len(data)
-        allowed = min(len(data), self._send_window, self._stream_windows[stream_id])
-        if allowed <= 0 < len(data):
+        # The server's SETTINGS can make the window of an open stream negative.
+        allowed = max(0, min(len(data), self._send_window, self._stream_windows[stream_id]))
+        if data and not allowed:
             return 0
         self._send_window -= allowed
         self._stream_windows[stream_id] -= allowed

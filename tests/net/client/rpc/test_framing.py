@@ -13,7 +13,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tercet.core.wire.http2.frames import FRAME, reset_frame, settings_frame, window_frame
+from tercet.core.wire.http2.frames import (
+    FRAME,
+    Flag,
+    FrameType,
+    Setting,
+    reset_frame,
+    settings_frame,
+    window_frame,
+)
 from tercet.net.client.rpc.framing import CONNECTION_WINDOW, STREAM_WINDOW, ClientFraming, FramingError
 
 PATH = "/etcdserverpb.KV/Put"
@@ -238,3 +246,13 @@ def test_open_respects_max_concurrent_streams() -> None:
     assert [client.framing.open(PATH, ()) for _ in range(3)] == [1, 3, 0]
     client.framing.reset(1, 8)
     assert client.framing.open(PATH, ()) == 5
+
+
+def test_stream_can_end_after_the_settings_have_made_its_window_negative() -> None:
+    framing = ClientFraming("member")
+    stream = framing.open("/service/Method", ())
+    framing.send(stream, bytes(100), end=False)
+    framing.receive(settings_frame(((Setting.INITIAL_WINDOW_SIZE, 10),)))
+    framing.take_output()
+    assert framing.send(stream, b"", end=True) == 0
+    assert framing.take_output() == FRAME.pack(0, 0, FrameType.DATA, Flag.END_STREAM, stream)
