@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import lru_cache, partial
 from traceback import walk_tb
 from typing import Any, Final, TypeAlias, TypeGuard, get_type_hints
 
@@ -17,6 +18,9 @@ import msgspec
 from tercet.core.errors import Rejected
 from tercet.core.rpc_errors import RpcError, RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
+
+from .codec import to_json
+from .models import reader
 
 __all__ = [
     "NOT_ANNOUNCED", "NOT_HELD", "RESPONSE_FULL", "Failure", "InvalidCall", "Outcomes", "StateMachineError",
@@ -32,6 +36,7 @@ MESSAGE_CHARACTERS_MAX: Final = 2048
 #: The size of a declared error as JSON.
 EXCEPTION_BYTES_MAX: Final = 64 << 10
 _FRAMES_MAX: Final = 30  # of a logged traceback
+_json_reader: Final = lru_cache(1024)(partial(reader, msgspec.json.Decoder))
 
 
 class InvalidCall(RpcRejected):
@@ -145,7 +150,7 @@ def _declared(problem: Rejected) -> str:
         return ""
     classes = [one for one in type(problem).__mro__ if issubclass(one, Rejected) and one is not Rejected]
     names = [(one.__module__, one.__qualname__) for one in classes]
-    data = msgspec.json.encode(_Exception(names, list(problem.args), vars(problem)))
+    data = to_json(_Exception(names, list(problem.args), vars(problem)))
     if len(data) > EXCEPTION_BYTES_MAX:
         raise ValueError(f"they have {len(data):,} bytes, more than {EXCEPTION_BYTES_MAX:,}")
     msgspec.json.decode(data, type=_Exception)  # as the caller will
@@ -186,7 +191,8 @@ def _rebuilt(kind: type[Rejected], sent: _Exception) -> Rejected:
     with suppress(NameError):
         hints = get_type_hints(kind.__init__) | get_type_hints(kind)
     for name, value in sent.attributes.items():
-        with suppress(msgspec.ValidationError):  # a parameter may have another type than its attribute
-            value = msgspec.convert(value, hints.get(name, Any), str_keys=True)
+        # A parameter may have another type than its attribute, even one that has no JSON form.
+        with suppress(msgspec.ValidationError, TypeError):
+            value = _json_reader(hints.get(name, Any))(to_json(value))
         vars(error)[name] = value
     return error

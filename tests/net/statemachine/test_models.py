@@ -19,7 +19,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 import tercet
 from tercet.net.statemachine.codec import Codec
-from tercet.net.statemachine.errors import Failure
+from tercet.net.statemachine.errors import Failure, error_of
 from tercet.net.statemachine.shape import shape_of
 
 from .harness import Harness
@@ -410,3 +410,19 @@ def test_conversion_that_misses_an_attribute_of_an_older_timer_says_how_to_read_
     harness.rewrite()
     [position] = harness.state()["bills/rewrites"].values()
     assert b"use old.get('currency', DEFAULT)" in position
+
+
+class Declined(tercet.Rejected):
+    def __init__(self, cards: list[Card]) -> None:
+        super().__init__("declined")
+        self.cards = cards
+
+
+def test_declared_error_carries_models() -> None:
+    class Till(tercet.StateMachine):
+        @tercet.command
+        def pay(self) -> None:
+            raise Declined([Card(number="1")])
+
+    error = error_of(Harness(Till).call("pay").to_message(), __name__)
+    assert isinstance(error, Declined) and error.cards == [Card(number="1")]
