@@ -13,13 +13,12 @@ from types import ModuleType
 
 from tercet.core.command import HEADER, Command
 from tercet.core.errors import Rejected
-from tercet.core.group import Group
 from tercet.core.machine import Machine
 from tercet.core.machine_rows import decode_writes
 from tercet.core.raft.types import Entry, EntryKind
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.definition import Definition, definition_of
-from tercet.net.statemachine.layout import SCHEMAS
+from tercet.net.statemachine.layout import EVENT_TYPES, SCHEMAS, PendingRows
 from tercet.net.statemachine.schema import stored_schemas
 
 __all__ = ["check_classes", "find_machines", "import_file"]
@@ -45,17 +44,22 @@ def find_machines(specs: Iterable[str]) -> tuple[Definition, ...]:
 
 def check_classes(definitions: Sequence[Definition], machine: Machine, log: Iterable[Entry]) -> None:
     """Raise ``Rejected`` if a class can neither read nor upgrade the stored state of its state machine."""
-    schemas = stored_schemas(machine.custom.groups)
+    rows = PendingRows(machine.custom.groups)
     for entry in log if definitions else ():  # after a crash, the last activation may be only in the log
         is_writes = entry.kind != EntryKind.CONF_CHANGE and entry.data[:1] == bytes([Command.MACHINE_WRITES])
-        if is_writes and entry.index > machine.applied_index and SCHEMAS.encode() in entry.data:
-            writes = decode_writes(entry.data[HEADER.size :])
-            for name in writes.groups[SCHEMAS].delete if SCHEMAS in writes.groups else ():
-                schemas.pop(name.decode(), None)
-            schemas |= stored_schemas({name: Group(group.put) for name, group in writes.groups.items()})
+        if is_writes and entry.index > machine.applied_index and _may_change_types(entry):
+            for name, group in decode_writes(entry.data[HEADER.size :]).groups.items():
+                for key, value in (*group.delete.items(), *group.put.items()):
+                    rows.write(name, key, value)
+    schemas = stored_schemas(rows)
     for one in definitions:
-        if one.name in schemas and (problem := one.problem_with(schemas[one.name])):
+        stored = schemas.get(one.name)
+        if stored and (problem := one.problem_with(stored) or one.problem_with_events(stored.version, rows)):
             raise Rejected(problem)
+
+
+def _may_change_types(entry: Entry) -> bool:
+    return SCHEMAS.encode() in entry.data or EVENT_TYPES.encode() in entry.data
 
 
 def _module(source: str) -> ModuleType:

@@ -14,7 +14,7 @@ from .conversion import Converter, split_stamp
 from .definition import Definition
 from .layout import EVENT_TYPES, EVENTS, REWRITES, SCHEMAS, TIMERS, Write
 from .schema import Plan, Schema, Step, Stored
-from .shape import TABLE, Shape, as_plain, shape_of
+from .shape import TABLE, Shape, as_plain
 from .table_keys import decode_key
 from .transaction import Outcome, Transaction
 
@@ -29,6 +29,7 @@ class Activation(Transaction):
 
     stored: Schema | None = None  # None: the state machine is new
     plan: Plan | None = None
+    read_fields: tuple[str, ...] = ()  # with ``former_value``
 
     def execute(self) -> Outcome:
         """Run the activation, and propagate its exception."""
@@ -52,7 +53,8 @@ class Activation(Transaction):
                 before, after = old.stored.get(row_key.decode()), stored.get(row_key.decode())
                 if before is None or after is None or (before.row, before.steps) != (after.row, after.steps):
                     writes.append((name + REWRITES, row_key, None))  # the next pass starts at the first row
-        schema = replace(definition.schema, stored=stored)
+        past = sorted({*old.conversions, *old.past_conversions}) if old else ()
+        schema = replace(definition.schema, stored=stored, past_conversions=tuple(past))
         writes.append((SCHEMAS, name.encode(), encode(schema)))
         definition = definition.bind(schema)
         limit = self.scope.writes_max * (_MOVE_FACTOR if plan.moved else 1)
@@ -71,13 +73,27 @@ class Activation(Transaction):
         fields |= {
             name: self.former_value(name) for name in plan.unreadable if name in definition.schema.fields
         }
-        # A later class may have other initial values, which must not change the state.
-        for name, field in definition.scalars.items():
-            if name not in plan.before:
-                fields[name] = field.codec.decode(field.default)
         for version in range(self.stored.version + 1, definition.schema.version + 1) if self.stored else ():
             machine.upgrade(version)
+        for name in definition.schema.fields:
+            if name not in plan.before and name not in fields:
+                self._check_not_renamed(name, plan)
+                # A later class may have other initial values, which must not change the state.
+                fields[name] = self.load(name)
         return self.finish(b"", fields, plan.unreadable)
+
+    def _check_not_renamed(self, added: str, plan: Plan) -> None:
+        """Raise ``TypeError`` if ``upgrade`` has ignored both a new field and a similar removed one.
+
+        An ``upgrade`` that remains from an earlier version must not turn a rename into a deletion.
+        """
+        for name in plan.unreadable:
+            kinds = {plan.before[name].shape.kind, plan.after[added].shape.kind}
+            if name not in self.read_fields and (len(kinds) == 1 or kinds == {"dict", TABLE}):
+                raise TypeError(
+                    f"the field {name} would be deleted, and {added} is new. For a rename, write "
+                    f'tercet.field(formerly="{name}"). Otherwise assign or clear self.{added} in upgrade'
+                )
 
     def _moved(self, name: str, stored: Stored, steps: Sequence[Step]) -> Any:
         """Return the items of a dict that becomes a table, or the reverse.
@@ -97,6 +113,7 @@ class Activation(Transaction):
         assert self.plan is not None
         if name not in self.plan.before:
             raise KeyError(f"no field {name!r} is stored; available: {', '.join(self.plan.before) or 'none'}")
+        self.read_fields += (name,)
         return self._plain(self.plan.before[name], self.plan.before[name].steps)
 
     def _plain(self, stored: Stored, steps: Sequence[Step]) -> Any:
@@ -116,20 +133,19 @@ class Activation(Transaction):
 
         A state machine does not declare its events, so a conversion applies to the classes with its name.
         """
-        marks, group = self.scope.definition.marks, self.scope.definition.name + EVENT_TYPES
-        latest = sorted(marks, key=lambda kind: max(marks[kind]))
-        kinds = {kind.__name__: kind for kind in latest if max(marks[kind]) > old.version}
+        definition, group = self.scope.definition, self.scope.definition.name + EVENT_TYPES
+        kinds = {name: one for name, one in definition.event_shapes.items() if _converts(one, old)}
 
         def updated(shape: Shape) -> Shape:
             if shape.name not in kinds:
                 return replace(shape, parts={name: updated(part) for name, part in shape.parts.items()})
-            return replace(shape_of(kinds[shape.name], marks, names=True), is_optional=shape.is_optional)
+            return replace(kinds[shape.name], is_optional=shape.is_optional)
 
         found = {}
         for key, data in self.scope.rows[group].scan() if kinds else ():
             shape = updated(msgspec.msgpack.decode(data, type=Shape))
             found[shape.name] = shape
-            writes.append((group, key, encode(shape.after(self.scope.definition.schema.version))))
+            writes.append((group, key, encode(shape.after(definition.schema.version))))
         return found
 
 

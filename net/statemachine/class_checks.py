@@ -26,7 +26,7 @@ from .codec import field_names
 from .declare import Field, Method
 from .models import reader
 
-__all__ = ["check_class", "members_of"]
+__all__ = ["check_class", "event_classes", "members_of"]
 
 #: Values of these types hold no state of an application.
 _CONSTANTS: Final = (
@@ -43,10 +43,7 @@ def members_of(machine: type) -> dict[str, Any]:
 
 
 def check_class(machine: type) -> None:
-    """Raise ``TypeError`` if the class or a base class has state that would not be replicated.
-
-    Raises ``NameError`` if an event refers to a class that is not defined yet.
-    """
+    """Raise ``TypeError`` if the class or a base class has state that would not be replicated."""
     members = members_of(machine)
     # ``StateMachine`` is the last class that has the slot for the transaction.
     root = [base for base in machine.__mro__ if "_transaction" in vars(base)][-1]
@@ -135,8 +132,8 @@ def _check_function(function: Any, where: str) -> None:
             )
 
 
-def _check_body(function: Any, where: str, members: Mapping[str, Any]) -> None:
-    """Check ``self.name = ...`` and ``self.emit(Name(...))``. What this misses fails the command later."""
+def _uses_of_self(function: Any) -> Iterator[tuple[dis.Instruction, dis.Instruction]]:
+    """Yield the two instructions after each one that loads the first argument of a function."""
     function = unwrap(function)
     if not isinstance(function, FunctionType) or not function.__code__.co_argcount:
         return
@@ -145,14 +142,17 @@ def _check_body(function: Any, where: str, members: Mapping[str, Any]) -> None:
     for load, first, second in zip(steps, steps[1:], steps[2:], strict=False):
         # Since Python 3.13, one instruction can load two variables.
         loaded = load.argval[-1:] if isinstance(load.argval, tuple) else (load.argval,)
-        if not ("LOAD_FAST" in load.opname or load.opname == "LOAD_DEREF") or loaded != (this,):
-            continue
+        if ("LOAD_FAST" in load.opname or load.opname == "LOAD_DEREF") and loaded == (this,):
+            yield first, second
+
+
+def _check_body(function: Any, where: str, members: Mapping[str, Any]) -> None:
+    """Check ``self.name = ...``. What this misses fails the command later."""
+    for first, second in _uses_of_self(function):
         if first.opname == "STORE_ATTR":
             _check_assignment(first.argval, where, members)
         elif (first.opname, second.opname) == ("COPY", "LOAD_ATTR"):  # as in self.name += 1
             _check_assignment(second.argval, where, members)
-        elif first.argval == "emit" and second.opname == "LOAD_GLOBAL":
-            _check_event(function.__globals__.get(second.argval), where)
 
 
 def _check_assignment(name: str, where: str, members: Mapping[str, Any]) -> None:
@@ -164,9 +164,26 @@ def _check_assignment(name: str, where: str, members: Mapping[str, Any]) -> None
         )
 
 
-def _check_event(kind: Any, where: str) -> None:
-    if isinstance(kind, type):
-        try:
-            reader(msgspec.json.Decoder, kind)
-        except TypeError as problem:
-            raise TypeError(f"{where}: the event {kind.__name__} cannot be sent as JSON: {problem}") from None
+def event_classes(machine: type) -> dict[str, type]:
+    """Return the classes that the methods emit in the form ``self.emit(Name(...))``, by name.
+
+    Raises:
+        TypeError: An event cannot be sent as JSON.
+        NameError: An event refers to a class that is not defined yet.
+    """
+    found = {}
+    for name, value in members_of(machine).items():
+        for function in () if isinstance(value, staticmethod | classmethod) else _functions_of(value):
+            for first, second in _uses_of_self(function):
+                is_emit = first.argval == "emit" and second.opname == "LOAD_GLOBAL"
+                if is_emit and isinstance(kind := unwrap(function).__globals__.get(second.argval), type):
+                    _check_event(kind, f"{machine.__name__}.{name}")
+                    found[kind.__name__] = kind
+    return found
+
+
+def _check_event(kind: type, where: str) -> None:
+    try:
+        reader(msgspec.json.Decoder, kind)
+    except TypeError as problem:
+        raise TypeError(f"{where}: the event {kind.__name__} cannot be sent as JSON: {problem}") from None

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import fields, is_dataclass
 from functools import cached_property, lru_cache
-from typing import Any, Final
+from typing import Any, Final, get_origin
 
 import msgspec
 from msgspec import inspect as types
@@ -47,7 +47,8 @@ class Codec:
         self._validate = reader(msgspec.msgpack.Decoder, kind, validate=True) if has_models(kind) else None
         #: Whether the type has a class whose instances accept attributes that are not fields.
         self._has_open_records = any(
-            isinstance(one, types.DataclassType | types.StructType) and one.cls.__dictoffset__
+            isinstance(one, types.DataclassType | types.StructType)
+            and (get_origin(one.cls) or one.cls).__dictoffset__
             for one in type_parts(kind)
         )
         #: The type itself if it is a primitive that needs no check; otherwise None.

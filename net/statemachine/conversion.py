@@ -63,7 +63,7 @@ class Converter:
         self._is_json = is_json
 
     def apply(self, stamp: int, data: Any) -> Any:
-        """Return the current form of a value with this stamp. Raises ``TypeError`` if a conversion raises."""
+        """Return the current form of a value with this stamp. Raises ``TypeError`` if a conversion fails."""
         for step, versions in self._steps:
             if stamp < step.stamp:
                 for version in versions:
@@ -76,6 +76,7 @@ class Converter:
         """Convert a value to ``version``, and then the values in it."""
         shape, outer = resolve(shape, data, outer)
         if name := shape.conversions.get(version):
+            before = data.copy() if isinstance(data, dict) else {}  # the function may change its argument
             try:
                 # The next conversion must receive the same, whether or not the result was stored in between.
                 converted = self._decode(self._encode(self._functions[name](data)))
@@ -88,6 +89,8 @@ class Converter:
                 raise TypeError(text) from problem
             if converted is None:
                 raise TypeError(f"the conversion {name} to version {version} returned None")
+            if loss := _lost_data(shape, before, converted, version):
+                raise TypeError(f"the conversion {name} to version {version} {loss}")
             data = converted
             if shape.tag and isinstance(data, dict):
                 data.setdefault(*shape.tag)
@@ -97,13 +100,38 @@ class Converter:
         return data
 
 
+def _lost_data(shape: Shape, old: dict[str, Any], new: Any, version: int) -> str:
+    """Describe how a default would replace data in the result of a conversion; "" if none would."""
+    if not shape.is_record or shape.is_array or not isinstance(new, dict):
+        return ""
+    missing = [name for name in shape.parts if name not in new]
+    for name in missing:
+        if name in old and encode(old[name]) != shape.parts[name].default:
+            return f"does not return the attribute {name}, whose value would be lost"
+    if missing and version == max(shape.conversions):  # an earlier version may have had other attributes
+        for name in _unknown_attributes(shape, new):
+            if name not in old:
+                return f"returns the unknown attribute {name}, but not {missing[0]}"
+    return ""
+
+
+def _unknown_attributes(shape: Shape, data: dict[str, Any]) -> list[str]:
+    return [one for one in data if one not in shape.parts and (one,) != (shape.tag or ())[:1]]
+
+
 def _complete(shape: Shape, data: Any, outer: Outer) -> None:
     """Give each record exactly the attributes of its shape, as if it had been decoded and stored again."""
     shape, outer = resolve(shape, data, outer)
     if shape.is_record:
         outer = (*outer, shape)
         if isinstance(data, dict) and not shape.is_array and data.keys() != shape.parts.keys():
-            for name in [one for one in data if one not in shape.parts and (one,) != (shape.tag or ())[:1]]:
+            for name in _unknown_attributes(shape, data):
+                # A deployment cannot check the records inside one that has a conversion.
+                if not shape.conversions and (missing := shape.parts.keys() - data.keys()):
+                    raise TypeError(
+                        f"a nested record has the attribute {name}, but not {min(missing)}: rename or remove "
+                        "it in the conversion of the enclosing class"
+                    )
                 del data[name]
             for name, part in shape.parts.items():
                 if part.default is not None and name not in data:

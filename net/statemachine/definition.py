@@ -16,13 +16,14 @@ from msgspec.structs import asdict, astuple
 
 from tercet.core.rpc_errors import Status
 
-from .class_checks import check_class, members_of
+from .class_checks import check_class, event_classes, members_of
 from .codec import EXACT_IN_JSON, Codec, check_models, check_round_trip, fill_defaults, to_json, type_parts
 from .conversion import Origins, StampedCodec
 from .declare import CONVERTS, Field, Method
 from .errors import InvalidCall
+from .layout import EVENT_TYPES, EVENTS, Event, Rows
 from .models import has_models, reader, type_info
-from .schema import Schema
+from .schema import Plan, Schema, Stored
 from .shape import Shape, arguments_shape, shape_of, table_shape
 from .table import ItemCodec, Table
 
@@ -61,7 +62,7 @@ class Function:
             fields.append((one.name, kind) if one.default is one.empty else (one.name, kind, one.default))
         self.parameters = [one.name for one in names]
         self.parameters_with_sets = {
-            one.name
+            one.name: shape_of(hints[one.name])
             for one in names
             if any(
                 isinstance(part, types.SetType | types.FrozenSetType)
@@ -198,6 +199,13 @@ class Definition:
             elif isinstance(value, staticmethod | classmethod | FunctionType):
                 for kind, version in getattr(getattr(value, "__func__", value), CONVERTS, ()):
                     self._add_conversion(name, value, kind, version)
+        #: The classes that are known to stand for the events with their names.
+        self.events: dict[str, type] = {
+            kind.__name__: kind for kind in sorted(self.marks, key=lambda kind: max(self.marks[kind]))
+        } | event_classes(machine)
+        self.event_shapes = {name: shape_of(one, self.marks, names=True) for name, one in self.events.items()}
+        if self.marks:
+            self.argument_shapes()  # raises now what the activation would raise
         conversions = sorted({one for marks in self.marks.values() for one in marks.items()})
         self.schema = Schema(machine.machine_version, self.shapes(), tuple(conversions), formerly)
         #: The active schema, with its stored fields.
@@ -280,7 +288,8 @@ class Definition:
                 self.scalars[name] = Scalar(name.encode(), codec, codec.encode(default))
                 codec.decode(self.scalars[name].default)
             for one in type_parts(kind):
-                config = getattr(getattr(one, "cls", None), "__struct_config__", None)
+                cls = getattr(one, "cls", None)
+                config = getattr(get_origin(cls) or cls, "__struct_config__", None)
                 if config is not None and config.omit_defaults:
                     raise TypeError("with omit_defaults=True, a new default would change the stored values")
         except (TypeError, ValueError) as problem:
@@ -293,6 +302,23 @@ class Definition:
             f"class {self.machine.__name__} (version {self.schema.version}) cannot read version "
             f"{stored.version} of the state machine {self.name}: {problem}"
         )
+
+    def problem_with_events(self, version: int, rows: Rows) -> str:
+        """Return why subscribers could not read the events that ``version`` has left in ``rows``; else ""."""
+        for data in rows[self.name + EVENT_TYPES].values():
+            old = msgspec.msgpack.decode(data, type=Shape)
+            if (name := old.name) not in self.event_shapes:
+                continue
+            stored = Schema(version, {name: old}, stored={name: Stored(name, old)})
+            plan = Plan(Schema(self.schema.version, {name: self.event_shapes[name]}), stored)
+            events = (msgspec.msgpack.decode(row, type=Event) for row in rows[self.name + EVENTS].values())
+            if plan.unreadable and any(one.type == name for one in events):
+                return (
+                    f"class {self.machine.__name__} cannot read the retained events of {self.name}: the "
+                    f"event {plan.unreadable[name]}. Start with a class that has the stored types, or "
+                    f"declare version={version + 1} and convert them with @tercet.convert"
+                )
+        return ""
 
     def __deepcopy__(self, memo: object) -> Definition:
         return self  # copies of an instance share the definition of their class

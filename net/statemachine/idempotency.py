@@ -28,6 +28,7 @@ from .errors import Failure, size_of
 from .layout import PendingRows
 from .requests import Calls
 from .sessions import DROPPED, ROW_BYTES_MAX
+from .shape import Outer, Shape, children, resolve
 
 __all__ = ["KEYS_MAX", "OUTCOME_BYTES_MAX", "RETENTION_SECONDS", "IdempotencyKeys", "KeyedCall"]
 
@@ -198,7 +199,7 @@ def _canonical(function: Function, arguments: str) -> bytes:
         if isinstance(given, dict):
             # A restarted caller has another hash seed, and sends the items of a set in another order.
             for name in given.keys() & function.parameters_with_sets:
-                given[name] = _with_sorted_arrays(given[name])
+                _sort_sets(function.parameters_with_sets[name], given[name], ())
         return _sorted_json(given)
     except (msgspec.MsgspecError, RecursionError):
         return arguments.encode()
@@ -208,9 +209,9 @@ def _sorted_json(value: Any) -> bytes:
     return msgspec.json.encode(value, order="sorted")
 
 
-def _with_sorted_arrays(value: Any) -> Any:
-    if isinstance(value, list):
-        return sorted(map(_with_sorted_arrays, value), key=_sorted_json)
-    if isinstance(value, dict):
-        return {key: _with_sorted_arrays(item) for key, item in value.items()}
-    return value
+def _sort_sets(shape: Shape, data: Any, outer: Outer) -> None:
+    shape, outer = resolve(shape, data, outer)
+    for key, part in children(shape, data):
+        _sort_sets(part, data[key], (*outer, shape) if shape.is_record else outer)
+    if isinstance(data, list) and shape.kind.startswith(("set", "frozenset")):
+        data.sort(key=_sorted_json)

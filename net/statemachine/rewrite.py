@@ -25,7 +25,7 @@ from .layout import EVENT_BYTES_MAX, EVENTS, REWRITES, SCHEMAS, TIMERS, Event, P
 from .schema import Schema, Step
 from .shape import TABLE
 from .table_keys import decode_key
-from .transaction import Outcome, Scope, Transaction
+from .transaction import Outcome, Scope, Transaction, event_readers
 
 __all__ = ["OldTimer", "Position", "Rewriter", "converted_events", "position_of", "rows_of"]
 
@@ -261,13 +261,17 @@ class Rewrite(Transaction):
         text = convert_json(steps, definition.conversions, event.type, event.version, event.data)
         if len(text.encode()) > EVENT_BYTES_MAX:
             raise TypeError(f"it would have more than {EVENT_BYTES_MAX:,} bytes as JSON")
+        if event.type in definition.events:  # the old form is about to be overwritten
+            read, _ = event_readers(definition.events[event.type])
+            read(text.encode())
         return encode(replace(event, data=text, version=definition.schema.version))
 
     def _convert_timer(self, data: bytes) -> bytes:
         definition, timer = self.scope.definition, _timer(data)
-        return encode(
-            replace(timer, arguments=_arguments(definition, timer), version=definition.schema.version)
-        )
+        arguments = _arguments(definition, timer)
+        if timer.method in definition.methods:  # the old form is about to be overwritten
+            definition.methods[timer.method].read(arguments)
+        return encode(replace(timer, arguments=arguments, version=definition.schema.version))
 
     def _describe(self, key: bytes, data: bytes) -> str:
         if self.target in (EVENTS, TIMERS):

@@ -42,8 +42,9 @@ class Stored(msgspec.Struct, frozen=True, array_like=True):
 class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
     """The version, fields and conversions of a class. Classes with equal schemas can serve the same state.
 
-    Only the active schema has ``stored``, which takes no part in comparisons. It has an entry for each field,
-    including hidden ones, and for ``layout.EVENTS`` and ``layout.TIMERS`` while they need conversions.
+    Only the active schema has ``stored`` and ``past_conversions``, which take no part in comparisons.
+    ``stored`` has an entry for each field, including hidden ones, and for ``layout.EVENTS`` and
+    ``layout.TIMERS`` while they need conversions.
     """
 
     version: int
@@ -51,6 +52,7 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
     conversions: tuple[tuple[int, str], ...] = ()  # the version and the name of each
     formerly: dict[str, str] = {}
     stored: dict[str, Stored] = {}
+    past_conversions: tuple[tuple[int, str], ...] = ()  # of the classes that were active before
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Schema) and (
@@ -96,6 +98,8 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
                     f"{version}. Keep it until 'tercetctl machine show' lists no rewrite and this member has "
                     "caught up"
                 )
+        if problem := self._ineffective_declaration(active):
+            return problem
         if has_upgrade and self.version > active.version:
             return ""
         if reasons := Plan(self, active).unreadable.values():
@@ -108,6 +112,25 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
         skipped, converted = range(active.version + 1, self.version), dict(self.conversions)
         if (missing := next((one for one in skipped if one not in converted), None)) is not None:
             return f"it has no conversion to version {missing} and no upgrade. Deploy version {missing} first"
+        return ""
+
+    def _ineffective_declaration(self, active: Schema) -> str:
+        """Describe a new conversion or ``formerly`` that an activation would ignore; "" if there is none."""
+        for version, function in sorted(
+            {*self.conversions} - {*active.conversions, *active.past_conversions}
+        ):
+            if version <= active.version:
+                return (
+                    f"the conversion {function} would never run, because version {version} became active "
+                    f"without it. Remove it, or declare it and the class with version {active.version + 1}"
+                )
+        for name, former in self.formerly.items():
+            is_taken = name in active.stored and active.stored[name].row == name != former
+            if is_taken and former in active.stored and active.formerly.get(name) != former:
+                return (
+                    f"the fields {name} and {former} are both stored, so formerly={former!r} would have no "
+                    f"effect. First deploy a class that renames or removes {name}"
+                )
         return ""
 
 

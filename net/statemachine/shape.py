@@ -7,7 +7,7 @@ type: a record is a dict, and a set or a tuple is a list.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, get_origin
 
 import msgspec
 from msgspec import inspect as types
@@ -122,7 +122,20 @@ class _Builder(msgspec.Struct):
         if (cls := getattr(info, "cls", None)) is None:
             return shape
         name = cls.__name__ if self.has_names else ""
-        return replace(shape, conversions=self.marks.get(cls, {}), name=name)
+        return replace(shape, conversions=self._conversions(cls), name=name)
+
+    def _conversions(self, cls: Any) -> dict[int, str]:
+        """Return those of a class, and for ``Box[int]`` also those of ``Box``. Raises ``TypeError``."""
+        origin = get_origin(cls) or getattr(cls, "__pydantic_generic_metadata__", {}).get("origin") or cls
+        found = self.marks.get(origin, {}) | self.marks.get(cls, {})
+        for base in origin.__mro__[1:]:
+            for version, function in self.marks.get(base, {}).items():
+                if version not in found:  # the inherited attributes would keep their old meaning
+                    raise TypeError(
+                        f"{function} converts {base.__name__}, but not its subclass {origin.__name__}: add "
+                        f"@tercet.convert({origin.__name__}, to_version={version}) to it or to another method"
+                    )
+        return found
 
     def _record(self, info: Any, records: tuple[object, ...]) -> Shape:
         is_array = getattr(info, "array_like", isinstance(info, types.NamedTupleType))

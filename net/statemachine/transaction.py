@@ -40,7 +40,7 @@ from .models import has_models, reader
 from .shape import shape_of
 from .subscriptions import UNACKNOWLEDGED_MAX, slowest
 
-__all__ = ["Outcome", "Scope", "Transaction"]
+__all__ = ["Outcome", "Scope", "Transaction", "event_readers"]
 
 #: A command deletes at most this many more old events than it emits.
 _BACKLOG_PER_CALL = 16
@@ -242,7 +242,7 @@ class Transaction(msgspec.Struct):
                 f"the event {kind.__name__} has {len(data):,} bytes as JSON, more than {EVENT_BYTES_MAX:,}: "
                 "store the data in a field and emit its key"
             )
-        read, validate = _event_readers(kind)
+        read, validate = event_readers(kind)
         check_round_trip(event, read(data), f"the event {kind.__name__}")
         if validate is not None:
             check_models(event, data, validate, f"the event {kind.__name__}")
@@ -302,7 +302,7 @@ def _event_type(kind: type) -> tuple[bytes, bytes]:
 
 
 @lru_cache(1024)
-def _event_readers(kind: type) -> tuple[Callable[[bytes], Any], Callable[[bytes], Any] | None]:
+def event_readers(kind: type) -> tuple[Callable[[bytes], Any], Callable[[bytes], Any] | None]:
     """Return the reader of an event, and the one that validates if the event has models."""
     decoder = msgspec.json.Decoder
     return reader(decoder, kind), reader(decoder, kind, validate=True) if has_models(kind) else None

@@ -38,6 +38,7 @@ from ...statemachine.definition import Definition
 from ...statemachine.evaluator import ENTRIES_IN_FLIGHT, Batch, Evaluator, Progress
 from ...statemachine.layout import SCHEMAS, TIME, stored_time
 from ...statemachine.requests import QUEUED_BYTES_MAX, Action, Done, Request, Response
+from ...statemachine.schema import Plan
 from ...statemachine.timers import suspended_count
 from ...storage.quota import Quota
 from ...telemetry.metrics import Sample
@@ -54,6 +55,8 @@ PARTIAL_BYTES_MAX: Final = 32 << 20
 #: A request was not started, because its recipient is behind. It can be submitted again.
 BACKLOG: Final = RpcRejected(Status.RESOURCE_EXHAUSTED, "earlier results have not been delivered yet")
 _LOCK_WAIT_SECONDS: Final = 1.0  # for the revision that has created a lock
+#: Moving a dict into a table takes several times as long as the last command that could still write it.
+_MOVE_TIME_FACTOR: Final = 10
 _REQUESTS_PER_ENTRY: Final = 256
 _POLL_SECONDS: Final = 0.05  # while requests are waiting
 _TIMER_SECONDS_MIN: Final = 0.001  # bounds the rate of entries if a timer keeps setting itself
@@ -294,8 +297,11 @@ class Leader:
                 one for one in ready if one.schema.can_replace(schemas.get(one.name), one.has_upgrade)
             ],
         )
+        seconds = self._call_seconds
+        if ready and any(Plan(one.schema, schemas.get(one.name)).moved for one in batch.activations):
+            seconds *= _MOVE_TIME_FACTOR
         try:
-            await self._world.user_code.run(evaluator.evaluate(batch), self._call_seconds, batch.close)
+            await self._world.user_code.run(evaluator.evaluate(batch), seconds, batch.close)
         finally:
             self._queue.extendleft(reversed(requests))  # so that they get a response if the member stops
         started = [self._queue.popleft() for _ in range(batch.started)]

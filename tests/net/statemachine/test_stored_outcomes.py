@@ -104,3 +104,15 @@ def test_repeated_retries_count_toward_the_result_limit_of_a_request(monkeypatch
     failures = [one.message for (one,) in progress.outcomes if isinstance(one, Failure)]
     assert failures == [RESPONSE_FULL] * 8
     assert [harness.request(one)[0].strip() for one in (first, second)] == ["1", "2"]
+
+
+def test_key_ignores_the_order_of_a_set_but_not_of_a_list_next_to_it() -> None:
+    class Routes(Desk, name="desk"):
+        @tercet.command
+        def route(self, trip: tuple[set[str], list[int]] | None) -> int:
+            return self.add()
+
+    harness = Harness(Routes)
+    assert keyed(harness, "k", "route", '[[["a", "b"], [1, 2]]]') == 1
+    assert keyed(harness, "k", "route", '[[["b", "a"], [1, 2]]]') == 1
+    assert "other arguments" in keyed(harness, "k", "route", '[[["a", "b"], [2, 1]]]').message
