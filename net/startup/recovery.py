@@ -75,7 +75,7 @@ async def recover(
     log = msgspec.structs.replace(recovered, hard_state=hard_state, entries=entries)
     hard_state, entries, base_term = await match_log(storage, log, committer.meta)
     world.probe.point("start.matched")
-    check_classes(config.machines, committer.machine, entries)
+    check_classes(config.machines, committer.machine, entries, config.max_request_bytes)
     applied = committer.meta.configuration if committer.meta.index else None
     if config.force_new_cluster and not recovered.fresh:
         hard_state, added = force_new_cluster(member_id, hard_state, entries, applied, config.own_peer_urls)

@@ -176,7 +176,7 @@ class CommandSender:
         elif failure.cause != rpc.CallFailure.RESULT_DROPPED:
             return True
         raise SessionExpired(
-            f"a command was retried, but {failure.message}: it may have been applied. Read the state before "
+            f"a retried command may have been applied: {failure.message}. Read the state before "
             "you call it again; later commands are not affected"
         ) from unknown_outcome
 

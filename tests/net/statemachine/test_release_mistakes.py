@@ -50,7 +50,7 @@ def events(harness: Harness) -> list[str]:
 
 
 def start(harness: Harness, machine: type[Any]) -> None:
-    check_classes([definition_of(machine)], harness.member, [])
+    check_classes([definition_of(machine)], harness.member, [], writes_max=1000)
     deploy(harness, machine)
     harness.rewrite()
 
@@ -98,7 +98,7 @@ def test_outer_conversion_does_not_hide_a_renamed_inner_attribute() -> None:
     assert "has the attribute price, but not euros" in rewrites(harness)[0].error
 
 
-def test_conversion_to_a_version_that_is_already_active_is_refused() -> None:
+def test_conversion_to_a_version_that_is_already_active_is_rejected() -> None:
     harness = filled(2)
     start(harness, storing(Cents, 2, **CENTS))
     late = storing(Cents, 2, again=conversion(Cents, 2, to_cents))
@@ -171,6 +171,13 @@ def test_renamed_class_inside_an_event_is_converted() -> None:
     run(harness, lambda self: self.pay(Euros(1)))
     start(harness, emitting(new, 2, **CENTS))
     assert events(harness) == ['{"amount":{"price":100}}']
+
+
+def test_rollback_to_a_dict_does_not_start_once_the_table_is_too_large() -> None:
+    previous = release({"data": dict[int, Euros]})
+    start(filled(100), previous)
+    with pytest.raises(tercet.Rejected, match=r"keep it a tercet\.Table"):
+        start(filled(120), previous)
 
 
 async def test_dict_that_becomes_a_table_gets_more_time_than_a_command(
