@@ -113,7 +113,7 @@ def test_expired_session_fails_only_a_retry(monkeypatch: pytest.MonkeyPatch) -> 
             assert await db.call(Counter.add, 1) == 2
             with monkeypatch.context() as patch:
                 lose_responses(patch, lambda: patch.setattr(sessions.Sessions, "expire", expire_all))
-                with pytest.raises(tercet.SessionExpired, match="it may have been applied"):
+                with pytest.raises(tercet.SessionExpired, match="may have been applied"):
                     await db.call(Counter.add, 1)
             assert await db.call(Counter.add, 1) == 4
 
