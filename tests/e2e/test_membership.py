@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import signal
 from pathlib import Path
@@ -11,7 +12,7 @@ import pytest
 import trio
 
 from tercet.core.rpc_errors import RpcError
-from tercet.net.client.rpc import RpcClient, open_client
+from tercet.net.client.rpc import open_client
 from tercet.net.config import MemberConfig
 from tercet.net.real.world import real_world
 
@@ -135,36 +136,29 @@ def test_leader_without_quorum_rejects_writes_over_the_uncommitted_limit(tmp_pat
         assert other.process is not None
         other.process.send_signal(signal.SIGSTOP)
         limit = MemberConfig().max_uncommitted_bytes
-        size = 64_000  # larger requests wait for admission, so they would take minutes to reach the limit
-        errors: list[str] = []
-        output = ""
+        numbers = itertools.count()
 
-        async def put(client: RpcClient, number: int) -> None:
-            try:
-                await client.put(b"%d" % number, bytes(size))
-                errors.append("")
-            except RpcError as error:
-                errors.append(error.message)
+        async def put_until_rejected() -> None:
+            world, urls = real_world("filler", write_log=lambda line: None), (f"http://{leader.endpoint}",)
+            async with open_client(world, urls, request_timeout=60) as client:
+                with pytest.raises(RpcError, match=TOO_MANY):
+                    for attempt in range(1, 60):
+                        # The leader keeps the entry of a cancelled request, and admits the next request.
+                        with trio.move_on_after(0.03 * attempt):
+                            await client.put(b"large/%d" % next(numbers), bytes(LARGE))
 
         async def main() -> None:
-            nonlocal output
-            world, urls = real_world("filler", write_log=lambda line: None), (f"http://{leader.endpoint}",)
-            async with open_client(world, urls, request_timeout=60) as client, trio.open_nursery() as nursery:
-                for number in range(limit // size + 5):
-                    nursery.start_soon(put, client, number)
-                while len(errors) < 5:  # noqa: ASYNC110 - 5 rejections; the rest wait for a quorum
-                    await trio.sleep(0.05)
-                where = ("--endpoints", leader.endpoint)
-                output = cluster.etcdctl(*where, "put", "big", check=False, stdin="x" * LARGE)
-                assert other.process is not None
-                other.process.send_signal(signal.SIGCONT)
+            async with trio.open_nursery() as nursery:
+                for _ in range(5):
+                    nursery.start_soon(put_until_rejected)
 
         trio.run(main)
+        output = cluster.etcdctl("--endpoints", leader.endpoint, "put", "big", check=False, stdin="x" * LARGE)
         assert output.strip().endswith(f"Error: {TOO_MANY}"), output
-        assert set(errors) == {"", TOO_MANY}
-        assert limit - LARGE < errors.count("") * size <= limit
+        other.process.send_signal(signal.SIGCONT)
         cluster.wait_healthy()
         etcdctl(cluster, "put", "small", "v")
+        assert len(etcdctl(cluster, "get", "large/", "--prefix", "--keys-only").split()) == limit // LARGE
 
 
 def key_of(member: Member) -> Any:
