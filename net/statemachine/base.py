@@ -13,6 +13,7 @@ from abc import ABCMeta
 from collections.abc import Callable
 from contextlib import suppress
 from decimal import Context, getcontext
+from inspect import getattr_static
 from typing import Any, ClassVar, ParamSpec, Self, TypeVar
 
 from .class_checks import members_of
@@ -111,6 +112,12 @@ class StateMachine(metaclass=_MachineClass):
         # A type that follows the class in its module cannot be checked yet. The first use checks it.
         with suppress(UnresolvedType):
             Definition(cls)
+
+    def __delattr__(self, name: str) -> None:
+        # The instance holds only a decoded copy, so ``del`` would discard the changes and keep the field.
+        if isinstance(getattr_static(type(self), name, None), Field):
+            raise TypeError(f"{type(self).__name__}.{name} cannot be deleted: assign an empty value instead")
+        super().__delattr__(name)
 
     def upgrade(self, version: int) -> None:
         """Migrate the state from the previous version to ``version``. Override this in a new version.

@@ -166,3 +166,16 @@ def test_change_outside_the_fields_fails_in_a_unit_test_and_on_a_leader(
 
 def test_derived_attributes_of_a_dataclass_are_allowed() -> None:
     assert Bank().annotate("cents") == 0.07
+
+
+def test_command_cannot_delete_a_field() -> None:
+    class Basket(tercet.StateMachine):
+        items: list[str]
+
+        @tercet.command
+        def clear(self) -> None:
+            self.items.clear()
+            del self.items
+
+    with pytest.raises((TypeError, tercet.Rejected), match=r"Basket\.items cannot be deleted"):
+        Basket().clear()
