@@ -18,7 +18,16 @@ from ..world.inode import Inode
 from . import descriptors
 from .directories import begin_disk_call, remove, require_creatable, use_disk
 from .file_system import FileSystem
-from .kernel import FIRST_DESCRIPTOR, current_kernel, current_process, os_error, report_io, system_call, until
+from .kernel import (
+    FIRST_DESCRIPTOR,
+    current_kernel,
+    current_process,
+    end_call,
+    os_error,
+    report_io,
+    system_call,
+    until,
+)
 from .metadata import drop_privileges, status
 from .nodes import Directory, Node
 from .paths import (
@@ -46,6 +55,7 @@ _O_SYNC: Final = os.O_SYNC | getattr(os, "O_DSYNC", 0)
 _O_TMPFILE: Final = getattr(os, "O_TMPFILE", 0) & ~os.O_DIRECTORY
 _O_PATH, _O_DIRECT, _O_NOATIME = (getattr(os, name, 0) for name in ("O_PATH", "O_DIRECT", "O_NOATIME"))
 _SEEK_DATA, _SEEK_HOLE = 3, 4
+_PAGE: Final = 4096  # in bytes
 _MAX_SIZE: Final = 1 << 44  # in bytes, as on ext4
 _MAX_HOLE: Final = 1 << 28  # in bytes; a hole before written data takes real memory
 _NOTE_WRITE, _NOTE_SYNC = 0x18, 0x19
@@ -113,7 +123,13 @@ class OpenFile(NodeDescription):
                 data = data[: system.rng.choice((fitting, system.rng.randint(1, fitting)))]
             system.disk.check_space(offset + len(data) - inode.size)
         drop_privileges(system, self.node)
-        system.write(self.node, offset, data)
+        # Linux checks for SIGKILL before it copies each page, so even a kill can tear a write.
+        boundaries = range(_PAGE - offset % _PAGE, len(data), _PAGE)
+        copied = system.rng.choice(boundaries) if boundaries else 0
+        if copied:
+            system.write(self.node, offset, data[:copied])
+            report_io("write", "write", f"{self.path} (the part after {copied:,} of {len(data):,} bytes)")
+        system.write(self.node, offset + copied, data[copied:])
         system.disk.engine.note(_NOTE_WRITE, system.machine.index, offset << 16 ^ crc32(data))
         return offset, len(data)
 
@@ -189,10 +205,12 @@ def _sync(system: FileSystem, node: Node | None) -> None:
     process.check()
     if node is not None and problem is not None:
         system.fail_sync(node)
+        end_call(None)
         raise problem
     if not disk.lying:
         complete()
     disk.engine.note(_NOTE_SYNC, system.machine.index, system.journal.stamp)
+    end_call(None)
 
 
 def find_file(descriptor: Any) -> OpenFile:

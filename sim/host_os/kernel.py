@@ -289,8 +289,10 @@ def report_io(event: str, call: str, path: str) -> None:
     Raises:
         ProcessDied: A fault has killed the caller, so the call must not take effect.
     """
-    process = current_process()
-    current_kernel().on_file_io(process.host.name, event, call, path)
+    kernel, process = current_kernel(), current_process()
+    if kernel.thread is None and len(process.host.children) > 1:
+        kernel.trusted.add("the atomicity of a Trio task's file calls between two awaits")
+    kernel.on_file_io(process.host.name, event, call, path)
     process.check()
 
 
@@ -554,7 +556,7 @@ class HostThread:
                 self.kernel.preemptor.watch_code(self)
             result = None if self._killed else outcome.capture(context.run, run)
             self.is_preemptible = False
-            sys.setprofile(None)
+            self.kernel.preemptor.stop_watching()
         context.run(self._close_tasks)
         self._result, self._request, self._returned = result if self.process.alive else None, None, True
         del run, result, context

@@ -220,7 +220,6 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "threading.Thread.is_alive": threads.is_alive,
     "_thread.start_new_thread": threads.start_new_thread,
     "_thread.interrupt_main": _rejecting("_thread.interrupt_main", "use os.kill(os.getpid(), signal.SIGINT)"),
-    "os.wait os.waitpid os.wait3 os.wait4 os.waitid": threads.wait_for_child,
     **_refused(
         "ctypes.pythonapi.PyThreadState_SetAsyncExc",
         "the thread would raise the exception inside the simulator; stop it with a threading.Event",

@@ -1,8 +1,8 @@
 """Preempt threads at calls that need not block, and inside the code under test.
 
 A *site* is a line of the code under test, with what happens there: a call of a lock, queue, file or socket,
-the start of a function, or the return from a built-in function. The last two are close to where CPython can
-release the GIL. Other lines are no sites, because the GIL prevents races there.
+the start of a function, the return from a built-in function, or the end of a loop's iteration. The last three
+are close to where CPython can release the GIL. The GIL prevents races on other lines.
 
 The seed preempts the n-th visit of a site with a probability of about rate / n. So the length of a run need
 not be known, and a hot loop does not use up the preemptions. Each site has its own random sequence, so a
@@ -13,16 +13,18 @@ Source: Musuvathi et al., "Finding and reproducing Heisenbugs in concurrent prog
 
 from __future__ import annotations
 
+import dis
 import importlib._bootstrap
 import re
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Iterable
 from enum import Flag, auto
+from functools import lru_cache
 from hashlib import blake2b
 from os.path import basename
 from traceback import walk_stack
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any, Final, Protocol
 
 import trio
@@ -53,6 +55,7 @@ _ROUNDS: Final = 3  # the seed chooses fewer extra rounds than this
 #: The seed preempts at most this often in a run, and looks at this many events inside Python code.
 _PREEMPTIONS_MAX, _EVENTS_MAX = 1000, 50_000
 _IN_CODE: Final = ("enter-", "after-")
+_ITERATION: Final = "after-iteration"
 #: Modules that call the code under test on its own behalf: its main function, and its constructors.
 _WRAPPERS: Final = ("tercet.sim.testbed.host", "tercet.sim.host_os.hashes")
 _imports_in_progress: Final = vars(importlib._bootstrap)["_module_locks"]
@@ -156,6 +159,7 @@ class Preemptor:
         self._mode = Preempt.NEVER
         self._scheduled: dict[tuple[str, int, str, int], Preemption] = {}
         self._events_left = 0.0
+        self._watches_loops = False
         self._rate = 0.0
         self._sites: dict[tuple[str, int, str], _Site] = {}
         self._sites_by_name: dict[str, _Site] = {}  # files in different directories can have one name
@@ -171,6 +175,10 @@ class Preemptor:
             self._events_left = float("inf")
         elif Preempt.CODE in mode:
             self._events_left = _EVENTS_MAX
+        # This displaces the trace function of a debugger, so a replay does it only if it has to.
+        self._watches_loops = Preempt.CODE in mode or any(
+            site.endswith(_ITERATION) for _, _, site, _ in self._scheduled
+        )
 
     def add(self, thread: Preemptible) -> tuple[str, int]:
         """Register a new thread, and return its host and number. A lone thread is never preempted."""
@@ -215,13 +223,14 @@ class Preemptor:
         def on_event(frame: FrameType, event: str, argument: Any) -> None:
             self._events_left -= 1
             if self._events_left < 0:
-                sys.setprofile(None)
+                self.stop_watching()
             elif event == "c_return":
                 if ORIGINS[frame.f_globals.get("__name__")] == TESTED:
                     self._visit(thread, frame, "after-" + argument.__name__)
             elif event == "call":
                 origin, caller = ORIGINS[frame.f_globals.get("__name__")], frame.f_back
                 if origin == TESTED:
+                    self._watch_loops(thread, frame)
                     self._visit(thread, frame, "enter-" + frame.f_code.co_name)
                 elif origin == LIBRARY and caller and ORIGINS[caller.f_globals.get("__name__")] == TESTED:
                     self._visit(thread, caller, "enter-" + frame.f_code.co_name)
@@ -230,7 +239,37 @@ class Preemptor:
                 if caller is not None and ORIGINS[caller.f_globals.get("__name__")] == TESTED:
                     self._visit(thread, caller, "after-call")
 
+        if self._watches_loops:
+            for frame, _ in walk_stack(sys._getframe()):
+                if ORIGINS[frame.f_globals.get("__name__")] == TESTED:
+                    self._watch_loops(thread, frame)
+            sys.settrace(_enable_frame_tracing)
         sys.setprofile(on_event)
+
+    def stop_watching(self) -> None:
+        """Undo ``watch_code`` for the calling thread."""
+        sys.setprofile(None)
+        if sys.gettrace() is _enable_frame_tracing:
+            sys.settrace(None)
+
+    def _watch_loops(self, thread: Preemptible, frame: FrameType) -> None:
+        """Visit a site at each backward jump. A loop over a shared dictionary may contain no call."""
+        if not self._watches_loops:
+            return
+        previous = frame.f_lasti
+
+        def on_line(frame: FrameType, event: str, _: object) -> None:
+            nonlocal previous
+            if event != "line":
+                return
+            has_jumped_back, previous = frame.f_lasti <= previous, frame.f_lasti
+            self._events_left -= 1
+            if self._events_left < 0:
+                self.stop_watching()
+            elif has_jumped_back and frame.f_lasti in _loop_starts(frame.f_code):
+                self._visit(thread, frame, _ITERATION)
+
+        frame.f_trace = on_line
 
     def _visit(self, thread: Preemptible, frame: FrameType, what: str) -> None:
         if _imports_in_progress and is_importing():  # only the first run in a process would see this visit
@@ -289,6 +328,17 @@ class Preemptor:
             done = trio.Event()
             self._engine.after(delay, trio.Event.set, done)
             await done.wait()
+
+
+def _enable_frame_tracing(frame: FrameType, event: str, _: object) -> None:
+    """Do nothing. Python calls the ``f_trace`` of frames only while their thread has a trace function."""
+
+
+@lru_cache(4096)
+def _loop_starts(code: CodeType) -> frozenset[int]:
+    """Return the targets of the backward jumps at which CPython can release the GIL."""
+    jumps = (one for one in dis.get_instructions(code) if "JUMP_BACKWARD" in one.opname)
+    return frozenset(one.argval for one in jumps if one.opname != "JUMP_BACKWARD_NO_INTERRUPT")
 
 
 def _may_switch(frame: FrameType, what: str) -> bool:

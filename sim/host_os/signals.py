@@ -165,7 +165,7 @@ def group_of(pid: int = 0) -> int:
     return pid if pid == _INIT_PID else _find(system_call(), index(pid)).pid
 
 
-def wait_for_child(*_: object) -> NoReturn:
+def wait_for_child(*_: object, **__: object) -> NoReturn:
     """Stand in for ``os.waitpid`` and its relatives. No program has a child process."""
     system_call()
     raise os_error(errno.ECHILD)

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import errno
 import threading
 from collections.abc import Callable
-from typing import Any, NoReturn, TypeVar
+from typing import Any, TypeVar
 
 import outcome
 import trio
@@ -15,7 +14,6 @@ from .kernel import (
     block,
     current_kernel,
     current_process,
-    os_error,
     system_call,
     until,
     with_slack,
@@ -26,7 +24,7 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
     "is_alive", "join", "list_threads", "main_thread", "run_in_thread", "sleep", "start",
-    "start_new_thread", "wait_for_child",
+    "start_new_thread",
 ]  # fmt: skip
 
 T = TypeVar("T")
@@ -98,12 +96,6 @@ def is_alive(thread: threading.Thread) -> bool:
     if (caller := current_kernel().thread) is not None and caller.can_be_preempted():
         system_call()
     return not _has_ended(thread) if id(thread) in current_kernel().threads else _real_is_alive(thread)
-
-
-def wait_for_child(*_: object, **__: object) -> NoReturn:
-    """Stand in for ``os.waitpid`` and its relatives. A simulated process has no children."""
-    system_call()
-    raise os_error(errno.ECHILD)
 
 
 def main_thread() -> threading.Thread:

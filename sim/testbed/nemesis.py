@@ -18,7 +18,7 @@ from ..engine.engine import SECOND
 from ..faults.catalog import KINDS, Fault, Schedule, Trait, has_trait
 from ..faults.kind import grace_period
 from ..faults.nemesis import FaultInterval, Nemesis, OperatorInjector
-from ..host_os.kernel import Kernel
+from ..host_os.kernel import Kernel, current_process
 from ..world.host import CURRENT_PROCESS, Process
 from ..world.world import SimWorld
 from .call_site import call_site, describe_call_site
@@ -44,8 +44,8 @@ class TriggeredFault(Fault, frozen=True, order=True):
 
     If ``peer`` is not "", only messages to or from that host count. The fault starts ``lag`` ms later. With a
     lag of 0, a fault that acts on messages applies to the triggering send. Any other fault starts when a
-    file call returns, at the host's next call, or when the program next waits, which may be in the triggering
-    sync. With ``is_before``, it starts before a program's write or sync takes effect.
+    file call returns, at the host's next call, or when the program next waits after the triggering call.
+    With ``is_before``, it starts before a program's write or sync takes effect.
     """
 
     event: str = "send"
@@ -96,6 +96,7 @@ class TestbedNemesis(Nemesis):
         self._timeline, self._kernel = timeline, kernel
         kernel.on_file_io = self._on_file_io
         self._is_recording = False
+        self._waits = 0  # the calls of ``wait_until_healed``
         self._triggers: list[_Trigger] = []
         self._busy_until = -1  # when the last scheduled fault ends, in virtual ns
         self._cause = ""  # describes the trigger of the fault that is being injected
@@ -118,6 +119,7 @@ class TestbedNemesis(Nemesis):
         """Discard the triggers that have not fired, and wait for the end of all other scheduled faults."""
         if self.waited_at is None:
             self.waited_at = self._timeline.now()
+        self._waits += 1
         self._triggers.clear()
         await trio.lowlevel.checkpoint()
         while (left := self._busy_until - self.sim.engine.now) >= 0:
@@ -156,8 +158,26 @@ class TestbedNemesis(Nemesis):
             if fault.is_before:
                 self._extend(fault, self.sim.engine.now)
                 self._begin_with_cause(fault, f"right before {action}", CURRENT_PROCESS.get(None))
+            elif event == "sync" and not fault.lag:
+                self._fire_after_sync(fault, action)
             else:
                 self._fire(fault, "", action)
+
+    def _fire_after_sync(self, fault: TriggeredFault, action: str) -> None:
+        """Start a fault when the sync returns, or when another thread of the host makes a call.
+
+        An event of the engine would run while the thread waits for the disk. No crash could then follow a
+        program's last sync, which may make a name durable whose data is not.
+        """
+        caller, waits = current_process(), self._waits
+
+        def start() -> None:
+            # During the sync, another fault may kill the caller, or the test may begin to wait for healing.
+            if caller.alive and self._waits == waits:
+                self._extend(fault, self.sim.engine.now)
+                self._begin_with_cause(fault, f"right after {action}", caller)
+
+        self._kernel.due_faults.setdefault(fault.host, []).append(start)
 
     def _record(self, io: HostIo) -> list[TriggeredFault]:
         """Record an operation that is about to happen, and return the faults that it triggers."""

@@ -74,6 +74,32 @@ def test_kill_between_a_call_and_the_next_line_is_found() -> None:
     assert "right after c1 calls mkdir" in search(program, faults="kill")
 
 
+@pytest.mark.parametrize(("size", "is_torn"), [(4096, False), (4097, True)])
+def test_kill_tears_a_write_that_crosses_a_page_boundary(size: int, is_torn: bool) -> None:
+    def program(_: list[int]) -> None:
+        with open("state", "ab", buffering=0) as file:
+            assert file.tell() % size == 0
+            file.write(b"x" * size)
+
+    report = search(program, 12, faults="kill")
+    assert "after 4,096 of 4,097 bytes" in report if is_torn else not report
+
+
+def test_pass_says_that_async_programs_of_one_host_were_not_interleaved(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    async def program() -> None:
+        sync(".")
+
+    @tercet.simulate(clients=1, faults="none", seeds=1)
+    async def test(world: tercet.SimulatedWorld) -> None:
+        world.clients[0].start(time.sleep, 1)
+        await world.clients[0].run(program)
+
+    test()
+    assert "trusted, not simulated: the atomicity of a Trio task's file calls" in capsys.readouterr().err
+
+
 def test_bug_that_needs_a_second_kill_during_the_recovery_is_found() -> None:
     def program(saved: list[int]) -> None:
         if os.path.exists("running"):  # the recovery rewrites the state in place

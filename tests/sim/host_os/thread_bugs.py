@@ -101,4 +101,17 @@ def two_preemptions(is_correct: bool) -> None:
     in_threads(write, read)
 
 
-BUGS = (lock_order, split_update, lazy_singleton, missed_notify, two_preemptions)
+def change_during_iteration(is_correct: bool) -> None:
+    """The reader's loop makes no call."""
+    balances = {"a": 1, "b": 0}
+
+    def read() -> None:
+        seen, total = balances.copy() if is_correct else balances, 0
+        for name in seen:
+            total += seen[name]
+        assert total == 1
+
+    in_threads(read, lambda: balances.update(a=0, b=1))
+
+
+BUGS = (lock_order, split_update, lazy_singleton, missed_notify, two_preemptions, change_during_iteration)

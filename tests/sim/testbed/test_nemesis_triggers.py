@@ -97,7 +97,9 @@ def test_datagram_is_dropped_overtaken_or_duplicated(fault: str, expected: bytes
     assert seen == expected
 
 
-@pytest.mark.parametrize(("trigger", "is_lost"), [("write2", True), ("sync1", True), ("sync1+5", False)])
+@pytest.mark.parametrize(
+    ("trigger", "is_lost"), [("write2", True), ("sync1", True), ("sync2", False), ("sync1+5", False)]
+)
 def test_power_cut_before_the_end_of_a_sync_reports_the_lost_write(trigger: str, is_lost: bool) -> None:
     def save() -> None:
         directory = os.open(".", os.O_RDONLY)
