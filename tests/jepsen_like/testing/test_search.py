@@ -1,4 +1,4 @@
-"""The search tries every crash point, reports the worst failure first, and says what a pass covered."""
+"""The search tries every crash point, reports the worst failure first, and states what a pass covered."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def test_kill_tears_a_write_that_crosses_a_page_boundary(size: int, is_torn: boo
     assert "after 4,096 of 4,097 bytes" in report if is_torn else not report
 
 
-def test_pass_says_that_async_programs_of_one_host_were_not_interleaved(
+def test_pass_reports_that_async_programs_of_one_host_were_not_interleaved(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     async def program() -> None:
@@ -168,7 +168,7 @@ def replace_atomically(saved: list[int]) -> None:
     time.sleep(1)
 
 
-def test_pass_says_what_it_covered(capsys: pytest.CaptureFixture[str]) -> None:
+def test_pass_reports_what_it_covered(capsys: pytest.CaptureFixture[str]) -> None:
     assert search(replace_atomically, 90, faults="kill,power-cut") == ""
     assert re.fullmatch(
         r"\S+ passed: 91 runs; crash points tried: kill 10 of 10, kill during recovery \d+ of \d+, "
@@ -256,7 +256,7 @@ def test_one_of_two_programs_is_killed_at_each_of_its_crash_points() -> None:
     assert re.search("kill-process a.* calls rename", caught.value.__notes__[-1])
 
 
-def test_pass_says_that_threads_were_preempted(capsys: pytest.CaptureFixture[str]) -> None:
+def test_pass_reports_that_threads_were_preempted(capsys: pytest.CaptureFixture[str]) -> None:
     def program(_: list[int]) -> None:
         lock = threading.Lock()
 
