@@ -169,13 +169,13 @@ def test_derived_attributes_of_a_dataclass_are_allowed() -> None:
 
 
 def test_command_cannot_delete_a_field() -> None:
-    class Basket(tercet.StateMachine):
+    class Basket(StateMachine):
         items: list[str]
 
-        @tercet.command
+        @command
         def clear(self) -> None:
             self.items.clear()
             del self.items
 
-    with pytest.raises((TypeError, tercet.Rejected), match=r"Basket\.items cannot be deleted"):
+    with pytest.raises(TypeError, match=r"Basket\.items cannot be deleted"):
         Basket().clear()
