@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,7 @@ import trio
 from msgspec.structs import replace
 
 import tercet
+from tercet.core.group import Group
 from tercet.core.trace import read_trace
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.jepsen_like.campaign.runner import shrink_run
@@ -17,8 +19,8 @@ from tercet.jepsen_like.campaign.store import load_run, save_run
 from tercet.jepsen_like.history.format import Kv, Operation, Response
 from tercet.jepsen_like.history.timeline import describe
 from tercet.jepsen_like.real.key_diff import differing_keys
-from tercet.jepsen_like.workloads.recorder import MAIN, Idle
 from tercet.net.client.rpc import open_client
+from tercet.net.server.machines.queries import Queries
 from tercet.net.world import CURRENT_WORLD
 from tercet.reports.run.report import render_report
 from tercet.reports.trace.text import lines_of
@@ -71,13 +73,16 @@ def test_trace_and_report_show_the_holders_and_the_violation(shrunk: Path) -> No
     assert '<i class="violation"' in page
 
 
-def test_state_machine_calls_have_arguments_and_results() -> None:
-    plan = replace(
-        TWO_HOLDERS, workloads=("register", "machines"), mutation="result-before-commit", until=2.5
+def test_state_machine_calls_have_arguments_and_results(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Queries see no rows. Unlike a race, this fails the first iteration under every schedule."""
+    evaluate = Queries._evaluate
+    monkeypatch.setattr(
+        Queries, "_evaluate", lambda self, queries, _, log: evaluate(self, queries, defaultdict(Group), log)
     )
+    plan = replace(TWO_HOLDERS, workloads=("register", "machines"), mutation="", seconds=0.5)
     parts: list[bytes] = []
-    outcome, record = run_plan(replace(plan, idle=(Idle(MAIN, None, 0, 4000),)), parts.append)
-    assert outcome.verdict == "invalid"
+    outcome, record = run_plan(plan, parts.append)
+    assert (outcome.verdict, outcome.checker) == ("invalid", "machines")
     calls = "\n".join(map(describe, record.history.operations))
     assert re.search(r"^meter\.add\(\d+, \d+, [\d.]+, False\) -> .*\d+, \d+", calls, re.MULTILINE)
     trace = "\n".join(lines_of(read_trace(b"".join(parts))))
