@@ -15,7 +15,7 @@ __all__ = ["explain_verdict"]
 
 
 def explain_verdict(verdict: str, violations: Sequence[Violation]) -> tuple[str, str]:
-    """Return a headline and a description of the guarantee that the first violation breaks."""
+    """Return a headline that names the property of the first violation, and a description of it."""
     if verdict == "valid":
         return "No anomalies found", "All responses, watches and members passed every check."
     if verdict == "unknown" or not violations:
@@ -24,8 +24,13 @@ def explain_verdict(verdict: str, violations: Sequence[Violation]) -> tuple[str,
     checkers, own = _explanations()["checkers"], _explanations()["properties"].get(name, "")
     if isinstance(own, list):
         return own[0], own[1]
-    default = WORKLOADS[checker].explanation if features_of([checker]) else checkers["etcd"]
-    headline, guarantee = checkers.get(checker, default)
+    if features_of([checker]):
+        workload = WORKLOADS[checker]
+        name = name or workload.checks
+        return f"{name[0].upper()}{name[1:]} violated", own or workload.explanation or workload.summary
+    headline, guarantee = checkers.get(checker, checkers["etcd"])
+    if name not in ("", "linearizability"):
+        headline = f"{headline}: {name}"
     return headline, f"{guarantee} {own}".strip()
 
 

@@ -1,7 +1,7 @@
 # Explanations of violations (`sim.violation.Violation`). They assume no knowledge of the checkers.
 
 # A headline, and the guarantee that was checked. `etcd` also stands for the other models of linearizability.
-# Feature workloads have theirs in `Workload.explanation`.
+# The name of the property follows the headline. Feature workloads have `Workload.checks` and `Workload.explanation`.
 checkers:
   etcd:
     - Linearizability violated
@@ -72,6 +72,13 @@ properties:
   state machine safety: All members apply the same entry at each index.
   read linearizability: The index that ReadIndex confirms includes every entry that was committed before the read began.
   confirmed leadership: A linearizable read or a lease renewal needs a ReadIndex round that began after the request.
+  fencing: A command that depends on a lock is applied while the lock is held, or not at all.
+  justified rejection:
+    - Request rejected without cause
+    - A member may reject a valid request only with an error that a fault explains, such as a missing leader.
+  memory equals disk:
+    - A member differs from its own disk
+    - A restart must recover exactly the state that the member has made durable.
   mutual exclusion:
     - Mutual exclusion violated
     - A lock or an election may have only one holder at a time, and a semaphore no more than its size.

@@ -35,7 +35,7 @@ def check_features(history: History) -> Verdict:
             core = [one for one in operations if one.invoke in named] or last[-1:]
             return Verdict(
                 verdict="invalid", checker=kind, reason=operation.error, core=(*core, operation),
-                property=operation.key if operation.f == f"{kind}.wrong" else "expected response",
+                property=operation.key,
                 time=operation.invoke, checked=position, total=total,
             )  # fmt: skip
         if operation.f == f"{kind}.checked" and isinstance(operation.value, int):

@@ -45,7 +45,8 @@ class Workload(msgspec.Struct, frozen=True):
         drawn: Whether campaigns select it by default.
         weight: How often they select a main workload, relative to the others.
         summary: What it does or checks, in Markdown, for docs/faults.md.
-        explanation: The headline and the guarantee that a report shows for a feature workload's violations.
+        checks: The property that a feature workload's checks verify, unless they name their own.
+        explanation: The guarantee that a report shows for its violations; "" shows ``summary``.
         confirmed: The calls of a feature workload that need a ReadIndex round (``checkers.quorum_rounds``).
     """
 
@@ -65,10 +66,8 @@ class Workload(msgspec.Struct, frozen=True):
     drawn: bool = True
     weight: int = 1
     summary: str = ""
-    explanation: tuple[str, str] = (
-        "Response contradicts the workload's model",
-        "Each feature workload keeps a model of its own operations, which predicts every response.",
-    )
+    checks: str = ""
+    explanation: str = ""
     confirmed: tuple[str, ...] = ()
 
     @property
@@ -81,11 +80,14 @@ class Workload(msgspec.Struct, frozen=True):
 FEATURES: Final[dict[str, Workload]] = {}
 
 
-def feature_workload(name: str, *, gateway: bool = True, **fields: Any) -> Callable[[Iteration], Iteration]:
+def feature_workload(
+    name: str, *, checks: str, gateway: bool = True, **fields: Any
+) -> Callable[[Iteration], Iteration]:
     """Return a decorator that registers a function as the iteration of a feature workload.
 
     Args:
         name: Also names its random streams and its checker.
+        checks: The name of its property, such as "monotonic reads".
         gateway: Whether the JSON gateway supports all of its calls.
         fields: Attributes of ``Workload``.
     """
@@ -93,7 +95,11 @@ def feature_workload(name: str, *, gateway: bool = True, **fields: Any) -> Calla
     def register(iteration: Iteration) -> Iteration:
         assert name not in FEATURES, f"the workload {name} is registered twice"
         FEATURES[name] = Workload(
-            name, partial(run_feature, name, iteration, gateway=gateway), _INLINE, **fields
+            name,
+            partial(run_feature, name, iteration, gateway=gateway, checks=checks),
+            _INLINE,
+            checks=checks,
+            **fields,
         )
         return iteration
 

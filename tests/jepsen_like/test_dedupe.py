@@ -75,7 +75,16 @@ def test_coverage_summary_quotes_the_report_command() -> None:
 @pytest.mark.parametrize(("name", "headline"), [
     ("mutual exclusion", "Mutual exclusion violated"),
     ("progress", "Liveness violated"),
-    ("expected response", "Lock or election guarantee violated"),
+    ("fencing", "Fencing violated"),
+    ("lock or election guarantee", "Lock or election guarantee violated"),
 ])  # fmt: skip
 def test_headline_of_a_feature_depends_on_the_property(name: str, headline: str) -> None:
     assert headline in "\n".join(cause_lines([failed(1, "lock", name)], Path("runs")))
+
+
+@pytest.mark.parametrize(("checker", "name", "headline"), [
+    ("invariants", "election safety", "Raft invariant violated: election safety"),
+    ("divergence", "memory equals disk", "A member differs from its own disk"),
+])  # fmt: skip
+def test_headline_names_the_property(checker: str, name: str, headline: str) -> None:
+    assert explain_verdict("invalid", [Violation(checker, name, "")])[0] == headline

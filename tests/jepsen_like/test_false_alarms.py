@@ -1,10 +1,14 @@
 """Regression tests for runs in which a campaign reported a false alarm."""
 
-from typing import Final
+from typing import Any, Final
 
 import pytest
+import trio
 
+from tercet.core import rpc_errors
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
+from tercet.jepsen_like.workloads.accepted_errors import ERRORS
+from tercet.sim.faults import operator
 from tercet.sim.faults.catalog import Fault
 
 PLANS: Final = {
@@ -77,4 +81,28 @@ def test_full_database_excuses_a_v2_workload_after_healing(monkeypatch: pytest.M
         )
     )
     assert any("space exceeded" in one.error for one in record.history.operations)
+    assert outcome.verdict == "valid", outcome.reason
+
+
+def test_every_definite_error_has_one_cause() -> None:
+    definite = [one for one in vars(rpc_errors).values() if isinstance(one, rpc_errors.RpcRejected)]
+    assert sorted(str(one) for listed in ERRORS.values() for one in listed) == sorted(map(str, definite))
+
+
+def test_learner_may_reject_a_feature_workload(monkeypatch: pytest.MonkeyPatch) -> None:
+    call_unary = operator.call_unary
+
+    async def promote_late(client: Any, method: str, request: Any) -> Any:
+        if method.endswith("MemberPromote"):
+            await trio.sleep(2)
+        return await call_unary(client, method, request)
+
+    monkeypatch.setattr(operator, "call_unary", promote_late)
+    plan = Plan(
+        seed=1, nodes=1, seconds=2.0, clients=1, pause_ms=2000, knobs={},
+        workloads=("register", "stale-read"), schedule=(Fault(0, "grow", 2000, (), 1),),
+    )  # fmt: skip
+    outcome, record = run_plan(plan)
+    errors = {one.error for one in record.history.operations if one.f.startswith("stale-read.")}
+    assert rpc_errors.NOT_SUPPORTED_FOR_LEARNER.message in errors
     assert outcome.verdict == "valid", outcome.reason

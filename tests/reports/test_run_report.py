@@ -59,7 +59,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def test_report_explains_failure_and_how_to_reproduce_it(run: Path) -> None:
     page = (run / "report.html").read_text()
-    assert "<h1>Watch guarantee violated</h1>" in page
+    assert "<h1>Watch guarantee violated: " in page
     assert "receives: progress notification at revision" in page
     assert f"tercet campaign replay {run}" in page
     assert "<h2>Member logs</h2>" in page
@@ -73,7 +73,7 @@ def test_report_explains_failure_and_how_to_reproduce_it(run: Path) -> None:
     ("durability", "Durability violated"),
     ("divergence", "Replicas diverged"),
     ("members", "Membership guarantee violated"),
-    ("machines", "Response contradicts the workload's model"),
+    ("machines", "State machine semantics violated"),
     ("cas-register", "Linearizability violated"),
 ])  # fmt: skip
 def test_headline_matches_checker(checker: str, headline: str) -> None:
@@ -114,7 +114,7 @@ def test_log_table_collapses_repeated_messages() -> None:
 
 def test_player_omits_replay_status_for_failed_run(run: Path) -> None:
     facts = dict(view_of(read_trace(load_run(run).trace)).facts)
-    assert facts["verdict"] == "invalid (watch): Watch guarantee violated"
+    assert facts["verdict"].startswith("invalid (watch): Watch guarantee violated: ")
     assert "replay" not in facts
 
 

@@ -36,6 +36,7 @@ _WATCH_SECONDS: Final = 1.0
 
 @feature_workload(
     "auto-compaction",
+    checks="retention guarantee",
     pause_ms=500,
     summary=(
         "With a retention of 2 s, historical reads are correct or report a compaction. Compaction "
@@ -43,11 +44,8 @@ _WATCH_SECONDS: Final = 1.0
     ),
     options={"auto_compaction_retention": RETENTION_SECONDS},
     explanation=(
-        "Retention guarantee violated",
-        (
-            "Revisions within the retention period must stay readable, and older ones must eventually be "
-            "compacted."
-        ),
+        "Revisions within the retention period must stay readable, and older ones must eventually be "
+        "compacted."
     ),
 )
 async def run_auto_compaction(feature: FeatureClient) -> None:

@@ -18,13 +18,13 @@ from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
 import trio
 
 from tercet.core import rpc_errors
-from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
+from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.rpc_errors import RpcError
-from tercet.core.rpc_errors import Status as Code
 from tercet.jepsen_like.history.format import Operation, Value
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.operator import LOGIN, with_login
 
+from ..accepted_errors import ErrorCause, cause_of, is_inconclusive
 from ..clients.gateway import via_gateway
 from ..quota_recovery import recover_from_quota
 from ..recorder import Recorder
@@ -40,26 +40,8 @@ T = TypeVar("T")
 
 _CALL_SECONDS: Final = 2.0
 _FINAL_ATTEMPTS: Final = 3
-_MODEL: Final = "expected response"  # the property of a check that names none
+_JUSTIFIED: Final = "justified rejection"  # the property that an unexpected error violates
 _GATEWAY_FRACTION: Final = 0.25  # fraction of eligible clients that use the JSON gateway
-#: Transient errors: they reflect the cluster's state, or authentication being enabled or disabled.
-_TRANSIENT: Final = frozenset(
-    error.message
-    for error in vars(rpc_errors).values()
-    if isinstance(error, RpcError)
-    and error.code in (Code.UNAVAILABLE, Code.UNAUTHENTICATED, Code.RESOURCE_EXHAUSTED)
-) | {
-    error.message
-    for error in (
-        rpc_errors.NOT_PROPOSED, rpc_errors.NOT_LEADER, rpc_errors.AUTH_NOT_ENABLED,
-        rpc_errors.AUTH_OLD_REVISION, rpc_errors.USER_EMPTY,
-    )
-}  # fmt: skip
-#: Errors caused by an expired lease. A clock jump can cause them at any time.
-_LEASE_EXPIRED: Final = (
-    rpc_errors.LEASE_NOT_FOUND, rpc_errors.MUTEX_SESSION_EXPIRED, rpc_errors.ELECTION_NOT_LEADER,
-    rpc_errors.ELECTION_NO_LEADER,
-)  # fmt: skip
 
 
 class Indeterminate(Exception):
@@ -71,10 +53,10 @@ class Anomaly(Exception):
 
     Attributes:
         calls: The invocation times of the calls that show it.
-        violates: The name of the property (``sim.violation.Violation``).
+        violates: The name of the property (``sim.violation.Violation``); "" for ``Workload.checks``.
     """
 
-    def __init__(self, text: str, *calls: int, violates: str = _MODEL) -> None:
+    def __init__(self, text: str, *calls: int, violates: str = "") -> None:
         super().__init__(text)
         self.calls, self.violates = calls, violates
 
@@ -132,7 +114,7 @@ class FeatureClient:
         """
         response = await self.request(f, call, key=key, value=value)
         if isinstance(response, RpcError):
-            raise Anomaly(f"{f} {key} was rejected: {response}")
+            raise Anomaly(f"{f} {key} was rejected: {response}", violates=_JUSTIFIED)
         return response
 
     async def expect_error(
@@ -179,7 +161,7 @@ class FeatureClient:
                 found.append(request := await with_login(client or self.client, call))
                 return _revision_in(request)
             except RpcError as error:
-                if isinstance(error, Rejected) and error.message not in _TRANSIENT:
+                if not is_inconclusive(error):
                     found.append(error)
                 raise
 
@@ -222,7 +204,7 @@ class FeatureClient:
         if found != expected:
             raise Anomaly(f"{what}: {_short(found)}, should be {_short(expected)}")
 
-    def check(self, holds: bool, what: str, *calls: int, violates: str = _MODEL) -> None:
+    def check(self, holds: bool, what: str, *calls: int, violates: str = "") -> None:
         """Raise ``Anomaly`` with these arguments unless the condition holds."""
         self.checked += 1
         if not holds:
@@ -230,11 +212,12 @@ class FeatureClient:
 
     # -- iterations -------------------------------------------------------------------------------
 
-    async def run(self, iteration: Iteration, pause_ms: int) -> None:
+    async def run(self, iteration: Iteration, pause_ms: int, checks: str) -> None:
         """Run iterations until ``context.stop``, then one more without faults. Stop at the first anomaly.
 
         Args:
             pause_ms: The maximum pause between two iterations.
+            checks: The property of an anomaly that names none.
         """
         try:
             while not self.context.stop.is_set():
@@ -250,7 +233,7 @@ class FeatureClient:
             else:
                 self._check_liveness()
         except Anomaly as anomaly:
-            self.record("wrong", key=anomaly.violates, value=anomaly.calls, error=str(anomaly))
+            self.record("wrong", key=anomaly.violates or checks, value=anomaly.calls, error=str(anomaly))
         finally:  # also if the client is killed or the run stops early
             self.record("checked", value=self.checked)
 
@@ -277,11 +260,11 @@ class FeatureClient:
             return False
         except TercetError as error:
             self._last_error = str(error)
-            if str(error) in _TRANSIENT or not isinstance(error, RpcError):
+            if is_inconclusive(error):
                 return False
-            if self.clocks_jump and error in _LEASE_EXPIRED:
+            if self.clocks_jump and cause_of(error) is ErrorCause.LEASE_EXPIRED:
                 return False
-            raise Anomaly(str(error)) from error
+            raise Anomaly(str(error), violates=_JUSTIFIED) from error
         return True
 
     async def _run_deferred_check(self) -> None:
@@ -311,12 +294,13 @@ async def run_feature(
     pause_ms: int,
     *,
     gateway: bool,
+    checks: str,
 ) -> None:
     """Run one feature workload until a few seconds after ``context.stop``."""
     if gateway and context.world.rng.stream(f"features/{kind}/way").random() < _GATEWAY_FRACTION:
         context = via_gateway(context)
     async with context.client(request_timeout=_CALL_SECONDS, login=LOGIN) as client:
-        await FeatureClient(kind, recorder, context, client).run(iteration, pause_ms)
+        await FeatureClient(kind, recorder, context, client).run(iteration, pause_ms, checks)
 
 
 def _revision_in(response: object) -> int:

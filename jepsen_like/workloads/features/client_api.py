@@ -50,6 +50,7 @@ class _Row(msgspec.Struct):
 
 @feature_workload(
     "client-api",
+    checks="client API semantics",
     pause_ms=1500,
     summary=("The Python client's keys, ranges, conditions, transactions, lease scopes, views and watches."),
 )

@@ -33,6 +33,7 @@ _PAUSE_MS: Final = 300
 
 @feature_workload(
     "concurrent-calls",
+    checks="response routing",
     pause_ms=1000,
     summary=(
         "Concurrent reads, writes, renewals and TTL queries each get their own response, also after "

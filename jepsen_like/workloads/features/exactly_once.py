@@ -104,6 +104,7 @@ class Meter(StateMachine):
 
 @feature_workload(
     "exactly-once",
+    checks="timer and event delivery",
     pause_ms=300,
     summary=(
         "A retried command is applied once, each timer fires once, and a subscription has no gap or "

@@ -24,6 +24,7 @@ _GUARD_RANGE: Final = (b"g/rush/ledger/", b"g/rush/ledger0")
 
 @feature_workload(
     "heavy-writes",
+    checks="write integrity",
     pause_ms=5,
     summary=(
         "No acknowledged write is lost when members are killed while applying. Chosen by default only"

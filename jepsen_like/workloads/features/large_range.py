@@ -47,6 +47,7 @@ _Rows = tuple[KeyValue[bytes], ...]
 
 @feature_workload(
     "large-range",
+    checks="range consistency",
     pause_ms=2500,
     summary=(
         "Slowly consumed range responses, saved snapshots and watches stay correct during writes and "

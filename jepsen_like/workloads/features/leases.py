@@ -45,17 +45,14 @@ class _Lease(msgspec.Struct):
 
 @feature_workload(
     "leases",
+    checks="lease guarantee",
     pause_ms=500,
     summary=(
         "Attaching, moving and detaching keys; renewals that race with expiry. No lease expires "
         "early, or late after healing."
     ),
     explanation=(
-        "Lease guarantee violated",
-        (
-            "A lease must have exactly the keys that were attached to it, and must expire neither early "
-            "nor late."
-        ),
+        "A lease must have exactly the keys that were attached to it, and must expire neither early nor late."
     ),
     bursts=("overload", "slow-apply"),
     knobs={"net.background.lease_expiry._EXPIRED_PER_SWEEP": (1,)},

@@ -31,6 +31,7 @@ _STATUS_CALLS: Final = (2, 6)
 
 @feature_workload(
     "members",
+    checks="membership guarantee",
     pause_ms=800,
     summary=(
         "All members agree on each term's leader. After healing, the member list tracks a learner "
@@ -39,11 +40,8 @@ _STATUS_CALLS: Final = (2, 6)
     gateway=False,
     options={"strict_reconfig_check": False},
     explanation=(
-        "Membership guarantee violated",
-        (
-            "All members must agree on each term's leader, and the member list must reflect every "
-            "membership change."
-        ),
+        "All members must agree on each term's leader, and the member list must reflect every "
+        "membership change."
     ),
 )
 async def run_members(feature: FeatureClient) -> None:

@@ -29,14 +29,14 @@ _CALL_SECONDS: Final = 1.0
 
 @feature_workload(
     "monotonic-reads",
+    checks="monotonic reads",
     pause_ms=20,
     summary=(
         "A serializable read never returns a revision below one that the same member has returned, "
         "across restarts."
     ),
     explanation=(
-        "Monotonic reads violated",
-        ("A member must never return a revision below one that it returned before, even after a restart."),
+        "A member must never return a revision below one that it returned before, even after a restart."
     ),
 )
 async def run_monotonic_reads(feature: FeatureClient) -> None:

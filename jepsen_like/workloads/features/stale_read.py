@@ -29,6 +29,7 @@ _CALL_SECONDS: Final = 2.0
 
 @feature_workload(
     "stale-read",
+    checks="fresh read",
     pause_ms=500,
     summary=(
         "Once one member acknowledges a write, a linearizable read on any other sees it. Uses `wan-latency`."

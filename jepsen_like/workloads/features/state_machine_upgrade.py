@@ -77,6 +77,7 @@ class _Known(msgspec.Struct):
 
 @feature_workload(
     "upgrades",
+    checks="atomic upgrade",
     pause_ms=50,
     summary="A new state machine version takes effect atomically on all members, under load.",
     hosts=3,

@@ -28,6 +28,7 @@ _NAMES: Final = ("ann", "bob", "cy", "ößi", "")
 
 @feature_workload(
     "machines",
+    checks="state machine semantics",
     pause_ms=1500,
     summary=(
         "A state machine with every field type returns the same results and errors as a local "

@@ -43,6 +43,7 @@ class _Watcher(msgspec.Struct):
 
 @feature_workload(
     "watchers",
+    checks="watch guarantee",
     pause_ms=500,
     summary=("While concurrent watches on overlapping keys start and stop, each receives all of its events."),
     options={"watch_progress_notify_interval": 1.0},
@@ -52,10 +53,7 @@ class _Watcher(msgspec.Struct):
         "net.server.services.watch_hub._MANY_EVENTS": (2, 10000),
         "net.server.services.watcher._MAX_PENDING": (1, 5),
     },
-    explanation=(
-        "Watch guarantee violated",
-        "A watch must deliver every change in its range exactly once, complete and in order.",
-    ),
+    explanation="A watch must deliver every change in its range exactly once, complete and in order.",
 )
 async def run_watchers(feature: FeatureClient) -> None:
     """Run one iteration."""

@@ -41,6 +41,7 @@ _Attempt: TypeAlias = tuple[str, list[Need], Callable[[], Awaitable[Any]], Calla
 
 @feature_workload(
     "permissions",
+    checks="authorization",
     pause_ms=2000,
     summary=(
         "Changes to users, roles, grants and passwords take effect on every member, including for "
@@ -49,11 +50,8 @@ _Attempt: TypeAlias = tuple[str, list[Need], Callable[[], Awaitable[Any]], Calla
     gateway=False,
     faults={"auth": 0},
     explanation=(
-        "Authorization violated",
-        (
-            "A request must be allowed exactly if the user's roles cover it, and a revocation must take "
-            "effect immediately."
-        ),
+        "A request must be allowed exactly if the user's roles cover it, and a revocation must take "
+        "effect immediately."
     ),
 )
 async def run_permissions(feature: FeatureClient) -> None:

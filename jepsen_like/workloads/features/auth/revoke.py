@@ -14,13 +14,13 @@ from tercet.core import rpc_errors
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.observe import is_transient
 from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.channel import Call
 from tercet.net.client.rpc.lease import KEEP_ALIVE_PATH
 from tercet.net.client.rpc.watch import PATH as WATCH_PATH
 from tercet.sim.faults.operator import LOGIN
 
+from ...accepted_errors import ErrorCause, cause_of, is_inconclusive
 from ..base import Indeterminate
 from .model import READ, WRITE
 
@@ -145,8 +145,6 @@ async def check_token_revoked(admin: AuthAdmin, client: RpcClient) -> None:
         }
     if await admin.status() != (True, revision + 1):
         raise Indeterminate("another client changed users or temporarily disabled authentication")
-    if any(found == rpc_errors.NO_SPACE for found, _ in errors.values()):
-        raise Indeterminate("the database was full")
     admin.stale_tokens.append(new.metadata)  # becomes invalid when the user is deleted
     if errors["the old token"][0] == rpc_errors.AUTH_OLD_REVISION:  # the error for signed tokens
         del errors["the old token"]
@@ -194,7 +192,7 @@ async def check_renewal_denied(admin: AuthAdmin) -> None:
         return
     lease = (await feature.expect_ok("lease", partial(feature.client.lease_grant, _LEASE_SECONDS))).id
     renewal = rpc.LeaseKeepAliveRequest(ID=lease).SerializeToString()
-    rejection: RpcError | None = None
+    rejection: TercetError | None = None
     async with admin.user_client(feature.rng.randrange(len(feature.context.endpoints))) as client:
         await feature.request("log-in", client.log_in, client=client)
         call = (await client.connection()).start(KEEP_ALIVE_PATH, client.metadata)
@@ -208,10 +206,10 @@ async def check_renewal_denied(admin: AuthAdmin) -> None:
                 await error_of(partial(client.get, key))  # ensures that the member has applied the put
                 call.send(renewal)
                 await call.receive()
-            except RpcError as error:
-                rejection = error
             except TercetError as error:
-                raise Indeterminate(str(error)) from error
+                if is_inconclusive(error):
+                    raise Indeterminate(str(error)) from error
+                rejection = error
             finally:
                 call.cancel()
     await feature.expect_ok("revoke", partial(feature.client.lease_revoke, lease))
@@ -226,7 +224,7 @@ async def error_of(call: Callable[[], Awaitable[object]]) -> RpcError | None:
     try:
         await call()
     except TercetError as error:
-        if isinstance(error, RpcError) and not is_transient(error):
+        if isinstance(error, RpcError) and cause_of(error) is not ErrorCause.UNAVAILABLE:
             return error
         raise Indeterminate(str(error)) from error
     return None

@@ -27,14 +27,12 @@ _HEAD_START_SECONDS: Final = 0.02
 
 @feature_workload(
     "revoked-reads",
+    checks="authorization",
     pause_ms=500,
     summary="No response contains data that was written after its user lost access, however long it waited.",
     gateway=False,
     faults={"auth": 0, "slow-reads": 100},
-    explanation=(
-        "Authorization violated",
-        "A read must be authorized at the revision that it reads, not when it arrives.",
-    ),
+    explanation="A read must be authorized at the revision that it reads, not when it arrives.",
 )
 async def run_revoked_reads(feature: FeatureClient) -> None:
     """Run one iteration, after waiting for authentication to be enabled."""

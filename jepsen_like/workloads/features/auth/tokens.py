@@ -43,28 +43,24 @@ _WATCH_SECONDS: Final = 3.0
 
 @feature_workload(
     "signed-tokens",
+    checks="token guarantee",
     pause_ms=500,
     summary="The same with JWTs, which every change to users invalidates.",
     gateway=False,
     faults={"auth": 0},
     wall_clock=True,
     options={"auth_token": SIGNED_TOKENS},
-    explanation=(
-        "Token guarantee violated",
-        "An expired token must be rejected, and a client must renew its token transparently.",
-    ),
+    explanation="An expired token must be rejected, and a client must renew its token transparently.",
 )
 @feature_workload(
     "tokens",
+    checks="token guarantee",
     pause_ms=500,
     summary="Clients replace expired tokens, members reject them, and no write runs as another user.",
     gateway=False,
     faults={"auth": 0},
     options={"auth_token_ttl": TOKEN_TTL_SECONDS},
-    explanation=(
-        "Token guarantee violated",
-        "An expired token must be rejected, and a client must renew its token transparently.",
-    ),
+    explanation="An expired token must be rejected, and a client must renew its token transparently.",
 )
 async def run_tokens(feature: FeatureClient) -> None:
     """Run one iteration, after waiting for authentication to be enabled."""

@@ -15,7 +15,6 @@ from typing import Final
 import msgspec
 import trio
 
-from tercet.core import rpc_errors
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import election_pb2 as electionpb
@@ -30,6 +29,7 @@ from tercet.net.client.rpc import RpcClient
 from tercet.net.client.transaction import Transaction
 from tercet.sim.faults.operator import LOGIN
 
+from ...accepted_errors import ErrorCause, cause_of
 from ...workload import feature_workload
 from ..base import Anomaly, FeatureClient, Indeterminate
 from .lock_cancel import run_lock_cancel
@@ -46,10 +46,6 @@ _SLOT_SECONDS: Final = 1.5  # all clients contend for the same object for this l
 _OBSERVERS: Final = 0.3  # fraction of election iterations that only observe
 _EVICTIONS: Final = 0.25  # the fraction of iterations that begin with an eviction
 _COUNTERS: Final = 3
-#: Errors that mean that leadership was lost.
-_LOST: Final = (
-    rpc_errors.ELECTION_NOT_LEADER, rpc_errors.LEASE_NOT_FOUND, rpc_errors.MUTEX_SESSION_EXPIRED,
-)  # fmt: skip
 
 
 class _LockState(msgspec.Struct):
@@ -66,6 +62,7 @@ class _LockState(msgspec.Struct):
 
 @feature_workload(
     "lock",
+    checks="lock or election guarantee",
     pause_ms=400,
     summary=(
         "Locks, semaphores and elections of the client and of etcd's services. Holders never overlap,"
@@ -75,11 +72,8 @@ class _LockState(msgspec.Struct):
     ),
     hosts=3,
     explanation=(
-        "Lock or election guarantee violated",
-        (
-            "Fencing tokens must increase, only the current holder may write, and a waiter must "
-            "eventually acquire a free lock."
-        ),
+        "Fencing tokens must increase, only the current holder may write, and a waiter must "
+        "eventually acquire a free lock."
     ),
 )
 async def run_lock(feature: FeatureClient) -> None:
@@ -173,7 +167,7 @@ class _ServiceLeaderHandle(LeaderHandle):
         try:
             await call("/v3electionpb.Election/Proclaim", request, electionpb.ProclaimResponse.FromString)
         except RpcError as error:
-            if error in _LOST:
+            if cause_of(error) is ErrorCause.LEASE_EXPIRED:
                 raise Conflict(str(error)) from None
             raise
         leader_request = electionpb.LeaderRequest(name=leader.name)

@@ -36,6 +36,7 @@ class _QueueState(msgspec.Struct):
 
 @feature_workload(
     "queues",
+    checks="queue, barrier or registry guarantee",
     pause_ms=800,
     summary=(
         "A job runs once unless its lease was lost, barrier parties start together, and registered "
@@ -43,11 +44,8 @@ class _QueueState(msgspec.Struct):
     ),
     hosts=2,
     explanation=(
-        "Queue, barrier or registry guarantee violated",
-        (
-            "Every job must be delivered, a barrier must release the right number of parties, and a "
-            "registry must list exactly its live instances."
-        ),
+        "Every job must be delivered, a barrier must release the right number of parties, and a "
+        "registry must list exactly its live instances."
     ),
 )
 async def run_queues(feature: FeatureClient) -> None:

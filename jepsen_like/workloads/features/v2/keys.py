@@ -38,6 +38,7 @@ class _Node(msgspec.Struct, frozen=True):
 
 @feature_workload(
     "v2-keys",
+    checks="v2 API semantics",
     pause_ms=2000,
     summary="v2 API keys, directories, hidden and in-order keys, comparisons, watches, users and roles.",
     gateway=False,

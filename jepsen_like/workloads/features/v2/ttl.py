@@ -53,6 +53,7 @@ class _Lifetime(msgspec.Struct):
 
 @feature_workload(
     "ttls",
+    checks="TTL guarantee",
     pause_ms=100,
     summary=(
         "v2 API keys and directories whose TTLs are refreshed, changed or removed expire neither "
@@ -61,10 +62,7 @@ class _Lifetime(msgspec.Struct):
     gateway=False,
     options={"enable_v2": True},
     wall_clock=True,
-    explanation=(
-        "TTL guarantee violated",
-        "A v2 key must live as long as its most recent TTL, and must expire soon after that.",
-    ),
+    explanation="A v2 key must live as long as its most recent TTL, and must expire soon after that.",
 )
 async def run_ttls(feature: FeatureClient) -> None:
     """Run one iteration. The final one does nothing if earlier ones have checked something."""
