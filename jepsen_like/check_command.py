@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from .checkers.dispatch import MODEL_NAMES, check_history, validate_operation
 from .checkers.verdict import EXIT_CODES, Limits, Status, Verdict, worst
 from .file_hints import file_hint
+from .history.compression import SUFFIXES, decompress
 from .history.edn import parse
 from .history.format import History, Operation, Scalar, Term
 from .history.readers import FORMATS, INCOMPLETE, detect, read_history, scalar
@@ -68,7 +69,7 @@ def _initial_values(
 @click.option("--format", "format_", type=click.Choice(FORMATS), help="Default: detected from the content.")
 @click.option(
     "--initial", metavar="VALUE", callback=_initial_values,
-    help="Value of a register before its first write, in EDN. Default: nil.",
+    help="Value of a register or a counter before its first write, in EDN. Default: nil, or 0.",
 )  # fmt: skip
 @click.option(
     "--seconds", type=click.FloatRange(min=0), default=60.0, show_default=True, help="Time limit per history."
@@ -94,7 +95,7 @@ def check(
 ) -> None:
     """Check recorded histories: Tercet's, Jepsen's, Maelstrom's, Porcupine's, and etcd's robustness reports.
 
-    A directory is searched recursively.
+    A directory is searched recursively. Files may be compressed with gzip, bzip2 or xz.
 
     Exit code 0: all are valid. 1: at least one is invalid. 2: none is invalid, but at least one is unknown
     because it was not understood, has no completed operation, or exceeded a limit.
@@ -139,9 +140,12 @@ def _check_file(
     try:
         if path.is_dir():
             return _check_report(path, model, limits)
-        data = path.read_bytes()
+        data = decompress(path.read_bytes())
         format_ = format_ or detect(data)
         history = read_history(data, format_, partial(validate_operation, model))
+        if history.header.model == "counter" and model is None:
+            if reason := _counter_doubt(history, path):
+                return _unread(f"{reason}; pass --model counter to check it as a linearizable counter")
         verdict = _check(_starting_at(history, *initial) if initial else history, model, limits, core)
         guessed = not initial and format_ in ("jepsen", "edn") and history.header.model == "cas-register"
         if guessed and verdict.verdict == "invalid" and not _is_of_maelstrom(path):
@@ -163,6 +167,15 @@ def _check_file(
 
 def _is_of_maelstrom(path: Path) -> bool:
     return any((path.parent / name).is_dir() for name in _MAELSTROM_FILES)
+
+
+def _counter_doubt(history: History, path: Path) -> str:
+    """Return why a history with :add may not be that of a linearizable counter, or ""."""
+    if _is_of_maelstrom(path):
+        return "Maelstrom's counters are only eventually consistent"
+    if not any(one.f == "read" and one.outcome == "ok" for one in history.operations):
+        return "no read has succeeded, so this may be the history of a set"
+    return ""
 
 
 def _doubt(history: History, model: str | None, limits: Limits) -> str:
@@ -235,18 +248,25 @@ def _walk(directory: Path, visited: set[Path]) -> Iterator[tuple[Path, str]]:
     except OSError as error:
         yield directory, error.strerror or str(error)
         return
-    names = {path.name for path in paths}
+    names = {_plain(path).name: path for path in reversed(paths)}  # an uncompressed file takes precedence
     if is_report(directory):
         yield directory, ""
         return
-    if not names.isdisjoint((*_JEPSEN_FILES, *_MAELSTROM_FILES)):
-        paths = [directory / name for name in _JEPSEN_HISTORIES if name in names][:1] or paths
-    of_campaign = not names.isdisjoint(_CAMPAIGN_FILES)
+    if not names.keys().isdisjoint((*_JEPSEN_FILES, *_MAELSTROM_FILES)):
+        paths = [names[name] for name in _JEPSEN_HISTORIES if name in names][:1] or paths
+    of_campaign = not names.keys().isdisjoint(_CAMPAIGN_FILES)
     for path in paths:
         if os.path.isdir(path):
             yield from _walk(path, visited)
-        elif path.name == "history.cbor" or not (of_campaign or path.suffix in _NOT_HISTORIES):
+        elif _plain(path).name == "history.cbor" or not (
+            of_campaign or _plain(path).suffix in _NOT_HISTORIES
+        ):
             yield path, "" if os.path.isfile(path) else "not a readable regular file"
+
+
+def _plain(path: Path) -> Path:
+    """Return a path without the suffix of a compressed file."""
+    return path.with_suffix("") if path.suffix in SUFFIXES else path
 
 
 def _print(path: Path, verdict: Verdict, spent: float, core: bool) -> None:

@@ -17,7 +17,7 @@ from .hash_kv import check_hashes
 from .inline import check_features, is_feature_operation
 from .lease import check_leases
 from .linearizable import check_linearizable
-from .models import MODELS, Register
+from .models import MODELS, Counter, Register
 from .user import check_user_workload
 from .v2 import check_v2, validate_v2
 from .verdict import Limits, Verdict
@@ -82,7 +82,7 @@ def _check_main(history: History, model: str | None, limits: Limits | None, *, c
         raise ValueError(f"the {name} model does not support watches")
     chosen = MODELS[name]
     if history.header.initial is not None:
-        if not isinstance(chosen, Register):
+        if not isinstance(chosen, Register | Counter):
             raise ValueError(f"the {name} model has no initial value")
         chosen = type(chosen)(history.header.initial)
     return check_linearizable(history.operations, chosen, limits, core=core)

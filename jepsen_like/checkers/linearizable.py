@@ -22,7 +22,7 @@ import msgspec
 from tercet.sim.ddmin import ddmin
 
 from ..history.format import Operation
-from .models import Model
+from .models import Counter, Model
 from .pruning import prune
 from .verdict import Budget, Limits, Verdict
 from .wgl import Search, partitions, search
@@ -65,11 +65,12 @@ def check_linearizable(
     key, found = _search_in_rounds(undecided, model, budget)
     if found.verdict == "invalid":
         assert found.frontier is not None
-        cut = _cut(undecided[key], found.frontier, model)
-        culprit = next(one for one in reversed(cut) if one.returned == found.frontier)
-        verdict = _invalid(
-            everything, model, shrink(cut, model, limits) if core else cut, culprit, found.frontier
-        )
+        frontier = found.frontier
+        if isinstance(model, Counter):  # its pruning looks ahead, so the search stops before the wrong read
+            frontier = _first_invalid_return(undecided[key], model, limits)
+        cut = _cut(undecided[key], frontier, model)
+        culprit = next(one for one in reversed(cut) if one.returned == frontier)
+        verdict = _invalid(everything, model, shrink(cut, model, limits) if core else cut, culprit, frontier)
     elif found.verdict == "unknown":
         checked = _returned_before(everything, found.frontier)
         verdict = Verdict(
@@ -102,6 +103,17 @@ def _search_in_rounds(parts: dict[str, list[Operation]], model: Model, budget: B
                 return key, msgspec.structs.replace(found, reason=limit)
         share *= _ROUND_FACTOR
     return result
+
+
+def _first_invalid_return(part: list[Operation], model: Model, limits: Limits) -> int:
+    """Return the end of the shortest prefix of an invalid partition that is shown invalid within limits."""
+    returns, budget = sorted({one.returned for one in part if one.returned is not None}), Budget(limits)
+
+    def is_invalid(time: int) -> bool:
+        budget.states = 0
+        return search(*prune(_cut(part, time, model), model), budget).verdict == "invalid"
+
+    return returns[bisect_left(returns, True, hi=len(returns) - 1, key=is_invalid)]
 
 
 def _first_contradiction(part: list[Operation], model: Model) -> tuple[Sequence[Operation], int | None]:

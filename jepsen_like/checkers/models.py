@@ -17,6 +17,7 @@ __all__ = [
     "IMPOSSIBLE",
     "MODELS",
     "CasRegister",
+    "Counter",
     "Impossible",
     "KeyValue",
     "Model",
@@ -192,5 +193,41 @@ class KeyValue:
         return not any(str(operation.value) in result for result in results)
 
 
-_ALL: tuple[Model, ...] = (Register(), CasRegister(), KeyValue())
+class Counter:
+    """An integer with add and read. An amount may be negative. A read of None counts as 0."""
+
+    name = "counter"
+    operations = ("add", "read")
+
+    def __init__(self, initial: Scalar = 0) -> None:
+        if type(initial) is not int:
+            raise ValueError(f"a counter starts at an integer, got {initial!r}")
+        self._initial = initial
+
+    def validate(self, operation: Operation) -> None:
+        _require_plain(self, operation)
+        if operation.f == "add" and type(operation.value) is not int:
+            raise ValueError(f"an add to a counter needs an integer, got {operation.value!r:.100}")
+        if operation.result is not None and operation.f == "add":
+            raise ValueError(f"an add to a counter has no result, got {operation.result!r:.100}")
+        if operation.result is not None and type(operation.result) is not int:
+            raise ValueError(f"a read of a counter returns an integer, got {operation.result!r:.100}")
+
+    def initial(self) -> State:
+        return self._initial
+
+    def step(self, state: State, operation: Operation) -> State | Impossible:
+        if operation.f == "add":
+            assert isinstance(state, int) and isinstance(operation.value, int)
+            return state + operation.value
+        return state if operation.outcome == "info" or (operation.result or 0) == state else IMPOSSIBLE
+
+    def observes(self, operation: Operation) -> bool:
+        return operation.f == "read"
+
+    def unseen(self, operation: Operation, others: list[Operation]) -> bool:
+        return False
+
+
+_ALL: tuple[Model, ...] = (Register(), CasRegister(), KeyValue(), Counter())
 MODELS: Final[dict[str, Model]] = {model.name: model for model in _ALL}

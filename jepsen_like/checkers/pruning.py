@@ -8,12 +8,22 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, cast
 
 from msgspec.structs import replace
 
 from ..history.format import Operation, Term
-from .models import Impossible, KeyValue, Model, Register, State, cas_pair, register_state
+from .models import (
+    IMPOSSIBLE,
+    Counter,
+    Impossible,
+    KeyValue,
+    Model,
+    Register,
+    State,
+    cas_pair,
+    register_state,
+)
 
 __all__ = ["prune"]
 
@@ -27,6 +37,8 @@ def prune(operations: Sequence[Operation], model: Model) -> tuple[Sequence[Opera
         return _prune_register(operations), model
     if isinstance(model, KeyValue):
         return _prune_strings(operations)
+    if isinstance(model, Counter) and all(cast("int", one.value or 0) >= 0 for one in operations):
+        return operations, _GrowingCounter(operations, model)
     return operations, model
 
 
@@ -89,3 +101,25 @@ class _ObservedStrings(KeyValue):
             return state
         after = super().step(state, operation)
         return _UNOBSERVED if isinstance(after, str) and not self.is_prefix(after) else after
+
+
+class _GrowingCounter(Counter):
+    """A counter that never decreases, so no add may pass the lowest result of the remaining reads.
+
+    A state is the value and the number of linearized reads.
+    """
+
+    def __init__(self, operations: Sequence[Operation], model: Counter) -> None:
+        super().__init__(cast("int", model.initial()))
+        reads = (one for one in operations if one.f == "read" and one.outcome == "ok")
+        self._results = sorted(cast("int", one.result or 0) for one in reads)
+
+    def initial(self) -> State:
+        return self._initial, 0
+
+    def step(self, state: State, operation: Operation) -> State | Impossible:
+        value, reads = cast("tuple[int, int]", state)
+        if operation.f == "read":
+            return (value, reads + 1) if (operation.result or 0) == value else IMPOSSIBLE
+        value += cast("int", operation.value)
+        return IMPOSSIBLE if reads < len(self._results) and value > self._results[reads] else (value, reads)

@@ -30,7 +30,7 @@ INCOMPLETE: Final = "no completion for the invocation"
 #: The model that each supported ``:f`` belongs to.
 _MODELS: Final = {
     "read": "cas-register", "write": "cas-register", "cas": "cas-register",
-    "get": "kv", "put": "kv", "append": "kv",
+    "get": "kv", "put": "kv", "append": "kv", "add": "counter",
 }  # fmt: skip
 _READS: Final = ("read", "get")
 _TYPES: Final = ("invoke", "ok", "fail", "info")
@@ -229,7 +229,8 @@ def _keyword(form: Form) -> str:
 
 def _history(events: list[_Event], validate: Validator | None) -> History:
     """Pair invocations with completions. Operations are in completion order; incomplete ones come last."""
-    header = Header(model=_MODELS[events[0].f] if events else "cas-register")
+    # Registers and counters both have :read, so another operation decides.
+    header = Header(model=next((_MODELS[one.f] for one in events if one.f != "read"), "cas-register"))
     events = _with_independent_keys(events)
     keys = _key_names(events)
     operations: list[Operation] = []

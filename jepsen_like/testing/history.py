@@ -8,10 +8,13 @@ and ordinary Python classes to it.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager
+import random
+import sys
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from copy import deepcopy
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
 from typing import Any, ParamSpec, TypeVar
 
@@ -25,9 +28,10 @@ from tercet.sim.testbed.client_calls import format_call, format_value, report_ca
 from tercet.sim.testbed.timeline import TimelineEvent
 from tercet.sim.world.host import CURRENT_PROCESS
 
+from ..checkers.choices import choose, explore
 from ..checkers.linearizable import check_linearizable
 from ..checkers.models import IMPOSSIBLE, MODELS, Impossible, Model, State, register_state
-from ..checkers.verdict import Verdict
+from ..checkers.verdict import NothingToCheck, Verdict
 from ..history.format import Operation, Outcome, Term
 
 __tracebackhide__ = True  # pytest shows only the test's frames
@@ -37,8 +41,10 @@ __all__ = ["History", "PropertyViolation", "require_decided"]
 P = ParamSpec("P")
 R = TypeVar("R")
 
-#: How often a call of a state machine is repeated to detect that its result is random.
+#: How often a call is repeated to detect that its result is random.
 _REPEATS = 4
+#: The most runs of one call, over all choices and all states that earlier choices have left possible.
+_CHOICES_MAX = 20_000
 _REGISTER_ARGUMENTS = {"read": 0, "write": 1, "cas": 2}
 
 
@@ -151,23 +157,39 @@ class History:
                 call.outcome, call.returned = "fail", next(self._clock)
                 raise
 
+    @staticmethod
+    def choose(options: Iterable[R]) -> R:
+        """In a method of a model, allow any of ``options``. ``check`` tries each of them.
+
+        Raises:
+            IndexError: There is no option, so the model cannot serve the call in this state.
+            RuntimeError: The caller is not a model that ``check`` runs.
+        """
+        return choose(options)
+
     def check(self, model: str | Callable[[], object]) -> None:
         """Check that some sequential order of the calls, consistent with real time, explains all results.
 
         Args:
             model: A class, such as a ``StateMachine``, that has a method for each recorded name and is
                 created without arguments. Or a built-in model: "register" (``read()``, ``write(value)``),
-                "cas-register" (also ``cas(expected, new)``), or "kv" (``get(key)``, ``put(key, text)``,
-                ``append(key, text)``, ``delete(key)``; a missing key reads as None or "").
+                "cas-register" (also ``cas(expected, new)``), "counter" (``read()``, ``add(n)``),
+                or "kv" (``get(key)``, ``put(key, text)``, ``append(key, text)``, ``delete(key)``;
+                a missing key reads as None or "").
 
         Raises:
             PropertyViolation: There is no such order. The message shows the calls that contradict each other.
-            ValueError: The history is empty, the model lacks a recorded operation, or it cannot explain
+            ValueError: No call has succeeded, the model lacks a recorded operation, or it cannot explain
                 the history and depends on the time or on randomness.
             RuntimeError: The search reached its limits without a verdict.
         """
         if not self._calls:
             raise ValueError("the history is empty: make the calls with `await history.record(...)`")
+        if not any(call.outcome == "ok" for call in self._calls):
+            raise NothingToCheck(
+                f"none of the {len(self)} recorded calls has succeeded, so there is nothing to check: "
+                "record a call after the faults have healed"
+            )
         checker: Model
         if not isinstance(model, str):
             checker = adapter = _ClassModel(model)
@@ -182,7 +204,8 @@ class History:
             if isinstance(checker, _ClassModel) and checker.limitation:
                 raise ValueError(
                     f"the history cannot be checked against {checker.name}, because {checker.limitation}. "
-                    "Use a model that leaves this out, and record calls whose results do not depend on it"
+                    "Let a plain class allow several results with tercet.History.choose(options), or "
+                    "record calls whose results do not depend on this"
                 )
             core = {operation.invoke for operation in verdict.core}
             suspects = [call for call in self._calls if call.invoke in core]
@@ -203,7 +226,7 @@ class History:
 
 def _builtin_operation(model: str, call: _Call, unhashable: list[object]) -> Operation:
     f, args, key = call.name, call.args, ""
-    result = call.result if f in ("read", "get", "cas") else None
+    result = call.result if f in ("read", "get", "cas", "add") else None
     if call.kwargs or (not args if model == "kv" else len(args) != _REGISTER_ARGUMENTS.get(f, len(args))):
         raise ValueError(f"the {model} model does not support {format_call(f, args, call.kwargs)}")
     if model == "kv":
@@ -242,7 +265,10 @@ class _Hashed:
 
 
 class _ClassModel:
-    """A ``Model`` whose states are instances of a class. An operation's value is an index into ``_calls``."""
+    """A ``Model`` whose states are sets of instances of a class: those that its choices leave possible.
+
+    An operation's value is an index into ``_calls``.
+    """
 
     operations: tuple[str, ...] = ()
 
@@ -269,18 +295,58 @@ class _ClassModel:
             raise ValueError(f"{self.name}.{operation.f} is async, but a model's methods must be synchronous")
 
     def initial(self) -> State:
-        return _state_of(self._initial)
+        return frozenset([_state_of(self._initial)])
 
     def step(self, state: State, operation: Operation) -> State | Impossible:
-        assert isinstance(state, _Hashed) and isinstance(operation.value, int)
+        assert isinstance(state, frozenset)
+        possible: set[State] = set()
+        outcomes = (after for before in state for after in explore(partial(self._after, before, operation)))
+        for number, after in enumerate(outcomes):
+            if number and isinstance(self._initial, StateMachine):  # the search never reconsiders a query
+                raise ValueError(
+                    f"{self.name} is a StateMachine, but only a plain class may use History.choose"
+                )
+            if number == _CHOICES_MAX:
+                raise RuntimeError(
+                    f"the history could not be checked: {self.name}.{operation.f} has more than "
+                    f"{_CHOICES_MAX:,} possible outcomes; use fewer options"
+                )
+            if after is not IMPOSSIBLE:
+                possible.add(after)
+        return frozenset(possible) or IMPOSSIBLE
+
+    def _detect_randomness(self, state: _Hashed, call: _Call) -> None:
+        """Set ``limitation`` if the call chooses in a way that the search cannot enumerate."""
+
+        def on_call(_frame: object, event: str, function: object) -> None:
+            # Repeating a call does not reveal ``set.pop``, and reveals a random choice only by chance.
+            if event == "c_call":
+                owner, name = getattr(function, "__self__", None), getattr(function, "__name__", "")
+                is_pop = isinstance(owner, set) and name == "pop" and len(owner) > 1
+                if is_pop or (isinstance(owner, random.Random) and name in ("random", "getrandbits")):
+                    self.limitation = f"{call.name} is not deterministic"
+
+        def run() -> object:
+            instance = deepcopy(state.value)
+            return self._run(instance, call), isinstance(instance, StateMachine) and vars(instance)
+
+        with ExitStack() as stack:
+            if sys.getprofile() is None:
+                stack.callback(sys.setprofile, None)
+                sys.setprofile(on_call)
+            first = next(explore(run))
+        if any(next(explore(run)) != first for _ in range(_REPEATS)):
+            self.limitation = f"{call.name} is not deterministic"
+
+    def _after(self, state: _Hashed, operation: Operation) -> State | Impossible:
+        assert isinstance(operation.value, int)
         call, instance = self._calls[operation.value], deepcopy(state.value)
+        if operation.value not in self._repeated:
+            with suppress(Exception):  # the run below reports it
+                self._detect_randomness(state, call)
+                self._repeated.add(operation.value)
         try:
             result = self._run(instance, call)
-            if isinstance(instance, StateMachine) and operation.value not in self._repeated:
-                self._repeated.add(operation.value)
-                others = [deepcopy(state.value) for _ in range(_REPEATS)]
-                if any((self._run(one, call), vars(one)) != (result, vars(instance)) for one in others):
-                    self.limitation = f"{call.name} is not deterministic"
         except Exception as error:  # as in a cluster, a failed command changes nothing
             self.error = f"{error!r} in {call.name}"
             return state if operation.outcome == "info" else IMPOSSIBLE

@@ -18,6 +18,8 @@ from hypothesis.errors import InvalidArgument, StopTest, UnsatisfiedAssumption
 from hypothesis.internal.conjecture.data import ConjectureData
 from hypothesis.reporting import current_reporter, with_reporter
 
+from ..checkers.verdict import NothingToCheck
+
 __all__ = ["Calls", "context_for_thread", "draw_integer", "is_rejection", "observe_calls", "target_coverage"]
 
 
@@ -64,7 +66,7 @@ def draw_integer(low: int, high: int) -> int:
 
 
 def is_rejection(error: BaseException) -> bool:
-    """Return whether ``assume`` has discarded the run, in whichever task.
+    """Return whether ``assume`` or ``History.check`` has discarded the run, in whichever task.
 
     Raises:
         StopTest: Hypothesis ended the example in a draw. It must receive this exception unwrapped.
@@ -74,7 +76,7 @@ def is_rejection(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
         rejections = list(map(is_rejection, error.exceptions))
         return all(rejections)
-    return isinstance(error, UnsatisfiedAssumption)
+    return isinstance(error, UnsatisfiedAssumption | NothingToCheck)
 
 
 def context_for_thread() -> Callable[[], AbstractContextManager[None]]:

@@ -190,7 +190,9 @@ class Search:
         if self._baseline.is_rejected and self._summary.runs == runs_before:
             if currently_in_test_context():
                 reject()  # the example
-            raise Unsatisfiable("assume() discarded the test's run in every world")
+            raise Unsatisfiable(
+                "assume() discarded the test's run in every world, or no recorded call succeeded"
+            )
         return None
 
     def _stage_ends(self) -> Iterator[tuple[Stage, float]]:

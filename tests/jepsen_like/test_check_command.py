@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import bz2
+import gzip
 import json
+import lzma
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -13,7 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tercet.jepsen_like import check_command
-from tercet.jepsen_like.history import edn
+from tercet.jepsen_like.history import compression, edn
 from tercet.jepsen_like.history.format import encode
 from tercet.jepsen_like.history.synthetic import etcd_history
 
@@ -378,3 +381,32 @@ def test_crash_exits_with_2(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, par
     (tmp_path / "good.edn").write_text(written(done("write", 1)))
     monkeypatch.setattr(check_command, part, lambda *_, **__: 1 / 0)
     assert exit_code(tmp_path) == 2
+
+
+@pytest.mark.parametrize("compress", [gzip.compress, bz2.compress, lzma.compress])
+def test_compressed_history_is_checked_unless_truncated_or_too_large(
+    check: Check, compress: Callable[[bytes], bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    data = compress(written(STALE).encode())
+    assert check(data)[0] == "invalid"
+    assert "cannot decompress" in check(data[:-5])[1]
+    monkeypatch.setattr(compression, "BYTES_MAX", 100)
+    assert "exceeds 100 bytes" in check(data)[1]
+
+
+def test_only_the_compressed_history_of_a_jepsen_directory_is_checked(tmp_path: Path) -> None:
+    (tmp_path / "history.edn.gz").write_bytes(gzip.compress(written(done("write", 1)).encode()))
+    (tmp_path / "results.edn.gz").write_bytes(gzip.compress(b"{:valid? true}"))
+    assert CliRunner().invoke(check_command.check, [str(tmp_path)]).exit_code == 0
+
+
+@pytest.mark.parametrize(("events", "expected"), [
+    ([*done("read", 0), *done("add", 2), *done("add", -3), *done("read", -1)], "valid"),
+    ([*done("add", 2, process=1, end="info"), *done("read", 0), *done("read", 2)], "valid"),
+    ([*done("add", 2), *done("read", 4)], "invalid"),
+    ([*done("add", 2, end="fail"), *done("read", 2)], "invalid"),
+    ([*done("add", 2), *done("read", "#{2}")], "unknown"),
+    (done("add", 2), "unknown"),
+])  # fmt: skip
+def test_counter_is_decided_but_a_set_is_not(check: Check, events: list[str], expected: str) -> None:
+    assert check(written(events))[0] == expected

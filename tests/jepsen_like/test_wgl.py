@@ -8,6 +8,7 @@ from itertools import permutations
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from tercet.jepsen_like.checkers.linearizable import check_linearizable
 from tercet.jepsen_like.checkers.models import IMPOSSIBLE, MODELS, Model
@@ -190,3 +191,21 @@ def test_core_contains_only_the_conflicting_operations() -> None:
 def test_unknown_operation_is_rejected(name: str) -> None:
     with pytest.raises(ValueError):
         check_linearizable([Operation(1, "dance", 1, 2, "ok")], MODELS[name])
+
+
+@given(histories(("read", "add")), st.integers(-1, 0))
+@settings(max_examples=150, deadline=None)
+def test_counters_agree_with_brute_force(operations: list[Operation], shift: int) -> None:
+    model = MODELS["counter"]
+    operations = [replace(o, value=o.value + shift) if isinstance(o.value, int) else o for o in operations]
+    agree(operations, model)
+    assert (check_linearizable(operations, model).verdict == "valid") == by_brute_force(operations, model)
+
+
+def test_counter_with_many_lost_adds_needs_few_steps() -> None:
+    operations = [Operation(2 + n, "add", n, value=1 + n % 7) for n in range(70)]
+    for n in range(100):
+        time = 100 + 4 * n
+        operations.append(Operation(0, "add", time, time + 2, "ok", value=1))
+        operations.append(Operation(1, "read", time + 1, time + 3, "ok", result=n))
+    assert check_linearizable(operations, MODELS["counter"], Limits(steps=5000)).verdict == "valid"

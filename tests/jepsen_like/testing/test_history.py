@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import random
 import re
 from contextlib import suppress
 from typing import Any
 
 import pytest
 import trio
+from hypothesis.errors import Unsatisfiable
 
 import tercet
 
@@ -30,6 +32,29 @@ class Stack:
 
     def pop(self) -> int:
         return self.items.pop()
+
+
+class Pool:
+    def __init__(self) -> None:
+        self.free = {1, 2, 3}
+
+    def take(self) -> int:
+        address = tercet.History.choose(self.free)
+        self.free.remove(address)
+        return address
+
+    def lose_two(self) -> None:
+        self.take()
+        self.take()
+
+    def count(self) -> int:
+        return len(self.free)
+
+    def pop(self) -> int:
+        return self.free.pop()
+
+    def peek(self) -> int:
+        return random.choice(list(self.free))
 
 
 def sequential(*calls: tuple[Any, ...]) -> tercet.History:
@@ -58,6 +83,10 @@ UNKNOWN, REJECTED = tercet.OutcomeUnknown(), tercet.Rejected()
         (Stack, [("push", 1, UNKNOWN), ("pop", 1)], 2),
         (Stack, [("push", 1, None), ("push", 2, REJECTED), ("pop", 1)], 2),
         (Counter, [("add", 1, UNKNOWN), ("add", 1, 1), ("add", 1, 3)], 4),
+        (Pool, [("take", 3), ("take", 1)], 3),
+        (Pool, [("lose_two", None), ("take", 2), ("count", 0)], 1),
+        (Pool, [("take", UNKNOWN), ("take", 1), ("take", 3), ("count", 0)], 2),
+        ("counter", [("add", 2, None), ("add", 3, UNKNOWN), ("read", 5)], 3),
         (dict, [("setdefault", "a", 1, 1), ("setdefault", "a", 2, 1)], 2),
         ("kv", [("put", "a", "1", 2), ("put", "b", "2", 3), ("delete", "a", 1), ("get", "a", None)], "1"),
         ("cas-register", [("write", 1, None), ("cas", 1, 2, True), ("read", 2)], 1),
@@ -80,6 +109,9 @@ def test_model_accepts_a_history_and_rejects_a_wrong_last_result(
     ("model", "calls", "message"),
     [
         (Stack, [], "history is empty"),
+        (Stack, [("pop", UNKNOWN), ("pop", REJECTED)], "none of the 2 recorded calls has succeeded"),
+        (Pool, [("pop", 2)], "pop is not deterministic.*History.choose"),
+        (Pool, [("peek", 4)], "peek is not deterministic"),
         (Stack, [("peek", 1)], "no method 'peek'"),
         (trio.Lock, [("acquire", None)], "Lock.acquire is async"),
         ("register", [("write", "key", 1, None)], r"does not support write\('key', 1\)"),
@@ -131,3 +163,14 @@ def test_timeline_and_trace_show_machine_calls_errors_and_locks() -> None:
         "end of lock('jobs', ttl=9) released",
     ]
     assert b"test counter.add(n=3) -> 3" in b"".join(trace)
+
+
+def test_simulated_test_fails_if_no_call_succeeds_in_any_run() -> None:
+    history = sequential(("pop", UNKNOWN))
+
+    @tercet.simulate(members=0, faults="none", seeds=2)
+    async def test(world: tercet.SimulatedWorld) -> None:
+        history.check(Stack)
+
+    with pytest.raises(Unsatisfiable, match="no recorded call succeeded"):
+        test()
