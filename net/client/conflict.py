@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
 
-from tercet.core.errors import Rejected
+from tercet.core.errors import OutcomeUnknown, Rejected
 
 from .encoding import decode
 from .recipes.mutex import LockHandle, owned_key
@@ -43,9 +45,19 @@ async def write_if(
     if held is None:
         done = await client.txn(conditions, operations, idempotent=idempotent)
         return done.header.revision if done.succeeded else 0
-    done = await client.txn(
-        [*conditions, *held.conditions()], operations, [Get(held.key)], idempotent=idempotent
-    )
+    write = partial(client.txn, [*conditions, *held.conditions()], operations, [Get(held.key)])
+    deadline = client.world.clock.monotonic() + client.request_timeout
+    try:
+        done = await write()
+    except OutcomeUnknown:
+        left = deadline - client.world.clock.monotonic()
+        if not idempotent or left <= 0:
+            raise
+        # The first attempt may have been applied before the lock was lost, so only a success is definite.
+        with suppress(Rejected):
+            if (done := await write(timeout=left, idempotent=True)).succeeded:
+                return done.header.revision
+        raise
     if done.succeeded:
         return done.header.revision
     [found] = done.responses

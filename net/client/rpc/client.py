@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Protocol, TypeVar
 import trio
 
 from tercet.core import rpc_errors
-from tercet.core.errors import OutcomeUnknown
+from tercet.core.errors import OutcomeUnknown, Rejected
 from tercet.core.rpc_errors import RpcError
 from tercet.core.rpc_errors import Status as Code
 from tercet.core.wire.proto import rpc_pb2 as rpc
@@ -399,7 +399,12 @@ class RpcClient(LeaseCalls):
             timeout: The timeout in seconds; None: the client's default.
             idempotent: Retry if the outcome is unknown.
         """
-        return read(await self._call(RetryState(path, request.SerializeToString(), idempotent), timeout))
+        retry = RetryState(path, request.SerializeToString(), idempotent)
+        try:
+            return read(await self._call(retry, timeout))
+        except Rejected as error:
+            retry.check_definite(error)
+            raise
 
     async def _call(self, retry: RetryState, timeout: float | None) -> bytes:
         with self.world.clock.timeout(self.request_timeout if timeout is None else timeout) as scope:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from tercet.core.errors import OutcomeUnknown, TercetError
+from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
 from tercet.core.rpc_errors import LEADER_CHANGED, NOT_SUPPORTED_FOR_LEARNER, RpcError
 from tercet.core.rpc_errors import Status as Code
 
@@ -24,6 +24,8 @@ EMPTY_USER: Final = "etcdserver: user name is empty"
 OLD_REVISION: Final = "etcdserver: revision of auth store is old"
 STALE_AUTH_RETRIES_MAX: Final = 100
 LEARNERS_MAX: Final = 3  # rejections by learners before the client gives up
+#: The methods that change the state, and that a caller can mark as idempotent.
+_WRITES: Final = ("/Put", "/DeleteRange", "/Txn", "/LeaseGrant")
 
 
 def timeout_error(path: str) -> RequestTimedOut:
@@ -62,6 +64,7 @@ class RetryState:
         "_learners",
         "_renewed",
         "_stale_auth_retries",
+        "_unknown_write",
         "last",
         "message",
         "path",
@@ -73,6 +76,7 @@ class RetryState:
         self.last: TercetError | None = None
         self._idempotent = idempotent
         self._before: TercetError | None = None
+        self._unknown_write: OutcomeUnknown | None = None  # the error of an attempt that may have applied
         self._renewed = False  # the token is renewed at most once
         self._learners = 0  # rejections by learners
         self._stale_auth_retries = 0  # auth changes between sending the request and applying it
@@ -81,11 +85,18 @@ class RetryState:
         """Record that the request is about to be sent, which makes its outcome unknown."""
         self._before, self.last = self.last, timeout_error(self.path)
 
+    def check_definite(self, rejection: Rejected) -> None:
+        """Raise ``OutcomeUnknown`` if an earlier attempt may have applied the write that is now rejected."""
+        if self._unknown_write is not None:
+            raise OutcomeUnknown(f"{self._unknown_write}; a retry was rejected: {rejection}") from rejection
+
     def decide(self, error: TercetError, has_token: bool, has_login: bool = False) -> RetryDecision:
         """Decide how to react to ``error``.
 
         ``has_token``: the request carried a token. ``has_login``: the client has credentials.
         """
+        if isinstance(error, OutcomeUnknown) and self.path.endswith(_WRITES):
+            self._unknown_write = error
         if isinstance(error, NotProcessed):
             self.last = self._before or error
             return RetryDecision(switch_endpoint=True)

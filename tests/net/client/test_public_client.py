@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
+from typing import Any
 
 import pytest
 import trio
@@ -10,6 +12,8 @@ import trio
 import tercet
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc import RpcClient, open_client
+from tercet.net.client.rpc.channel import GrpcChannel
+from tercet.net.client.rpc.errors import ConnectionLost
 from tercet.net.world import CURRENT_WORLD, World
 from tercet.sim.cluster import SIGNED_TOKENS
 
@@ -414,5 +418,28 @@ def test_concurrent_first_reads_of_a_transaction_use_one_revision() -> None:
         async with setting.connect() as db:
             await anext(db.watch("a"))
             assert [len(await db.transaction(read_all)) for _ in range(30)] == [1] * 30
+
+    with_cluster(test)
+
+
+def test_retried_fenced_put_is_no_conflict_if_its_first_attempt_was_applied(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def test(setting: ClusterEnv) -> None:
+        async with setting.connect() as db:
+            with suppress(tercet.LeaseLost):
+                async with db.lock("l") as held:
+                    unary = GrpcChannel.unary
+
+                    async def lose_response_and_lock(*arguments: Any) -> bytes:
+                        monkeypatch.undo()
+                        await unary(*arguments)
+                        await db.delete(held.key)
+                        raise ConnectionLost("the response was lost")
+
+                    monkeypatch.setattr(GrpcChannel, "unary", lose_response_and_lock)
+                    with trio.CancelScope(shield=True), pytest.raises(tercet.OutcomeUnknown):
+                        await db.put("a", "mine", held=held, idempotent=True)
+            assert await db.get("a") == "mine"
 
     with_cluster(test)
