@@ -89,6 +89,8 @@ class Cluster:
         self.parts: dict[str, MemberParts] = {}  # likewise
         self.services: dict[str, Services] = {}  # of that incarnation
         self.servers: dict[str, ClientServer] = {}
+        #: Called in a member's process with its host, once the dicts above have the member.
+        self.on_started: Callable[[str], None] = lambda name: None
         self.steps = 0
         self.election_times: list[int] = []  # times of leader elections, in virtual ns
         self._listeners = listeners
@@ -275,3 +277,4 @@ class _Started:
         self._cluster.parts[self._name] = value.parts
         self._cluster.services[self._name] = value.methods
         self._cluster.servers[self._name] = value.server
+        self._cluster.on_started(self._name)

@@ -222,19 +222,21 @@ def run_simulation(
     marks, changes = Marks(), ChangeLog(lambda name: cluster.nodes.get(name))
     listeners = (*checkers.listeners, marks, changes, *listeners)
     cluster = Cluster(sim, nodes, listeners=listeners, recorder=recording, options=settings, upgrade=upgrade)
+    cluster.on_started = checkers.attach
     plan = generate_schedule(seed, cluster.names, seconds, kinds) if schedule is None else schedule
     run = _Run(sim, cluster, checkers, experiment, plan, seconds, clients)
     if recording is not None:
         recording.begin(cluster)
         run.nemesis.on_change = recording.note
     started = time.process_time()
-    try:
-        with override_knobs(knobs):
+    with override_knobs(knobs), checkers.observing():
+        try:
             sim.run(partial(run.main, drill, until))
-    except Escape as error:
-        run.violations.append(Violation(Checker.ISOLATION, "no escape", str(error)))
-    except (Livelock, SimulationStuck) as error:
-        run.violations.append(Violation(Checker.LIVENESS, "progress", f"{type(error).__name__}: {error}"))
+        except Escape as error:
+            run.violations.append(Violation(Checker.ISOLATION, "no escape", str(error)))
+        except (Livelock, SimulationStuck) as error:
+            run.violations.append(Violation(Checker.LIVENESS, "progress", f"{type(error).__name__}: {error}"))
+        checkers.finish()
     return run.result(seed, nodes, marks, changes, time.process_time() - started)
 
 

@@ -79,6 +79,18 @@ properties:
   memory equals disk:
     - A member differs from its own disk
     - A restart must recover exactly the state that the member has made durable.
+  snapshot equals log:
+    - A snapshot differs from the log
+    - A member that has installed a snapshot must equal one that has applied the log, including its tokens and watchers.
+  evaluation equals application:
+    - Pending writes differ from the applied ones
+    - The state on which a leader runs commands must equal the state that applying its entries produces.
+  result after apply:
+    - A result left before its writes were applied
+    - A leader may respond to a call only after all writes that the call has read or made are applied.
+  definite rejection:
+    - A rejected call took effect
+    - A call that raised Rejected must never take effect, whichever of its attempts were lost.
   mutual exclusion:
     - Mutual exclusion violated
     - A lock or an election may have only one holder at a time, and a semaphore no more than its size.

@@ -1,14 +1,12 @@
 """Check that the members of a healed cluster converge on the same state, in memory and on disk.
 
 The check compares the applied index, the whole state machine, etcd's hash of the key history,
-and the state that each member would load from its backend. It cannot succeed while entries are still being
+and the state that each member would recover from its disk. It cannot succeed while entries are still being
 applied or written, so the caller polls.
 """
 
 from __future__ import annotations
 
-from tercet.core.backend_schema import load_machine
-from tercet.core.errors import TercetError
 from tercet.core.machine import Machine
 from tercet.core.mvcc.hashing import hash_history
 from tercet.net.node.node import Node
@@ -16,7 +14,9 @@ from tercet.net.parts import MemberParts
 
 from ..cluster import Cluster
 from ..violation import Checker, Violation
+from .restart import RECOVERY_ERRORS, recovered_copy
 from .state_diff import describe_difference, describe_rows
+from .state_dump import dump
 
 __all__ = ["ConvergenceChecker"]
 
@@ -48,9 +48,10 @@ class ConvergenceChecker:
             return Violation(Checker.DIVERGENCE, "convergence", found)
         for name, node in nodes.items():
             try:
-                found = _difference({name: node.machine, "its disk": _on_disk(self._cluster.parts[name])})
-            except (TercetError, OSError) as error:
-                found = f"the backend cannot be loaded: {type(error).__name__}: {error}"
+                with recovered_copy(self._cluster, name, None) as recovered:
+                    found = _difference({name: node.machine, "its disk": recovered.committer.machine})
+            except RECOVERY_ERRORS as error:
+                found = f"it could not restart: {type(error).__name__}: {error}"
             if found:
                 return Violation(Checker.DIVERGENCE, "memory equals disk", found, name)
         return None
@@ -58,23 +59,12 @@ class ConvergenceChecker:
 
 def _unwritten(parts: MemberParts) -> bool:
     committer, machine = parts.committer, parts.node.machine
-    return committer.meta.index != machine.applied_index
+    return committer.meta.index != machine.applied_index or parts.node.applies_in_steps
 
 
 def _difference(machines: dict[str, Machine]) -> str:
     """Return how the states differ, or ""."""
-    snapshots = {where: machine.snapshot() for where, machine in machines.items()}
-    if len(set(snapshots.values())) > 1:
-        return (
-            describe_difference(snapshots) or f"the states of {', '.join(machines)} are encoded differently"
-        )
+    if found := describe_difference({where: dump(machine) for where, machine in machines.items()}):
+        return found
     hashes = {where: hash_history(one.store, one.store.revision) for where, one in machines.items()}
     return describe_rows({where: {"the hash of the keys": f"{one:08x}"} for where, one in hashes.items()})
-
-
-def _on_disk(parts: MemberParts) -> Machine:
-    """Return the state that a restart would load from the backend."""
-    machine = load_machine(parts.committer.backend).machine
-    found, live = machine.store.value_cache, parts.node.machine.store.value_cache
-    found.fetch, found.fetch_all = live.fetch, live.fetch_all
-    return machine

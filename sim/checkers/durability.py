@@ -14,10 +14,9 @@ fsync, a response sent before its fsync, a backend ahead of its log, and files p
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable
 from functools import partial
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from tercet.core.errors import TercetError
 from tercet.core.raft.state import RaftState
@@ -25,16 +24,12 @@ from tercet.core.raft.types import AppendReply, Effects, Message, Persisted, Rea
 from tercet.core.wire.peer import FRAME_BYTES_MAX, MAGIC, Batch, FrameDecoder, PeerProtocolError
 
 from ..cluster import PEER_PORTS
-from ..engine.seeds import stream
 from ..violation import Checker, Violation
 from ..world.host import Process
 from ..world.world import SimWorld
-from .crash_image import CrashImage, simulate_crash_recovery
 from .durable_state import DurableMember
 
 __all__ = ["DurabilityChecker"]
-
-_CRASH_IMAGE_RATE: Final = 0.01  # fraction of fsyncs at which a crash image is checked
 
 
 class _Promise(NamedTuple):
@@ -51,7 +46,7 @@ class _Promise(NamedTuple):
         """The name of the property that breaking this promise violates."""
         return "durable vote" if self.vote else "durable entries"
 
-    def is_kept_by(self, disk: DurableMember | CrashImage) -> bool:
+    def is_kept_by(self, disk: DurableMember) -> bool:
         """Return whether the promise would survive a power cut."""
         if not self.vote:
             return disk.holds(self.entry, self.entry_term)
@@ -65,6 +60,8 @@ class DurabilityChecker:
 
     def __init__(self, sim: SimWorld, data_dir: str = "/data") -> None:
         self.violation: Violation | None = None
+        #: Called with the host after each durable change to one of its directories.
+        self.on_directory_change: Callable[[str], None] = lambda name: None
         self._sim = sim
         self._data_dir = data_dir
         self._disks: dict[str, DurableMember] = {}
@@ -117,7 +114,7 @@ class DurabilityChecker:
         last, self._incarnations[name] = self._earlier_incarnations[name], number
         file = self._sim.hosts[name].disk.durable_file(f"{self._data_dir}/member/incarnation")
         kept = 0 if file is None else int(file.durable_bytes() or b"0")
-        if self._is_checked(name) and not last < number <= kept:
+        if self.is_checked(name) and not last < number <= kept:
             self._report(
                 name,
                 "fresh incarnation",
@@ -202,7 +199,6 @@ class DurabilityChecker:
             sim_disk = self._sim.hosts[name].disk
             disk = self._disks[name] = DurableMember(sim_disk, self._data_dir)
             sim_disk.on_namespace_change = partial(self._recheck, name)
-            sim_disk.on_sync = partial(self._check_crash_image, name, stream(self._sim.seed, "falls", name))
         elif promise.is_kept_by(disk):
             return  # durable data stays durable
         self._check_disk(name, disk, promise)
@@ -210,32 +206,23 @@ class DurabilityChecker:
     def _recheck(self, name: str) -> None:
         """Recheck after a durable directory change, because a crash may occur between any two of them."""
         disk = self._disks.get(name)
-        if disk is not None and self._is_checked(name):
+        if disk is not None and self.is_checked(name):
             self._check_disk(name, disk, *self._permanent_promises(name))
+            self.on_directory_change(name)
 
-    def _check_crash_image(self, name: str, rng: random.Random) -> None:
-        """At the start of a random sample of fsyncs, check recovery from a crash image."""
-        if rng.random() >= _CRASH_IMAGE_RATE or not self._is_checked(name):
-            return
-        host = self._sim.hosts[name]
-        if host.stalled_until > self._sim.engine.now:
-            return  # the host is ahead of virtual time, so its earlier syncs are not durable yet
-        try:
-            start = simulate_crash_recovery(host.disk, self._data_dir, rng)
-        except TercetError as error:
-            self._report(
-                name, "recoverable disk", f"it could not recover from a power cut during an fsync: {error}"
-            )
-            return
+    def check_recovered_copy(self, name: str, state: RaftState) -> None:
+        """Check a member's vote and committed entries against the state that it would recover now."""
+        term, vote, log = state.current_term, state.voted_for, state.log
         for promise in self._permanent_promises(name):
-            if not promise.is_kept_by(start):
-                self._report(
-                    name,
-                    promise.rule,
-                    f"{promise.description}, but a power cut during an fsync would leave {start}",
-                )
+            if promise.vote:
+                is_kept = term > promise.term or (term, vote) == (promise.term, promise.vote)
+            else:
+                is_kept = promise.entry <= log.base_index or log.term_at(promise.entry) == promise.entry_term
+            if not is_kept:
+                found = f"term {term}, a vote for {vote:x}, and entries up to {log.last_index}"
+                self._report(name, promise.rule, f"{promise.description}, but it would recover {found}")
 
-    def _is_checked(self, name: str) -> bool:
+    def is_checked(self, name: str) -> bool:
         """Return whether to check this member: its disk has not been tampered with and nothing has failed."""
         host = self._sim.hosts[name]
         if host.disk.lying:
@@ -252,9 +239,6 @@ class DurabilityChecker:
             disk.refresh()
         except TercetError as error:
             self._report(name, "recoverable disk", f"it could not recover from a power cut: {error}")
-            return
-        if problem := disk.problem():
-            self._report(name, "recoverable disk", f"it could not recover from a power cut: {problem}")
             return
         for promise in promises:
             if not promise.is_kept_by(disk):

@@ -1,105 +1,155 @@
-"""Restart checker: a member's in-memory state must equal the state that it would load from disk.
+"""Restart checker: the real recovery code, on a copy of the disk, finds what the member has made durable.
 
-Bad data on disk shows only after a restart, and is often overwritten before the final convergence check
-(``sim.checkers.convergence``). So periodically, after a commit has persisted all applied entries, this loads
-a second state machine from the backend and compares it with the live one.
-
-Caches are not persisted, and a restarted member rebuilds them. Whenever users or roles change, each user's
-permissions on previously granted ranges are therefore compared between the live auth store and a freshly
-loaded one.
+A real crash costs a run 1-2 s, and few crashes fall between two steps of a change on disk. So at a sample of
+fsyncs, directory changes and backend commits, and more often during a snapshot installation, a copy of the
+disk loses power and ``net.startup.recovery`` runs on it. The recovered vote, log and configuration are
+compared with the member's, and the recovered state machine with a replay of the log.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import random
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from functools import partial
-from itertools import product
 from typing import Final
 
-from tercet.core.auth.store import AuthStore
-from tercet.core.backend_schema import load_machine
 from tercet.core.errors import TercetError
+from tercet.core.raft.quorum import Configuration
 from tercet.core.raft.state import RaftState
-from tercet.core.raft.types import Applied
-from tercet.net.parts import MemberParts
+from tercet.core.raft.types import Applied, SnapshotInstalled
+from tercet.net.startup.bootstrap import plan_start
+from tercet.net.startup.recovery import RecoveredState, recover
+from tercet.net.storage.committer import Committer
+from tercet.net.storage.data_format import check_directory
 
+from ..cluster import Cluster
+from ..engine.seeds import stream
 from ..violation import Checker, Violation
-from .state_diff import describe_difference
+from ..world.disk import SimDisk
+from ..world.host import Process
+from ..world.inode import Inode
+from ..world.world import SimWorld
+from .durability import DurabilityChecker
+from .replay import Replay
 
-__all__ = ["INTERVAL_SECONDS", "RestartChecker"]
+__all__ = ["RECOVERY_ERRORS", "RestartChecker", "recovered_copy"]
 
-#: Minimum virtual time between two checks of a member's disk.
-INTERVAL_SECONDS: Final = 0.5
-_SPANS_MAX: Final = 16  # number of most recently granted ranges to check
-_KINDS: Final = {0: "read", 1: "write"}
+#: With these, a member refuses to start.
+RECOVERY_ERRORS: Final = (TercetError, OSError, ValueError)
+#: The fraction of the steps of each kind that are checked.
+RATES: Final = {"an fsync": 0.004, "a directory change": 0.03, "a backend commit": 0.08}
+_INSTALLING_RATE: Final = 0.3
+_EQUAL: Final = "memory equals disk"
+
+
+class _InstantDisk(SimDisk):
+    """A disk without latency, so that recovery finishes within one step of the run."""
+
+    async def sync(self, inode: Inode, process: Process) -> None:
+        inode.commit(inode.written)
+
+    async def wait_for_thread(self, process: Process, delay_ns: int = 0) -> None:
+        pass
+
+
+@contextmanager
+def recovered_copy(cluster: Cluster, name: str, rng: random.Random | None) -> Iterator[RecoveredState]:
+    """Recover a member from a copy of its disk, without any effect on the run.
+
+    Args:
+        rng: Selects what a power cut loses. None loses nothing, as when the process is killed.
+
+    Raises:
+        TercetError, OSError, ValueError: The member would refuse to start.
+    """
+    sim = SimWorld(cluster.sim.seed)
+    host = sim.host(name)
+    host.disk = _InstantDisk(sim.engine, host)
+    host.disk.copy_from(cluster.sim.hosts[name].disk)
+    if rng is not None:
+        host.disk.rng = rng
+        host.disk.power_cut()
+    world = sim.world_for(name)
+    # Without a WAL, the member must not ask its peers. The classes of its next release are irrelevant here.
+    config = replace(cluster.config(name), initial_cluster_problem="it has no WAL", machines=())
+
+    async def start() -> RecoveredState:
+        check_directory(world.disk, config.data_dir, config.wal_directory)
+        return await recover(world, config, await plan_start(world, config), resources)
+
+    with ExitStack() as resources:
+        resources.callback(host.disk.wipe)  # the garbage collector rarely runs during a simulation
+        try:
+            start().send(None)
+        except StopIteration as end:
+            recovered: RecoveredState = end.value
+        else:
+            raise AssertionError("recovery waits for an operation that _InstantDisk must override")
+        resources.callback(recovered.committer.machine.close)
+        yield recovered
 
 
 class RestartChecker:
-    """A ``cluster.StepListener``. ``violation`` describes the first difference.
+    """A ``cluster.StepListener``. ``replay`` reports differences of the state, and ``violation`` the rest."""
 
-    Args:
-        parts_of: Returns the member that started last on a host, or None before the first start.
-        now: Returns virtual time in seconds.
-    """
-
-    def __init__(self, parts_of: Callable[[str], MemberParts | None], now: Callable[[], float]) -> None:
+    def __init__(
+        self, sim: SimWorld, cluster: Callable[[], Cluster], durability: DurabilityChecker, replay: Replay
+    ) -> None:
         self.violation: Violation | None = None
-        self.compared = 0
-        self._parts_of, self._now = parts_of, now
-        self._known: dict[str, MemberParts] = {}
-        self._due: dict[str, float] = {}
-        self._revisions: dict[str, int] = {}  # last seen auth revision, by host
-        self._spans: dict[tuple[bytes, bytes], None] = {}  # ranges ever granted to a role
+        self._sim, self._cluster, self._durability, self._replay = sim, cluster, durability, replay
+        self._rng = stream(sim.seed, "restart checker")
+        self._members: dict[str, tuple[Committer, Callable[[], bool]]] = {}
+        self._configurations: dict[tuple[int, int], Configuration] = {}  # by member ID and applied index
+        durability.on_directory_change = partial(self._check, "a directory change")
+
+    def attach(self, name: str, committer: Committer, is_alive: Callable[[], bool]) -> None:
+        """Observe a member that has just started."""
+        self._members[name] = committer, is_alive
+        committer.on_commit.append(partial(self._check, "a backend commit", name))
+        self._sim.hosts[name].disk.on_sync = partial(self._check, "an fsync", name)
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
-        if type(event) is not Applied:
-            return
-        parts = self._parts_of(name)
-        if parts is None:
-            return
-        if parts is not self._known.get(name):
-            self._known[name] = parts
-            parts.committer.on_commit.append(partial(self._compare_with_disk, name, parts))
-        auth = parts.node.machine.auth
-        if self._revisions.get(name) != auth.revision:
-            self._revisions[name] = auth.revision
-            self._compare_permissions(name, auth)
+        if type(event) in (Applied, SnapshotInstalled) and state.installing is None:
+            self._configurations[state.config.node_id, state.applied_index] = state.configuration
 
-    def _compare_with_disk(self, name: str, parts: MemberParts) -> None:
-        """Compare memory with disk after a backend commit."""
-        committer, node, machine = parts.committer, parts.node, parts.node.machine
-        if self.violation or self._now() < self._due.get(name, 0.0):
+    def _check(self, step: str, name: str) -> None:
+        if self.violation or name not in self._members or not self._durability.is_checked(name):
             return
-        if committer.meta.index != machine.applied_index or machine.purging or node.applies_in_steps:
+        committer, is_alive = self._members[name]
+        state = self._cluster().states.get(name)
+        # The earlier syncs of a host that is ahead of virtual time are not durable yet.
+        if state is None or not is_alive() or self._sim.hosts[name].stalled_until > self._sim.engine.now:
             return
-        self._due[name] = self._now() + INTERVAL_SECONDS
+        if self._rng.random() >= (_INSTALLING_RATE if state.installing else RATES[step]):
+            return
+        violation = partial(Violation, host=name, seconds=self._sim.now)
         try:
-            reloaded = load_machine(committer.backend).machine
-            resident, own = reloaded.store.value_cache, machine.store.value_cache
-            resident.fetch, resident.fetch_all = own.fetch, own.fetch_all
-            machines = {name: machine, "its disk": reloaded}
-            snapshots = {where: one.snapshot() for where, one in machines.items()}
-        except (TercetError, OSError):
-            return  # a disk fault, which the member will detect itself
-        self.compared += 1
-        if len(set(snapshots.values())) > 1:
-            place = f"at entry {machine.applied_index}: {describe_difference(snapshots)}"
-            self.violation = Violation(Checker.DIVERGENCE, "memory equals disk", place, name)
+            with recovered_copy(self._cluster(), name, self._rng) as found:
+                machine = found.committer.machine
+                self._replay.expect_state(machine, "its disk", violation(Checker.DIVERGENCE, _EQUAL, ""))
+        except RECOVERY_ERRORS as error:
+            detail = f"it could not recover from a power cut during {step}: {error}"
+            self.violation = violation(Checker.DURABILITY, "recoverable disk", detail)
+            return
+        self._durability.check_recovered_copy(name, found.state)
+        if difference := self._difference(state, committer.meta.index, found.state):
+            detail = f"after a power cut during {step}, it would recover {difference}"
+            self.violation = violation(Checker.DIVERGENCE, _EQUAL, detail)
 
-    def _compare_permissions(self, name: str, auth: AuthStore) -> None:
-        for role in auth.roles.values():
-            for one in role.permissions:
-                self._spans.pop((one.key, one.range_end), None)
-                self._spans[one.key, one.range_end] = None
-        reloaded = AuthStore(lambda *_: None)
-        load = reloaded.loaders()
-        for bucket, key, value in auth.rows():
-            load[bucket](key, value)
-        for user, span, kind in product(auth.users, list(self._spans)[-_SPANS_MAX:], _KINDS):
-            allowed_live, allowed_reloaded = (one.permits(user, *span, kind) for one in (auth, reloaded))
-            if allowed_live != allowed_reloaded and not self.violation:
-                what = (
-                    f"{name} lets {user!r} {_KINDS[kind]} {span}: {allowed_live}, but after a "
-                    f"restart: {allowed_reloaded}"
-                )
-                self.violation = Violation(Checker.DIVERGENCE, "permission cache", what, name)
+    def _difference(self, live: RaftState, saved_index: int, found: RaftState) -> str:
+        """Return what is wrong with a recovered Raft state, or ""."""
+        if found.applied_index < saved_index:
+            return f"the applied index {found.applied_index}, but it has saved {saved_index}"
+        known = self._configurations.get((live.config.node_id, found.applied_index))
+        if found.applied_index and known not in (None, found.configuration):
+            return f"{found.configuration} at entry {found.applied_index}, but it had {known}"
+        if live.installing:
+            return ""  # the disk may have either log
+        for index in range(max(live.log.base_index, found.log.base_index) + 1, live.persisted_index + 1):
+            if index > found.log.last_index or found.log.entry(index) != live.log.entry(index):
+                return f"a log without its durable entry {index} of term {live.log.term_at(index)}"
+        if live.persisted_index == live.log.last_index < found.log.last_index:
+            return f"entries up to {found.log.last_index}, but its log ends at {live.log.last_index}"
+        return ""

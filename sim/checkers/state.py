@@ -1,81 +1,127 @@
-"""State checker: members must have the same state at the same applied index throughout a run.
+"""State and snapshot checker: a member's memory equals a replay of the log, however it reached its index.
 
-The final convergence check (``sim.checkers.convergence``) misses divergence that a lease expiry, an overwrite
-or a snapshot has since erased. So each member's whole state is hashed periodically, and any member that later
-stops at the same index, including the same member after a restart, must have the same hash.
+The final convergence check misses a difference that an overwrite or a later snapshot has erased. So all state
+is compared periodically, after a start, and in the step that installs a snapshot. Rows that an abandoned
+transfer has left in the staging backend show in the next installation.
+
+Two kinds of derived state outlive the state machine that a snapshot replaces. A member may forget tokens, but
+must accept none that the log has invalidated. A watcher must continue where it was.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from hashlib import blake2b
+from functools import partial
 from typing import Final
 
-from tercet.core.errors import TercetError
+from tercet.core.auth.tokens import SimpleTokens, TokenEvent
+from tercet.core.errors import Corruption
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Applied
+from tercet.net.auth.tokens import SimpleProvider
 from tercet.net.node.node import Node
+from tercet.net.server.services import Services
+from tercet.net.server.services.watcher import Watcher
 
 from ..violation import Checker, Violation
+from ..world.world import SimWorld
+from .replay import REFERENCE, Replay
 from .state_diff import describe_difference
+from .state_dump import dump
 
-__all__ = ["HASH_INTERVAL", "StateChecker"]
+__all__ = ["StateChecker"]
 
-#: Number of entries after which a member is hashed even if there is no hash to compare with.
-HASH_INTERVAL: Final = 64
-_SNAPSHOTS_MAX: Final = 32  # most recent states that are kept in full, to describe a difference
+_INTERVAL: Final = 64  # entries between two comparisons of a member
+_SAME_STATE: Final = "same state at an index"
+_SNAPSHOT: Final = "snapshot equals log"
+
+
+class _Member:
+    """One process of a member."""
+
+    def __init__(self, name: str, node: Node, services: Services, is_alive: Callable[[], bool]) -> None:
+        self.name, self.node, self.services, self.is_alive = name, node, services, is_alive
+        self.due = 0  # the next index to compare
+        self.auth_revision = 0  # at the last comparison
+        self.positions: dict[Watcher, int] = {}  # the first unsent revisions, before a snapshot
 
 
 class StateChecker:
-    """A ``cluster.StepListener``. ``violation`` describes the first difference.
+    """A ``cluster.StepListener``. ``replay`` reports differences of the state, and ``violation`` the rest."""
 
-    ``node_of`` returns the node that started last on a host, or None before the first start.
-    """
-
-    def __init__(self, node_of: Callable[[str], Node | None]) -> None:
+    def __init__(self, sim: SimWorld, replay: Replay) -> None:
         self.violation: Violation | None = None
-        self.compared = 0
-        self._node_of = node_of
-        self._due: dict[str, int] = {}  # the next index to be hashed, by host
-        self._current: dict[str, Node | None] = {}
-        self._previous: dict[str, Node | None] = {}  # the previous incarnation's node
-        self._hashes: dict[int, tuple[str, bytes]] = {}  # index -> (first host to reach it, its hash)
-        self._snapshots: dict[int, bytes] = {}  # of the first host, by index
+        self._sim, self._replay = sim, replay
+        self._members: dict[str, _Member] = {}
+
+    def attach(self, name: str, node: Node, services: Services, is_alive: Callable[[], bool]) -> None:
+        """Observe a member that has just started."""
+        member = self._members[name] = _Member(name, node, services, is_alive)
+        node.on_installed.insert(0, partial(self._note_watchers, member))
+        node.on_installed.append(partial(self._on_installed, member))
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
-        if event is None:
-            self._previous[name] = self._current.get(name)
-            self._due[name] = 0
-        if type(event) is not Applied or self.violation:
+        if type(event) is not Applied:
             return
-        if event.index not in self._hashes and event.index < self._due[name]:
+        member = self._members.get(name)
+        if member is None or not member.is_alive() or member.node.applies_in_steps or state.installing:
             return
-        node = self._node_of(name)
-        if node is None or node is self._previous.get(name) or node.machine.applied_index != event.index:
-            return  # still starting
-        if node.applies_in_steps:
-            return
-        self._current[name] = node
-        try:
-            snapshot = node.machine.snapshot()
-        except (TercetError, OSError):
-            return  # a disk fault, which the member will detect itself
-        self._due[name] = event.index + HASH_INTERVAL
-        self._compare(name, event.index, snapshot)
+        if event.index >= member.due:
+            self._compare(member, _SAME_STATE)
+        elif member.node.machine.auth.revision != member.auth_revision:
+            self._compare_auth(member, _SAME_STATE)  # the next change would clear a stale cache
 
-    def _compare(self, name: str, index: int, snapshot: bytes) -> None:
-        found = blake2b(snapshot).digest()
-        if index not in self._hashes:
-            self._snapshots[index] = snapshot
-            if len(self._snapshots) > _SNAPSHOTS_MAX:
-                del self._snapshots[min(self._snapshots)]
-        first, known = self._hashes.setdefault(index, (name, found))
-        self.compared += first != name
-        if known != found:
-            first = f"{first} before its restart" if first == name else first
-            details = f"{name} differs from {first}"
-            if index in self._snapshots:
-                details = describe_difference({name: snapshot, first: self._snapshots[index]}) or details
-            self.violation = Violation(
-                Checker.DIVERGENCE, "same state at an index", f"at entry {index}, {details}", name
-            )
+    def _violation(self, member: _Member, rule: str, detail: str = "") -> Violation:
+        return Violation(Checker.DIVERGENCE, rule, detail, member.name, self._sim.now)
+
+    def _compare(self, member: _Member, rule: str) -> None:
+        machine = member.node.machine
+        self._compare_auth(member, rule)
+        if self._sim.hosts[member.name].disk.error_rate:
+            return  # reading the values would draw errors that are meant for the member
+        member.due = (machine.applied_index // _INTERVAL + 1) * _INTERVAL
+        try:
+            self._replay.expect_state(machine, member.name, self._violation(member, rule))
+        except Corruption as error:
+            self.violation = self.violation or self._violation(member, rule, str(error))
+
+    def _compare_auth(self, member: _Member, rule: str) -> None:
+        machine, replay, name = member.node.machine, self._replay, member.name
+        member.auth_revision = machine.auth.revision
+        auth, tokens = dump(machine.auth), _tokens_of(member)
+
+        def difference() -> str:
+            for (digest, index), (user, _) in tokens._tokens.items():
+                if (digest, index) not in replay.tokens._tokens:
+                    return f"it accepts the token of {user!r} from entry {index}, which is invalidated"
+            return describe_difference({name: auth, REFERENCE: dump(replay.machine.auth)}, "auth")
+
+        replay.expect(machine.applied_index, difference, self._violation(member, rule))
+
+    def _note_watchers(self, member: _Member, revision: int) -> None:
+        member.positions = {one: _position(one, revision) for one in member.services.watch.hub._watchers}
+
+    def _on_installed(self, member: _Member, _: int) -> None:
+        if not member.is_alive():
+            return
+        self._compare(member, _SNAPSHOT)
+        for watcher, before in member.positions.items():
+            if (after := _position(watcher, member.node.machine.revision)) != before:
+                detail = f"a watch of {watcher.start!r} continues at revision {after} instead of {before}"
+                self.violation = self.violation or self._violation(member, _SNAPSHOT, detail)
+
+
+def _position(watcher: Watcher, revision: int) -> int:
+    """Return the next revision that a watcher can deliver, if the store is at ``revision``."""
+    if watcher.pending:
+        return watcher._pending[0].record.mod_revision
+    return watcher.next_revision if watcher.lagging else max(watcher.next_revision, revision + 1)
+
+
+def _tokens_of(member: _Member) -> SimpleTokens:
+    """Return a copy of the simple tokens that the member's next request would find."""
+    provider, tokens = member.services._authenticator._tokens, SimpleTokens(0.0)
+    if isinstance(provider, SimpleProvider):
+        known = [TokenEvent(user, *key) for key, (user, _) in provider._tokens._tokens.items()]
+        tokens.apply_events([*known, *member.node.machine.auth._token_events], 0.0)
+    return tokens

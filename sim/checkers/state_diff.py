@@ -3,27 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Final
-
-import msgspec
-
-from tercet.core.mvcc.record import Record, value_of
-from tercet.core.serialize import State
+from typing import Any, Final
 
 __all__ = ["describe_difference", "describe_rows"]
 
 _ROWS_SHOWN: Final = 3
 _CHARACTERS_MAX: Final = 160
-_SCALARS: Final = (
-    "revision", "compacted", "alarms", "removed", "cluster_version", "downgrade", "apply_version",
-    "applied_index", "applied_term",
-)  # fmt: skip
+_ABSENT: Final = object()
 
 
-def describe_difference(snapshots: Mapping[str, bytes]) -> str:
-    """Return the first differences between the results of ``Machine.snapshot``, given by location."""
-    states = {where: msgspec.msgpack.decode(data, type=State) for where, data in snapshots.items()}
-    return describe_rows({where: dict(_rows(state)) for where, state in states.items()})
+def describe_difference(dumps: Mapping[str, object], name: str = "") -> str:
+    """Return the first differences between results of ``state_dump.dump``, given by location, or "".
+
+    ``name`` precedes the path of each difference.
+    """
+    rows: dict[str, dict[str, str]] = {where: {} for where in dumps}
+    for path, values in _differences(name, list(dumps.values())):
+        for where, value in zip(dumps, values, strict=True):
+            if value is not _ABSENT:
+                rows[where][path.lstrip(".")] = repr(value)
+    return describe_rows(rows)
 
 
 def describe_rows(states: Mapping[str, Mapping[str, str]]) -> str:
@@ -44,32 +43,18 @@ def describe_rows(states: Mapping[str, Mapping[str, str]]) -> str:
     return "; ".join([*differences[:_ROWS_SHOWN], *([f"{more} more differences"] if more > 0 else [])])
 
 
-def _rows(state: State) -> Iterator[tuple[str, str]]:
-    """Yield the name and description of each row, those that users know best first."""
-    for lease in state.leases:
-        keys = [_text(key) for key in lease.keys]
-        yield f"lease {lease.id:x}", f"(TTL {lease.ttl} s, checkpoint {lease.remaining} s, keys {keys})"
-    for record in sorted(state.records, key=lambda record: (record.mod_revision, record.sub)):
-        yield f"key {_text(record.key)!r} at revision {record.mod_revision}", _record(record)
-    for bucket, key, value in (*state.auth, *(("state machine", *row) for row in state.custom)):
-        yield f"{bucket} row {_text(key)!r}", repr(value)
-    yield from ((f"member {member.id:x}", repr(member)) for member in state.members)
-    yield from ((f"v2 key {node.key!r}", repr(node)) for node in (*state.v2.nodes, *state.v2.secrets))
-    yield "the v2 index", f"{state.v2.index} (history from {state.v2.known_from})"
-    yield from ((f"v2 event {number}", repr(event)) for number, event in enumerate(state.v2.events))
-    yield from ((f"the field {name!r}", repr(getattr(state, name))) for name in _SCALARS)
-
-
-def _record(record: Record) -> str:
-    if not record.version:
-        return "deleted"
-    lease = f", lease {record.lease:x}" if record.lease else ""
-    value = _text(value_of(record.data or b""))
-    return f"(version {record.version}, created at {record.create_revision}{lease}, value {value!r})"
-
-
-def _text(data: bytes) -> str:
-    return data.decode(errors="backslashreplace")
+def _differences(path: str, values: list[Any]) -> Iterator[tuple[str, list[object]]]:
+    """Yield the innermost parts that differ, each with its path."""
+    if all(value == values[0] for value in values[1:]):
+        return
+    if all(isinstance(value, list) for value in values):
+        values = [dict(enumerate(value)) for value in values]
+    if not all(isinstance(value, dict) for value in values):
+        yield path, values
+        return
+    for key in dict.fromkeys(key for value in values for key in value):
+        step = key if isinstance(key, str) and key.startswith(".") else f"[{key!r}]"
+        yield from _differences(path + step, [value.get(key, _ABSENT) for value in values])
 
 
 def _short(text: str) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
+from tercet.core.raft.state import RaftState
 from tercet.net.background.lease_expiry import LeaseExpirer
 from tercet.net.node.node import Node
 from tercet.net.parts import MemberParts
@@ -13,12 +14,16 @@ from tercet.net.parts import MemberParts
 from ..cluster import Cluster, StepListener
 from ..faults.divergence import FalseAlarmChecker
 from ..violation import Violation
+from ..world.host import CURRENT_PROCESS
 from ..world.world import SimWorld
 from .driver_rules import DriverChecker
 from .durability import DurabilityChecker
+from .evaluation import EvaluationChecker
 from .lease_timing import LeaseTimingChecker
 from .liveness import LivenessChecker
 from .raft_probes import RuleChecker
+from .rejections import RejectionChecker
+from .replay import Replay
 from .response_memory import ResponseMemoryChecker
 from .restart import RestartChecker
 from .safety import SafetyChecker
@@ -47,10 +52,20 @@ class Checkers:
             return None if services is None else services.leases
 
         self._safety = SafetyChecker(sim)
+        self._cluster = cluster
+        self._replay, durability = Replay(), DurabilityChecker(sim)
+        self._state = StateChecker(sim, self._replay)
+        self._restart = RestartChecker(sim, cluster, durability, self._replay)
+        self._evaluation = EvaluationChecker(sim, self._replay)
+        self._rejections = RejectionChecker(sim, self._replay, self._evaluation)
+        #: The run must be inside this context manager.
+        self.observing = self._rejections.observing
+        self._applied = 0  # the highest index that any member has applied
+        self._replayed: list[Violation | None] = []  # the results of ``finish``
         self._checkers = (
-            DurabilityChecker(sim),
-            StateChecker(node),
-            RestartChecker(parts, lambda: sim.now),
+            durability,
+            self._state,
+            self._restart,
             LivenessChecker(),
             FalseAlarmChecker(node),
             ServingChecker(parts),
@@ -64,9 +79,35 @@ class Checkers:
         self._frozen = False
         self._sim = sim
         #: Must be called after every step.
-        self.listeners: tuple[StepListener, ...] = (self._safety, *self._checkers, self._note_times)
+        self.listeners: tuple[StepListener, ...] = (
+            self._safety,
+            self._replay,
+            *self._checkers,
+            self._on_step,
+        )
 
-    def _note_times(self, *_: object) -> None:
+    def attach(self, name: str) -> None:
+        """Observe the member that has just started on a host."""
+        parts, services = self._cluster().parts[name], self._cluster().services[name]
+        process = CURRENT_PROCESS.get()
+
+        def is_alive() -> bool:
+            return process is not None and process.alive and not self._replayed
+
+        self._state.attach(name, parts.node, services, is_alive)
+        self._evaluation.attach(name, parts.node, services, is_alive)
+        self._restart.attach(name, parts.committer, is_alive)
+
+    def finish(self) -> None:
+        """Replay the log, and compare it with what was observed. Only the first call has an effect."""
+        if not self._replayed:
+            difference = self._replay.run(self._applied)
+            self._evaluation.finish()
+            self._replayed = [difference, self._rejections.violation]
+
+    def _on_step(self, name: str, event: object, effects: object, state: RaftState) -> None:
+        if state.applied_index > self._applied:
+            self._applied = state.applied_index
         for checker in self._checkers:
             if checker.violation and checker.violation.seconds is None:
                 checker.violation = replace(checker.violation, seconds=self._sim.now)
@@ -74,14 +115,16 @@ class Checkers:
     @property
     def failed(self) -> bool:
         """Whether a checker has found a violation so far."""
-        return any(checker.violation for checker in (self._safety, *self._checkers))
+        checkers = (self._safety, self._evaluation, *self._checkers)
+        return any(self._replayed) or any(checker.violation for checker in checkers)
 
     def freeze(self) -> bool:
         """If all checks have passed, return True and ignore later divergence, which is deliberate."""
+        self.finish()
         self._frozen = not self.failed
         return self._frozen
 
     def violations(self) -> list[Violation]:
-        """Return the first violation of each checker. Call this after the run."""
+        """Return the first violation of each checker. Call this after ``finish``."""
         found = [self._safety.finish(), *(one.violation for one in self._checkers if not self._frozen)]
-        return [one for one in found if one]
+        return [one for one in (*found, *self._replayed, self._evaluation.violation) if one]

@@ -17,7 +17,7 @@ from __future__ import annotations
 import errno
 import posixpath
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from typing import NamedTuple, Protocol
 from zlib import crc32
 
@@ -126,9 +126,13 @@ class SimDisk:
         ]
         return sorted(entry for entry in found if "/" not in entry[0])
 
-    def names(self, *, synced: bool) -> dict[str, Inode]:
-        """Return all files by path, counting only durable directory entries if ``synced`` is true."""
-        return self._durable_files if synced else self.files
+    def copy_from(self, other: SimDisk) -> None:
+        """Fill this empty disk with copies of another one's files, including what is not durable yet."""
+        copy = cache(Inode.copy)  # a file can have several names
+        self.directories, self._inodes, self._changed = dict(other.directories), other._inodes, other._changed
+        self.files = {path: copy(inode) for path, inode in other.files.items()}
+        self._durable_files = {path: copy(inode) for path, inode in other._durable_files.items()}
+        self._changes = [one._replace(inode=one.inode and copy(one.inode)) for one in other._changes]
 
     def new_inode(self) -> Inode:
         self._inodes += 1

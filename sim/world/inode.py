@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import random
 from bisect import bisect_right
+from copy import copy
 from typing import Protocol, TypeAlias
 
 __all__ = ["SECTOR", "Inode"]
@@ -148,13 +149,12 @@ class Inode:
         del self._pending[:count], self._times[:count]
         self._committed += count
 
-    def after_power_cut(self, mode: str, rng: random.Random) -> bytes:
-        """Return the contents after a hypothetical ``power_cut``, without changing the file."""
-        copy = Inode(self.number)
-        copy._durable, copy._durable_size = bytearray(self._durable), self._durable_size
-        copy._pending = list(self._pending)
-        copy.power_cut(mode, rng)
-        return copy.read(0, copy.size)
+    def copy(self) -> Inode:
+        """Return an independent file with the same cached, pending and durable contents."""
+        other = copy(self)
+        other.data, other._durable = self.data.copy(), self._durable.copy()
+        other._pending, other._times, other.mirrors = self._pending.copy(), self._times.copy(), ()
+        return other
 
     def power_cut(self, mode: str, rng: random.Random) -> str:
         """Lose unsynced data and return the mode applied. ``mode`` is lose, keep, prefix, scatter or tear.

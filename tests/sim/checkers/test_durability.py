@@ -19,7 +19,7 @@ from tercet.net.node.persist import Persister, WalBatch
 from tercet.net.storage.committer import Committer
 from tercet.net.storage.wal import Storage
 from tercet.net.world import Backend, World
-from tercet.sim.checkers import durability
+from tercet.sim.checkers import restart
 from tercet.sim.checkers.durable_state import DurableMember
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.catalog import Fault
@@ -107,7 +107,7 @@ def _reset_log_before_install(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def _treat_torn_record_as_corrupt(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reader, "_has_blank_sector", lambda *_: False)
-    monkeypatch.setattr(durability, "_CRASH_IMAGE_RATE", 0.3)
+    monkeypatch.setitem(restart.RATES, "an fsync", 0.3)
 
 
 def _skip_incarnation_count(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -122,13 +122,13 @@ def _skip_incarnation_count(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize(("plant", "words"), [
     (None, ""),
-    (_without_sync, "but its disk has term 0|its log ends at entry 0"),
+    (_without_sync, "but its disk has term 0|the log is empty"),
     (_persisted_before_fsync_returns, "it reported entry .* as persisted"),
     (_send_before_persist, "but its disk has term"),
-    (_skip_wal_directory_sync, "but its disk has term 0|its log ends at entry 0"),
+    (_skip_wal_directory_sync, "but its disk has term 0|the log is empty"),
     (_skip_hard_state, "in term"),
-    (_release_log_before_commit, "it could not recover from a power cut: its log starts at entry"),
-    (_reset_log_before_install, "it could not recover from a power cut: its log starts after entry"),
+    (_release_log_before_commit, "it could not recover from a power cut: the log begins with entry"),
+    (_reset_log_before_install, "it could not recover from a power cut: the log starts after entry"),
     (_treat_torn_record_as_corrupt, "it could not recover from a power cut during an fsync: "),
     (_skip_incarnation_count, "it uses incarnation 1 after 0, and its disk has 0"),
 ])  # fmt: skip

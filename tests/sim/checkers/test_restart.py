@@ -1,85 +1,58 @@
-"""The restart checker compares a member's state and permissions with those it would load from disk."""
+"""The restart checker finds bugs of the recovery code in runs without any restart."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from types import SimpleNamespace
-from typing import Any, cast
+from collections.abc import Callable
+from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
-from tercet.core.auth.values import Permission
-from tercet.core.backend_schema import META_BUCKET, META_KEY, Meta, encode_meta
-from tercet.core.machine import Machine
-from tercet.core.raft.state import RaftState
-from tercet.core.raft.types import Applied, SnapshotMeta
-from tercet.sim.checkers.restart import RestartChecker
+from tercet.core import raft
+from tercet.core.mvcc.changelog import ChangeLog
+from tercet.sim.checkers import restart
 
-READ = 0
+from .. import load
 
-
-class Rows(dict[tuple[str, bytes], bytes]):
-    """The subset of a backend that startup reads."""
-
-    def get(self, bucket: str, key: bytes) -> bytes | None:  # type: ignore[override]
-        return super().get((bucket, key))
-
-    def scan(self, bucket: str) -> Iterator[tuple[bytes, bytes]]:
-        return iter(sorted((key, value) for (found, key), value in self.items() if found == bucket))
+_restart = raft.restart
 
 
-def revoke(machine: Machine, rows: Rows) -> None:
-    """Revoke a permission correctly."""
-    machine.auth.revoke_permission("r", b"k", b"")
+def _index_of_changes_is_not_rebuilt(monkeypatch: pytest.MonkeyPatch) -> None:
+    of = ChangeLog.of
+    monkeypatch.setattr(ChangeLog, "of", lambda _, first, newest: of({}, first, newest))
 
 
-def revoke_with_stale_cache(machine: Machine, rows: Rows) -> None:
-    """Revoke a permission but keep the stale permission cache."""
-    known = dict(machine.auth._coverage)
-    machine.auth.revoke_permission("r", b"k", b"")
-    machine.auth._coverage.update(known)
+def _vote_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(raft, "restart", lambda *a, **k: replace(_restart(*a, **k), voted_for=0))
 
 
-def drop_row(machine: Machine, rows: Rows) -> None:
-    """Delete a user from the disk only."""
-    del rows[next(place for place in rows if place[1] == b"u")]
+def _entries_lose_their_data(monkeypatch: pytest.MonkeyPatch) -> None:
+    def damaged(config: Any, state: Any, entries: Any, *rest: Any, **named: Any) -> raft.RaftState:
+        entries = tuple(replace(one, data=b"") if one.index > 5 else one for one in entries)
+        return _restart(config, state, entries, *rest, **named)
+
+    monkeypatch.setattr(raft, "restart", damaged)
 
 
-@pytest.mark.parametrize(
-    ("act", "wrong"),
-    [(revoke, ""), (revoke_with_stale_cache, "lets 'u' read"), (drop_row, "memory equals disk on n1")],
-)
-def test_restart_checker_detects_stale_cache_and_lost_row(
-    act: Callable[[Machine, Rows], None], wrong: str
+@pytest.mark.parametrize(("plant", "rule", "words"), [
+    (_index_of_changes_is_not_rebuilt, "memory equals disk", "store._changes[2] is () on its disk"),
+    (_vote_is_forgotten, "durable vote", "a vote for 0"),
+    (_entries_lose_their_data, "memory equals disk", "a log without its durable entry"),
+])  # fmt: skip
+def test_planted_recovery_bug_is_detected(
+    plant: Callable[[pytest.MonkeyPatch], None], rule: str, words: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    machine, rows = Machine(), Rows()
-    auth = machine.auth
-    auth.add_role("r")
-    auth.grant_permission("r", Permission(READ, b"k", b""))
-    auth.add_user("u", b"", no_password=True)
-    auth.grant_role("u", "r")
-    meta = Meta(0, 0, 1, -1, SnapshotMeta(0, 0, ()))
-    on_commit: list[Callable[[], None]] = []
-    committer = SimpleNamespace(on_commit=on_commit, meta=meta, backend=rows)
-    node = SimpleNamespace(machine=machine, applies_in_steps=False)
-    parts = SimpleNamespace(node=node, committer=committer)
-    seconds = iter(range(100))
-    checker = RestartChecker(lambda _: cast("Any", parts), lambda: next(seconds))
-    checker("n1", Applied(0), None, cast("RaftState", None))
+    plant(monkeypatch)
+    (found,) = load.run(1, schedule=(), knobs={}, clients=1, until=4.0)[0].violations
+    assert found.property == rule
+    assert words in found.detail
 
-    def commit() -> None:
-        for bucket, key, value in (*machine.take_rows(), (META_BUCKET, META_KEY, encode_meta(meta))):
-            if value is None:
-                rows.pop((bucket, key), None)
-            else:
-                rows[bucket, key] = value
 
-    commit()
-    on_commit[0]()
-    assert (checker.violation, checker.compared) == (None, 1)
-    checker("n1", Applied(0), None, cast("RaftState", None))
-    act(machine, rows)
-    commit()
-    checker("n1", Applied(0), None, cast("RaftState", None))
-    on_commit[0]()
-    assert wrong in str(checker.violation) and bool(wrong) == bool(checker.violation)
+def test_recovery_of_copies_does_not_change_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    digests = set()
+    for rate in (0.0, 1.0):
+        monkeypatch.setattr(restart, "RATES", dict.fromkeys(restart.RATES, rate))
+        result, _ = load.run(1, schedule=(), nodes=1, clients=1, seconds=0.5)
+        assert result.violations == []
+        digests.add(result.digest)
+    assert len(digests) == 1

@@ -1,12 +1,25 @@
-"""The state checker detects divergence that disappears before the end of the run."""
+"""The state checker detects divergence that no client observes, and that may disappear again."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 
 import pytest
 
+from tercet.core.auth.values import READ, Permission
+from tercet.core.machine import Machine
+from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.node.apply import Applier
+from tercet.net.server.services.watch_hub import WatchHub
+from tercet.net.storage.committer import Committer
+from tercet.net.world import Backend
+from tercet.sim.checkers.restart import RestartChecker
+from tercet.sim.checkers.state_diff import describe_difference
+from tercet.sim.checkers.state_dump import dump
+from tercet.sim.faults.catalog import Fault
+from tercet.sim.faults.operator import LOGIN, call_unary
+from tercet.sim.run import ClientContext, run_simulation
 
 from .. import load
 
@@ -33,8 +46,105 @@ def test_transient_divergence_is_detected(planted: bool, monkeypatch: pytest.Mon
     result, _ = load.run(1, schedule=())
     assert bool(result.violations) == planted, result.violations
     if planted:
-        (found,) = (
-            one for one in result.violations if one.cause() == ("divergence", "same state at an index")
-        )
-        assert re.search(r"lease 5 is .*\(TTL 100 s, checkpoint 0 s, keys \[\]\) on n\d", found.detail)
-        assert re.search(r"absent on n\d", found.detail)
+        found = result.violations[0]
+        assert found.checker == "divergence"
+        assert re.search(r"lessor._leases\[5\] is .*100.* on n\d, but absent on a replay", found.detail)
+
+
+def _new_state_is_not_saved(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Add an attribute that no checker, hash or snapshot knows."""
+    put = Machine._put
+
+    def counting_put(self: Machine, payload: bytes) -> object:
+        vars(self)["puts"] = vars(self).get("puts", 0) + 1
+        return put(self, payload)
+
+    monkeypatch.setattr(Machine, "_put", counting_put)
+
+
+def _rows_of_an_abandoned_transfer_remain(monkeypatch: pytest.MonkeyPatch) -> None:
+    receive = Committer.receive
+
+    async def receive_with_leftover(self: Committer) -> Backend:
+        backend = await receive(self)
+        await backend.commit([("machine", b"old\0row", b"1")])
+        return backend
+
+    monkeypatch.setattr(Committer, "receive", receive_with_leftover)
+
+
+def _tokens_survive(monkeypatch: pytest.MonkeyPatch) -> None:
+    replace = Applier.replace
+
+    def replace_and_keep_tokens(self: Applier, machine: Machine) -> None:
+        machine.auth.take_token_events()
+        replace(self, machine)
+
+    monkeypatch.setattr(Applier, "replace", replace_and_keep_tokens)
+
+
+def _watchers_skip_the_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(WatchHub, "catch_up", lambda *_: None)
+
+
+class _MissedChanges:
+    """While n3 is cut off, a token is invalidated and a key that it watches changes. Nothing reads either."""
+
+    operations = 0
+
+    async def client(self, context: ClientContext) -> None:
+        async with context.client(0, login=LOGIN) as client, context.client(2, login=LOGIN) as third:
+            await call_unary(client, "Auth/UserAdd", rpc.AuthUserAddRequest(name="root", password=LOGIN[1]))
+            await call_unary(
+                client, "Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user="root", role="root")
+            )
+            await call_unary(client, "Auth/AuthEnable", rpc.AuthEnableRequest())
+            await third.log_in()
+            async with third.watch(b"key"):
+                await context.world.clock.sleep(1.5)
+                await call_unary(client, "Auth/AuthDisable", rpc.AuthDisableRequest())
+                while not context.stop.is_set():
+                    await client.put(b"key", b"", idempotent=True)
+                    await context.world.clock.sleep(0.05)
+
+
+@pytest.mark.parametrize(("plant", "words"), [
+    (_new_state_is_not_saved, "puts is absent on n3"),
+    (_rows_of_an_abandoned_transfer_remain, "custom.groups['old']"),
+    (_tokens_survive, "accepts the token of 'root'"),
+    (_watchers_skip_the_snapshot, "a watch of b'key' continues at revision"),
+])  # fmt: skip
+def test_installed_snapshot_is_compared_with_the_log(
+    plant: Callable[[pytest.MonkeyPatch], None], words: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plant(monkeypatch)
+    monkeypatch.setattr(RestartChecker, "_check", lambda *_: None)  # it would see the first two on the disk
+    result = run_simulation(
+        1, _MissedChanges(), seconds=3.0, clients=1, until=7.0,
+        schedule=(Fault(0, "move-leader", 0, ("n1",)), Fault(1000, "black-hole", 2000, ("n3",))),
+        knobs={"snapshot_count": 5, "snapshot_catchup_entries": 1},
+    )  # fmt: skip
+    (found,) = result.violations
+    assert (found.property, found.host) == ("snapshot equals log", "n3")
+    assert words in found.detail
+
+
+def test_dump_shows_a_stale_permission_cache() -> None:
+    auth = Machine().auth
+    auth.add_role("r")
+    auth.grant_permission("r", Permission(READ, b"k", b""))
+    auth.add_user("u", b"", no_password=True)
+    auth.grant_role("u", "r")
+    assert auth.permits("u", b"k", b"", READ)
+    stale = dict(auth._coverage)
+    auth.revoke_permission("r", b"k", b"")
+    correct = dump(auth)
+    auth._coverage.update(stale)
+    assert "_coverage['u']" in describe_difference({"n1": dump(auth), "n2": correct})
+
+
+def test_dump_rejects_state_that_it_cannot_see() -> None:
+    machine = Machine()
+    vars(machine)["numbers"] = iter(range(3))
+    with pytest.raises(TypeError, match="cannot compare a range_iterator"):
+        dump(machine)

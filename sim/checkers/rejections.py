@@ -1,0 +1,120 @@
+"""Client checker: a call that raised ``Rejected`` never takes effect, whichever of its attempts were lost.
+
+It observes the writes and state machine commands of every ``RpcClient`` in a run, above their retries, and
+looks for them in a replay of the log. So no client has to read the effect. A call is identified by its
+content: if several calls are equal, an effect is a violation only if all of them were rejected.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Hashable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+from unittest.mock import patch
+
+from tercet.core.auth.commands import AUTH_COMMANDS, unwrap
+from tercet.core.command import HEADER, ApplyResult, Command
+from tercet.core.errors import Rejected
+from tercet.core.raft.types import Entry, EntryKind
+from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.batcher import CALL
+from tercet.net.client.rpc.commands import CommandSender
+from tercet.net.client.rpc.errors import rpc_error
+
+from ..violation import Checker, Violation
+from ..world.host import CURRENT_PROCESS
+from ..world.world import SimWorld
+from .evaluation import EvaluationChecker
+from .replay import Replay
+
+__all__ = ["RejectionChecker"]
+
+#: The writes whose request becomes the payload of an entry. Members also compact on their own.
+_COMMANDS: Final = {
+    "Put": Command.PUT, "DeleteRange": Command.DELETE_RANGE, "Txn": Command.TXN,
+    "LeaseGrant": Command.LEASE_GRANT, "LeaseRevoke": Command.LEASE_REVOKE,
+    **{name: kind for name, kind in AUTH_COMMANDS.items() if not name.endswith(("Get", "List", "Status"))},
+}  # fmt: skip
+
+
+class RejectionChecker:
+    """``violation`` is the first rejected call that took effect. It is known after ``Replay.run``."""
+
+    def __init__(self, sim: SimWorld, replay: Replay, evaluation: EvaluationChecker) -> None:
+        self.violation: Violation | None = None
+        self._sim, self._replay, self._evaluation = sim, replay, evaluation
+        self._possible: Counter[Hashable] = Counter()  # the calls that were not rejected, by content
+        self._rejected: dict[Hashable, tuple[str, str]] = {}  # the client and a description
+        self._lock_names: set[bytes] = set()  # members write these keys with requests of their own
+        replay.on_applied.append(self._on_replayed)
+
+    @contextmanager
+    def observing(self) -> Iterator[None]:
+        """Observe all clients of this process while the body runs."""
+        call, send = RpcClient.call, CommandSender.call
+
+        async def observed_call(client: RpcClient, path: str, request: Any, *args: Any, **named: Any) -> Any:
+            method = path.rpartition("/")[2]
+            content: Hashable = None
+            if method in _COMMANDS:
+                content = _COMMANDS[method], request.SerializeToString()
+            elif path == CALL and not request.inline_failure:  # otherwise an attempt of a ``CommandSender``
+                content = request.machine, request.method, request.arguments
+            elif method in ("Lock", "Campaign"):
+                self._lock_names.add(request.name)
+            with self._calling(method, content):
+                return await call(client, path, request, *args, **named)
+
+        async def observed_send(
+            sender: CommandSender, command: Any, text: str, *args: Any, **named: Any
+        ) -> Any:
+            with self._calling("Call", (*command, text)):
+                outcome = await send(sender, command, text, *args, **named)
+            if not isinstance(outcome, str):
+                if isinstance(error := rpc_error(outcome.code, outcome.message), Rejected):
+                    self._reject("Call", (*command, text), error)
+            return outcome
+
+        with (
+            patch.object(RpcClient, "call", observed_call),
+            patch.object(CommandSender, "call", observed_send),
+        ):
+            yield
+
+    @contextmanager
+    def _calling(self, method: str, content: Hashable) -> Iterator[None]:
+        self._possible[content] += 1
+        try:
+            yield
+        except Rejected as error:
+            self._reject(method, content, error)
+            raise
+
+    def _reject(self, method: str, content: Hashable, error: Rejected) -> None:
+        process = CURRENT_PROCESS.get(None)
+        if process is not None and process.alive:
+            self._possible[content] -= 1
+            text = f"{method} {content!r:.200} raised {error!r} at {self._sim.now:.3f} s"
+            self._rejected[content] = process.host.name, text
+
+    def _on_replayed(self, entry: Entry, result: ApplyResult) -> None:
+        if result.error is not None or entry.kind != EntryKind.NORMAL or not entry.data:
+            return
+        kind, payload = entry.data[0], entry.data[HEADER.size :]
+        if kind == Command.AS_USER:
+            _, kind, payload = unwrap(payload)
+        if kind == Command.MACHINE_WRITES:
+            for content in self._evaluation.calls.get(self._replay.machine.custom.last, ()):
+                self._check(content, entry)
+            return
+        if kind in (Command.TXN, Command.DELETE_RANGE):
+            if not result.events or result.events[0].record.key.startswith(tuple(self._lock_names)):
+                return
+        self._check((kind, payload), entry)
+
+    def _check(self, content: Hashable, entry: Entry) -> None:
+        if content in self._rejected and not self._possible[content] and not self.violation:
+            client, text = self._rejected[content]
+            detail = f"{text}, but took effect in entry {entry.index}"
+            self.violation = Violation(Checker.DRIVER, "definite rejection", detail, client)

@@ -1,0 +1,143 @@
+"""Copy all state of an object into plain values, so that two ways of reaching a state can be compared.
+
+``dump`` follows every attribute. New state, including an index or a cache, is therefore compared without a
+change here. An attribute in which correct members may differ fails every run until it has a row in ``LOCAL``
+or ``VIEWS``. The order of a mapping is not compared.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from functools import cache, partial
+from types import FunctionType, MethodType, NoneType
+from typing import Any, Final
+
+import msgspec
+
+from tercet.core.apply_version import ApplyVersion
+from tercet.core.auth.store import AuthStore
+from tercet.core.auth.values import READ
+from tercet.core.group import Group
+from tercet.core.lease.commands import LeaseCommands
+from tercet.core.lease.lessor import Lessor
+from tercet.core.machine import Machine
+from tercet.core.members import Members
+from tercet.core.mvcc.record import Record
+from tercet.core.mvcc.store import Store
+from tercet.core.v2.store import V2Store
+from tercet.core.v2.tree import Tree
+from tercet.net.statemachine.sessions import Sessions, _Session
+
+__all__ = ["LOCAL", "VIEWS", "dump"]
+
+#: The attributes that are not compared.
+LOCAL: Final[dict[type, tuple[str, ...]]] = {
+    Machine: (
+        "counters", "captures",  # for this member's metrics and corruption check
+        "changes", "_earlier", "purging",  # work for the committer
+        "_handlers",  # code
+    ),
+    Store: (
+        "fresh", "dropped", "purged", "_purge_progress",  # work for the committer
+        "_pins", "_counts",  # of this member's reads
+        "value_cache",  # the view of ``_histories`` reads through it
+    ),
+    Lessor: ("_granted", "_removed"),  # queues for the lease expirer
+    LeaseCommands: ("_store", "_lessor", "_counters"),  # references to other parts of the machine
+    ApplyVersion: ("_members",),  # likewise
+    Members: ("version",),  # counts the changes since the start
+    AuthStore: ("_token_events",),  # a queue; ``state.StateChecker`` compares the resulting tokens
+    V2Store: (
+        "counters", "auth_changes",  # since the start
+        "last_event", "unpublished",  # for this member's clients
+        "_saved_index", "_history", "_earlier_rows",  # work for the committer
+    ),
+    Tree: ("touched", "deleted"),  # work for the committer
+    Sessions: ("_rows", "_expired_at", "_decoded"),  # its source, a rate limit, and the last row that it read
+    _Session: ("user",),  # a reference to its owner
+}  # fmt: skip
+
+
+def _records(store: Store) -> dict[tuple[bytes, int, int], Record]:
+    """Return the records that are not compacted, by key and position, with their values."""
+    records = list(store.records())
+    return {
+        (one.key, one.mod_revision, one.sub): msgspec.structs.replace(one, data=data)
+        for one, data in zip(records, store.data_of_all(records), strict=True)
+    }
+
+
+def _key_index(store: Store) -> dict[str, list[bytes]]:
+    """Return the live keys, and any deleted key that only the index or only the histories have."""
+    unmatched = store._histories.keys() ^ store._keys.known(b"", None)
+    return {"live": list(store._keys.live(b"", None, 0)), "unmatched": sorted(unmatched)}
+
+
+def _changed_keys(store: Store) -> dict[int, tuple[bytes, ...]]:
+    revisions = range(max(2, store.compacted), store._changes.end)
+    return {revision: store._changes.keys_at(revision) for revision in revisions}
+
+
+def _permissions(auth: AuthStore) -> object:
+    """Fill the cache of permissions, as a request of each user would, and return it."""
+    for user in auth.users:
+        auth.permits(user, b"\0", b"", READ)
+    return dump({user: ranges for user, ranges in auth._coverage.items() if not auth.is_root(user)})
+
+
+#: Attributes whose representation depends on a member's past, each with a function that copies its meaning.
+VIEWS: Final[dict[tuple[type, str], Callable[[Any], object]]] = {
+    (Store, "_histories"): _records,
+    (Store, "_keys"): _key_index,
+    (Store, "_changes"): _changed_keys,
+    (AuthStore, "_coverage"): _permissions,
+    (V2Store, "events"): lambda v2: list(v2.events_from(v2.oldest_watchable_index)),
+    (Sessions, "_users"): lambda index: {
+        name: dump(one) for name, one in index._users.items() if one.sessions
+    },
+    (_Session, "rows"): lambda session: dump(sorted(session.rows)),
+}
+
+
+def dump(value: object) -> Any:
+    """Return a copy that later changes do not affect. An object becomes a dict with keys such as ".name".
+
+    A ``Machine`` must be between two entries.
+
+    Raises:
+        Corruption, OSError: The value of a key cannot be read from the backend.
+        TypeError: The state has an object whose attributes are not visible.
+    """
+    kind: type = type(value)
+    return _copier(kind)(value)
+
+
+@cache
+def _copier(kind: type) -> Callable[[Any], object]:
+    is_frozen = issubclass(kind, msgspec.Struct) and kind.__struct_config__.frozen
+    if is_frozen or issubclass(kind, int | float | str | bytes | NoneType):
+        return lambda value: value
+    if issubclass(kind, FunctionType | MethodType | partial):
+        return lambda _: None
+    if kind is Group:
+        return lambda rows: {**dict(rows.scan()), ".count": len(rows), ".size": rows.size}
+    if issubclass(kind, Mapping):
+        return lambda mapping: {key: dump(value) for key, value in mapping.items()}
+    if issubclass(kind, set | frozenset):
+        return frozenset
+    if issubclass(kind, list | tuple | deque):
+        return lambda values: list(map(dump, values))
+    slots = [name for base in kind.__mro__ for name in vars(base).get("__slots__", ())]
+    if not slots and not kind.__dictoffset__:
+        raise TypeError(f"cannot compare a {kind.__name__}: add its attribute to state_dump.VIEWS or LOCAL")
+    return partial(_attributes, slots)
+
+
+def _attributes(slots: list[str], value: object) -> dict[str, object]:
+    kind, found = type(value), {}
+    for name in (*slots, *getattr(value, "__dict__", ())):
+        if name not in LOCAL.get(kind, ()):
+            view = VIEWS.get((kind, name))
+            found[f".{name}"] = view(value) if view else dump(getattr(value, name))
+    return found

@@ -1,0 +1,54 @@
+"""The evaluation checker finds bugs of the leader without a fault, and without a client that checks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+
+import pytest
+import trio
+
+from tercet.jepsen_like.mutations import resolve_mutation
+from tercet.jepsen_like.mutations.mutation import replaced
+from tercet.jepsen_like.workloads.features.exactly_once import Meter
+from tercet.net.client.state_machines import call_machine
+from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.sessions import Sessions, _Session
+from tercet.sim.run import ClientContext, run_simulation
+
+_forget_oldest = Sessions._forget_oldest
+
+
+class _Calls:
+    operations = 0
+
+    async def client(self, context: ClientContext) -> None:
+        async with context.client() as client:
+            for token in range(20):
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(call_machine, client, Meter.add, (0, token, 0.0, False), {})
+                    await trio.sleep(token / 10_000)
+                    await call_machine(client, Meter.read, (0,), {})
+
+
+def _forget_and_miscount(self: Sessions, session: _Session) -> None:
+    _forget_oldest(self, session)
+    session.user.commands += 1
+
+
+@pytest.mark.parametrize(("plant", "rule"), [
+    (resolve_mutation("overdue-timer-fires-twice").apply, "evaluation equals application"),
+    (partial(replaced, Sessions, "_forget_oldest", _forget_and_miscount), "evaluation equals application"),
+    (resolve_mutation("result-before-commit").apply, "result after apply"),
+    (resolve_mutation("query-sees-pending-writes").apply, "committed read"),
+])  # fmt: skip
+def test_planted_evaluation_bug_is_detected(
+    plant: Callable[[], AbstractContextManager[None]], rule: str
+) -> None:
+    options = {"machines": (definition_of(Meter),)}
+    with plant():
+        result = run_simulation(
+            1, _Calls(), nodes=1, clients=1, seconds=0.5, schedule=(), knobs={}, options=options
+        )
+    assert [one.property for one in result.violations] == [rule]

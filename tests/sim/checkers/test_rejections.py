@@ -1,0 +1,63 @@
+"""A call whose first attempt was applied must not raise ``Rejected`` because its retry is rejected."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+from tercet.core import rpc_errors
+from tercet.core.errors import TercetError
+from tercet.jepsen_like.workloads.features.state_machine_upgrade import Tally
+from tercet.net.client.rpc.channel import GrpcChannel
+from tercet.net.client.rpc.commands import CommandSender
+from tercet.net.client.rpc.errors import ConnectionLost
+from tercet.net.client.rpc.retry import RetryState
+from tercet.net.client.state_machines import call_machine
+from tercet.net.statemachine.definition import definition_of
+from tercet.sim.run import ClientContext, run_simulation
+
+
+class _Writes:
+    operations = 0
+
+    async def client(self, context: ClientContext) -> None:
+        async with context.client(request_timeout=2.0) as client:
+            with suppress(TercetError):
+                await client.put(b"key", b"value", idempotent=True)
+            with suppress(TercetError):
+                await call_machine(client, "tally.add", (), {})
+
+
+async def _send_and_forget_attempt(self: CommandSender, *arguments: Any) -> object:
+    command, text, number, sequence, *_ = arguments
+    with suppress(ConnectionLost):
+        await self._attempt(command, text, None, number, sequence)
+    return await self._attempt(command, text, None, number, sequence), None
+
+
+@pytest.mark.parametrize("planted", ["", "Put", "Call"])
+def test_rejected_call_that_took_effect_is_detected(planted: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    unary, sent = GrpcChannel.unary, set[str]()
+
+    async def lose_response_then_reject(self: GrpcChannel, path: str, *rest: Any) -> bytes:
+        if path in sent:
+            raise rpc_errors.TOO_MANY_REQUESTS.with_traceback(None)
+        response = await unary(self, path, *rest)
+        if path.endswith(("/Put", "/Call")):
+            sent.add(path)
+            raise ConnectionLost("the response was lost")
+        return response
+
+    monkeypatch.setattr(GrpcChannel, "unary", lose_response_then_reject)
+    if planted == "Put":
+        monkeypatch.setattr(RetryState, "check_definite", lambda *_: None)
+    elif planted == "Call":
+        monkeypatch.setattr(CommandSender, "_send", _send_and_forget_attempt)
+    options = {"machines": (definition_of(Tally),)}
+    result = run_simulation(
+        1, _Writes(), nodes=1, clients=1, seconds=0.5, schedule=(), knobs={}, options=options
+    )
+    found = [(one.property, one.detail.split()[0]) for one in result.violations]
+    assert found == ([("definite rejection", planted)] if planted else [])
