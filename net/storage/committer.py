@@ -96,6 +96,7 @@ class Committer:
         self._waker = Waker()  # wakes ``run`` when it is idle
         self._busy = trio.Lock()  # held during a commit, defragmentation or installation
         self._staging = trio.Lock()  # the file for a received snapshot is being created or deleted
+        self._failure: Exception | None = None  # of a commit, whose changes are lost
         self._discarded = False  # that file is closed, and ``run`` has yet to delete it
         self._progress: deque[tuple[int, int]] = deque()  # (index, WAL bytes written) per commit
         self._views = OpenViews(world.probe, self.sizes, limits.quota_bytes or DEFAULT_QUOTA_BYTES)
@@ -183,16 +184,25 @@ class Committer:
         """Commit pending changes. Do nothing if there are none or the WAL is behind the applied state.
 
         A cancelled commit loses the changes that it has taken, so the member must stop then. A task that a
-        client can cancel waits for ``run`` to commit instead.
+        client can cancel waits for ``run`` to commit instead. After a failed commit, later ones raise its
+        error.
         """
         node = self._node
         assert node is not None
         if not self._is_due(node.machine):
             return  # avoid the lock's checkpoint when idle
         async with self._busy:
+            # ``run`` and a defragmentation both commit. If one fails, the other can get the lock before the
+            # member has stopped, and would record the applied index without the lost changes.
+            if self._failure is not None:
+                raise self._failure
             index = node.machine.applied_index
             if self._is_due(node.machine) and node.state.persisted_index >= index == node.state.applied_index:
-                await self._commit(node)
+                try:
+                    await self._commit(node)
+                except Exception as error:
+                    self._failure = error
+                    raise
 
     async def defragment(self) -> None:
         """Finish any pending compaction, then return the backend's free space to the file system.

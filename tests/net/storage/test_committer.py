@@ -21,7 +21,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.real.world import real_world
 from tercet.net.startup.recovery import match_log
 from tercet.net.storage.committer import LOADING_SECONDS, Committer, CommitterConfig
-from tercet.net.storage.wal import Recovered, Storage
+from tercet.net.storage.wal import Recovered, Storage, StorageFailed
 from tercet.net.world import World
 from tercet.sim.world.world import SimWorld
 
@@ -536,3 +536,23 @@ def test_deleted_key_stays_deleted_after_tombstone_chunk_is_dropped() -> None:
         again.close()
 
     run_in_world(main)
+
+
+def test_no_commit_follows_a_failed_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It would record the applied index without the changes that the failed commit has taken."""
+
+    async def fail(_: object) -> None:
+        monkeypatch.undo()
+        raise OSError("the disk has failed")
+
+    async def body(world: World) -> None:
+        member = await OpenMember.open(world)
+        await member.node.append_and_apply(1)
+        monkeypatch.setattr(member.committer.backend, "commit", fail)
+        for _ in range(2):
+            with pytest.raises(StorageFailed):
+                await member.committer.commit()
+        member.close()
+        assert (await OpenMember.open(world)).node.machine.digest() == member.node.machine.digest()
+
+    run_in_world(body)
