@@ -8,6 +8,7 @@ import trio
 from tercet.core import rpc_errors
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.jepsen_like.workloads.accepted_errors import ERRORS
+from tercet.net.request_memory import HOLD_SECONDS, RequestMemory
 from tercet.sim.faults import operator
 from tercet.sim.faults.catalog import Fault
 
@@ -105,4 +106,22 @@ def test_learner_may_reject_a_feature_workload(monkeypatch: pytest.MonkeyPatch) 
     outcome, record = run_plan(plan)
     errors = {one.error for one in record.history.operations if one.f.startswith("stale-read.")}
     assert rpc_errors.NOT_SUPPORTED_FOR_LEARNER.message in errors
+    assert outcome.verdict == "valid", outcome.reason
+
+
+def test_feature_workload_outlasts_requests_that_hold_admission(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A write that was lost with a leader counts until it times out, and others may wait behind it."""
+    admit = RequestMemory._admit_in_turn
+
+    def admit_late(self: RequestMemory) -> None:
+        if trio.current_time() >= HOLD_SECONDS:
+            admit(self)
+
+    monkeypatch.setattr(RequestMemory, "_admit_in_turn", admit_late)
+    monkeypatch.setattr("tercet.jepsen_like.workloads.features.base._GATEWAY_FRACTION", 1.0)
+    plan = Plan(
+        seed=1, nodes=1, seconds=0.5, clients=2, workloads=("register", "monotonic-reads"), schedule=(),
+        knobs={"net.server.http.protocol.SMALL_BODY_BYTES": 10},
+    )  # fmt: skip
+    outcome, _ = run_plan(plan)
     assert outcome.verdict == "valid", outcome.reason

@@ -21,6 +21,7 @@ from tercet.core import rpc_errors
 from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.jepsen_like.history.format import Operation, Value
+from tercet.net.request_memory import HOLD_SECONDS
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.operator import LOGIN, with_login
 
@@ -40,6 +41,9 @@ T = TypeVar("T")
 
 _CALL_SECONDS: Final = 2.0
 _FINAL_ATTEMPTS: Final = 3
+#: A write that was lost in the last fault holds its admission until it times out, and others wait behind it.
+_PROGRESS_SECONDS: Final = HOLD_SECONDS + 2
+_RETRY_SECONDS: Final = 1.0
 _JUSTIFIED: Final = "justified rejection"  # the property that an unexpected error violates
 _GATEWAY_FRACTION: Final = 0.25  # fraction of eligible clients that use the JSON gateway
 
@@ -224,29 +228,28 @@ class FeatureClient:
                 if self.recorder.admit(self.kind, self.context.number, self.context.now()):
                     await self._run_iteration(iteration)
                 await self.clock.sleep(self.rng.randrange(1, pause_ms + 1) / 1000)
-            self.is_final = True
-            for _ in range(_FINAL_ATTEMPTS):
-                if await self._run_iteration(iteration):
-                    break
-                if not self.checked and rpc_errors.NO_SPACE.message in self._last_error:
-                    await recover_from_quota(self.context, self.recorder)  # or the run would be inconclusive
-            else:
-                self._check_liveness()
+            await self._run_final_iteration(iteration)
         except Anomaly as anomaly:
             self.record("wrong", key=anomaly.violates or checks, value=anomaly.calls, error=str(anomaly))
         finally:  # also if the client is killed or the run stops early
             self.record("checked", value=self.checked)
 
-    def _check_liveness(self) -> None:
-        """Report a liveness violation, unless clock jumps, a full database or slow real hosts explain it."""
-        if (
-            not self.clocks_jump
-            and rpc_errors.NO_SPACE.message not in self._last_error  # the v2 API wraps it
-            and self.timeout_scale <= 1
-        ):
-            raise Anomaly(
-                f"no iteration completed after all faults had healed: {self._last_error}", violates="progress"
-            )
+    async def _run_final_iteration(self, iteration: Iteration) -> None:
+        """Complete an iteration, unless clock jumps, a full database or slow real hosts prevent it."""
+        self.is_final, deadline, attempts = True, self.now + _PROGRESS_SECONDS, 0
+        while not await self._run_iteration(iteration):
+            attempts += 1
+            is_full = rpc_errors.NO_SPACE.message in self._last_error  # the v2 API wraps it
+            if is_full and not self.checked:
+                await recover_from_quota(self.context, self.recorder)  # or the run would be inconclusive
+            if attempts < _FINAL_ATTEMPTS:
+                continue
+            if self.clocks_jump or is_full or self.timeout_scale > 1:
+                return
+            if self.now >= deadline:
+                text = f"no iteration completed after all faults had healed: {self._last_error}"
+                raise Anomaly(text, violates="progress")
+            await self.clock.sleep(_RETRY_SECONDS)
 
     async def _run_iteration(self, iteration: Iteration) -> bool:
         """Run one iteration and return whether it completed."""
