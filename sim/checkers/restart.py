@@ -41,6 +41,7 @@ RECOVERY_ERRORS: Final = (TercetError, OSError, ValueError)
 #: The fraction of the steps of each kind that are checked.
 RATES: Final = {"an fsync": 0.004, "a directory change": 0.03, "a backend commit": 0.08}
 _INSTALLING_RATE: Final = 0.3
+_TORN_RATE: Final = 0.4  # other power cuts rarely split the last record
 _EQUAL: Final = "memory equals disk"
 
 
@@ -70,7 +71,7 @@ def recovered_copy(cluster: Cluster, name: str, rng: random.Random | None) -> It
     host.disk.copy_from(cluster.sim.hosts[name].disk)
     if rng is not None:
         host.disk.rng = rng
-        host.disk.power_cut()
+        host.disk.power_cut("tear" if rng.random() < _TORN_RATE else None)
     world = sim.world_for(name)
     # Without a WAL, the member must not ask its peers. The classes of its next release are irrelevant here.
     config = replace(cluster.config(name), initial_cluster_problem="it has no WAL", machines=())

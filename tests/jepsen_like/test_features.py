@@ -231,7 +231,7 @@ def test_exactly_once_workload_finds_a_bug_in_each_mechanism(mutation: str, anom
         )
         for seed in scan(range(1, 13))
     )  # fmt: skip
-    outcome = next(outcome for outcome, _ in map(run_plan, plans) if outcome.verdict != "valid")
+    outcome = next(outcome for outcome, _ in map(run_plan, plans) if outcome.checker not in ("", "driver"))
     assert (outcome.verdict, outcome.checker) == ("invalid", "exactly-once"), outcome.reason
     assert anomaly in outcome.reason
 
