@@ -7,7 +7,7 @@ from hashlib import blake2b
 
 import msgspec
 
-from tercet.core.trace import Header, Trace
+from tercet.core.trace import Header, Note, Trace
 from tercet.reports.ablations import without
 from tercet.reports.player.page import Choice, LocalizedText, Play, StageView, packed
 from tercet.reports.trace.view import STATE_CHANGE, StepView, view_of
@@ -39,10 +39,12 @@ def play_lesson(lesson: Lesson) -> LessonRun:
     """Run all stages and check their expectations.
 
     Raises:
-        BadLesson: A command failed or an expectation does not hold.
+        BadLesson: A command failed, an expectation does not hold, or the run violates a safety property
+            and no ``expect`` says so.
     """
     transcript = Transcript(InteractionEnv(watch=True), without)
     spans = []
+    unexpected: dict[str, int] = {}  # the stage of each violation that no expectation has named yet
     for number, stage in enumerate(lesson.stages, 1):
         try:
             spans.append(_play(transcript, stage))
@@ -50,6 +52,15 @@ def play_lesson(lesson: Lesson) -> LessonRun:
             raise BadLesson(f"stage {number}: {problem}") from None
         for line in _failed_expectations(transcript, stage):
             raise BadLesson(f"stage {number}: {line}")
+        for record in transcript.env.records[spans[-1].first :]:
+            if isinstance(record, Note) and record.kind == "broken":
+                unexpected[record.text] = number
+        if any(line.startswith("broken:") for line in _commands(stage.expect)):
+            unexpected.pop(transcript.env.violation, None)
+    for violation, number in unexpected.items():
+        raise BadLesson(
+            f"stage {number}: {violation}. If the lesson intends this, add `expect: 'broken: ...'`"
+        )
     env = transcript.env
     numbers = sorted({record.node for record in env.records} - {0})
     members = tuple((node, env.name(node)) for node in numbers)

@@ -184,19 +184,28 @@ class Transcript:
             self.env.peers[node_id] = Peer(msgspec.convert(fields, Config), bootstrap)
             self.env.begin(node_id)
 
-    def _add(self, node_id: int) -> None:
-        """Start a node with an empty disk and the settings of the cluster."""
+    def _add(self, node_id: int, voters: tuple[int, ...] = (), learners: tuple[int, ...] = ()) -> None:
+        """Start a node with an empty disk, the settings of the cluster and this initial configuration."""
         if not self.env.peers:
             raise BadCommand("there is no cluster; start one with the command cluster")
         config = next(iter(self.env.peers.values())).config
         self.env.peers[node_id] = Peer(
-            msgspec.structs.replace(config, node_id=node_id, voters=(), learners=())
+            msgspec.structs.replace(config, node_id=node_id, voters=voters, learners=learners)
         )
         self.env.begin(node_id)
 
     def _do_join(self, args: list[str]) -> None:
+        peers = list(self.env.peers.values())
+        initial = next((peer.config for peer in peers if peer.config.voters), None)
+        first_entries = [entry for peer in peers for entry in peer.disk.entries[:1] if entry.index == 1]
+        is_bootstrapped = any(entry.kind == EntryKind.CONF_CHANGE for entry in first_entries)
         for word in args:
-            self._add(int(word))
+            if initial is None or is_bootstrapped:
+                self._add(int(word))
+            else:
+                # The log does not name the initial members. Without them, a new node would apply the entry
+                # that adds it, take itself for the only voter, and elect itself.
+                self._add(int(word), initial.voters, initial.learners)
 
     def _do_holds(self, args: list[str]) -> None:
         node_id = self.env.node(args[0])

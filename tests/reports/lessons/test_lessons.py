@@ -142,3 +142,10 @@ def test_all_course_texts_exist_in_both_languages() -> None:
             texts += [part[name] for name in ("chapter", "caption", "question", "correct", "explanation")]
             texts += [*part["incorrect"], part["difference"]]
         assert [each for each in texts if each and set(each) != {"en", "zh"}] == [], lesson.name
+
+
+def test_violation_that_no_stage_expects_is_an_error() -> None:
+    lesson = next(one for one in COURSE if one.name == "reads")
+    stages = tuple(msgspec.structs.replace(stage, expect="") for stage in lesson.stages)
+    with pytest.raises(BadLesson, match=r"stage \d+: read linearizability.*add `expect"):
+        play_lesson(msgspec.structs.replace(lesson, stages=stages))
