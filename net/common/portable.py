@@ -15,6 +15,7 @@ import os
 import socket
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from importlib import import_module
@@ -34,6 +35,7 @@ __all__ = [
     "allocate",
     "block_signals",
     "cpu_seconds",
+    "credentials",
     "exited_child",
     "has_record_lock",
     "kill_process_group",
@@ -67,6 +69,7 @@ __all__ = [
     "sync_data",
     "sync_directory",
     "sync_file",
+    "thread_cpu_clock",
     "thread_cpu_seconds",
     "track_destinations",
     "unblock_signals",
@@ -176,6 +179,13 @@ def sync_directory(path: str) -> None:
             sync_file(descriptor)
         finally:
             os.close(descriptor)
+
+
+def credentials() -> tuple[int, int, set[int]]:
+    """Return the effective user ID, the effective group ID and all group IDs. On Windows, each is 0."""
+    if not hasattr(_os, "geteuid"):
+        return 0, 0, {0}
+    return _os.geteuid(), _os.getegid(), {_os.getegid(), *_os.getgroups()}
 
 
 def lock_file(descriptor: int, *, shared: bool = False, wait: bool = False) -> None:
@@ -549,6 +559,14 @@ def process_activity(pid: int) -> tuple[float, bool] | None:
     if not fields:
         return None
     return (int(fields[11]) + int(fields[12])) / int(_os.sysconf("SC_CLK_TCK")), fields[0] in "ST"
+
+
+def thread_cpu_clock() -> Callable[[], float]:
+    """Return a function with which any thread reads the caller's CPU seconds; off Linux, the process's."""
+    if sys.platform != "linux":
+        return time.process_time
+    clock = time.pthread_getcpuclockid(threading.get_ident())
+    return lambda: time.clock_gettime(clock)
 
 
 def thread_cpu_seconds(pid: int) -> dict[int, float]:

@@ -29,6 +29,8 @@ from typing import Final
 
 import trio
 
+from tercet.net.common.portable import thread_cpu_clock
+
 from ..world import Interrupted, UserCall, UserJob
 from .watchdog import Watchdog
 
@@ -89,13 +91,12 @@ class _Worker(threading.Thread):
         self.interrupts = 0
         self.is_abandoned = self.is_done = False
         self._owner = owner
-        self._clock = 0  # the ID of its CPU clock
+        self._clock: Callable[[], float] = time.process_time  # ``run`` sets the clock of the thread
         self._released = threading.Event()  # no further interrupt will be sent
 
     def run(self) -> None:
         pid = os.getpid()
-        if sys.platform == "linux":
-            self._clock = time.pthread_getcpuclockid(threading.get_ident())
+        self._clock = thread_cpu_clock()
         try:
             while self._serve():
                 pass
@@ -141,10 +142,7 @@ class _Worker(threading.Thread):
 
     def cpu_seconds(self) -> float:
         """Return the CPU time of this thread, which has not ended; on macOS, that of the process."""
-        if sys.platform == "linux":
-            return time.clock_gettime(self._clock)
-        else:
-            return time.process_time()
+        return self._clock()
 
     def interrupt(self) -> None:
         """Interrupt the abandoned call until it has ended or is suspended."""

@@ -24,6 +24,8 @@ import threading
 import time
 from typing import Final
 
+from tercet.net.common.portable import signals_named
+
 __all__ = ["Watchdog"]
 
 #: A standalone member exits if it is still blocked this long after the limit.
@@ -125,7 +127,7 @@ class _Timer:
             libc.signal(signal.SIGALRM.value, libc._exit)
             faulthandler.register(signal.SIGALRM, _STDERR, chain=True)
         else:
-            event = _SignalEvent(signal=signal.SIGRTMAX - 2, notify=_SIGEV_SIGNAL)
+            event = _SignalEvent(signal=max(signals_named("RT")) - 2, notify=_SIGEV_SIGNAL)
             faulthandler.register(event.signal, _STDERR)
         timer = cls(libc, exits)
         failed = libc.timer_create(time.CLOCK_MONOTONIC, ctypes.byref(event), ctypes.byref(timer._id))

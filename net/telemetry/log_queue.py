@@ -9,12 +9,13 @@ failing process remain. The thread exists only while there are lines to write.
 from __future__ import annotations
 
 import atexit
-import os
 import threading
 import time
 from collections import deque
 from collections.abc import Callable
 from typing import Final
+
+from tercet.net.common.portable import after_fork
 
 __all__ = ["LogQueue", "flush_logs"]
 
@@ -100,5 +101,4 @@ def flush_logs() -> None:
         queue.flush(max(0.0, deadline - time.monotonic()))
 
 
-if hasattr(os, "register_at_fork"):  # a child of an embedding program has none of the threads
-    os.register_at_fork(after_in_child=_active.clear)
+after_fork(_active.clear)  # a child of an embedding program has none of the threads

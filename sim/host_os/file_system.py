@@ -13,6 +13,8 @@ from functools import partial
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
+from tercet.net.common.portable import credentials
+
 from ..engine.engine import SECOND
 from ..engine.seeds import stream
 from ..world.world import SimMachine
@@ -48,7 +50,7 @@ class FileSystem:
 
     def __init__(self, machine: SimMachine, model: Model, open_nodes: Callable[[], Iterable[Node]]) -> None:
         self.machine, self.disk, self.journal = machine, machine.disk, Journal(model)
-        self.uid, self.gid, self.groups = os.geteuid(), os.getegid(), {os.getegid(), *os.getgroups()}
+        self.uid, self.gid, self.groups = credentials()
         self.rng = stream(machine.engine.seed, "file system", machine.name)
         self._tick = self.rng.choice(_TICKS_NS)
         self._order, self._salt = self.rng.choice(("hash", "hash", "oldest", "newest")), self.rng.randbytes(8)

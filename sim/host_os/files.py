@@ -51,8 +51,9 @@ __all__ = [
 
 _ACCESS_MODE: Final = os.O_WRONLY | os.O_RDWR
 _PERMISSIONS: Final = (os.R_OK, os.W_OK, os.R_OK | os.W_OK, os.R_OK | os.W_OK)  # by access mode
-_O_SYNC: Final = os.O_SYNC | getattr(os, "O_DSYNC", 0)
-_O_TMPFILE: Final = getattr(os, "O_TMPFILE", 0) & ~os.O_DIRECTORY
+_O_DIRECTORY, _O_NOFOLLOW = (getattr(os, name, 0) for name in ("O_DIRECTORY", "O_NOFOLLOW"))
+_O_SYNC: Final = getattr(os, "O_SYNC", 0) | getattr(os, "O_DSYNC", 0)
+_O_TMPFILE: Final = getattr(os, "O_TMPFILE", 0) & ~_O_DIRECTORY
 _O_PATH, _O_DIRECT, _O_NOATIME = (getattr(os, name, 0) for name in ("O_PATH", "O_DIRECT", "O_NOATIME"))
 _SEEK_DATA, _SEEK_HOLE = 3, 4
 _PAGE: Final = 4096  # in bytes
@@ -227,7 +228,7 @@ def open_descriptor(path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | N
     if flags & _O_DIRECT:
         refuse(f"open({text!r})", "O_DIRECT is not simulated")
     if flags & _O_PATH:
-        flags &= _O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW
+        flags &= _O_PATH | _O_DIRECTORY | _O_NOFOLLOW
     with naming(path):
         system = begin_disk_call()
         node = _open(system, text, flags, mode & 0o7777 & ~current_kernel().state().umask, dir_fd)
@@ -235,7 +236,7 @@ def open_descriptor(path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | N
 
 
 def _open(system: FileSystem, path: str, flags: int, mode: int, dir_fd: int | None) -> Node:
-    if (flags & os.O_CREAT and flags & os.O_DIRECTORY) or (flags & _O_TMPFILE and not flags & _ACCESS_MODE):
+    if (flags & os.O_CREAT and flags & _O_DIRECTORY) or (flags & _O_TMPFILE and not flags & _ACCESS_MODE):
         raise os_error(errno.EINVAL)
     resolver = Resolver(system)
     place = resolver.place(path, dir_fd)
@@ -254,8 +255,8 @@ def _open(system: FileSystem, path: str, flags: int, mode: int, dir_fd: int | No
         if flags & os.O_EXCL or isinstance(node, Directory):
             raise os_error(errno.EEXIST if flags & os.O_EXCL else errno.EISDIR)
     else:
-        node = resolver.node(place, follow=not flags & os.O_NOFOLLOW)
-    if flags & os.O_DIRECTORY and not isinstance(node, Directory):
+        node = resolver.node(place, follow=not flags & _O_NOFOLLOW)
+    if flags & _O_DIRECTORY and not isinstance(node, Directory):
         raise os_error(errno.ENOTDIR)
     if flags & _O_TMPFILE and isinstance(node, Directory):
         require(system, node, os.W_OK | os.X_OK)
@@ -274,7 +275,7 @@ def _follow_to_create(resolver: Resolver, place: Place, flags: int) -> Place:
     while place.is_entry:
         if place.has_slash:
             raise os_error(errno.EISDIR)
-        if (node := place.get()) is None or node.kind != stat.S_IFLNK or flags & (os.O_EXCL | os.O_NOFOLLOW):
+        if (node := place.get()) is None or node.kind != stat.S_IFLNK or flags & (os.O_EXCL | _O_NOFOLLOW):
             break
         place = resolver.through(place, node)
     return place

@@ -58,8 +58,8 @@ class _Mirror:
         self.spans: dict[int, tuple[int, int, bool]] = {}
         self.maps: weakref.WeakValueDictionary[int, MemoryMap] = weakref.WeakValueDictionary()
         with harness():
-            if hasattr(os, "memfd_create"):
-                self.file: Any = open(os.memfd_create("tercet-mmap"), "r+b", 0)  # noqa: SIM115
+            if memfd_create := getattr(os, "memfd_create", None):
+                self.file: Any = open(memfd_create("tercet-mmap"), "r+b", 0)  # noqa: SIM115
             else:
                 self.file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115
         self.extent = 0  # the size of the real file; it never shrinks, or an access could raise SIGBUS

@@ -8,6 +8,8 @@ import struct
 from operator import index
 from typing import Any, Final
 
+from tercet.net.common.portable import unix_family
+
 from ..engine.escape_guard import refuse
 from .kernel import os_error
 from .transports import Transport
@@ -90,7 +92,7 @@ def get_option(transport: Transport, level: int, option: int) -> int | bytes:
         if option == socket.SO_ACCEPTCONN:
             return int(transport.is_listening())
         if option == getattr(socket, "SO_DOMAIN", None):
-            return int(socket.AF_INET if transport.path is None else socket.AF_UNIX)
+            return int(socket.AF_INET if transport.path is None else unix_family())
         if option == getattr(socket, "SO_PROTOCOL", None):
             return (
                 0 if transport.path is not None else socket.IPPROTO_TCP if is_stream else socket.IPPROTO_UDP

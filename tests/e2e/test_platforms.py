@@ -61,6 +61,12 @@ ALLOWED = {
     "net/telemetry/log_rotation.py: os.open",
     "net/tls/commands.py: os.open",
 }
+#: These simulate ``sendfile``, ``pathconf`` and ``pthread_sigmask``, which no program can call on Windows.
+ALLOWED |= {
+    "sim/host_os/descriptors.py: os.pread",
+    "sim/host_os/metadata.py: os.pathconf_names",
+    *(f"sim/host_os/signals.py: signal.SIG_{how}" for how in ("BLOCK", "UNBLOCK", "SETMASK")),
+}
 
 
 def declared(body: list[ast.stmt], platform: str) -> Iterator[str]:
@@ -267,3 +273,22 @@ def test_full_fsync_falls_back_only_if_it_is_unsupported(monkeypatch: pytest.Mon
         portable.sync_data(7)
     portable.sync_data(8)
     assert synced == [8]
+
+
+SIMULATED_PROGRAM = """import pathlib, tercet
+def program():
+    pathlib.Path("state").write_text("saved", encoding="ascii")
+    return pathlib.Path("state").read_text(encoding="ascii")
+async def main(world):
+    return await world.host("a").run(program)
+print(tercet.SimulatedWorld(0).run(main))
+"""
+
+
+@pytest.mark.parametrize("platform", ["darwin", "win32"])
+def test_simulated_host_runs_with_the_fallbacks(
+    platform: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    pretend(platform, monkeypatch, tmp_path)
+    (tmp_path / "program.py").write_text(SIMULATED_PROGRAM)
+    assert run(tmp_path, "program") == "saved\n"
