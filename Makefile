@@ -43,7 +43,7 @@ QUICK_TESTS ?= tests/core tests/net
 CLUSTER_TESTS ?= tests/e2e/test_crash.py
 NIGHTLY_MINUTES ?= 30
 
-.PHONY: help install cluster fast test test-ecosystem simulate-packages basic-tests quiet-checks bytecode seeds lab-matrix lab-grading site dist test-wheel test-pythons nightly new-seeds pins docs check lint types unit client-matrix discovery-acceptance fuzz-cost debian-basic debian tools etcd-tools bench zoo hypothesis-zoo simulate-zoo upstream kubernetes soak proto clean
+.PHONY: help install cluster fast test test-ecosystem simulate-packages basic-tests quiet-checks bytecode seeds lab-matrix lab-mutants lab-grading site dist test-wheel test-pythons nightly new-seeds pins docs check lint types unit client-matrix discovery-acceptance fuzz-cost debian-basic debian tools etcd-tools bench zoo hypothesis-zoo simulate-zoo upstream kubernetes soak proto clean
 
 help:
 	@echo "make install        install into .venv; then run: . .venv/bin/activate"
@@ -144,6 +144,9 @@ new-seeds: $(VENV)/.run-installed
 
 lab-matrix: $(VENV)/.dev-installed
 	$(BIN)/python -m tests.reports.lab.matrix $(MATRIX_ARGS)
+
+lab-mutants: $(VENV)/.dev-installed
+	$(BIN)/python -m tests.reports.lab.mutants $(MUTANTS_ARGS)
 
 # `build` makes the wheel from the sdist, so a file that the sdist lacks is missing from the wheel too.
 dist:

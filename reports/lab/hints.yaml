@@ -11,7 +11,23 @@ one vote:
 election quorum:
   - A candidate became leader without a majority of the votes
   - "5.2"
-  - Only votes that were granted in the candidate's current term count, each voter once, and its own vote is one of them. More than half of the members must vote for it.
+  - Only votes that were granted in the candidate's current term count, each voter once, and its own vote is one of them. More than half of the members must vote for it. From part 8 on, only the members of the latest configuration in its log or snapshot count, which need not include the candidate.
+election start:
+  - A server did not start an election correctly
+  - "5.2"
+  - On an election timeout, a follower or candidate becomes a candidate in the next term, votes for itself and requests the votes of all other members. From part 8 on, the members are those of the latest configuration in its log or snapshot, also after entries were removed or a snapshot was installed.
+election won:
+  - A candidate with a majority of the votes did not become leader
+  - "5.2"
+  - The votes of more than half of the members suffice, and the candidate's own vote is one of them. From part 8 on, the members are those of the latest configuration in its log or snapshot, also after entries were removed or a snapshot was installed.
+not candidate:
+  - A follower became leader
+  - "5.2"
+  - Only a candidate counts votes. A vote can arrive after its receiver has stepped down or restarted in the same term.
+old vote:
+  - A server kept its vote in a new term
+  - figure 2
+  - A vote belongs to one term. A server that learns of a higher term has not voted in that term yet.
 election restriction:
   - A vote ignored which log is more up-to-date
   - 5.4.1
@@ -33,7 +49,7 @@ not leader:
   - "5.2"
   - Only the leader of a term sends AppendEntries and InstallSnapshot in that term. A reply can arrive after the server has stepped down, and can itself make it step down.
 stale request:
-  - A server acted on a request from an earlier term
+  - A server did not simply reject a request from an earlier term
   - "5.1"
   - A request from an earlier term changes nothing, not even the election timer. The rejection carries the current term, so that the sender steps down.
 stale reply:
@@ -53,13 +69,25 @@ state machine safety:
   - "5.4"
   - A server treated an uncommitted entry as committed. A follower may commit only entries known to match the leader's log. A leader may count replicas only for entries from its current term (figure 8).
 follower commit:
-  - A follower committed an entry before any leader did
+  - A follower committed an entry that it cannot know to be committed
   - "5.3"
   - A follower learns from the leader what is committed, and only for entries that the same request has shown to match.
 log matching:
   - Two logs share an index and term but differ at or before that entry
   - "5.3"
   - Before a follower appends entries, its log must contain an entry at prev_log_index whose term is prev_log_term. Each entry must keep the index and the term that it has in the leader's log.
+consistency check:
+  - A follower accepted a request that fails the consistency check
+  - "5.3"
+  - The follower's log must contain an entry at prev_log_index whose term is prev_log_term. This also holds for a heartbeat.
+truncation:
+  - A follower removed the wrong entries
+  - "5.3"
+  - An entry conflicts if the leader has another term at its index. A follower removes that entry and all that follow it, and no others. A request need not reach the end of the leader's log, so it shows nothing about later entries.
+next index:
+  - A next_index is outside the leader's log
+  - "5.3"
+  - A leader sets up next_index after every election, because its log may have become shorter. Rejections can be late or duplicated, but the first entry has index 1.
 commit undone:
   - A server removed or replaced an entry that it knew was committed
   - "5.3"
@@ -128,14 +156,30 @@ linearizability:
   - The results of the clients' calls are not linearizable
   - thesis 6.3
   - A request takes effect once, when its entry is applied, and its result is the key's value at that moment. A duplicate gets the result of the first execution. Each client has its own sequence numbers. An entry that a leader appends may be replaced by another one. From part 7 on, a snapshot must replace the whole state machine, including all sessions.
+early response:
+  - A server responded to a request that is not committed
+  - thesis 6.3
+  - A request takes effect when its own entry is applied. Until that entry is committed, another leader can replace it. In part 5, a get goes through the log too.
+response by index:
+  - A server responded with the result of another entry at the same index
+  - thesis 6.3
+  - An index does not identify a request. A leader can be replaced before its entry is committed, and its successor can put another command at that index. Which request is the command that on_apply receives?
+wrong result:
+  - A response differs from the result that the committed log produces
+  - thesis 6.3
+  - Every server executes each request once, in log order, and a duplicate gets the result of the first execution. Was this write or an earlier one skipped or repeated? From part 7 on, a snapshot must hold the whole state machine, including all sessions.
 stale read:
   - A get returned a value that is not linearizable
   - thesis 6.4
-  - A get must see every write that completed before it began. A leader may have been replaced without knowing it, a new leader does not yet know which entries are committed, and committed entries may not be applied yet. In part 5, a get goes through the log like a write. If the get itself follows the rules, was a write repeated, or lost in a snapshot?
+  - A get must see every write that completed before it began. A leader may have been replaced without knowing it, a new leader does not yet know which entries are committed, and committed entries may not be applied yet. A reply confirms a get only if its request was sent after the get arrived, which a request from an earlier term was not. In part 5, a get goes through the log like a write. If the get itself follows the rules, was a write repeated, or lost in a snapshot?
 unconfirmed read:
   - A leader served a read without confirming that it is still the leader
   - thesis 6.4
   - A majority must reply to a message that the leader sent after the read arrived. A reply that arrives after the read may belong to an earlier heartbeat. It may even belong to a request from an earlier term. Each member counts once, and other servers do not count.
+read index:
+  - A leader served a read before it had applied the read index
+  - thesis 6.4
+  - A new leader knows what is committed only after it has committed an entry of its own term. A committed entry is not in the store until on_apply has run for it.
 read in log:
   - A read was written to the log
   - thesis 6.4
@@ -143,7 +187,7 @@ read in log:
 no response:
   - "Liveness violation: a client gets no response"
   - thesis 6.3
-  - A response can be lost, so a retry needs a response too, even though it is not executed again. The retry may reach a different leader. An entry that a leader appended for an earlier attempt may have been overwritten since.
+  - A request gets a response when its entry is applied. A response can be lost, so a retry needs a response too, even though it is not executed again. The retry may reach a different leader. An entry that a leader appended for an earlier attempt may have been overwritten since.
 no read response:
   - "Liveness violation: a get receives no response"
   - thesis 6.4
@@ -164,10 +208,22 @@ old snapshot:
   - A server replaced its snapshot with an older one
   - figure 13
   - InstallSnapshot can be late or duplicated. A snapshot that covers nothing new must not change the follower's state.
+installation:
+  - A follower kept or discarded the wrong entries for a snapshot
+  - figure 13
+  - If the log has the snapshot's last entry, with the same term, the entries that follow it stay. Otherwise the whole log is discarded.
+snapshot reply:
+  - A follower did not acknowledge a snapshot that it does not need
+  - figure 13
+  - An earlier reply may have been lost. The leader keeps sending its snapshot until the follower replies with success and the snapshot's last index.
+covered entries:
+  - A follower rejected a request that starts within its snapshot
+  - "7"
+  - Entries in a snapshot are committed, so they match the leader's. A plain rejection makes the leader back up even further.
 one change:
   - A leader changed the membership by more than one server at a time
   - thesis 4.1
-  - Majorities of two configurations overlap only if they differ by one server. A change starts from the latest configuration in the log, once that is committed. A configuration whose entry is removed from the log no longer counts.
+  - Majorities of two configurations overlap only if they differ by one server. A change starts from the latest configuration in the log, once that is committed. A configuration whose entry is removed from the log no longer counts. Installing a snapshot can change the configuration too.
 early change:
   - A leader changed the membership before committing an entry of its term
   - thesis 4.1

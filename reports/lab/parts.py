@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from tercet.sim.model.lab.actions import LabAction, LabChoices
 from tercet.sim.model.lab.liveness import check_liveness
-from tercet.sim.model.lab.scenarios import Scenario, ScriptedChoices, play, scenarios_for
+from tercet.sim.model.lab.scenarios import Scenario, ScriptedChoices, play, scenario_for
 from tercet.sim.model.lab.server import ServerClass
 from tercet.sim.model.lab.student_code import LineFinder, Output, SharedState, step_timeout
 from tercet.sim.model.lab.tracing import LabRecorder
@@ -29,11 +29,11 @@ from tercet.sim.model.random.shrink import shrink
 
 from .history import check_history
 
-__all__ = ["PARTS", "RUNS", "Part", "find_failure", "shrink_failure", "trace_run"]
+__all__ = ["LENIENT_SEEDS", "PARTS", "RUNS", "Part", "find_failure", "shrink_failure", "trace_run"]
 
 RUNS = 300  # the default number of runs per part
 #: The first 40 of every 250 seeds let a broken rule cause visible damage. The others report it immediately.
-_LENIENT_SEEDS, _SEED_CYCLE = 40, 250
+LENIENT_SEEDS, _SEED_CYCLE = 40, 250
 _SHRINK_SECONDS = 20.0  # CPU time limit in seconds for shrinking, which is interactive
 
 
@@ -78,10 +78,9 @@ def find_failure(
     first_seed: int = 0,
 ) -> SearchResult | None:
     """Run a part ``runs`` times with consecutive seeds, and return the first failure, or None."""
-    scenarios = scenarios_for(part.acts, part.compacts)
     with _runner(part, server_class) as runner:
         for done, seed in enumerate(range(first_seed, first_seed + runs), 1):
-            scenario = scenarios[seed // 2 % len(scenarios)] if scenarios and seed % 2 else None
+            scenario = scenario_for(part.name, seed)
             settings = _settings(part, seed, scenario)
             choices = LabChoices(settings, part.acts) if scenario is None else ScriptedChoices(settings)
             outcome = runner.run(settings, choices, scenario)
@@ -115,7 +114,9 @@ def shrink_failure(part: Part, server_class: ServerClass, failure: SearchResult)
 
 def trace_run(part: Part, server_class: ServerClass, schedule: Schedule, program: str) -> bytes:
     """Replay a run and return its trace, including the servers' printed output."""
-    recorder = LabRecorder(schedule.settings, program=program, comment=part.title)
+    recorder = LabRecorder(
+        schedule.settings, program=program, comment=part.title, applies=LabAction.CALL in part.acts
+    )
     with _runner(part, server_class) as runner:
         outcome = runner.run(schedule.settings, FixedChoices(schedule), recorder=recorder)
     description = outcome.text.partition("\n")[0]  # "" if the failure does not reproduce
@@ -133,7 +134,7 @@ def _settings(part: Part, seed: int, scenario: Scenario | None) -> Settings:
     settings = replace(
         _PLAIN,
         seed=seed,
-        strict=seed % _SEED_CYCLE >= _LENIENT_SEEDS,
+        strict=seed % _SEED_CYCLE >= LENIENT_SEEDS,
         nodes=needed or (5 if changes else rng.choice((3, 3, 4, 5))),
         voters=rng.choice((3, 4)) if changes and not needed else 0,
         snapshot_every=rng.choice((2, 4, 8, 16)) if part.compacts else 0,

@@ -42,6 +42,7 @@ from ..i18n import Phrase
 from .describe import consequences, event_text, message_text, rejection_text
 from .differences import differences
 from .entry_labels import entry_label
+from .lab_steps import LabSteps, is_own_message, lab_message_text
 from .notes import change_text, note_text
 
 __all__ = ["CutLink", "InFlightMessage", "StepView", "View", "view_of"]
@@ -60,7 +61,7 @@ class InFlightMessage(msgspec.Struct, frozen=True):
     to: int
     left: int  # the step that sent it
     arrived: int  # the step that received it; -1 if none
-    kind: str  # vote, append, beat, read, propose; replies end with "+"
+    kind: str  # vote, append, beat, read, propose, own (a student's class); replies end with "+"
     text: Phrase
     lost: int = -1  # the step that reports its loss; -1 if none
     pending: bool = False  # known to be in flight when the trace ends
@@ -139,7 +140,7 @@ class _Node:
             now["seat"] = _membership(self.node_id, effects.configuration)
         if isinstance(event, SnapshotReady):
             now["base"] = max(now["base"], event.release)
-        elif isinstance(event, Applied):
+        elif isinstance(event, Applied | SnapshotInstalled):
             now["applied"] = max(now["applied"], event.index)
         return now
 
@@ -169,6 +170,7 @@ class _ViewBuilder:
         self.messages = MessageTracker(trace.header)
         self.drawn: dict[int, int] = {}  # message number -> index in ``View.flights``
         self.is_lab = trace.header.world == LAB_WORLD  # lab servers cannot be replayed through the core
+        self.lab_steps = LabSteps(self.name_of)
         self.replay = Replay()
         self.replayed = self.mismatches = 0
         self.verdict = ""  # set if the run failed
@@ -190,7 +192,7 @@ class _ViewBuilder:
         message = sent.message
         return InFlightMessage(
             self._index_of(message.sender), self._index_of(message.to), sent.left, sent.arrived,
-            _KINDS[type(message).__name__], message_text(message), sent.lost,
+            "own" if is_own_message(message) else _KINDS[type(message).__name__], lab_message_text(message) if self.is_lab else message_text(message), sent.lost,
             pending=self.messages.complete and number in self.messages.in_flight,
         )  # fmt: skip
 
@@ -315,19 +317,20 @@ class _ViewBuilder:
         event, effects = record.event, record.effects
         now = node.facts(effects, event)
         lines = consequences(effects, self.name_of, node.known, now)
-        if self.is_lab and isinstance(event, Receive) and event.message.term < node.known["term"]:
-            lines.insert(0, ("stale message from term {0}", event.message.term))
         rejections = tuple([rejection_text(rejection, self.name_of) for rejection in effects.rejections])
         change = self._change(node, effects, now)
         different = () if self.is_lab else tuple(differences(record, node.known, now))
-        node.known = now
-        weight = self._weight(record, change, sent, lines)
+        term, node.known = node.known["term"], now
+        weight, title = self._weight(record, change, sent, lines), self._headline(record, change)
+        if self.is_lab:
+            title, lines, is_notable = self.lab_steps.describe(record, term, now["role"], title, lines)
+            weight = max(weight, STATE_CHANGE) if is_notable else weight
         if not node.up:  # the trace starts while the node is already running
             node.up = change["up"] = True
         self._clock(node, change)
         return StepView(
             record.time_ns, node.index, type(event).__name__.lower(), weight,
-            self._headline(record, change), tuple(lines), rejections, change, flight, mismatch,
+            title, tuple(lines), rejections, change, flight, mismatch,
             differences=different,
         )  # fmt: skip
 

@@ -25,6 +25,8 @@ Source: Ongaro and Ousterhout 2014, figure 3; section 6.4 of Ongaro's thesis for
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from tercet.core.raft import (
     Effects,
     Entry,
@@ -73,6 +75,7 @@ class Invariants:
     """Checks every step of every node of one cluster, and raises ``RuleViolation`` at the first failure."""
 
     def __init__(self) -> None:
+        self.name: Callable[[int], str] = "node {}".format  # names a node in a violation
         self.leaders: dict[int, int] = {}  # term -> node
         self.committed: list[Entry] = []  # entries committed on any node; position k holds index k + 1
         self._commit_terms: list[int] = []  # the committing node's term, aligned with ``committed``
@@ -97,7 +100,7 @@ class Invariants:
         self._states[node_id] = after
         if after.current_term != before.current_term and after.current_term < before.current_term:
             raise RuleViolation(
-                "term", f"node {node_id} regressed from {before.current_term} to {after.current_term}"
+                "term", f"{self.name(node_id)} regressed from {before.current_term} to {after.current_term}"
             )
         if after.log is not before.log:
             if effects.entries:
@@ -119,7 +122,7 @@ class Invariants:
             if after.role == _LEADER:
                 check_commit_quorum(node_id, after)
         if after.commit_index > after.log.last_index:
-            raise _beyond_log(node_id, after)
+            raise _beyond_log(self.name(node_id), after)
         if after.leadership is not None and after.leadership is not before.leadership:
             self._check_matches(before, after)
         if effects.configuration is not None:
@@ -134,12 +137,14 @@ class Invariants:
         requester, floor = self._reads.get(context, (0, 0))
         if requester != node_id:
             raise RuleViolation(
-                "read", f"node {node_id} received the response to read {context} of node {requester}"
+                "read",
+                f"{self.name(node_id)} received the response to read {context} of {self.name(requester)}",
             )
         if read_index < floor:
             raise RuleViolation(
                 "read linearizability",
-                f"node {node_id} got read index {read_index}, but {floor} was committed before the request",
+                f"{self.name(node_id)} got read index {read_index}, "
+                f"but {floor} was committed before the request",
             )
 
     def probe_read(self, node_id: int, state: RaftState) -> None:
@@ -152,14 +157,16 @@ class Invariants:
         for read in step(state, _PROBE_READ).effects.reads:
             raise RuleViolation(
                 "read linearizability",
-                f"node {node_id} would serve reads at index {read.read_index} in term "
+                f"{self.name(node_id)} would serve reads at index {read.read_index} in term "
                 f"{state.current_term}, but {len(self.committed)} is committed",
             )
 
     def _check_append_only(self, node_id: int, before: RaftState, after: RaftState, effects: Effects) -> None:
         last = before.log.last_index
         if (effects.entries and effects.entries[0].index != last + 1) or after.log.last_index < last:
-            raise RuleViolation("leader append-only", f"node {node_id} changed its log before {last + 1}")
+            raise RuleViolation(
+                "leader append-only", f"{self.name(node_id)} changed its log before {last + 1}"
+            )
 
     def _check_entries(self, node_id: int, after: RaftState, entries: tuple[Entry, ...]) -> None:
         if not entries:
@@ -174,7 +181,7 @@ class Invariants:
             if theirs is not mine and theirs != mine:
                 location = f"index {entry.index} of term {entry.term}"
                 raise RuleViolation(
-                    "log matching", f"node {node_id} has {mine} at {location}, another has {theirs}"
+                    "log matching", f"{self.name(node_id)} has {mine} at {location}, another has {theirs}"
                 )
             previous = entry.term
 
@@ -182,7 +189,9 @@ class Invariants:
         term = after.current_term
         leader = self.leaders.setdefault(term, node_id)
         if leader != node_id:
-            raise RuleViolation("election safety", f"nodes {leader} and {node_id} both lead term {term}")
+            raise RuleViolation(
+                "election safety", f"{self.name(leader)} and {self.name(node_id)} both lead term {term}"
+            )
         log = after.log
         for entry, commit_term in zip(self.committed, self._commit_terms, strict=True):
             if entry.index < log.base_index:
@@ -190,16 +199,18 @@ class Invariants:
             if commit_term < term and log.term_at(entry.index) != entry.term:
                 raise RuleViolation(
                     "leader completeness",
-                    f"node {node_id} leads term {term} without entry {entry.index} of term {entry.term}, "
-                    f"committed in term {commit_term}",
+                    f"{self.name(node_id)} leads term {term} without entry {entry.index} "
+                    f"of term {entry.term}, committed in term {commit_term}",
                 )
 
     def _check_commit(self, node_id: int, old_commit: int, after: RaftState) -> None:
         commit = after.commit_index
         if commit < old_commit:
-            raise RuleViolation("commit index", f"node {node_id} regressed from {old_commit} to {commit}")
+            raise RuleViolation(
+                "commit index", f"{self.name(node_id)} regressed from {old_commit} to {commit}"
+            )
         if commit > after.log.last_index:
-            raise _beyond_log(node_id, after)
+            raise _beyond_log(self.name(node_id), after)
         committed = self.committed
         log = after.log
         if log.base_index > old_commit:
@@ -213,7 +224,7 @@ class Invariants:
             if other is not entry and other != entry:
                 raise RuleViolation(
                     "state machine safety",
-                    f"node {node_id} commits {entry} where another committed {other}",
+                    f"{self.name(node_id)} commits {entry} where another committed {other}",
                 )
 
     def _check_base(self, node_id: int, state: RaftState) -> None:
@@ -221,12 +232,12 @@ class Invariants:
         base, term = state.log.base_index, state.log.base_term
         if base > len(self.committed):
             description = (
-                f"node {node_id} has a snapshot at {base}, but only {len(self.committed)} is committed"
+                f"{self.name(node_id)} has a snapshot at {base}, but only {len(self.committed)} is committed"
             )
             raise RuleViolation("snapshot", description)
         if term and self.committed[base - 1].term != term:
             right = self.committed[base - 1].term
-            description = f"node {node_id} has a snapshot at {base} of term {term} instead of {right}"
+            description = f"{self.name(node_id)} has a snapshot at {base} of term {term} instead of {right}"
             raise RuleViolation("snapshot", description)
 
     def _check_matches(self, before: RaftState, after: RaftState) -> None:
@@ -256,7 +267,8 @@ class Invariants:
                 ends = f"that log ends at {log.last_index}"
                 raise RuleViolation(
                     "match index",
-                    f"leader {after.config.node_id} has match index {match} for node {peer.node_id}, but "
+                    f"{self.name(after.config.node_id)} has match index {match} "
+                    f"for {self.name(peer.node_id)}, but "
                     f"{ends if log.last_index < match else 'the logs differ at that index'}",
                 )
 
@@ -264,7 +276,7 @@ class Invariants:
         """Check that all nodes derive the same configuration from the same entry."""
         known = self._configurations.setdefault(meta.index, meta)
         if known != meta:
-            description = f"node {node_id} derived {meta}, but another node derived {known}"
+            description = f"{self.name(node_id)} derived {meta}, but another node derived {known}"
             raise RuleViolation("configuration", description)
 
 
@@ -296,6 +308,6 @@ def voted_for(message: Message) -> int:
     return message.sender if isinstance(message, VoteRequest) and not message.pre_vote else 0
 
 
-def _beyond_log(node_id: int, state: RaftState) -> RuleViolation:
-    description = f"node {node_id} committed {state.commit_index} of {state.log.last_index} entries"
+def _beyond_log(name: str, state: RaftState) -> RuleViolation:
+    description = f"{name} committed {state.commit_index} of {state.log.last_index} entries"
     return RuleViolation("commit beyond log", description)

@@ -3,6 +3,8 @@ const SHORT = { "append+": "ack", beat: "♥", "beat+": "♥", propose: "propose
 
 function shortText({ kind, text }) {
   const [template, ...values] = Array.isArray(text) ? text : [text];
+  if (template === "{0}, round={1}") return shortText({ kind, text: values[0] });
+  if (kind === "own") return values[0].split("(")[0];
   if (kind === "vote") return template.startsWith("PreVote") ? "PreVote" : "RequestVote";
   if (kind === "vote+") return template.endsWith("granted") ? (template.startsWith("PreVote") ? "pre-granted" : "granted") : "rejected";
   if (kind === "append") return template.startsWith("AppendEntries") ? ["append {0}", values[0].slice(1).join("-")] : player.play.failure ? SHORT.beat : "probe";

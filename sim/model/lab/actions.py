@@ -35,6 +35,7 @@ class LabAction(IntEnum):
     READ = 35  # never in a schedule: enables ``on_read`` for gets
     REPEAT = 36  # at, node, amount: a copy of this many writes before the latest arrives
     RECONFIGURE = 37  # at, node, amount: the server to add or, if it is a member, to remove
+    PROBE = 38  # at, node: link, amount: prev_log_index, extra: number of entries; see ``LabWorld._probe``
 
 
 def pack_groups(groups: Iterable[Iterable[int]]) -> int:

@@ -7,7 +7,7 @@ atomically, and ``save`` is synchronous. The checks see the state in memory. A r
 from __future__ import annotations
 
 import traceback
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from copy import deepcopy
 from typing import Any, NamedTuple, Protocol
 
@@ -39,7 +39,17 @@ from .server import (
 from .student_code import HandlerTimeout, calling_line, copy_class_attributes, defining_line, format_exception
 from .validation import check_attributes, check_entry, check_returned, checked_message
 
-__all__ = ["Envelope", "Host", "Incarnation", "Persistent", "label", "members_in", "to_entries"]
+__all__ = [
+    "Envelope",
+    "Host",
+    "Incarnation",
+    "Persistent",
+    "is_majority",
+    "label",
+    "members_in",
+    "names",
+    "to_entries",
+]
 
 _MAX_SENT = 10_000  # messages per step
 _MAX_LOG = 10_000  # entries; a run has a few hundred commands at most
@@ -102,11 +112,17 @@ class Incarnation:
         seen: The persistent attributes in memory, as of the last ``observe``.
         saved: The persistent attributes on disk.
         members: The latest configuration in ``seen``.
+        configurations: Every value that ``members`` has had, in order.
         received: The message of the current step, or None.
         outbox: The messages that were sent and not yet handed to the network.
         saves, timer_resets: The number of such calls so far.
         echoes: By peer, the ``step`` of the newest message that the peer is known to have received.
         silence: By peer, the heartbeat timeouts since the last message to it, while it is a member.
+        idle_timeouts: The election timeouts since the last message to any peer, while it is a member itself.
+        voters: By term, the peers whose votes have arrived.
+        acknowledged: By term and peer, the highest ``match_index`` that has arrived.
+        previous_next_index: The ``next_index`` for the sender of the latest AppendReply, before its handler.
+        has_saved_without_prefix: The latest handler saved a log without its first entry, and no new snapshot.
         handler: The name of the handler that is running, or "".
     """
 
@@ -116,12 +132,18 @@ class Incarnation:
         self.me = config.node_id
         self.saved = self.seen = saved
         self.members = members_in(saved.log, saved.snapshot)
+        self.configurations = [self.members]
         self.applied = 0
         self.received: Envelope | None = None
         self.outbox: list[Envelope] = []
         self.saves = self.timer_resets = 0
         self.echoes = [0] * (len(servers) + 1)
         self.silence = [0] * (len(servers) + 1)
+        self.idle_timeouts = 0
+        self.voters: dict[int, set[int]] = {}
+        self.acknowledged: dict[tuple[int, int], int] = {}
+        self.previous_next_index = 1
+        self.has_saved_without_prefix = False
         self.handler = ""
         self._host, self._servers = host, servers
         self._heard = [0] * (len(servers) + 1)  # by peer, the ``step`` of its newest message
@@ -169,6 +191,7 @@ class Incarnation:
             self.call("on_heartbeat_timeout")
         else:
             self._timeouts += 1
+            self.idle_timeouts += self.me in self.members
             self.call("on_election_timeout")
 
     def receive(self, envelope: Envelope) -> None:
@@ -177,9 +200,17 @@ class Incarnation:
         sender, message = envelope.sender, envelope.message
         if envelope.step > self._heard[sender]:
             self._heard[sender] = envelope.step
-        if envelope.echo > self.echoes[sender]:
+        kind = type(message)
+        handler = _HANDLERS.get(kind)
+        # A message from a later term refutes the server's leadership, so it must not count as a confirmation.
+        if envelope.echo > self.echoes[sender] and (handler is None or message.term <= self.seen.term):
             self.echoes[sender] = envelope.echo
-        handler = _HANDLERS.get(type(message))
+        if kind is AppendReply:
+            self.previous_next_index = self.next_index(sender)
+            if message.match_index > self.acknowledged.get((message.term, sender), 0):
+                self.acknowledged[message.term, sender] = message.match_index
+        elif kind is VoteReply and message.vote_granted:
+            self.voters.setdefault(message.term, set()).add(sender)
         if handler is None:  # the receiver may change its copy, and the network may deliver another
             self.call("on_message", sender, self._guarded(deepcopy, message))
             return
@@ -204,6 +235,7 @@ class Incarnation:
             RuleViolation: It raised an exception, did not return, or broke a rule in a call to the lab.
         """
         self.handler = name
+        self.has_saved_without_prefix = False
         try:
             returned = getattr(self.server, name)(*arguments)
             if returned is not None:
@@ -226,15 +258,15 @@ class Incarnation:
         name, self.handler = self.handler, ""
         where = format_exception(error) or (name and defining_line(getattr(self.server, name, None)))
         if isinstance(error, HandlerTimeout):
-            return RuleViolation("endless loop", f"{name} of server {self.me} does not return{where}")
+            return RuleViolation("endless loop", f"{name} of n{self.me} does not return{where}")
         what = traceback.format_exception_only(error)[-1].strip()
-        return RuleViolation("exception", f"server {self.me} raised {what}{where}")
+        return RuleViolation("exception", f"n{self.me} raised {what}{where}")
 
     # --- calls from the server ----------------------------------------------------------------------------
 
     def _send(self, to: int, message: object) -> None:
         if type(to) is not int or to == self.me or to not in self._servers:
-            raise ValueError(f"cannot send to server {to!r}; self.others is {self.server.others}")
+            raise ValueError(f"cannot send to the ID {to!r}; self.others is {self.server.others}")
         message = checked_message(message, self._servers)
         if type(message) not in _HANDLERS and type(self.server).on_message is Server.on_message:
             raise TypeError(f"define on_message(self, sender, message) to receive {type(message).__name__}")
@@ -244,7 +276,7 @@ class Incarnation:
             self._host.sending(self, to, message)
         except RuleViolation as violation:
             self._defer(violation)
-        self.silence[to] = 0
+        self.silence[to] = self.idle_timeouts = 0
         self.outbox.append(Envelope(self.me, to, message, self._host.steps, self._heard[to]))
 
     def _respond(self, request: Request, result: str) -> None:
@@ -262,8 +294,10 @@ class Incarnation:
             return
         check_attributes(server, self._servers, deep=server.snapshot is not saved.snapshot)
         if server.snapshot[:1] > self.seen.snapshot[:1] and server.log and server.log == self.seen.log:
-            text = f"server {self.me} saves a new snapshot, but its log still has the entries that it covers"
+            text = f"n{self.me} saves a new snapshot, but its log still has the entries that it covers"
             self._defer(RuleViolation("compaction", text))
+        if server.snapshot is self.seen.snapshot and self.seen.log and server.log[:1] != self.seen.log[:1]:
+            self.has_saved_without_prefix = True
         for entry in server.log[_common_length(saved.log, server.log) :]:
             check_entry(entry, self._servers)
         self.saved = Persistent(*now[:3], server.log.copy())
@@ -279,6 +313,16 @@ class Incarnation:
             self._violation = RuleViolation(violation.rule, violation.text + calling_line())
 
     # --- state --------------------------------------------------------------------------------------------
+
+    def sent(self, kind: type) -> list[Any]:
+        """Return the messages of one class that the server has sent in the current step."""
+        return [envelope.message for envelope in self.outbox if type(envelope.message) is kind]
+
+    def next_index(self, peer: int) -> int:
+        """Return the server's ``next_index`` for a peer, or 1 if it keeps that number elsewhere."""
+        indexes = getattr(self.server, "next_index", None)
+        index = indexes.get(peer) if isinstance(indexes, dict) else None
+        return index if type(index) is int else 1
 
     def is_valid(self) -> bool:
         """Return whether all attributes that the lab reads have the right types."""
@@ -308,11 +352,13 @@ class Incarnation:
             if snapshot is not seen.snapshot or log != seen.log:
                 core_log, entries = self._changed_log(snapshot, log)
                 self.members = members_in(log, snapshot)
+                if self.members != self.configurations[-1]:
+                    self.configurations.append(self.members)
                 log = log.copy()
             else:
                 log = seen.log
         except (TypeError, ValueError, AttributeError) as error:
-            raise RuleViolation("invalid state", f"server {self.me}: {error}") from error
+            raise RuleViolation("invalid state", f"n{self.me}: {error}") from error
         if snapshot.last_index > seen.snapshot.last_index:  # a snapshot holds only committed entries
             server.commit_index = max(server.commit_index, snapshot.last_index)
         role, commit, matches = server.role, server.commit_index, dict(server.match_index)
@@ -331,14 +377,14 @@ class Incarnation:
         log, old = self.state.log, self.seen.log
         index, term = snapshot.last_index, snapshot.last_term
         if index < log.base_index:
-            text = f"server {self.me} replaces its snapshot at index {log.base_index} with one at {index}"
+            text = f"n{self.me} replaces its snapshot at index {log.base_index} with one at {index}"
             raise RuleViolation("old snapshot", text)
         if log.term_at(index) != term:
             log, old = empty_log(index, term), []
         elif index > log.base_index:
             log, old = log.compacted(index), old[index - log.base_index :]
         if len(new) > _MAX_LOG:
-            raise RuleViolation("storm", f"the log of server {self.me} has grown to {len(new)} entries")
+            raise RuleViolation("storm", f"the log of n{self.me} has grown to {len(new)} entries")
         same = _common_length(old, new)
         for entry in new[same:]:
             check_entry(entry, self._servers)
@@ -349,7 +395,7 @@ class Incarnation:
         term = log.last_term
         for entry in entries:
             if entry.term < term:
-                text = f"server {self.me} has an entry of term {entry.term} after one of term {term}"
+                text = f"n{self.me} has an entry of term {entry.term} after one of term {term}"
                 raise RuleViolation("log order", text)
             term = entry.term
         return log.append(to_entries(entries, log.last_index + 1), plain=True) if entries else log
@@ -375,6 +421,16 @@ def members_in(log: Sequence[Entry], snapshot: Snapshot) -> tuple[int, ...]:
     return snapshot.members
 
 
+def is_majority(servers: Collection[int], members: Sequence[int]) -> bool:
+    """Return whether ``servers`` include more than half of ``members``."""
+    return 2 * sum([member in servers for member in members]) > len(members)
+
+
+def names(servers: Iterable[int]) -> str:
+    """Return a set of servers as reports show it, such as ``{n1, n3}``."""
+    return "{" + ", ".join([f"n{server}" for server in sorted(servers)]) + "}"
+
+
 def label(command: Command) -> bytes:
     """Return the data of a command's entry in a trace."""
     if isinstance(command, Request):
@@ -382,7 +438,7 @@ def label(command: Command) -> bytes:
         action = f"get {key}" if operation == "get" else f"{key}{'=' if operation == 'put' else '+='}{value}"
         command = f"c{client}#{sequence} {action}"
     elif isinstance(command, Configuration):
-        command = f"{{{','.join(map(str, sorted(command.members)))}}}"
+        command = names(command.members).replace(" ", "")
     return command.encode(errors="replace")
 
 

@@ -23,7 +23,6 @@ class Call(msgspec.Struct):
     """One request with all its retries. ``invoked`` and ``returned`` order the events of a history."""
 
     request: Request
-    step: int  # the step of the first attempt
     invoked: int
     returned: int | None = None
     result: str | None = None
@@ -51,14 +50,12 @@ class Clients:
         self._requests: set[Request] = set()
         self._clock = 0
 
-    def begin(self, client: int, operation: str, key: str, step: int) -> Call:
+    def begin(self, client: int, operation: str, key: str) -> Call:
         """Start the next call of a client that has none pending."""
         self._sequences[client] = sequence = self._sequences.get(client, 0) + 1
         value = "" if operation == "get" else f"{len(self.calls) + 1};"
         self._clock += 1
-        call = self.pending[client] = Call(
-            Request(client, sequence, operation, key, value), step, self._clock
-        )
+        call = self.pending[client] = Call(Request(client, sequence, operation, key, value), self._clock)
         self.calls.append(call)
         self._requests.add(call.request)
         return call

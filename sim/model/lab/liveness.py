@@ -17,6 +17,7 @@ from tercet.sim.checkers.invariants import RuleViolation
 from ..random.schedule import ActionKind, members_of
 from ..random.world import TICK_US
 from .actions import CLIENTS, LabAction
+from .adapter import names
 from .clients import KEYS, describe_request
 from .world import MIN_MEMBERS, LabWorld
 
@@ -100,8 +101,8 @@ class _Phase:
             if self._term() != term:
                 term, ticks = self._term(), 0
             if ticks >= _TERM_TICKS or term - first >= _MAX_TERMS:
-                servers = ", ".join(map(str, sorted(self._running)))
-                text = f"servers {servers} are connected, but {failure} in {(world.now - start) // 1000} ms"
+                servers = names(self._running)
+                text = f"{servers} are connected, but {failure} in {(world.now - start) // 1000} ms"
                 raise RuleViolation(rule if term - first < _MAX_TERMS else "liveness", text)
             # The intervals grow, so that retries do not outpace a leader that sends one entry per heartbeat.
             if ask is not None and ticks % max(_RETRY_TICKS, 1 << ticks.bit_length() >> 1) == 0:
@@ -121,9 +122,7 @@ class _Phase:
             state = world.servers[leader].state
             applied = world.servers[leader].applied >= world.rules.configurations[-1][0]
             if leader in world.leaders() and state.current_term == term and applied:
-                text = (
-                    f"server {leader} still leads although the configuration {sorted(members)} is committed"
-                )
+                text = f"n{leader} still leads although the configuration {names(members)} is committed"
                 raise RuleViolation("removed leader", text)
         self._configuration = self._members()
         self._keep(self._configuration)
@@ -153,7 +152,7 @@ class _Phase:
             if (self._leader(), self._term()) == (leader, term):
                 return
         raise RuleViolation(
-            "stable leader", f"leader {leader} of term {term} was replaced although no fault was active"
+            "stable leader", f"leader n{leader} of term {term} was replaced although no fault was active"
         )
 
     def is_replicated(self) -> bool:
@@ -166,10 +165,20 @@ class _Phase:
             servers[each].state.commit_index >= state.log.last_index for each in self._running
         )
 
-    def _call(self, client: int, operation: str, key: str) -> None:
-        """Complete a client's pending call, or the given one if it has none."""
+    def _call(self, client: int, operation: str, key: str, *, retries: bool = True) -> None:
+        """Complete a client's pending call, or the given one if it has none.
+
+        Args:
+            retries: False retries only in a later term, provided that the leader has committed in its term.
+        """
         world = self._world
         self.wait("liveness", "elect no leader", lambda: bool(self._leader()))
+        state = world.servers[self._leader()].state
+
+        def retry(leader: int) -> None:
+            if retries or state.log.term_at(state.commit_index) != self._term():
+                world.call(leader, client, operation, key)
+
         world.call(self._leader(), client, operation, key)
         world.run_until(world.now + 4 * world.settings.latency_us)
         if call := world.clients.pending.get(client):
@@ -178,7 +187,7 @@ class _Phase:
                 "no read response" if is_read else "no response",
                 f"do not respond to client {client}'s {describe_request(call.request)}",
                 lambda: client not in world.clients.pending,
-                lambda leader: world.call(leader, client, operation, key),
+                retry,
             )
 
     def read_without_writes(self) -> None:
@@ -195,15 +204,16 @@ class _Phase:
         log = after.log
         added = log.entries(max(log.base_index, before.log.last_index) + 1, log.last_index)
         if is_settled and any(not entry.data for entry in added):
-            raise RuleViolation("read in log", f"leader {leader} appends another no-op entry to serve a get")
+            raise RuleViolation("read in log", f"leader n{leader} appends another no-op entry to serve a get")
 
     def serve_clients(self) -> None:
         """Complete all pending calls, and append to each key, whose value then reveals lost writes."""
         for client in sorted(self._world.clients.pending):
             self._call(client, "get", KEYS[0])
-        for client, key in enumerate(KEYS, 1):
-            self._call(client, "append", key)
-        self._call(CLIENTS, "get", KEYS[0])
+        self._call(1, "append", KEYS[0])
+        # No message is lost now. A retry would hide a server that responds only when the next request comes.
+        self._call(2, "append", KEYS[1], retries=False)
+        self._call(CLIENTS, "get", KEYS[0], retries=False)
 
     def reconfigure(self) -> None:
         """Check that a server can be added or removed. Every other run removes the leader, if possible."""
@@ -230,12 +240,12 @@ class _Phase:
             if self._members() != members:
                 return True
             if node.state.current_term in leaving and server not in (*node.members, *world.leaders()):
-                text = f"leader {server} steps down before the configuration without it is committed"
+                text = f"leader n{server} steps down before the configuration without it is committed"
                 raise RuleViolation("removed leader", text)
             return False
 
         self._running = members  # the new server runs until the configuration changes
-        failure = f"do not {'add' if adds else 'remove'} server {server}"
+        failure = f"do not {'add' if adds else 'remove'} n{server}"
         self.wait("no change", failure, is_done, ask)
 
     def commit(self) -> None:

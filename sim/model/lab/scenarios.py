@@ -12,6 +12,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
+from itertools import takewhile
 
 from msgspec.structs import replace
 
@@ -20,13 +21,17 @@ from tercet.core.raft import RaftState
 from ..random.choices import FixedChoices
 from ..random.schedule import Action, ActionKind, Schedule, Settings
 from .actions import CLIENTS, LabAction, pack_call, pack_groups, random_call
+from .election_rules import MAX_IDLE_TIMEOUTS
+from .rules import MAX_SILENCE
 from .server import AppendEntries, AppendReply, InstallSnapshot, VoteReply
-from .world import LabWorld
+from .world import MIN_MEMBERS, LabWorld
 
-__all__ = ["Scenario", "ScriptedChoices", "play", "scenarios_for"]
+__all__ = ["Scenario", "ScriptedChoices", "play", "scenario_for"]
 
 _ROUNDS = 40  # heartbeats that a script waits for replication
 _MAX_REPLAYS = 6  # per link and call
+_ALL = 1000  # more entries or messages than any script causes
+_HELD = 10  # message delays for which a script holds back messages; more than an election takes
 _DOWN_US = 2_000
 _FOREVER_US = 10_000_000  # longer than any script
 
@@ -117,6 +122,30 @@ class _Script:
                 return
         raise _Abandoned
 
+    def slow(self, servers: Iterable[int], latencies: float) -> None:
+        """Add some message delays to the messages that are sent to these servers from now on."""
+        for server in servers:
+            self.act(ActionKind.PRIORITY, server, int(latencies * self._latency) // 2 * 2)
+
+    def request_votes(self, candidate: int, voters: Sequence[int], held: int = _HELD) -> None:
+        """Make a server a candidate, and isolate it. Its requests arrive ``held`` message delays late.
+
+        Isolation alone is not enough, because a server with PreVote would never become a candidate.
+        """
+        term = self.state(candidate).current_term
+
+        def is_candidate() -> bool:
+            return self.state(candidate).current_term > term and self.state(candidate).voted_for == candidate
+
+        self.slow(voters, held)
+        self.connect([candidate, *voters])
+        for _ in range(3):
+            self.expire_timer(candidate)
+            if self.wait(held + 3, is_candidate):
+                break
+        self.connect()
+        self.slow(voters, 0)
+
     def elect(self, candidate: int, voters: Sequence[int]) -> None:
         """Elect a leader and leave it isolated, so that no server receives its first entries."""
         for _ in range(3):
@@ -158,22 +187,156 @@ class _Script:
                 self.expire_timer(leader)
             self.wait(3)
 
-    def replay(self, to: int, kinds: Collection[type] = ()) -> None:
-        """Deliver old messages of the given kinds (default: any) to a server again."""
+    def probe(self, leader: int, follower: int, previous: int, count: int = _ALL) -> None:
+        """Deliver ``count`` of the leader's entries after index ``previous``, or its snapshot."""
+        self.act(LabAction.PROBE, leader * 16 + follower, previous, count)
+
+    def acknowledge(self, leader: int, followers: Sequence[int], previous: int, count: int) -> None:
+        """Let followers acknowledge only ``count`` entries after ``previous``, and isolate the leader."""
+        self.connect([leader, *followers])
+        for follower in followers:
+            self.probe(leader, follower, previous, count)
+        self.connect()
+        self.wait(2)
+        self.expire_timer(leader)  # it may commit only with its heartbeats
+        self.wait(2)
+
+    def peers(self, server: int) -> list[int]:
+        """Return the other members of a server's configuration."""
+        return [each for each in self.world.servers[server].members if each != server]
+
+    def lead(self, leader: int, followers: Sequence[int]) -> None:
+        """Elect a leader, and let it commit an entry of its term."""
+        self.elect(leader, followers)
+        self.write(leader)
+        self.settle(leader, followers)
+
+    def compact(self, leader: int, followers: Sequence[int]) -> None:
+        """Commit entries until the leader takes a snapshot, so that few entries or none follow it."""
+        last = self.state(leader).log.last_index
+        self.settle(leader, followers)
+        for _ in range(self.world.settings.snapshot_every + 1):
+            if self.state(leader).log.base_index >= last:
+                return
+            self.write(leader)
+            self.replicate(leader, followers)
+
+    def replay(
+        self, to: int, kinds: Collection[type] = (), limit: int = _MAX_REPLAYS, before: int = _FOREVER_US
+    ) -> None:
+        """Deliver old messages of the given kinds (default: any) to a server again.
+
+        Args:
+            limit: The highest number of messages per link.
+            before: Only messages that were sent before this time, in microseconds.
+        """
         if LabAction.REPLAY not in self.world.acts:
             return
         for sender in self.servers:
-            sent = self.world.history.get(sender * 16 + to, [])
+            sent = [each for each in self.world.history.get(sender * 16 + to, []) if each[0] < before]
             # Equal messages, such as heartbeats, count once.
             positions = {
-                repr(envelope.message): position
+                repr(envelope.message) if isinstance(envelope.message, tuple) else position: position
                 for position, (_, envelope) in enumerate(sent)
-                if type(envelope.message) in kinds or (not kinds and isinstance(envelope.message, tuple))
+                if type(envelope.message) in kinds or not kinds
             }
-            for position in self.rng.sample(list(positions.values()), min(_MAX_REPLAYS, len(positions))):
+            for position in self.rng.sample(list(positions.values()), min(limit, len(positions))):
                 at = sent[position][0]
                 later = sum(other == at for other, _ in sent[position + 1 :])
                 self.act(LabAction.REPLAY, sender * 16 + to, at, later)
+
+
+def _split_vote(script: _Script) -> None:
+    """All servers campaign at the same moment, so only another election can succeed."""
+    for server in script.servers:
+        script.expire_timer(server)
+    script.wait(6)
+
+
+def _late_votes(script: _Script) -> None:
+    """Some votes arrive after their candidate has started the next election. Then one new vote arrives."""
+    candidate, *voters = script.servers
+    script.request_votes(candidate, voters)
+    script.slow([candidate], script.rng.choice((0, 3 * _HELD)))
+    script.connect([candidate, *voters[: script.rng.choice((1, len(voters)))]])
+    script.wait(_HELD + 3)
+    script.slow([candidate], 0)
+    script.request_votes(candidate, voters, 2 * _HELD)
+    script.connect([candidate, *voters[2:3]])
+    script.wait(4 * _HELD)
+
+
+def _late_vote_requests(script: _Script) -> None:
+    """A candidate's requests arrive after another election has begun, in the same term or a later one."""
+    first, *others = script.servers
+    script.request_votes(first, others, 2 * _HELD)
+    second = script.rng.choice((first, others[0], others[0]))
+    for _ in range(script.rng.randint(1, 2)):
+        script.request_votes(second, [each for each in others if each != second], 0)
+        script.wait(2)
+    script.connect(script.servers)
+    script.wait(2 * _HELD)
+
+
+def _returning_leader(script: _Script) -> None:
+    """A replaced leader reaches a server of the next term, which may be a follower or a candidate."""
+    old, new, *rest = script.servers
+    script.elect(old, [new, *rest])
+    script.settle(old, [new, *rest])
+    script.elect(new, rest)
+    if script.rng.random() < 0.5:
+        script.expire_timer(rest[0])
+    script.settle(old, [script.rng.choice((new, rest[0]))])
+
+
+def _rival_candidates(script: _Script) -> None:
+    """A candidate receives a heartbeat from the winner of its term, and then the replies to its requests."""
+    winner, loser, *rest = script.servers
+    script.request_votes(loser, rest, 2 * _HELD)
+    script.elect(winner, rest)
+    script.settle(winner, [loser, *rest])
+    script.wait(2 * _HELD)
+
+
+def _votes_between_logs(script: _Script) -> None:
+    """Servers with different logs request each other's votes. Two empty logs let them all pass PreVote."""
+    long, short, recent, *empty = script.servers
+    script.elect(long, script.servers[1:])
+    script.write(long)
+    script.replicate(long, [short])
+    script.write(long, 3)
+    script.expire_timer(long)
+    script.elect(recent, empty)
+    script.write(recent)
+    script.expire_timer(recent)
+    script.request_votes(short, empty, 0)
+    script.request_votes(short, empty, 0)
+    script.wait(2)
+    for leader in (long, recent):
+        script.settle(leader, [short])  # the rejection deposes it
+    for candidate in script.rng.sample((long, short, recent), 3) * 2:
+        script.request_votes(candidate, [each for each in script.servers if each != candidate], 0)
+        script.wait(2)
+
+
+def _idle_leader(script: _Script) -> None:
+    """A leader sends many heartbeats and has no entries to send. The messages must come to an end."""
+    leader, *followers = script.servers
+    script.lead(leader, followers)
+    for _ in range(20):
+        script.expire_timer(leader)
+    script.wait(400)
+
+
+def _duplicate_votes(script: _Script) -> None:
+    """A candidate that needs two votes receives one vote twice. After a restart, it receives all."""
+    candidate, *voters = script.servers
+    script.request_votes(candidate, voters, 0)
+    script.wait(2)
+    for _ in range(2):
+        script.act(LabAction.REPLAY, voters[0] * 16 + candidate, script.world.now)
+    script.restart(candidate)
+    script.replay(candidate, [VoteReply])
 
 
 def _figure_8(script: _Script) -> None:
@@ -191,6 +354,56 @@ def _figure_8(script: _Script) -> None:
     script.replicate(s1, [s3], script.rng.choice((index, max(1, index // 2))))
     script.elect(s5, [s3, s4, s2])
     script.settle(s5, [s1, s2, s3, s4])
+
+
+def _earlier_term_on_majority(script: _Script) -> None:
+    """As in figure 8, a majority acknowledges an old entry, but not the leader's no-op entry after it."""
+    leader, rival, *rest = script.servers
+    script.elect(leader, [rival, *rest])
+    script.write(leader)
+    script.expire_timer(leader)
+    index = script.state(leader).log.last_index
+    script.elect(rival, rest)
+    script.write(rival)
+    script.settle(leader, rest)  # the rejections depose it
+    script.elect(leader, rest)
+    script.write(leader)
+    script.acknowledge(leader, rest, 0, index)
+    script.settle(rival, rest)
+    script.elect(rival, rest)
+
+
+def _uneven_followers(script: _Script) -> None:
+    """A majority stores a leader's first entry, but no two of its logs have the same length."""
+    leader, *followers = script.servers
+    script.elect(leader, followers)
+    script.write(leader, 3)
+    script.expire_timer(leader)
+    for count, follower in enumerate(followers[:2], 1):
+        script.acknowledge(leader, [follower], 0, count)
+    for _ in range(MAX_SILENCE):
+        script.expire_timer(leader)
+
+
+def _partial_requests(script: _Script) -> None:
+    """A follower with stale entries gets short requests that start anywhere in the leader's log."""
+    rng = script.rng
+    old, new, *rest = script.servers
+    script.lead(old, [new, *rest])
+    common = script.state(old).log.last_index
+    script.connect()
+    script.write(old, rng.randint(2, 5))
+    script.expire_timer(old)
+    script.elect(new, rest)
+    script.write(new, rng.randint(2, 4))
+    script.settle(new, rest)
+    script.connect()
+    script.write(new, 2)
+    last = script.state(new).log.last_index
+    before_repair = [(common, 0), (max(0, common - 1), 1), (common + 1, 0), (common + 1, 1), (last, 0)]
+    rng.shuffle(before_repair)
+    for previous, count in (*before_repair, (common, 1), (common, _ALL), (last - 2, 1), (common, 0), (0, 1)):
+        script.probe(new, old, max(0, previous), count)
 
 
 def _divergent_logs(script: _Script) -> None:
@@ -290,9 +503,6 @@ def _repeated_rejections(script: _Script) -> None:
 def _retry_at_new_leader(script: _Script) -> None:
     """Responses are lost. The clients retry at a server that has restarted or has needed a snapshot."""
     leader, behind, *rest = script.servers
-    if script.rng.random() < 0.5:  # the snapshot then arrives at a candidate of the leader's term
-        script.connect()
-        script.expire_timer(behind)
     script.elect(leader, rest)
     for client in range(1, CLIENTS + 1):
         script.call(leader, client, script.rng.choice(("append", "put")))
@@ -311,6 +521,42 @@ def _retry_at_new_leader(script: _Script) -> None:
     for client in range(1, CLIENTS + 1):
         script.call(behind, client, "get")
     script.settle(behind, rest)
+
+
+def _replaced_requests(script: _Script) -> None:
+    """A leader's requests are overwritten. It applies other requests at their indexes, perhaps as leader."""
+    rng = script.rng
+    old, new, *rest = script.servers
+    script.lead(old, [new, *rest])
+    script.connect()
+    for client in (1, 2):
+        script.call(old, client, rng.choice(("append", "append", "get")))
+    script.expire_timer(old)
+    script.elect(new, rest)
+    for _ in range(2):
+        script.call(new, 3, "append")
+        script.settle(new, rest)
+    script.act(ActionKind.STALL, old, rng.choice((2, 150_000)))
+    script.settle(new, [old, *rest])
+    script.lead(old, rest)
+    script.wait(75)
+    script.survivors = script.servers  # the clients retry at the same server
+
+
+def _repeated_writes(script: _Script) -> None:
+    """A write is retried before it is committed, after another client's write, and after its successor."""
+    leader, *followers = script.servers
+    script.lead(leader, followers)
+    for operation in ("put", "append"):
+        for client, lost in ((1, True), (2, False), (1, True)):
+            script.call(leader, client, operation if client == 1 else "append", lost=lost)
+        for _ in range(2):  # the retry, and then the next write
+            script.settle(leader, followers)
+            script.call(leader, 1, "append")
+        script.settle(leader, followers)
+        script.act(LabAction.REPEAT, leader, 2)
+        script.call(leader, 3, "append")
+        script.settle(leader, followers)
 
 
 def _deposed_leader(script: _Script) -> None:
@@ -358,6 +604,29 @@ def _late_confirmation(script: _Script) -> None:
     script.replay(old, [AppendReply])
 
 
+def _rounds_of_earlier_term(script: _Script) -> None:
+    """Followers reject a leader's requests from its earlier term. The rejections have its current term."""
+    leader, new, *rest = script.servers
+    followers = [new, *rest]
+    script.lead(leader, followers)
+    for _ in range(5):  # more rounds than in its next term
+        script.call(leader, 1, "get")
+        script.settle(leader, followers)
+    script.restart(leader)
+    script.lead(leader, followers)
+    script.connect()
+    for follower in followers[: len(script.servers) // 2]:
+        script.replay(follower, limit=_ALL)
+    replaced_at = script.world.now + 1
+    script.elect(new, rest)
+    script.call(new, 2, "append")
+    script.settle(new, rest)
+    script.call(leader, 3, "get")
+    script.expire_timer(leader)
+    script.replay(leader, limit=_ALL, before=replaced_at)
+    script.expire_timer(leader)
+
+
 def _read_at_new_leader(script: _Script) -> None:
     """A new leader gets a read before it knows that a completed write is committed, or has applied it."""
     old, new, *rest = script.servers
@@ -375,6 +644,60 @@ def _read_at_new_leader(script: _Script) -> None:
         script.act(ActionKind.STALL, new, 60_000)
     script.call(new, 2, "get")
     script.settle(new, rest)
+    script.act(ActionKind.STALL, new, 100_000)  # the same for an entry of its own term
+    for client, operation in ((1, "append"), (3, "get")):
+        script.call(new, client, operation)
+        script.settle(new, rest)
+
+
+def _snapshot_within_log(script: _Script) -> None:
+    """A snapshot ends within a follower's log, which matches it or not. Older requests follow it."""
+    rng, limit = script.rng, script.world.settings.snapshot_every
+    old, new, *rest = script.servers
+    script.elect(old, [new, *rest])
+    script.write(old, limit + 6)
+    script.expire_timer(old)
+    script.elect(new, rest)
+    script.write(new, limit + 1)
+    script.expire_timer(new)
+    count = script.state(new).log.last_index
+    script.write(new, 2)
+    if rng.random() < 0.5:
+        script.probe(new, old, 0)
+    script.acknowledge(new, rest, 0, count)
+    for _ in range(2):
+        script.probe(new, old, 0)
+    script.settle(new, [old, *rest])
+    script.replay(old, [AppendEntries, InstallSnapshot])
+    script.probe(new, old, 0)
+    script.elect(old, rest)
+    script.probe(new, rest[0], 0)  # from an earlier term
+    script.probe(old, new, 0)  # the first message of a later term
+
+
+def _snapshot_of_earlier_term(script: _Script) -> None:
+    """A snapshot's last entry has an earlier term than the follower's entry at that index."""
+    limit = script.world.settings.snapshot_every
+    leader, follower, *rest = script.servers
+    for server, count in ((leader, limit + script.rng.randint(0, 2)), (follower, limit + 6)):
+        script.elect(server, rest)
+        script.write(server, count)
+        script.expire_timer(server)
+    script.settle(leader, rest)  # the rejections depose it
+    script.lead(leader, rest)
+    script.probe(leader, follower, 0)
+
+
+def _snapshot_at_candidate(script: _Script) -> None:
+    """A candidate's first message from the winner of its term is a snapshot. An older snapshot follows."""
+    leader, candidate, *rest = script.servers
+    script.request_votes(candidate, rest)
+    script.elect(leader, rest)
+    for _ in range(2):
+        script.write(leader, script.world.settings.snapshot_every + 1)
+        script.settle(leader, rest)
+    script.probe(leader, candidate, 0)
+    script.replay(candidate, [InstallSnapshot])
 
 
 def _changed_majority(script: _Script) -> None:
@@ -384,11 +707,11 @@ def _changed_majority(script: _Script) -> None:
     script.elect(leader, script.servers[1:])
     for _ in range(rng.randint(2, 5)):
         script.write(leader, rng.randint(1, 3))
-        script.settle(leader, [each for each in world.servers[leader].members if each != leader])
+        script.settle(leader, script.peers(leader))
         script.connect()
         script.act(LabAction.RECONFIGURE, leader, rng.choice([leader, *world.ids]))
         script.write(leader)
-        peers = [each for each in world.servers[leader].members if each != leader]
+        peers = script.peers(leader)
         script.replicate(leader, rng.sample(peers, rng.randint(0, len(peers))))
         if rng.random() < 0.3:
             script.restart(rng.choice(world.ids))
@@ -397,24 +720,152 @@ def _changed_majority(script: _Script) -> None:
 
 
 def _overwritten_change(script: _Script) -> None:
-    """A change is removed from a server's log. That server leads again, and makes another change."""
+    """Entries remove a change from a server's log. That server then campaigns."""
+    _miss_entries(script, is_overwritten=True, by_snapshot=False)
+
+
+def _discarded_change(script: _Script) -> None:
+    """A snapshot removes a change from a server's log. That server then campaigns."""
+    _miss_entries(script, is_overwritten=True, by_snapshot=True)
+
+
+def _change_in_snapshot(script: _Script) -> None:
+    """A server learns of a change only from a snapshot, and then campaigns."""
+    _miss_entries(script, is_overwritten=False, by_snapshot=True)
+
+
+def _miss_entries(script: _Script, *, is_overwritten: bool, by_snapshot: bool) -> None:
     rng, world = script.rng, script.world
-    old, new, *rest = script.servers[: len(world.rules.configurations[0][1])]
-    script.elect(old, [new, *rest])
-    script.write(old)
-    script.settle(old, [new, *rest])
+    size = len(world.rules.configurations[0][1])
+    old, new, *rest = script.servers[:size]
+    script.lead(old, [new, *rest])
+    if size == MIN_MEMBERS and not by_snapshot:  # the configuration to return to is then in the log
+        rest.append(script.servers[size])
+        script.act(LabAction.RECONFIGURE, old, rest[-1])
+        script.settle(old, [new, *rest])
+    common = script.state(old).log.last_index
     script.connect()
-    script.write(old, rng.randint(1, 3))
-    for server in rng.sample(world.ids, 3):  # the leader ignores all but the first possible change
-        script.act(LabAction.RECONFIGURE, old, server)
+    removable = [rest[0], old if is_overwritten else rest[0]] if rest[1:] else []
+    changed = rng.choice([script.servers[-1], *removable])
+    if is_overwritten:
+        # The change is at the first index that differs, later, or beyond the end of the snapshot.
+        late = world.settings.snapshot_every + 4
+        for _ in range(rng.choice((0, late, late) if by_snapshot else (0, 0, 2))):
+            script.write(old)
+        script.act(LabAction.RECONFIGURE, old, changed)
     script.elect(new, rest)
     script.write(new)
-    script.settle(new, [old, *rest])
-    script.elect(old, [new, *rest])
-    script.write(old)
-    script.settle(old, script.servers[1:])
-    for server in rng.sample(world.ids, 3):
-        script.act(LabAction.RECONFIGURE, old, server)
+    if by_snapshot:
+        if not is_overwritten:
+            script.settle(new, rest)
+            script.act(LabAction.RECONFIGURE, new, changed)
+        script.compact(new, [each for each in script.peers(new) if each != old])
+        script.connect()
+        script.probe(new, old, 0)
+        common = script.state(new).log.base_index
+    script.expire_timer(new)
+    if common < script.state(new).log.last_index:
+        script.probe(new, old, common, _ALL if by_snapshot else rng.choice((1, 1, _ALL)))
+    _use_configuration(script, old, changed)
+
+
+def _change_after_snapshot(script: _Script) -> None:
+    """A server installs a snapshot, keeps a change that follows it in its log, and then campaigns."""
+    leader, follower, *rest = script.servers
+    script.lead(leader, script.peers(leader))
+    script.connect()
+    common = script.state(leader).log.last_index
+    script.write(leader, script.world.settings.snapshot_every + 1)
+    script.expire_timer(leader)
+    count = script.state(leader).log.last_index - common
+    script.act(LabAction.RECONFIGURE, leader, rest[-1])
+    script.probe(leader, follower, common)
+    script.acknowledge(leader, [follower, *rest[:-1]], common, count)
+    script.probe(leader, follower, 0)
+    _use_configuration(script, follower, rest[-1])
+
+
+def _restart_after_change(script: _Script) -> None:
+    """A server restarts with a change in its log or in its snapshot, and then campaigns."""
+    rng = script.rng
+    leader, follower, *_ = script.servers
+    script.elect(leader, script.peers(leader))
+    changed = (
+        rng.choice(script.servers[2:]) if len(script.peers(leader)) >= MIN_MEMBERS else script.servers[-1]
+    )
+    script.act(LabAction.RECONFIGURE, leader, changed)  # too early
+    script.write(leader)
+    script.settle(leader, script.peers(leader))
+    script.act(LabAction.RECONFIGURE, leader, changed)
+    rng.choice((script.replicate, script.compact))(leader, script.peers(leader))
+    script.replay(leader, [AppendReply])  # also those of a removed server
+    server = rng.choice((leader, follower))
+    script.restart(server)
+    _use_configuration(script, server, changed)
+
+
+def _unknown_member(script: _Script) -> None:
+    """A new member campaigns and leads. One of the other members does not know that it has joined."""
+    leader, behind, *_, joined = script.servers
+    script.lead(leader, script.peers(leader))
+    script.connect()
+    script.act(LabAction.RECONFIGURE, leader, joined)
+    script.settle(leader, [each for each in script.peers(leader) if each != behind])
+    script.restart(*script.servers)  # no server trusts the leader any longer
+    script.lead(joined, script.peers(joined))
+
+
+def _minority_becomes_majority(script: _Script) -> None:
+    """A minority confirms a get at a replaced leader. Two removals then make that minority a majority."""
+    old, loyal, new, *rest = script.servers
+    script.lead(old, [loyal, new, *rest])
+    script.elect(new, rest)
+    script.call(new, 2, "append")
+    script.settle(new, rest)
+    script.call(old, 3, "get")
+    script.settle(old, [loyal])
+    for removed in rest:
+        script.act(LabAction.RECONFIGURE, new, removed)
+        script.settle(new, [loyal, rest[1]] if removed == rest[0] else [old])
+
+
+def _leader_removes_itself(script: _Script) -> None:
+    """A leader that is not a member lacks one server for a read, for a commit, and then for an election."""
+    leader = script.servers[0]
+    script.lead(leader, script.peers(leader))
+    if len(script.peers(leader)) < MIN_MEMBERS:
+        script.act(LabAction.RECONFIGURE, leader, script.servers[-1])
+        script.settle(leader, script.peers(leader))
+    script.connect()
+    script.act(LabAction.RECONFIGURE, leader, leader)
+    members = script.peers(leader)
+    script.call(leader, 1, "get")
+    script.settle(leader, members[: len(members) // 2])
+    script.restart(leader)
+    _use_configuration(script, leader, leader)
+
+
+def _use_configuration(script: _Script, server: int, changed: int) -> None:
+    """Let a server show by an election, a commit and a change whether it counts ``changed`` as a member."""
+    rng, world = script.rng, script.world
+    others = [each for each in script.servers if each != server]
+    script.connect()
+    script.restart(*[each for each in world.leaders() if each != server])  # a leader may ignore candidates
+    for _ in range(MAX_IDLE_TIMEOUTS + 1):
+        script.expire_timer(server)
+        if not world.servers[server].idle_timeouts:
+            break
+    # The replies of ``changed`` arrive first, so they decide at which moment the server has a majority.
+    script.slow([each for each in others if each != changed], 0.05)
+    script.elect(server, others)
+    script.write(server)
+    script.call(server, 2, "get")
+    script.connect(script.servers)
+    script.expire_timer(server)
+    script.wait(3)
+    script.settle(server, script.peers(server))
+    for other in rng.sample(world.ids, 3):  # the leader ignores all but the first possible change
+        script.act(LabAction.RECONFIGURE, server, other)
 
 
 def _elect_any(script: _Script) -> int:
@@ -444,7 +895,7 @@ def _random_script(script: _Script) -> None:
                 script.act(LabAction.CALL, leader, random_call(rng), rng.randint(1, CLIENTS))
             if LabAction.RECONFIGURE in world.acts and rng.random() < 0.5:
                 script.act(LabAction.RECONFIGURE, leader, rng.choice(world.ids))
-            others = [each for each in world.servers[leader].members if each != leader]
+            others = script.peers(leader)
             followers = rng.sample(others, rng.randint(1, len(others)))
             if rng.random() < 0.7:
                 rng.choice((script.replicate, script.settle))(leader, followers)
@@ -458,18 +909,48 @@ def _random_script(script: _Script) -> None:
 Scenario = tuple[Callable[[_Script], None], int]
 
 
-def scenarios_for(acts: Collection[int], compacts: bool) -> list[Scenario]:
-    """Return the scenarios of a part with these kinds of action, and with or without log compaction."""
-    by_feature: list[tuple[int, list[Scenario]]] = [
-        (LabAction.RECONFIGURE, [(_changed_majority, 0), (_overwritten_change, 0)] * 3),
-        (LabAction.READ, [(_deposed_leader, 5), (_read_at_new_leader, 0), (_late_confirmation, 0)]),
-        (LabAction.CALL, [(_retry_at_new_leader, 0), (_deposed_leader, 5), (_retry_at_new_leader, 0)]),
-        (LabAction.REPLAY, [(_stale_votes, 5), (_stale_requests, 0), (_repeated_rejections, 0)]),
-        (ActionKind.PROPOSE, [(_figure_8, 5), (_divergent_logs, 0), (_stale_replies, 5)]),
-        (ActionKind.PROPOSE, [(_lost_replies, 0), *[(_random_script, 0)] * 3]),
-    ]
-    found = [scenario for feature, scenarios in by_feature if feature in acts for scenario in scenarios]
-    return found + [(_lost_replies, 0), (_repeated_rejections, 0)] * 2 * compacts
+#: The scenarios that each part of the lab introduces.
+_SCENARIOS: dict[str, list[Scenario]] = {
+    "election": [
+        (_split_vote, 0), (_returning_leader, 0), (_rival_candidates, 0), (_late_votes, 0),
+        (_late_vote_requests, 0),
+    ],
+    "log": [
+        (_figure_8, 5), (_divergent_logs, 0), (_stale_replies, 5), (_lost_replies, 0), (_partial_requests, 0),
+        (_earlier_term_on_majority, 0), (_votes_between_logs, 5), (_idle_leader, 0), (_uneven_followers, 5),
+    ],
+    "crashes": [(_divergent_logs, 0), (_partial_requests, 0)],
+    "network": [
+        (_stale_votes, 5), (_duplicate_votes, 5), (_stale_replies, 5), (_stale_requests, 0),
+        (_repeated_rejections, 0), (_lost_replies, 0),
+    ],
+    "kv": [(_retry_at_new_leader, 0), (_deposed_leader, 5), (_replaced_requests, 0), (_repeated_writes, 0)],
+    "reads": [
+        (_deposed_leader, 5), (_read_at_new_leader, 0), (_late_confirmation, 0), (_rounds_of_earlier_term, 0),
+    ],
+    "snapshots": [
+        (_snapshot_within_log, 0), (_retry_at_new_leader, 0), (_lost_replies, 0), (_repeated_rejections, 0),
+        (_snapshot_of_earlier_term, 0), (_snapshot_at_candidate, 0),
+    ],
+    "membership": [
+        (_changed_majority, 0), (_overwritten_change, 0), (_discarded_change, 0), (_change_in_snapshot, 0),
+        (_change_after_snapshot, 0), (_restart_after_change, 0), (_leader_removes_itself, 0),
+        (_unknown_member, 0), (_minority_becomes_majority, 5),
+    ],
+}  # fmt: skip
+
+
+def scenario_for(part: str, seed: int) -> Scenario | None:
+    """Return the scenario of a run of the named part, or None if the run has random faults.
+
+    Of every 7 seeds, 3 have random faults, 3 a scenario that the part introduces, and 1 an earlier scenario.
+    """
+    cycle, position = divmod(seed, 7)
+    earlier = [each for name in takewhile(part.__ne__, _SCENARIOS) for each in _SCENARIOS[name]]
+    if position % 2:
+        own = _SCENARIOS[part] + [(_random_script, 0)] * bool(earlier)  # part 1 has no commands
+        return own[(3 * cycle + position // 2) % len(own)]
+    return earlier[cycle % len(earlier)] if position == 6 and earlier else None
 
 
 def play(world: LabWorld, scenario: Scenario) -> None:

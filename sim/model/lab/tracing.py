@@ -22,14 +22,18 @@ _MAX_TEXT = 200  # characters of a student's message or of a result
 
 
 class LabRecorder(ScheduleRecorder):
-    """Records a run of a ``LabWorld``, including what the servers print to ``output``."""
+    """Records a run of a ``LabWorld``, including what the servers print to ``output``.
 
-    def __init__(self, settings: Settings, *, program: str, comment: str) -> None:
+    A step's ``committed`` is the entry for which ``on_apply`` runs. It stays empty unless ``applies`` is set,
+    because the first parts have no state machine.
+    """
+
+    def __init__(self, settings: Settings, *, program: str, comment: str, applies: bool) -> None:
         super().__init__(settings, program=program, world=LAB_WORLD, comment=comment)
         self.output = Output()
+        self._applies = applies
         self._ids = range(1, settings.nodes + 1)
         self._responses: list[str] = []  # of the current step
-        self._sent: dict[tuple[int, int], int] = {}  # the sender's term, by sender and step
 
     def handled(
         self, now_us: int, event: Event | None, server: Incarnation, before: RaftState, was: Persistent,
@@ -37,23 +41,20 @@ class LabRecorder(ScheduleRecorder):
     ) -> None:  # fmt: skip
         """Record a step of a server whose state was ``before`` and ``was``. ``event`` is None for a start."""
         after, snapshot = server.state, server.seen.snapshot
-        for envelope in server.outbox:
-            self._sent[envelope.sender, envelope.step] = after.current_term
         is_new = snapshot.last_index > was.snapshot.last_index
         installs = is_new and snapshot.last_index > server.applied
         log = after.log
         if installs:
             entries = log.entries(log.base_index + 1, log.last_index)
         soft = _soft_state(after)
-        voted = (after.current_term, after.voted_for) != (before.current_term, before.voted_for)
+        hard = _hard_state(after)
+        applied = before.log.entries(event.index, event.index) if isinstance(event, raft.Applied) else ()
         members = raft.SnapshotMeta(log.last_index, log.last_term, tuple(sorted(server.members)))
         effects = Effects(
-            hard_state=raft.HardState(after.current_term, after.voted_for) if voted else None,
+            hard_state=None if hard == _hard_state(before) else hard,
             entries=entries,
             send=tuple(map(self._message, server.outbox)),
-            committed=log.entries(
-                max(before.commit_index, log.base_index) + 1, min(after.commit_index, log.last_index)
-            ),
+            committed=applied if self._applies else (),
             soft_state=None if soft == _soft_state(before) else soft,
             install=_meta(snapshot) if installs else None,
             configuration=None if set(server.members) == set(members_in(was.log, was.snapshot)) else members,
@@ -94,14 +95,17 @@ class LabRecorder(ScheduleRecorder):
             else:
                 self._note(now_us, "heal", "all links work")
         elif act == LabAction.REPLAY:
-            text = f"the network delivers an old message from {node // 16} to {node % 16}"
+            text = f"the network delivers an old message from n{node // 16} to n{node % 16}"
+            self._note(now_us, "fault", text)
+        elif act == LabAction.PROBE:
+            text = f"the lab sends n{node % 16} a valid request on behalf of leader n{node // 16}"
             self._note(now_us, "fault", text)
         elif act == ActionKind.HURRY:
-            both = f" and node {action.extra}" if action.extra not in (0, node) else ""
-            self._note(now_us, "fault", f"the timer of node {node}{both} expires early")
+            both = f" and n{action.extra}" if action.extra not in (0, node) else ""
+            self._note(now_us, "fault", f"the timer of n{node}{both} expires early")
         elif act in (ActionKind.CRASH, ActionKind.CRASH_WRITE):
             when = " after save(), before its messages leave" if act == ActionKind.CRASH_WRITE else ""
-            self._note(now_us, "crash", f"node {node} crashes for {action.amount / 1000:g} ms{when}", node)
+            self._note(now_us, "crash", f"n{node} crashes for {action.amount / 1000:g} ms{when}", node)
         else:
             super().note(now_us, action)
             if act == ActionKind.FINALE:
@@ -133,7 +137,11 @@ class LabRecorder(ScheduleRecorder):
         except Exception:
             text = type(message).__name__
         data = OWN_MESSAGE + text.encode(errors="replace")
-        return raft.ProposeRequest(**link, term=self._sent[envelope.sender, envelope.step], entries=(data,))
+        return raft.ProposeRequest(**link, term=0, entries=(data,))
+
+
+def _hard_state(state: RaftState) -> raft.HardState:
+    return raft.HardState(state.current_term, state.voted_for, state.commit_index)
 
 
 def _soft_state(state: RaftState) -> raft.SoftState:

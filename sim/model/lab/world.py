@@ -21,7 +21,7 @@ from .actions import LabAction, unpack_call, unpack_groups
 from .adapter import Envelope, Incarnation, Persistent, label
 from .clients import Clients, HistoryCheck, describe_request
 from .rules import Rules
-from .server import Request, Role, ServerClass, Snapshot
+from .server import AppendEntries, InstallSnapshot, Request, Role, ServerClass, Snapshot
 from .tracing import LabRecorder
 
 __all__ = ["MIN_MEMBERS", "LabWorld"]
@@ -53,6 +53,7 @@ class LabWorld(World):
         check_history: HistoryCheck, recorder: LabRecorder | None = None,
     ) -> None:  # fmt: skip
         super().__init__(settings, choices, recorder)
+        self.invariants.name = "n{}".format
         self.acts = acts
         self.ids = tuple(range(1, settings.nodes + 1))
         self.servers: dict[int, Incarnation] = {}
@@ -63,10 +64,12 @@ class LabWorld(World):
         self._first_snapshot = Snapshot(0, 0, self.ids[: settings.voters or None], "")
         self.rules = Rules(
             self.invariants, self._first_snapshot.members, self._disk,
-            strict=settings.strict, crashes=self._crashes, read_index=LabAction.READ in acts,
+            strict=settings.strict, replicates=ActionKind.PROPOSE in acts, crashes=self._crashes,
+            read_index=LabAction.READ in acts,
         )  # fmt: skip
         self.history: dict[int, list[tuple[int, Envelope]]] = {}  # by link, every message and its send time
         self._delivered = self._last_change = 0  # in messages
+        self._responses: list[tuple[Request, str]] = []  # of the current step, in a strict run
 
     def leaders(self) -> list[int]:
         """Return the running servers whose role is LEADER, the one with the highest term first."""
@@ -107,7 +110,7 @@ class LabWorld(World):
         if type(event) is Receive:
             self._delivered += 1
             if self._delivered > min(_MAX_MESSAGES, self._last_change + _MAX_IDLE_MESSAGES):
-                text = f"{self._delivered} messages so far, the last one to server {node.node_id}"
+                text = f"{self._delivered} messages so far, the last one to n{node.node_id}"
                 raise RuleViolation("storm", text)
             self._run(node, event, Incarnation.receive, event.message)
         elif type(event) is Tick and self.servers[node.node_id].tick():
@@ -133,7 +136,9 @@ class LabWorld(World):
             self.rules.received(server, before, server.timer_resets != resets)
             server.received = None
         elif type(event) is Tick:
-            self.rules.timer_expired(server)
+            self.rules.timer_expired(server, before)
+        while self._responses:
+            self.rules.clients.responded(server, *self._responses.pop(0))
         if server.saves != saves and self.faults and self._crashes_after_save(node):
             return
         if server.outbox:
@@ -169,9 +174,7 @@ class LabWorld(World):
             self._run(node, Applied(server.applied + 1), Incarnation.apply_next)
             kept = server.applied - server.seen.snapshot.last_index
             if limit and kept > limit:
-                text = (
-                    f"the log of server {server.me} holds {kept} applied entries; max_log_entries is {limit}"
-                )
+                text = f"the log of n{server.me} holds {kept} applied entries; max_log_entries is {limit}"
                 raise RuleViolation("log size", text)
 
     def _jump_clock(self, node: Node, ticks: int) -> None:
@@ -192,7 +195,7 @@ class LabWorld(World):
         """Let a client retry its pending call at a leader, or start the given one if it has none."""
         call = self.clients.pending.get(client)
         verb = "calls" if call is None else "retries"
-        call = call or self.clients.begin(client, operation, key, self.steps + 1)
+        call = call or self.clients.begin(client, operation, key)
         call.loses_responses = lost
         self._request(leader, call.request, f"client {client} {verb} {describe_request(call.request)}")
 
@@ -201,6 +204,7 @@ class LabWorld(World):
             self._trace.client(self.now, text, leader)
         node = self.nodes[leader]
         if request.operation == "get" and LabAction.READ in self.acts:
+            self.rules.clients.reading(self.servers[leader], request, self.steps + 1)
             self._run(node, raft.ReadIndex(self.steps), Incarnation.call, "on_read", request)
         else:
             self._run(node, raft.Propose((label(request),)), Incarnation.call, "on_client_request", request)
@@ -216,10 +220,11 @@ class LabWorld(World):
             return
         if self._trace is not None:
             self._trace.response(request, None if call.loses_responses else result)
+        self.rules.clients.responding(sender, request, result)
+        if self.settings.strict:
+            self._responses.append((request, result))
         if not call.loses_responses:
             self.clients.finish(call, result)
-            if request.operation == "get":
-                self.rules.reading(sender, request, call.step)
 
     def reconfigure(self, leader: int, server: int) -> None:
         """Ask a leader to add a server, or to remove it if it is in the leader's latest configuration."""
@@ -240,6 +245,8 @@ class LabWorld(World):
             self._split(unpack_groups(action.amount, self.ids))
         elif act == LabAction.REPLAY:
             self._replay(action)
+        elif act == LabAction.PROBE:
+            self._probe(action)
         elif act != ActionKind.PROPOSE and act < LabAction.SPLIT:
             super().perform(action)
         else:
@@ -270,9 +277,28 @@ class LabWorld(World):
         """Deliver an old message. To its receiver, this is a message or a duplicate with a long delay."""
         sent = self.history.get(action.node, [])
         position = bisect_right(sent, action.amount, key=lambda each: each[0]) - 1 - action.extra
-        if position < 0:
+        if position >= 0:
+            self._deliver(action, sent[position][1])
+
+    def _probe(self, action: Action) -> None:
+        """Deliver a request that a leader could send now, whether or not this solution would.
+
+        A leader that always sends the rest of its log hides mistakes of its followers, and its own in figure
+        8. The request is InstallSnapshot if the leader has discarded the entries.
+        """
+        (leader, to), previous = divmod(action.node, 16), action.amount
+        if leader not in self.leaders() or to not in self.ids:  # the shrinker has changed the run
             return
-        envelope = sent[position][1]
+        state, (term, _, snapshot, log) = self.servers[leader].state, self.servers[leader].seen
+        position = previous - snapshot.last_index
+        if position < 0:
+            self._deliver(action, Envelope(leader, to, InstallSnapshot(term, snapshot), 0, 0))
+        elif position <= len(log):
+            entries = tuple(log[position : position + action.extra])
+            request = AppendEntries(term, previous, state.log.term_at(previous), entries, state.commit_index)
+            self._deliver(action, Envelope(leader, to, request, 0, 0))
+
+    def _deliver(self, action: Action, envelope: Envelope) -> None:
         node = self.nodes[envelope.to]
         if node.state is not None and node.paused_until <= self.now:
             self.note(action)

@@ -124,9 +124,9 @@ def unpack_changes(packed: int) -> tuple[Change, ...]:
 
 
 _CHANGES = {
-    ChangeKind.ADD_VOTER: "node {} becomes a voter",
-    ChangeKind.REMOVE: "node {} is removed",
-    ChangeKind.ADD_LEARNER: "node {} becomes a learner",
+    ChangeKind.ADD_VOTER: "n{} becomes a voter",
+    ChangeKind.REMOVE: "n{} is removed",
+    ChangeKind.ADD_LEARNER: "n{} becomes a learner",
 }
 
 
@@ -150,31 +150,31 @@ def describe(action: Action) -> str:
 def describe_action(action: Action) -> str:
     """Return a one-line description of an action."""
     act = ActionKind(action.act)
-    too = f" and node {action.extra}" if act == ActionKind.HURRY and action.extra else ""
+    too = f" and n{action.extra}" if act == ActionKind.HURRY and action.extra else ""
     node, amount, extra = action.node, action.amount, action.extra
     ms = f"{amount / 1000:g} ms"
-    link = f"the next message from {node // 16} to {node % 16}"
+    link = f"the next message from n{node // 16} to n{node % 16}"
     sides = {0: "both ways", 1: "its messages are lost", 2: "messages to it are lost"}.get(extra, "")
-    side = "+".join(map(str, members_of(node)))
+    side = ", ".join(f"n{each}" for each in members_of(node))
     survives = {0: "nothing", 1: "all", 2: "half"}.get(extra % 3, "")
     if act == ActionKind.CHANGE:
-        return f"proposed at node {node}: {_describe_changes(amount)}"
+        return f"proposed at n{node}: {_describe_changes(amount)}"
     return {
-        ActionKind.PROPOSE: f"a client proposes{f' {amount} entries' * (amount > 1)} at node {node}",
-        ActionKind.READ: f"a client reads at node {node}",
-        ActionKind.CRASH: f"node {node} crashes for {ms}; {survives} of the write in flight survives",
+        ActionKind.PROPOSE: f"a client proposes{f' {amount} entries' * (amount > 1)} at n{node}",
+        ActionKind.READ: f"a client reads at n{node}",
+        ActionKind.CRASH: f"n{node} crashes for {ms}; {survives} of the write in flight survives",
         ActionKind.PARTITION: f"{side} cut off for {ms}, {sides}",
-        ActionKind.PAUSE: f"node {node} is paused for {ms}",
-        ActionKind.HURRY: f"the clock jumps by {amount} ticks at node {node}{too}",
+        ActionKind.PAUSE: f"n{node} is paused for {ms}",
+        ActionKind.HURRY: f"the clock jumps by {amount} ticks at n{node}{too}",
         ActionKind.DROP: f"{link} is lost",
         ActionKind.DUPLICATE: f"{link} arrives twice, the second time after {ms}",
         ActionKind.DELAY: f"{link} takes {ms}",
-        ActionKind.SLOW_WRITE: f"the next write of node {node} takes {ms}",
-        ActionKind.CRASH_WRITE: f"node {node} crashes for {ms} in its next write, {survives} survives",
-        ActionKind.SLOW_APPLY: f"the next apply on node {node} takes {ms}",
+        ActionKind.SLOW_WRITE: f"the next write of n{node} takes {ms}",
+        ActionKind.CRASH_WRITE: f"n{node} crashes for {ms} in its next write, {survives} survives",
+        ActionKind.SLOW_APPLY: f"the next apply on n{node} takes {ms}",
         ActionKind.FINALE: f"faults end; only {side} keep running",
-        ActionKind.TRANSFER: f"node {node} is asked to make {amount or 'another'} the leader",
-        ActionKind.WIPE: f"non-member node {node} loses its disk",
-        ActionKind.STALL: f"node {node}'s state machine stalls for {ms}",
-        ActionKind.PRIORITY: f"messages to node {node} take {ms} longer from now on",
+        ActionKind.TRANSFER: f"n{node} is asked to make {f'n{amount}' if amount else 'another'} the leader",
+        ActionKind.WIPE: f"non-member n{node} loses its disk",
+        ActionKind.STALL: f"n{node}'s state machine stalls for {ms}",
+        ActionKind.PRIORITY: f"messages to n{node} take {ms} longer from now on",
     }[act]

@@ -15,14 +15,21 @@ from tercet.lab import Server
 HERE = Path(__file__).parent
 FIGURE_2 = HERE / "figure2.py"  # parts 1 to 4, without a no-op entry
 REFERENCE = HERE / "solutions" / "reference.py"
+STYLES = HERE / "solutions" / "styles.py"
+#: The methods that the style WithPreVote needs, for the server of figure 2.
+_FIXED_MEMBERS = """
+Raft.peers = lambda self: self.others
+Raft.is_quorum = lambda self, servers: self.is_majority(len(servers))
+"""
 
 
 class Mistake(NamedTuple):
-    """``edits`` alternates between a piece of ``file`` and its replacement."""
+    """``edits`` alternates between a piece of ``file`` and its replacement. ``style`` names the class."""
 
     part: str
     file: Path
     edits: tuple[str, ...]
+    style: str = "Raft"
 
     def source(self) -> str:
         text = self.file.read_text()
@@ -31,9 +38,17 @@ class Mistake(NamedTuple):
             text = text.replace(right, wrong, 1)
         return text
 
-    def server_class(self) -> type[Server]:
-        server_class: type[Server] = module_of("mistake", self.source()).Raft
-        return server_class
+    def server_class(self, *, pre_vote: bool = False) -> type[Server]:
+        return solution(self.file, self.source(), self.style, pre_vote=pre_vote)
+
+
+def solution(file: Path, source: str, style: str, *, pre_vote: bool) -> type[Server]:
+    """Return the class ``style`` as it would be if ``file`` contained ``source``, optionally with PreVote."""
+    base = REFERENCE.read_text() if file == STYLES else source
+    module_of("reference", base + _FIXED_MEMBERS * (file == FIGURE_2))
+    styles = module_of("styles", source if file == STYLES else STYLES.read_text())
+    server_class: type[Server] = getattr(styles, style)
+    return type(style, (styles.WithPreVote, server_class), {}) if pre_vote else server_class
 
 
 def module_of(name: str, source: str) -> ModuleType:
@@ -45,7 +60,7 @@ def module_of(name: str, source: str) -> ModuleType:
 def correct_styles() -> dict[str, type[Server]]:
     """Return the correct solutions of all eight parts, by name."""
     module_of("reference", REFERENCE.read_text())
-    styles = module_of("styles", REFERENCE.with_name("styles.py").read_text())
+    styles = module_of("styles", STYLES.read_text())
     return {style.__name__: style for style in styles.STYLES}
 
 
@@ -57,6 +72,11 @@ def full(part: str, *edits: str) -> Mistake:
     return Mistake(part, REFERENCE, edits)
 
 
+def cached(*edits: str) -> Mistake:
+    return Mistake("membership", STYLES, edits, "CachedConfiguration")
+
+
+_INSTALL_AND_REFRESH = "super().on_install_snapshot(sender, request)\n        self.refresh()"
 _UP_TO_DATE = "(request.last_log_term, request.last_log_index) >= mine"
 _FOLLOW = "self.role = Role.FOLLOWER\n        self.restart_election_clock()"
 _STORE_ENTRIES = "if self.term_at(index) != entry.term:\n                self.log[index - 1 :] = [entry]\n"
@@ -529,5 +549,103 @@ CATALOG = {
         "membership",
         "self.snapshot = new\n",
         "self.snapshot = new._replace(members=self.snapshot.members)\n",
+    ),
+    # mistakes that rarely or never cause damage among servers of the same solution
+    "commit limited by the end of the log": full(
+        "log", "min(request.leader_commit, match)", "min(request.leader_commit, self.last_log_index)"
+    ),
+    "heartbeat commits to the end of the log": basic(
+        "log", "leader_commit, match)", "leader_commit, match if request.entries else self.last_log_index)"
+    ),
+    "figure 8 hidden by the no-op entry": full("log", "self.term_at(index) == self.current_term and ", ""),
+    "stale rejection confirms a read": full(
+        "reads",
+        "        if not self.follow(sender, request.term):",
+        "        if request.term < self.current_term:\n            return self.reject(sender, request)\n"
+        "        if not self.follow(sender, request.term):",
+    ),
+    "cached configuration not rolled back": cached("truncates or ", ""),
+    "cached configuration not refreshed by a snapshot": cached(
+        _INSTALL_AND_REFRESH, "super().on_install_snapshot(sender, request)"
+    ),
+    "cached configuration kept if a snapshot has the old members": cached(
+        _INSTALL_AND_REFRESH,
+        "old = self.snapshot.members\n        super().on_install_snapshot(sender, request)\n"
+        "        if self.snapshot.members != old:\n            self.refresh()",
+    ),
+    "cached configuration kept if its index is after the snapshot": cached(
+        _INSTALL_AND_REFRESH,
+        "later = self.log[max(0, request.snapshot.last_index - self.snapshot.last_index) :]\n"
+        "        super().on_install_snapshot(sender, request)\n"
+        "        if not any(isinstance(entry.command, Configuration) for entry in later):\n"
+        "            self.refresh()",
+    ),
+    "cached configuration ignores the entries after a snapshot": cached(
+        _INSTALL_AND_REFRESH,
+        "old = self.snapshot\n        super().on_install_snapshot(sender, request)\n"
+        "        if self.snapshot != old:\n            self.cached = self.snapshot.members",
+    ),
+    "cached configuration rolled back to the snapshot": cached(
+        "if truncates or isinstance",
+        "if truncates:\n            self.cached = self.snapshot.members\n        if isinstance",
+    ),
+    "cached configuration ignores the log at a restart": cached(
+        "on_start()\n        self.refresh()", "on_start()\n        self.cached = self.snapshot.members"
+    ),
+    "non-member counts its own vote": full(
+        "membership",
+        "if self.me in self.members():",
+        "if True:",
+        "self.is_quorum(self.votes)",
+        "2 * len(self.votes) > len(self.members())",
+    ),
+    "removed leader counts its own copy": full(
+        "membership",
+        "self.is_quorum(holders | {self.me})",
+        "2 * (len(holders & set(self.members())) + 1) > len(self.members())",
+    ),
+    "new member gets no entries": full(
+        "membership",
+        "            self.send_entries(peer)",
+        "            if peer in self.members_at(max(self.term_start, self.snapshot.last_index)):\n"
+        "                self.send_entries(peer)",
+    ),
+    "term adopted only with a vote": basic(
+        "log",
+        "self.see_term(request.term)\n        mine = (self.last_log_term, self.last_log_index)",
+        f"mine = (self.last_log_term, self.last_log_index)\n        if {_UP_TO_DATE}:\n"
+        "            self.see_term(request.term)",
+    ),
+    "stale request not rejected": basic(
+        "election", "self.send(sender, AppendReply(self.current_term, False))", "pass"
+    ),
+    "election needs an extra vote": basic("election", "len(self.votes))", "len(self.votes) - 1)"),
+    "vote does not reset the timer": basic("election", "self.restart_election_clock()", "pass"),
+    "heartbeats to one server only": basic(
+        "election",
+        "self.others:\n            self.send_entries",
+        "self.others[:1]:\n            self.send_entries",
+    ),
+    "candidate sends heartbeats": basic(
+        "election",
+        "                self.on_heartbeat_timeout()",
+        "            self.send(sender, AppendEntries(self.current_term, 0, 0, (), 0))",
+    ),
+    "entry appended with the last entry's term": basic(
+        "log", "Entry(self.current_term, command)", "Entry(self.last_log_term or self.current_term, command)"
+    ),
+    "leader replaces its uncommitted entries": basic(
+        "log",
+        "self.log.append(Entry(self.current_term, command))",
+        "self.log[self.commit_index :] = [Entry(self.current_term, command)]",
+    ),
+    "snapshot saved before the log is shortened": full(
+        "snapshots",
+        "self.log = self.log[index - self.snapshot.last_index :]",
+        "base, self.snapshot = self.snapshot.last_index, snapshot\n        self.save()\n"
+        "        self.log = self.log[index - base :]",
+    ),
+    "shortened log saved before the snapshot": full(
+        "snapshots", "self.snapshot = snapshot", "self.save()\n        self.snapshot = snapshot"
     ),
 }

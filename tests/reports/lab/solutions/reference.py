@@ -38,8 +38,10 @@ class Raft(Server):
             self.save()
 
     def on_election_timeout(self) -> None:
-        if self.me not in self.members():
-            return
+        if self.me in self.members():
+            self.campaign()
+
+    def campaign(self) -> None:
         self.role = Role.CANDIDATE
         self.current_term += 1
         self.voted_for = self.me
@@ -125,11 +127,14 @@ class Raft(Server):
             return
         for index, entry in enumerate(request.entries, before + 1):
             if index > base and self.term_at(index) != entry.term:
-                self.log[index - base - 1 :] = [entry]
+                self.store_entry(index, entry)
         self.save()
         match = before + len(request.entries)
         self.commit_index = max(self.commit_index, min(request.leader_commit, match))
         self.send(sender, AppendReply(self.current_term, True, match, request.round))
+
+    def store_entry(self, index: int, entry: Entry) -> None:
+        self.log[index - self.snapshot.last_index - 1 :] = [entry]
 
     def reject(self, sender: int, request: AppendEntries) -> None:
         self.send(sender, AppendReply(self.current_term, False, 0, request.round))

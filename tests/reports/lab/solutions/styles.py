@@ -10,6 +10,7 @@ from tercet.lab import (
     AppendEntries,
     AppendReply,
     Command,
+    Configuration,
     Entry,
     InstallSnapshot,
     Request,
@@ -121,10 +122,17 @@ class WithPreVote(Raft):
     def trusts_leader(self) -> bool:
         return self.has_leader or self.role == Role.LEADER
 
-    def follow(self, sender: int, term: int) -> bool:
+    def hear_leader(self, term: int) -> None:
         if term >= self.current_term:
             self.has_leader, self.pre_votes = True, set()
-        return super().follow(sender, term)
+
+    def on_append_entries(self, sender: int, request: AppendEntries) -> None:
+        self.hear_leader(request.term)
+        super().on_append_entries(sender, request)
+
+    def on_install_snapshot(self, sender: int, request: InstallSnapshot) -> None:
+        self.hear_leader(request.term)
+        super().on_install_snapshot(sender, request)
 
     def on_request_vote(self, sender: int, request: RequestVote) -> None:
         if not self.trusts_leader():
@@ -245,4 +253,97 @@ class FreshSnapshots(Raft):
         self.send(peer, InstallSnapshot(self.current_term, snapshot))
 
 
-STYLES = (Raft, LazyNoOp, Batching, FastBacktracking, WithPreVote, OwnMessages, Pipelining, FreshSnapshots)
+class CachedConfiguration(Raft):
+    """Caches its configuration, and campaigns even if it is not in that configuration."""
+
+    def on_start(self) -> None:
+        super().on_start()
+        self.refresh()
+
+    def refresh(self) -> None:
+        self.cached = super().members()
+
+    def members(self) -> tuple[int, ...]:
+        return self.cached
+
+    def on_election_timeout(self) -> None:
+        self.campaign()
+
+    def append(self, command: Command) -> None:
+        if isinstance(command, Configuration):
+            self.cached = command.members
+        super().append(command)
+
+    def store_entry(self, index: int, entry: Entry) -> None:
+        truncates = index <= self.last_log_index
+        super().store_entry(index, entry)
+        if truncates or isinstance(entry.command, Configuration):
+            self.refresh()
+
+    def on_install_snapshot(self, sender: int, request: InstallSnapshot) -> None:
+        super().on_install_snapshot(sender, request)
+        self.refresh()
+
+
+class Shortcuts(Raft):
+    """Takes liberties that are safe, and that a check of single steps could mistake for errors.
+
+    A follower acknowledges its commit index for an old request, truncates its log as soon as the consistency
+    check fails, and acknowledges a new snapshot only after restoring it. A leader commits only with
+    heartbeats, halves ``next_index`` after a rejection, and answers a retry from the session. A candidate
+    skips every other timeout.
+    """
+
+    def on_start(self) -> None:
+        super().on_start()
+        self.skips = False
+        self.deferred: list[tuple[int, object]] = []
+
+    def on_election_timeout(self) -> None:
+        self.skips = self.role == Role.CANDIDATE and not self.skips
+        if not self.skips:
+            super().on_election_timeout()
+
+    def on_append_entries(self, sender: int, request: AppendEntries) -> None:
+        if request.prev_log_index >= self.commit_index:
+            super().on_append_entries(sender, request)
+        elif self.follow(sender, request.term):
+            self.send(sender, AppendReply(self.current_term, True, self.commit_index, request.round))
+
+    def reject(self, sender: int, request: AppendEntries) -> None:
+        del self.log[request.prev_log_index - self.snapshot.last_index - 1 :]
+        super().reject(sender, request)
+
+    def send(self, to: int, message: object) -> None:
+        if self.snapshot.last_index > self.last_applied:
+            self.deferred.append((to, message))
+        else:
+            super().send(to, message)
+
+    def on_restore(self, data: Any) -> None:
+        super().on_restore(data)
+        while self.deferred:
+            self.send(*self.deferred.pop())
+
+    def back_up(self, peer: int, reply: AppendReply) -> None:
+        self.next_index[peer] = max(self.match_index[peer] + 1, self.next_index[peer] // 2)
+
+    def advance_commit_index(self) -> None:
+        pass
+
+    def on_heartbeat_timeout(self) -> None:
+        super().advance_commit_index()
+        super().on_heartbeat_timeout()
+
+    def on_client_request(self, request: Request) -> None:
+        sequence, result = self.sessions.get(request.client, (0, ""))
+        if request.sequence > sequence:
+            self.append(request)
+        else:
+            self.respond(request, result)
+
+
+STYLES = (
+    Raft, LazyNoOp, Batching, FastBacktracking, WithPreVote, OwnMessages, Pipelining, FreshSnapshots,
+    CachedConfiguration, Shortcuts,
+)  # fmt: skip

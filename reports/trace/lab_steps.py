@@ -1,0 +1,68 @@
+"""Describe what only the steps of a lab trace have: rounds, a student's own messages, and ``on_apply``."""
+
+from __future__ import annotations
+
+from tercet.core.raft import AppendReply, AppendRequest, Applied, Message, ProposeRequest, Receive, Role, Tick
+from tercet.core.trace import Step
+from tercet.sim.model.lab import OWN_MESSAGE
+
+from ..i18n import Phrase, join_phrases
+from .describe import Name, message_text
+from .entry_labels import entry_label
+
+__all__ = ["LabSteps", "is_own_message", "lab_message_text"]
+
+
+class LabSteps:
+    """Describes the steps of one lab trace, which must be passed in order."""
+
+    def __init__(self, name: Name) -> None:
+        self._name = name
+        self._rounds: dict[tuple[int, int], int] = {}  # of the latest message, by sender and receiver
+
+    def describe(
+        self, step: Step, term: int, role: int, title: Phrase, details: list[Phrase]
+    ) -> tuple[Phrase, list[Phrase], bool]:
+        """Return a step's title and details, and whether to show it even if it changes no state.
+
+        Args:
+            term: The server's term before the step.
+            role: Its role after the step.
+            title, details: The description that the step would have in any other trace.
+        """
+        event, is_notable = step.event, False
+        if isinstance(event, Applied) and step.effects.committed:
+            title = "applies entry {0}: {1}", event.index, entry_label(step.effects.committed[0], self._name)
+            details = [each for each in details if each[0] != "applies {0}"]
+        elif isinstance(event, Receive):
+            message = event.message
+            title = "receives from {0}: {1}", self._name(message.sender), lab_message_text(message)
+            link, number = (message.sender, message.to), _round(message)
+            is_notable = is_own_message(message) or number not in (0, self._rounds.get(link))
+            self._rounds[link] = number
+            if message.term < term and not is_own_message(message):  # the lab cannot interpret those
+                details = [("stale message from term {0}", message.term), *details]
+        receivers: dict[Phrase, list[Phrase]] = {}
+        for sent in filter(is_own_message, step.effects.send):
+            receivers.setdefault(message_text(sent), []).append(self._name(sent.to))
+        if receivers and isinstance(event, Tick) and role != Role.LEADER:
+            title = "its election timeout expires"
+        details = details + [("sends {0} to {1}", text, join_phrases(to)) for text, to in receivers.items()]
+        return title, details, is_notable or bool(details)
+
+
+def is_own_message(message: Message) -> bool:
+    """Return whether a message stands for one of a class that the student defined."""
+    return isinstance(message, ProposeRequest) and any(
+        data.startswith(OWN_MESSAGE) for data in message.entries
+    )
+
+
+def lab_message_text(message: Message) -> Phrase:
+    """Describe a message of the lab, with its ``round`` unless that is 0."""
+    text, number = message_text(message), _round(message)
+    return ("{0}, round={1}", text, number) if number else text
+
+
+def _round(message: Message) -> int:
+    return message.session if isinstance(message, AppendRequest | AppendReply) else 0
