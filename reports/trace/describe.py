@@ -253,7 +253,7 @@ def _role_changes(name: Name, before: Mapping[str, int], after: Mapping[str, int
         found.append(("enters term {0}", after["term"]))
     if after["role"] != before["role"]:
         found.append(("becomes {0} in term {1}", role_name(after["role"]), after["term"]))
-    if after["vote"] != before["vote"] and after["vote"]:
+    if after["vote"] and (after["vote"], after["term"]) != (before["vote"], before["term"]):
         found.append(("votes for {0}", name(after["vote"])))
     if after["leader"] != before["leader"]:
         if after["leader"] and after["role"] != Role.LEADER:

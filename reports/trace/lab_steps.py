@@ -2,7 +2,17 @@
 
 from __future__ import annotations
 
-from tercet.core.raft import AppendReply, AppendRequest, Applied, Message, ProposeRequest, Receive, Role, Tick
+from tercet.core.raft import (
+    AppendReply,
+    AppendRequest,
+    Applied,
+    Message,
+    ProposeRequest,
+    Receive,
+    Role,
+    Tick,
+    VoteReply,
+)
 from tercet.core.trace import Step
 from tercet.sim.model.lab import OWN_MESSAGE
 
@@ -39,6 +49,7 @@ class LabSteps:
             title = "receives from {0}: {1}", self._name(message.sender), lab_message_text(message)
             link, number = (message.sender, message.to), _round(message)
             is_notable = is_own_message(message) or number not in (0, self._rounds.get(link))
+            is_notable |= isinstance(message, VoteReply) and message.vote_granted and role == Role.CANDIDATE
             self._rounds[link] = number
             if message.term < term and not is_own_message(message):  # the lab cannot interpret those
                 details = [("stale message from term {0}", message.term), *details]

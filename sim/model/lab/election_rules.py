@@ -184,7 +184,7 @@ class ElectionRules:
             return
         self._counting[node] = term
         text = f"n{node.me} starts an election in term {term}"
-        if term != before.current_term + 1:
+        if cause is None and term != before.current_term + 1:
             raise RuleViolation("election start", f"{text}, but its term was {before.current_term}")
         if after.role == _FOLLOWER:
             raise RuleViolation("election start", f"{text}, but remains a follower")

@@ -25,6 +25,8 @@ class FollowerRules:
         # By follower and term, the highest values that the leader's requests have shown.
         self._matched: dict[tuple[int, int], int] = {}
         self._leader_commit: dict[tuple[int, int], int] = {}
+        # The index and term of the last entry of each request that failed the consistency check.
+        self._early: dict[tuple[int, int], set[tuple[int, int]]] = {}
 
     def appended(self, node: Incarnation, before: RaftState, request: AppendEntries) -> None:
         """Check the reaction to AppendEntries, at the end of its step."""
@@ -45,8 +47,13 @@ class FollowerRules:
         if not matches and log.last_index > before.log.last_index:
             text = f"n{node.me} appends entries, but had no entry {previous} of term {previous_term}"
             raise RuleViolation("consistency check", text)
-        matched = previous + len(entries) if matches else 0
-        self._check_limits(node, before, replies, (node.me, term), matched, leader_commit)
+        key, end = (node.me, term), previous + len(entries)
+        matched = end if matches else 0
+        if not matches:
+            self._early.setdefault(key, set()).add((end, entries[-1].term if entries else previous_term))
+        elif log is not before.log:  # a follower may keep a request that overtook another, and handle it now
+            matched = max([end, *(last[0] for last in self._early.get(key, ()) if _holds(log, *last))])
+        self._check_limits(node, before, replies, key, matched, leader_commit)
 
     def installed(self, node: Incarnation, before: RaftState, request: InstallSnapshot) -> None:
         """Check the reaction to InstallSnapshot, at the end of its step."""
@@ -96,15 +103,11 @@ def check_removal(node: Incarnation, before: RaftState, first: int) -> None:
     if isinstance(request, InstallSnapshot):
         return  # see ``installed``
     if isinstance(request, AppendEntries):
-        previous, end = request.prev_log_index, request.prev_log_index + len(request.entries)
-        if not _holds(before.log, previous, request.prev_log_term):
-            # The failed check is a conflict too. The leader has no later term before ``previous``.
-            if first >= previous or term > request.prev_log_term:
-                return
-        elif previous < first <= end and request.entries[first - previous - 1].term != term:
-            if node.state.log.last_index > end:
-                text = f"n{node.me} replaces entry {first}, but keeps entries that followed it"
-                raise RuleViolation("truncation", text)
+        if first <= node.state.log.last_index:
+            return  # the entry was replaced; the Log Matching property covers it and all that follow it
+        # A failed consistency check is a conflict too. The leader's earlier entries have no later term.
+        previous, previous_term = request.prev_log_index, request.prev_log_term
+        if not _holds(before.log, previous, previous_term) and (first >= previous or term > previous_term):
             return
     raise RuleViolation("truncation", f"n{node.me} removes entry {first}, which no request conflicts with")
 

@@ -290,6 +290,9 @@ class LabWorld(World):
         if leader not in self.leaders() or to not in self.ids:  # the shrinker has changed the run
             return
         state, (term, _, snapshot, log) = self.servers[leader].state, self.servers[leader].seen
+        # A leader may rely on saving its entries before it sends them.
+        disk = self._disk(leader)
+        log = [entry for at, entry in enumerate(log, snapshot.last_index + 1) if disk.holds(at, entry.term)]
         position = previous - snapshot.last_index
         if position < 0:
             self._deliver(action, Envelope(leader, to, InstallSnapshot(term, snapshot), 0, 0))

@@ -82,16 +82,10 @@ def all_mutants() -> dict[str, Mutant]:
     return mutants
 
 
-def correct_mutants() -> set[tuple[str, bool]]:
-    """Return the name of each listed mutant, with each setting of PreVote for which it is listed."""
+def correct_mutants() -> dict[str, str]:
+    """Return the reason why each listed mutant is a correct Raft, by name."""
     groups = tomllib.loads((HERE / "correct_mutants.toml").read_text())["correct"]
-    assert all(group["reason"] for group in groups)
-    return {
-        (name, pre_vote)
-        for group in groups
-        for name in group["mutants"]
-        for pre_vote in group.get("pre_vote", (False, True))
-    }
+    return {name: group["reason"] for group in groups for name in group["mutants"]}
 
 
 def _changes(node: ast.AST) -> Iterator[tuple[ast.stmt | ast.expr, str, str]]:
@@ -133,7 +127,7 @@ def main(only: str, listed_runs: int) -> None:
     correct, verdicts = correct_mutants(), Counter[str]()
     for name, mutant in all_mutants().items():
         for pre_vote in (False, True) if only in name else ():
-            if (name, pre_vote) in correct:
+            if name in correct:
                 failure = mutant.first_failure(pre_vote, listed_runs)
                 verdict = "LISTED BUT FAILS" if failure else "correct"
             else:
