@@ -41,7 +41,14 @@ _MODULES: Final = {
     "jepsen_like/mutations": ("mutation.py", "raft_*.py"),
     "reports": ("ablations.py", "i18n.py"),
     "reports/player": ("what_if.py",),
-    "reports/trace": ("describe.py", "differences.py", "entry_labels.py", "notes.py", "view.py"),
+    "reports/trace": (
+        "describe.py",
+        "differences.py",
+        "entry_labels.py",
+        "lab_steps.py",
+        "notes.py",
+        "view.py",
+    ),
 }
 
 

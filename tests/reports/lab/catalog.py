@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from pathlib import Path
 from types import ModuleType
@@ -16,6 +17,8 @@ HERE = Path(__file__).parent
 FIGURE_2 = HERE / "figure2.py"  # parts 1 to 4, without a no-op entry
 REFERENCE = HERE / "solutions" / "reference.py"
 STYLES = HERE / "solutions" / "styles.py"
+#: A name for a server that reports must not use. They call the server with ID 2 "n2".
+OTHER_NAME = re.compile(r"\b(servers?|nodes?|leader|votes for|message from|votes of|members are) \[?\d")
 #: The methods that the style WithPreVote needs, for the server of figure 2.
 _FIXED_MEMBERS = """
 Raft.peers = lambda self: self.others
@@ -647,5 +650,19 @@ CATALOG = {
     ),
     "shortened log saved before the snapshot": full(
         "snapshots", "self.snapshot = snapshot", "self.save()\n        self.snapshot = snapshot"
+    ),
+    "heartbeat accepted without the consistency check": basic(
+        "log",
+        "prev_log_term:\n            self.send(sender, AppendReply(self.current_term, False))",
+        "prev_log_term:\n            self.send(sender, AppendReply(self.current_term, not request.entries))",
+    ),
+    "heartbeat removes entries of earlier terms": basic(
+        "log",
+        "        for index, entry in",
+        "        if not request.entries and self.last_log_term < request.term:\n"
+        "            del self.log[request.prev_log_index :]\n        for index, entry in",
+    ),
+    "next_index falls below 1 without a retry": basic(
+        "network", "= max(1, self.next_index[sender] - 1)\n            self.send_entries(sender)", "-= 1"
     ),
 }

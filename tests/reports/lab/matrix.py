@@ -1,11 +1,13 @@
 """Check the lab with default options in several seed ranges: every mistake fails, and every style passes.
 
-Run it with ``make lab-matrix``. It prints the run in which each mistake is caught.
+Run it with ``make lab-matrix``.
+It prints the run in which each mistake is caught, without and with PreVote.
 """
 
 from __future__ import annotations
 
 import sys
+from itertools import product
 
 import click
 
@@ -19,17 +21,18 @@ from .catalog import CATALOG, correct_styles
 @click.option("--only", default="", help="Only names that contain this text, or 'mistakes' or 'styles'.")
 def main(seeds: tuple[int, ...], only: str) -> None:
     parts, wrong = {part.name: part for part in PARTS}, 0
-    for name, mistake in CATALOG.items():
+    for (name, mistake), pre_vote in product(CATALOG.items(), (False, True)):
         if only in name or only in ("mistakes", mistake.part):
             found = [
-                find_failure(parts[mistake.part], mistake.server_class(), first_seed=seed) for seed in seeds
+                find_failure(parts[mistake.part], mistake.server_class(pre_vote=pre_vote), first_seed=seed)
+                for seed in seeds
             ]
             cells = [
                 "MISSED" if failure is None else f"{failure.seed - seed + 1} {failure.rule}"
                 for seed, failure in zip(seeds, found, strict=True)
             ]
             wrong += found.count(None)
-            click.echo(f"{mistake.part:10} {name:45} {' | '.join(cells)}")
+            click.echo(f"{mistake.part:10} {'PreVote' * pre_vote:7} {name:45} {' | '.join(cells)}")
     for name, style in correct_styles().items():
         for seed in seeds if only in name or only == "styles" else ():
             failures = [(part, find_failure(part, style, first_seed=seed)) for part in PARTS]

@@ -9,10 +9,11 @@ import pytest
 import yaml
 
 from tercet.core.trace import Note, read_trace
+from tercet.reports.i18n import render_phrase
 from tercet.reports.lab.parts import PARTS, find_failure, trace_run
 from tercet.reports.trace.view import view_of
 
-from .catalog import CATALOG, correct_styles
+from .catalog import CATALOG, OTHER_NAME, correct_styles
 
 HINTS = yaml.safe_load((resources.files("tercet.reports.lab") / "hints.yaml").read_text())
 PART = {part.name: part for part in PARTS}
@@ -24,12 +25,14 @@ def test_mistake_is_caught_and_its_schedule_replays(name: str) -> None:
     failure = find_failure(part, server_class)
     assert failure is not None
     assert failure.rule in HINTS
+    assert not OTHER_NAME.search(failure.text)
     if failure.steps < 5000:  # recording a message storm takes seconds
         trace = read_trace(trace_run(part, server_class, failure.schedule, ""))
         last = trace.records[-1]
         assert isinstance(last, Note)
         assert last.text == f"{failure.rule}: {failure.text.splitlines()[0]}"
-        view_of(trace)
+        faults = [step.title for step in view_of(trace).steps if step.kind in ("fault", "crash", "heal")]
+        assert not any(OTHER_NAME.search(render_phrase(title)) for title in faults)
 
 
 @pytest.mark.parametrize(
@@ -40,6 +43,7 @@ def test_mistake_is_caught_and_its_schedule_replays(name: str) -> None:
         ("stale AppendEntries reply accepted", "match index"),
         ("duplicate votes counted", "election safety"),
         ("read before the no-op is committed", "stale read"),
+        ("response matched by index", "response by index"),
     ],
 )
 def test_scenario_shows_the_damage_of_a_rare_mistake_early(name: str, rule: str) -> None:
@@ -52,7 +56,7 @@ def test_scenario_shows_the_damage_of_a_rare_mistake_early(name: str, rule: str)
     [
         ("installation keeps the old configuration", "with the members"),
         ("read confirmed by non-members", "the members are"),
-        ("lost snapshot not sent again", "has sent nothing to server"),
+        ("lost snapshot not sent again", "has sent nothing to n"),
     ],
 )
 def test_failure_names_the_cause(name: str, text: str) -> None:

@@ -104,7 +104,7 @@ def test_failing_step_is_shown_last_and_stale_messages_are_marked(write: Program
         ("self.snapshot = self.snapshot._replace(data={})", "Snapshot.data must be bytes or a str"),
         ("self.match_index = {2: None}", "self.match_index must be a dict from server ID to int"),
         ("del self.commit_index", "has no attribute 'commit_index'"),
-        ("self.send(self.me, VoteReply(1, True))", "cannot send to server"),
+        ("self.send(self.me, VoteReply(1, True))", "cannot send to the ID"),
         ("self.send(self.others[0], {'term': 1})", "your own NamedTuple or dataclass, got {'term': 1}"),
         ("self.send(self.others[0], AppendEntries(1, 0, 0, None, 0))", "entries must be a tuple of entries"),
         ("self.send(self.others[0], collections.namedtuple('Ping', '')())", "define on_message("),
@@ -198,7 +198,7 @@ def test_infinite_loop_is_interrupted(
 ) -> None:
     monkeypatch.setattr(student_code, "_STEP_SECONDS", 0.1)
     result = check(write("self.votes = {self.me}", loop))
-    assert re.search(r"on_election_timeout of server \d does not return", result.output)
+    assert re.search(r"on_election_timeout of n\d does not return", result.output)
     assert "in on_election_timeout" in result.output
 
 
