@@ -190,9 +190,11 @@ class _ViewBuilder:
     def _flight(self, number: int) -> InFlightMessage:
         sent = self.messages.sent[number]
         message = sent.message
+        kind = "own" if is_own_message(message) else _KINDS[type(message).__name__]
+        text = lab_message_text(message) if self.is_lab else message_text(message)
         return InFlightMessage(
             self._index_of(message.sender), self._index_of(message.to), sent.left, sent.arrived,
-            "own" if is_own_message(message) else _KINDS[type(message).__name__], lab_message_text(message) if self.is_lab else message_text(message), sent.lost,
+            kind, text, sent.lost,
             pending=self.messages.complete and number in self.messages.in_flight,
         )  # fmt: skip
 

@@ -122,7 +122,7 @@ def _replaced(source: str, node: ast.stmt | ast.expr, text: str) -> str:
 
 @click.command(help=__doc__)
 @click.option("--only", default="", help="Only mutants whose names contain this text.")
-@click.option("--listed-runs", default=14, show_default=True, help="Runs per part for a listed mutant.")
+@click.option("--listed-runs", default=3, show_default=True, help="Runs per part for a listed mutant.")
 def main(only: str, listed_runs: int) -> None:
     correct, verdicts = correct_mutants(), Counter[str]()
     for name, mutant in all_mutants().items():

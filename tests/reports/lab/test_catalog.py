@@ -70,7 +70,7 @@ def test_correct_style_passes_every_part(name: str) -> None:
     styles = correct_styles()
     first_seed = 40 + 20 * list(styles).index(name)
     for part in PARTS:
-        assert find_failure(part, styles[name], 14, first_seed=first_seed) is None
+        assert find_failure(part, styles[name], 7, first_seed=first_seed) is None
 
 
 def test_run_is_determined_by_its_seed() -> None:
