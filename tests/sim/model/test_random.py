@@ -55,6 +55,7 @@ from tercet.sim.model.random.schedule import (
 from tercet.sim.model.random.search import explore, replay, run_seed
 from tercet.sim.model.random.shrink import shrink
 from tercet.sim.model.random.tracing import trace_schedule
+from tercet.sim.model.random.world import Recorder
 
 from .regression_schedules import FOUND
 
@@ -213,7 +214,7 @@ def test_snapshot_replaces_log_when_its_write_completes() -> None:
     assert (disk.base_index, disk.last_index, disk.term_at(8), disk.term_at(9)) == (8, 9, 2, 2)
 
 
-class Unexplained:
+class Unexplained(Recorder):
     """Collects messages that a node ignored without reporting a rejection rule."""
 
     def __init__(self) -> None:
@@ -230,9 +231,6 @@ class Unexplained:
         if effects == NO_EFFECTS and without_timers(before) == without_timers(state):
             if not is_redundant(event.message, before):
                 self.unexplained.append(event.message)
-
-    def note(self, now_us: int, action: Action) -> None:
-        pass
 
 
 def without_timers(state: RaftState) -> RaftState:
@@ -264,7 +262,7 @@ def test_every_ignored_message_reports_a_rejection_rule() -> None:
     assert seen.unexplained == []
 
 
-class FeatureCounter:
+class FeatureCounter(Recorder):
     """Counts the features that runs exercise."""
 
     def __init__(self) -> None:
