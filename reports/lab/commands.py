@@ -137,7 +137,9 @@ def _check(file: Path, parts: list[Part], runs: int, seed: int) -> None:
             click.echo(f"{text}\n\nStep through the run: {page}")
             sys.exit(1)
         click.echo(f"{part.name}: {runs} runs passed ({part.title})")
-    if len(parts) == len(PARTS):
+    if runs < RUNS:
+        click.echo(f"Passed with {runs} of the default {RUNS} runs per part. Omit --runs for the full check.")
+    elif len(parts) == len(PARTS):
         click.echo("Passed. This is Raft.")
     else:
         click.echo("Passed." if parts[-1] is PARTS[-1] else "Passed. Continue with the next part.")

@@ -33,6 +33,7 @@ _LAST_CALLS: Final = 10
 _MAX_DETAIL: Final = 4000  # characters
 _CALL: Final = re.compile(r"client (\d+) calls (.+ #\d+)")
 _RESULT: Final = re.compile(r"client (\d+) gets (.*) from (\w+\(.*\) #\d+)")
+_NOTATION: Final = '  (In a log, c2#1 x+=7; is call #1 of client 2, append(x, "7;"). A put is x=7;)'
 _NONDETERMINISTIC: Final = (
     "The failure did not reproduce: your server is not deterministic. Its behavior must not depend on the "
     "clock, on randomness, or on state shared between servers, such as a list outside the class."
@@ -100,7 +101,7 @@ def failure_text(play: Play) -> str:
     lines.append(f"Last {_LAST_STEPS} of {len(steps)} steps:" if first else f"All {len(steps)} steps:")
     for number, step in enumerate(steps[first:], first + 1):
         name = view.nodes[step.node][0] if step.node >= 0 else ""
-        text = " · ".join(map(render_phrase, (step.title, *step.details)))
+        text = " · ".join(map(render_phrase, (step.title, *step.details))).removeprefix(f"{name} ")
         lines.append(f"{number:6d} {(step.time_ns - view.steps[0].time_ns) / 1e6:10.1f} ms  {name:2}  {text}")
     if calls := failure.calls[-_LAST_CALLS:]:
         omitted = len(calls) < len(failure.calls)
@@ -111,6 +112,7 @@ def failure_text(play: Play) -> str:
         for call in calls:
             result = f"{call.result} at step {call.returned}" if call.returned else "no result"
             lines.append(f"  step {call.called}: client {call.client} calls {call.operation} -> {result}")
+        lines.append(_NOTATION)
     if failure.hint:
         lines += [
             "",

@@ -29,13 +29,25 @@ def check_history(calls: Sequence[Call], latest: Call) -> None:
     if search([_operation(call) for call in calls], _STORE).verdict != "invalid":
         return
     text = _describe(latest)
-    earlier = [call for call in calls if call.returned is not None and call.returned < latest.invoked]
+    earlier = [call for call in calls if _conflicts(call, latest, calls)]
     if earlier:
         newest = max(earlier, key=lambda call: call.returned or 0)
         text += f", although before this call began, {_describe(newest, 'got')}"
     else:
         text += ", which no order of the calls explains"
     raise RuleViolation("stale read" if latest.request.operation == "get" else "linearizability", text)
+
+
+def _conflicts(earlier: Call, latest: Call, calls: Sequence[Call]) -> bool:
+    """Return whether ``latest`` lacks a value that ``earlier`` had returned, and no put explains that."""
+    if earlier.returned is None or earlier.returned > latest.invoked or latest.request.operation == "put":
+        return False
+    old, new = earlier.result or "", latest.result or ""
+    return not new.startswith(old) and not any(
+        new.startswith(put.request.value) and not old.startswith(put.request.value)
+        for put in calls
+        if put.request.operation == "put" and (put.returned is None or put.returned > earlier.invoked)
+    )
 
 
 def _operation(call: Call) -> Operation:

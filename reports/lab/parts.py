@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from tercet.sim.model.lab.actions import LabAction, LabChoices
 from tercet.sim.model.lab.liveness import check_liveness
-from tercet.sim.model.lab.scenarios import Scenario, ScriptedChoices, play, scenario_for
+from tercet.sim.model.lab.scenarios import Scenario, ScriptedChoices, fixed_scenario_for, play, scenario_for
 from tercet.sim.model.lab.server import ServerClass
 from tercet.sim.model.lab.student_code import LineFinder, Output, SharedState, step_timeout
 from tercet.sim.model.lab.tracing import LabRecorder
@@ -77,15 +77,14 @@ def find_failure(
     *,
     first_seed: int = 0,
 ) -> SearchResult | None:
-    """Run a part ``runs`` times with consecutive seeds, and return the first failure, or None."""
+    """Run a part with ``runs`` consecutive seeds, and return the first failure, or None."""
     with _runner(part, server_class) as runner:
         for done, seed in enumerate(range(first_seed, first_seed + runs), 1):
-            scenario = scenario_for(part.name, seed)
-            settings = _settings(part, seed, scenario)
-            choices = LabChoices(settings, part.acts) if scenario is None else ScriptedChoices(settings)
-            outcome = runner.run(settings, choices, scenario)
-            if not outcome.valid:
-                return runner.with_line(outcome)
+            for settings, scenario in _runs_of(part, seed):
+                choices = LabChoices(settings, part.acts) if scenario is None else ScriptedChoices(settings)
+                outcome = runner.run(settings, choices, scenario)
+                if not outcome.valid:
+                    return runner.with_line(outcome)
             progress(done)
     return None
 
@@ -125,6 +124,15 @@ def trace_run(part: Part, server_class: ServerClass, schedule: Schedule, program
 
 
 _PLAIN = Settings(seed=0, nodes=3, duration_us=4_000_000, pre_vote=False, check_quorum=False, strict=False)
+
+
+def _runs_of(part: Part, seed: int) -> Iterator[tuple[Settings, Scenario | None]]:
+    scenario = scenario_for(part.name, seed)
+    yield _settings(part, seed, scenario), scenario
+    if fixed := fixed_scenario_for(part.name, seed):
+        script, snapshot_every = fixed
+        scenario = (script, 5 if LabAction.RECONFIGURE in part.acts else 3)
+        yield replace(_settings(part, seed, scenario), voters=3, snapshot_every=snapshot_every), scenario
 
 
 def _settings(part: Part, seed: int, scenario: Scenario | None) -> Settings:

@@ -6,10 +6,14 @@ from tercet.core.raft import (
     AppendReply,
     AppendRequest,
     Applied,
+    ChangeKind,
     Message,
+    ProposeConfChange,
     ProposeRequest,
+    ReadIndex,
     Receive,
     Role,
+    SnapshotInstalled,
     Tick,
     VoteReply,
 )
@@ -17,7 +21,7 @@ from tercet.core.trace import Step
 from tercet.sim.model.lab import OWN_MESSAGE
 
 from ..i18n import Phrase, join_phrases
-from .describe import Name, message_text
+from .describe import Name, configuration_text, message_text
 from .entry_labels import entry_label
 
 __all__ = ["LabSteps", "is_own_message", "lab_message_text"]
@@ -44,6 +48,14 @@ class LabSteps:
         if isinstance(event, Applied) and step.effects.committed:
             title = "applies entry {0}: {1}", event.index, entry_label(step.effects.committed[0], self._name)
             details = [each for each in details if each[0] != "applies {0}"]
+        elif isinstance(event, SnapshotInstalled):  # also after a restart
+            title = "restores its state machine from its snapshot at index {0}", event.index
+        elif isinstance(event, ReadIndex):
+            title = "runs on_read"
+        elif isinstance(event, ProposeConfChange):
+            change = event.change.changes[0]
+            if change.kind == ChangeKind.ADD_VOTER:
+                title = "client request: {0}", ("add {0} as a member", self._name(change.node_id))
         elif isinstance(event, Receive):
             message = event.message
             title = "receives from {0}: {1}", self._name(message.sender), lab_message_text(message)
@@ -53,6 +65,10 @@ class LabSteps:
             self._rounds[link] = number
             if message.term < term and not is_own_message(message):  # the lab cannot interpret those
                 details = [("stale message from term {0}", message.term), *details]
+        if (configuration := step.effects.configuration) is not None:
+            voters = configuration_text(configuration, self._name)
+            members: Phrase = "members: {0}", join_phrases([*map(self._name, configuration.voters)])
+            details = [members if each == voters else each for each in details]
         receivers: dict[Phrase, list[Phrase]] = {}
         for sent in filter(is_own_message, step.effects.send):
             receivers.setdefault(message_text(sent), []).append(self._name(sent.to))

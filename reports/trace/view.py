@@ -327,6 +327,8 @@ class _ViewBuilder:
         if self.is_lab:
             title, lines, is_notable = self.lab_steps.describe(record, term, now["role"], title, lines)
             weight = max(weight, STATE_CHANGE) if is_notable else weight
+            if isinstance(event, Receive) and (event.message.sender, record.node) in self.conditions.cut:
+                lines = ["sent before the link was cut", *lines]
         if not node.up:  # the trace starts while the node is already running
             node.up = change["up"] = True
         self._clock(node, change)

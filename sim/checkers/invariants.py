@@ -79,7 +79,9 @@ class Invariants:
         self.leaders: dict[int, int] = {}  # term -> node
         self.committed: list[Entry] = []  # entries committed on any node; position k holds index k + 1
         self._commit_terms: list[int] = []  # the committing node's term, aligned with ``committed``
-        self._entries: dict[tuple[int, int], tuple[int, bytes]] = {}  # (index, term) -> (previous term, data)
+        self._committers: list[int] = []  # that node's ID
+        # (index, term) -> (previous term, data, the first node that had the entry)
+        self._entries: dict[tuple[int, int], tuple[int, bytes, int]] = {}
         self._states: dict[int, RaftState] = {}
         self._reads: dict[int, tuple[int, int]] = {}  # context -> (requester, minimum read index)
         self._configurations: dict[int, SnapshotMeta] = {}  # by the index of their entry
@@ -176,12 +178,14 @@ class Invariants:
         if previous == 0 and entries[0].index > 1:
             return  # the term of the log's base is unknown
         for entry in entries:
-            mine = (previous, entry.data)
+            mine = (previous, entry.data, node_id)
             theirs = known.setdefault((entry.index, entry.term), mine)
-            if theirs is not mine and theirs != mine:
-                location = f"index {entry.index} of term {entry.term}"
+            if theirs is not mine and (theirs[0] != previous or theirs[1] != entry.data):
                 raise RuleViolation(
-                    "log matching", f"{self.name(node_id)} has {mine} at {location}, another has {theirs}"
+                    "log matching",
+                    f"{self.name(node_id)} has {_entry_text(entry)} after an entry of term {previous}, but "
+                    f"{self.name(theirs[2])} had {_data_text(theirs[1])} with that index and term "
+                    f"after an entry of term {theirs[0]}",
                 )
             previous = entry.term
 
@@ -219,12 +223,14 @@ class Invariants:
             if entry.index > len(committed):
                 committed.append(entry)
                 self._commit_terms.append(after.current_term)
+                self._committers.append(node_id)
                 continue
             other = committed[entry.index - 1]
             if other is not entry and other != entry:
                 raise RuleViolation(
                     "state machine safety",
-                    f"{self.name(node_id)} commits {entry} where another committed {other}",
+                    f"{self.name(node_id)} commits {_entry_text(entry)}, but "
+                    f"{self.name(self._committers[entry.index - 1])} committed {_entry_text(other)}",
                 )
 
     def _check_base(self, node_id: int, state: RaftState) -> None:
@@ -306,6 +312,14 @@ def voted_for(message: Message) -> int:
     if isinstance(message, VoteReply) and message.vote_granted and not message.pre_vote:
         return message.to
     return message.sender if isinstance(message, VoteRequest) and not message.pre_vote else 0
+
+
+def _entry_text(entry: Entry) -> str:
+    return f"entry {entry.index} of term {entry.term} ({_data_text(entry.data)})"
+
+
+def _data_text(data: bytes) -> str:
+    return repr(data).removeprefix("b") if data else "a no-op"
 
 
 def _beyond_log(name: str, state: RaftState) -> RuleViolation:

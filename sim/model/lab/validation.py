@@ -111,7 +111,13 @@ def _check_snapshot(name: str, snapshot: Any, servers: tuple[int, ...]) -> None:
 
 def _check_members(name: str, members: Any, servers: tuple[int, ...]) -> None:
     known = type(members) is tuple and all(type(each) is int and each in servers for each in members)
-    _require(known and 0 < len(set(members)) == len(members), name, "a tuple of distinct server IDs", members)
+    _require(known and len(members) > 0, name, "a tuple of distinct server IDs", members)
+    if len(set(members)) < len(members):
+        raise TypeError(
+            f"{name} must be a tuple of distinct server IDs, got {short_repr(members)}. The lab adds only a "
+            "server that is not in the leader's latest configuration. If you cache the configuration, do you "
+            "update it after a truncation, a snapshot and a restart (part 8, rule 1)?"
+        )
 
 
 def check_attributes(server: Server, servers: tuple[int, ...], *, deep: bool) -> None:

@@ -302,7 +302,14 @@ class LabWorld(World):
             self._deliver(action, Envelope(leader, to, request, 0, 0))
 
     def _deliver(self, action: Action, envelope: Envelope) -> None:
-        node = self.nodes[envelope.to]
+        """Deliver a message now. A link that is cut works for this one message, and the trace shows that."""
+        node, link = self.nodes[envelope.to], envelope.sender * 16 + envelope.to
         if node.state is not None and node.paused_until <= self.now:
+            if self._trace is not None:  # an earlier partition must be recorded with this link cut
+                self._trace.update(self.now)
+            cut_until, self.links.cut_until[link] = self.links.cut_until[link], 0
             self.note(action)
             self.step(node, Receive(cast(Any, envelope)))
+            self.links.cut_until[link] = cut_until
+            if self._trace is not None:
+                self._trace.update(self.now)

@@ -79,6 +79,28 @@ def cached(*edits: str) -> Mistake:
     return Mistake("membership", STYLES, edits, "CachedConfiguration")
 
 
+def cached_from_request(condition: str) -> Mistake:
+    """Return a server that caches the configurations in every AppendEntries that meets ``condition``."""
+    handler = f"""def on_append_entries(self, sender, request):
+        is_stale = request.term < self.current_term
+        has_gap = request.prev_log_index > self.last_log_index
+        super().on_append_entries(sender, request)
+        for index, (_, command) in enumerate(request.entries, request.prev_log_index + 1):
+            if isinstance(command, Configuration) and index > self.snapshot.last_index and {condition}:
+                self.cached = command.members
+
+    """
+    return cached("def refresh(", handler + "def refresh(")
+
+
+def cached_from_snapshot(condition: str) -> Mistake:
+    """Return a server that takes an ignored snapshot for its own if the request meets ``condition``."""
+    mistake = f"""
+        if {condition} and not any(isinstance(entry.command, Configuration) for entry in self.log):
+            self.cached = request.snapshot.members"""
+    return cached(_INSTALL_AND_REFRESH, _INSTALL_AND_REFRESH + mistake)
+
+
 _INSTALL_AND_REFRESH = "super().on_install_snapshot(sender, request)\n        self.refresh()"
 _UP_TO_DATE = "(request.last_log_term, request.last_log_index) >= mine"
 _FOLLOW = "self.role = Role.FOLLOWER\n        self.restart_election_clock()"
@@ -594,6 +616,25 @@ CATALOG = {
     ),
     "cached configuration ignores the log at a restart": cached(
         "on_start()\n        self.refresh()", "on_start()\n        self.cached = self.snapshot.members"
+    ),
+    "cached configuration rolled back to commit_index": cached(
+        "if truncates or isinstance",
+        "if truncates:\n            self.cached = self.members_at(self.commit_index)\n        if isinstance",
+    ),
+    "cached configuration from a duplicate request": cached_from_request("not is_stale and not has_gap"),
+    "cached configuration from a rejected request": cached_from_request("not is_stale and has_gap"),
+    "cached configuration from a stale request": cached_from_request("is_stale"),
+    "cached configuration from an old snapshot": cached_from_snapshot("request.term == self.current_term"),
+    "cached configuration from a stale snapshot": cached_from_snapshot("request.term < self.current_term"),
+    "duplicate put executed again": full(
+        "kv",
+        "if request.sequence > sequence:",
+        'if request.sequence > sequence or (request.sequence, request.operation) == (sequence, "put"):',
+    ),
+    "only 16 sessions kept": full(
+        "kv",
+        "= (request.sequence, result)",
+        "= (request.sequence, result)\n            self.sessions = dict(list(self.sessions.items())[-16:])",
     ),
     "non-member counts its own vote": full(
         "membership",

@@ -64,6 +64,26 @@ def test_failure_names_the_cause(name: str, text: str) -> None:
     assert failure is not None and text in failure.text
 
 
+@pytest.mark.parametrize("pre_vote", [False, True])
+@pytest.mark.parametrize(
+    ("name", "seed"),
+    [
+        ("only 16 sessions kept", 40),
+        ("cached configuration from a duplicate request", 40),
+        ("cached configuration rolled back to commit_index", 41),
+        ("cached configuration from a rejected request", 42),
+        ("cached configuration from a stale request", 43),
+        ("cached configuration from an old snapshot", 44),
+        ("cached configuration from a stale snapshot", 45),
+    ],
+)
+def test_fixed_scenario_catches_its_mistake_every_time(name: str, seed: int, pre_vote: bool) -> None:
+    part, server_class = PART[CATALOG[name].part], CATALOG[name].server_class(pre_vote=pre_vote)
+    for each in (seed, seed + 100, seed + 200):
+        failure = find_failure(part, server_class, 1, first_seed=each)
+        assert failure is not None and failure.rule != "exception"
+
+
 @pytest.mark.parametrize("name", correct_styles())
 def test_correct_style_passes_every_part(name: str) -> None:
     """Each style gets its own seeds, all of them strict. ``make lab-matrix`` makes the default runs."""

@@ -42,9 +42,11 @@ def check(*arguments: str | Path) -> Result:
     return CliRunner().invoke(lab, ["check", *map(str, arguments)])
 
 
-def test_correct_server_passes_all_parts(tmp_path: Path) -> None:
+def test_correct_server_passes_all_parts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = tmp_path / "raft.py"
     file.write_text(REFERENCE.read_text())
+    monkeypatch.setattr("tercet.reports.lab.commands.RUNS", 4)
+    assert check(file, "--runs", "1").output.splitlines()[-1].startswith("Passed with 1 of the default 4")
     result = check(file, "--runs", "4")
     assert (result.exit_code, result.output.splitlines()[-1]) == (0, "Passed. This is Raft.")
     assert len(result.output.splitlines()) == 1 + len(parts.PARTS)
@@ -58,7 +60,7 @@ def test_correct_server_passes_all_parts(tmp_path: Path) -> None:
         ("no sessions", "was executed twice"),
         ("read without heartbeats", "although before this call began"),
         ("installed snapshot not saved", "InstallSnapshot with the snapshot at index"),
-        ("non-members counted", "voters: "),
+        ("non-members counted", "members: "),
     ],
 )
 def test_mistake_is_shrunk_and_explained(tmp_path: Path, name: str, expected: str) -> None:
@@ -67,6 +69,7 @@ def test_mistake_is_shrunk_and_explained(tmp_path: Path, name: str, expected: st
     result = check(file, "--part", CATALOG[name].part)
     assert result.exit_code == 1
     assert expected in result.output
+    assert not any(f"n{server}  n{server} " in result.output for server in range(1, 6))
     assert "not deterministic" not in result.output
     assert file.with_suffix(".html").stat().st_size > 10_000
 

@@ -8,10 +8,12 @@ from functools import cache
 import pytest
 
 from tercet.core.trace import read_trace
+from tercet.lab import Configuration, Entry
 from tercet.reports.i18n import render_phrase
 from tercet.reports.lab.explain import failure_play
 from tercet.reports.lab.parts import PARTS, find_failure, trace_run
 from tercet.reports.trace.view import STATE_CHANGE
+from tercet.sim.model.lab.validation import check_entry
 
 from .catalog import CATALOG, OTHER_NAME
 
@@ -60,6 +62,7 @@ def test_part_without_a_state_machine_applies_nothing() -> None:
         r"receives from n\d: PreVoteReply\(term=1, current_term=0, granted=True\)$",
         r".*AppendEntries.* · stale message from term 1",
         r".* · enters term 2 · votes for n\d",  # for the same candidate as in term 1
+        r"receives from n\d: vote granted · sent before the link was cut",
     ],
 )
 def test_step_is_shown(pattern: str) -> None:
@@ -70,3 +73,38 @@ def test_own_messages_are_never_stale_and_servers_have_one_name() -> None:
     for step in report(STALE_READ):
         assert not ("PreVote" in step and "stale" in step)
         assert not OTHER_NAME.search(step)
+
+
+@pytest.mark.parametrize("name", ["commit limited by the end of the log", STALE_READ])
+def test_link_works_while_the_lab_delivers_a_message(name: str) -> None:
+    steps = report(name)
+    notes = [at for at, step in enumerate(steps) if re.match("the lab sends|the network delivers", step)]
+    assert any(steps[at - 1].startswith("links restored") for at in notes)
+    assert not any("link was cut" in steps[at + 1] for at in notes)
+
+
+def test_restoring_a_snapshot_is_not_called_an_installation() -> None:
+    text = "\n".join(report("sessions not in the snapshot"))
+    assert "restores its state machine" in text and "installed" not in text
+
+
+@pytest.mark.parametrize(
+    ("name", "pattern"),
+    [
+        ("commit limited by the end of the log", r"n2 commits entry 3 of term 1 \('2'\), but n3 committed"),
+        ("duplicate put executed again", r'client 1 gets "1;3;" .* client 2 got "1;2;"'),
+    ],
+)
+def test_failure_names_both_sides_of_the_conflict(name: str, pattern: str) -> None:
+    (part,) = [each for each in PARTS if each.name == CATALOG[name].part]
+    failure = find_failure(part, CATALOG[name].server_class())
+    assert failure is not None and re.match(pattern, failure.text)
+
+
+def test_duplicate_member_has_a_hint() -> None:
+    with pytest.raises(TypeError, match="If you cache the configuration"):
+        check_entry(Entry(1, Configuration((3, 1, 2, 3))), (1, 2, 3))
+
+
+def test_read_step_names_the_handler() -> None:
+    assert any(step.startswith("runs on_read") for step in report("read through the log"))

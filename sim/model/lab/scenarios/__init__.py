@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from itertools import takewhile
 
 from msgspec.structs import replace
@@ -20,7 +21,7 @@ from ..world import LabWorld
 from . import elections, membership, replication, snapshots, store
 from .script import Abandoned, Script, ScriptedChoices, random_script
 
-__all__ = ["Scenario", "ScriptedChoices", "play", "scenario_for"]
+__all__ = ["Scenario", "ScriptedChoices", "fixed_scenario_for", "play", "scenario_for"]
 
 #: A script, and the number of servers that it needs (0: any).
 Scenario = tuple[Callable[[Script], None], int]
@@ -87,6 +88,29 @@ _SCENARIOS: dict[str, list[Scenario]] = {
         (membership.minority_becomes_majority, 5),
     ],
 }
+
+#: Scripts that reach their state every time, so a few runs suffice. Each has its ``snapshot_every``.
+_FIXED_SCENARIOS: dict[str, list[tuple[Callable[[Script], None], int]]] = {
+    "kv": [(store.many_clients, 0)],
+    "membership": [
+        (membership.duplicate_change, 16),
+        (membership.truncation_after_change, 16),
+        (partial(membership.rejected_change, is_stale=False), 16),
+        (partial(membership.rejected_change, is_stale=True), 16),
+        (partial(membership.snapshot_before_change, is_stale=False), 4),
+        (partial(membership.snapshot_before_change, is_stale=True), 4),
+    ],
+}
+_FIXED_START, _FIXED_CYCLE = 40, 100  # these seeds are strict
+
+
+def fixed_scenario_for(part: str, seed: int) -> tuple[Callable[[Script], None], int] | None:
+    """Return the script and the ``snapshot_every`` of a seed's second run, or None if it has only one.
+
+    Each script runs once per 100 seeds, and needs a first configuration of three servers.
+    """
+    scenarios, position = _FIXED_SCENARIOS.get(part, []), (seed - _FIXED_START) % _FIXED_CYCLE
+    return scenarios[position] if position < len(scenarios) else None
 
 
 def scenario_for(part: str, seed: int) -> Scenario | None:

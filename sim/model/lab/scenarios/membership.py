@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ..actions import LabAction
 from ..election_rules import MAX_IDLE_TIMEOUTS
-from ..server import AppendReply
+from ..server import AppendEntries, AppendReply, InstallSnapshot
 from ..world import MIN_MEMBERS
 from .script import ALL, Script, elect_any
 
@@ -13,10 +13,14 @@ __all__ = [
     "change_in_snapshot",
     "changed_majority",
     "discarded_change",
+    "duplicate_change",
     "leader_removes_itself",
     "minority_becomes_majority",
     "overwritten_change",
+    "rejected_change",
     "restart_after_change",
+    "snapshot_before_change",
+    "truncation_after_change",
     "unknown_member",
 ]
 
@@ -164,6 +168,81 @@ def leader_removes_itself(script: Script) -> None:
     script.settle(leader, members[: len(members) // 2])
     script.restart(leader)
     _use_configuration(script, leader, leader)
+
+
+def duplicate_change(script: Script) -> None:
+    """After two changes, a follower receives the request with the first one again. It then campaigns."""
+    leader, follower, _, first, second = script.servers
+    script.lead(leader, script.peers(leader))
+    _commit_change(script, leader, first)
+    between = script.world.now
+    _commit_change(script, leader, second)
+    _drain(script)
+    script.replay(follower, [AppendEntries], ALL, before=between)
+    _use_configuration(script, follower, second)
+
+
+def rejected_change(script: Script, *, is_stale: bool) -> None:
+    """A follower rejects a request with a change, for its term or for a gap. It then campaigns."""
+    leader, follower, removed, added, _ = script.servers
+    script.lead(leader, script.peers(leader))
+    _commit_change(script, leader, added)
+    _drain(script)
+    if is_stale:
+        script.elect(removed, [follower, added])
+    else:
+        script.write(leader)
+    script.act(LabAction.RECONFIGURE, leader, removed)
+    script.expire_timer(leader)
+    script.probe(leader, follower, max(0, script.state(leader).log.last_index - 1))
+    _use_configuration(script, follower, removed)
+
+
+def snapshot_before_change(script: Script, *, is_stale: bool) -> None:
+    """A follower whose snapshot covers a change receives an older snapshot again. It then campaigns."""
+    leader, follower, other, added, _ = script.servers
+    script.lead(leader, [other])
+    script.compact(leader, [other])
+    script.settle(leader, [follower, other])
+    between = script.world.now
+    _commit_change(script, leader, added)
+    script.write(leader, script.world.settings.snapshot_every + 1)
+    script.settle(leader, script.peers(leader))
+    if is_stale:
+        _drain(script)
+        script.restart(*script.servers)  # no server trusts the leader any longer
+        script.lead(other, script.peers(other))
+    _drain(script)
+    script.replay(follower, [InstallSnapshot], before=between)
+    _use_configuration(script, follower, added)
+
+
+def truncation_after_change(script: Script) -> None:
+    """A server loses the entry after an uncommitted change, but keeps the change. It then campaigns."""
+    old, new, other, added, _ = script.servers
+    script.lead(old, [new, other])
+    _drain(script)
+    common = script.state(old).log.last_index
+    script.act(LabAction.RECONFIGURE, old, added)
+    script.write(old)
+    script.expire_timer(old)
+    script.probe(old, new, common, 1)
+    script.elect(new, [other, added])
+    script.write(new)
+    script.expire_timer(new)
+    script.probe(new, old, common + 1)
+    _use_configuration(script, old, added)
+
+
+def _commit_change(script: Script, leader: int, server: int) -> None:
+    script.act(LabAction.RECONFIGURE, leader, server)
+    script.settle(leader, script.peers(leader))
+
+
+def _drain(script: Script) -> None:
+    """Isolate all servers and wait for the messages in flight, which could repair a wrong configuration."""
+    script.connect()
+    script.wait(2)
 
 
 def _use_configuration(script: Script, server: int, changed: int) -> None:

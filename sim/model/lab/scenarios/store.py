@@ -10,12 +10,15 @@ from .script import ALL, Script
 __all__ = [
     "deposed_leader",
     "late_confirmation",
+    "many_clients",
     "read_at_new_leader",
     "repeated_writes",
     "replaced_requests",
     "retry_at_new_leader",
     "rounds_of_earlier_term",
 ]
+
+_MANY_CLIENTS = 20
 
 
 def retry_at_new_leader(script: Script) -> None:
@@ -75,6 +78,20 @@ def repeated_writes(script: Script) -> None:
         script.act(LabAction.REPEAT, leader, 2)
         script.call(leader, 3, "append")
         script.settle(leader, followers)
+
+
+def many_clients(script: Script) -> None:
+    """Many clients write once each. Copies of all requests then arrive, so every session is still needed."""
+    leader, *followers = script.servers
+    script.lead(leader, followers)
+    for number in range(_MANY_CLIENTS):
+        script.call(leader, CLIENTS + 2 + number, "append")  # the liveness phase uses the lower IDs
+        script.settle(leader, followers)
+        if script.world.clients.pending:  # many concurrent calls would make the history expensive to check
+            return
+    for number in range(_MANY_CLIENTS):
+        script.act(LabAction.REPEAT, leader, number)
+    script.settle(leader, followers)
 
 
 def deposed_leader(script: Script) -> None:
