@@ -23,6 +23,7 @@ from tercet.jepsen_like.history.format import Operation
 HISTORIES = int(os.environ.get("TERCET_HISTORIES", "2000"))
 BATCH = 50  # histories for each example, because Hypothesis takes longer to generate one than to check it
 NO_SEARCH = Limits(steps=1)
+WITH_FAST_PATH = sorted(MODELS.keys() - {"counter"})  # a read of a counter does not identify a write
 
 
 def by_brute_force(operations: list[Operation], model: Model, state: State) -> bool:
@@ -90,7 +91,7 @@ def damage(rng: random.Random, operations: list[Operation]) -> None:
     ))  # fmt: skip
 
 
-@pytest.mark.parametrize("name", sorted(MODELS))
+@pytest.mark.parametrize("name", WITH_FAST_PATH)
 def test_fast_paths_agree_with_brute_force(name: str) -> None:
     model, seen = MODELS[name], Counter[str]()
 
@@ -119,7 +120,7 @@ def test_fast_paths_agree_with_brute_force(name: str) -> None:
     assert min(seen[verdict] for verdict in ("valid", "invalid", "unknown")) > seen.total() // 50
 
 
-@pytest.mark.parametrize("name", sorted(MODELS))
+@pytest.mark.parametrize("name", WITH_FAST_PATH)
 def test_unique_values_need_no_search_despite_concurrency_and_timeouts(name: str) -> None:
     operations = execute(random.Random(1), MODELS[name], 3000, spread=40, lost=0.1)
     assert check_linearizable(operations, MODELS[name], NO_SEARCH).verdict == "valid"
