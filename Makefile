@@ -50,7 +50,7 @@ help:
 	@echo "make cluster        run a three-member cluster on client ports 2379, 22379 and 32379"
 	@echo "make fast           lint and the quick tests: Python only, under a minute"
 	@echo "make test           lint, type-check, build the docs and test; installs Debian's etcd and etcdctl"
-	@echo "make test-ecosystem test with etcd 3.7, Patroni, Prometheus, a browser and other software; installs it"
+	@echo "make test-ecosystem test with etcd 3.7, Patroni, Prometheus, a browser and other software; also guides and long searches"
 	@echo "make simulate-packages  run published Python servers, queues and clusters in the simulator, under faults"
 	@echo "make seeds          store the seeds that find planted bugs, after a change to simulated code"
 	@echo "make test-pythons   run the quick tests and a cluster on each of Python 3.11 to 3.14 that is on the path"

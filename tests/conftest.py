@@ -43,7 +43,7 @@ MARKERS = {
         ("tests/e2e/", "tests/golden/", "tests/upstream/", "tests/test_readme.py", "tests/test_runbooks.py"),
     ),
     "ecosystem": (
-        "tests with software that `make test` does not install, etcd's files or platform fallbacks",
+        "tests with software that `make test` does not install; platform fallbacks, guides and long searches",
         (
             "examples/test_webapp.py",
             "tests/e2e/test_adoption.py",
@@ -52,6 +52,18 @@ MARKERS = {
             "tests/e2e/test_third_party_clients.py",
             "tests/golden/test_tercetctl_v2.py",
             "tests/jepsen_like/test_dask_pool.py",
+            # These execute a whole guide.
+            "tests/e2e/test_deploy_guide.py",
+            "tests/test_examples.py",
+            "tests/test_find_a_bug.py",
+            "tests/test_runbooks.py",
+            "tests/test_tutorial.py",
+            # These run long searches.
+            "tests/e2e/test_fuzz.py",
+            "tests/jepsen_like/testing/test_placement.py",
+            "tests/reports/lab/test_catalog.py",
+            "tests/sim/model/test_exhaustive.py",
+            "tests/sim/model/test_mutations.py",
         ),
     ),
     "scan": ("tests that use the `scan` fixture of tests/seeds.py", ()),
