@@ -88,6 +88,7 @@ class Renewals:
         self._calls = 0  # batched calls in flight
         self._single_calls = 0
         self._waker = Waker()
+        self._response = rpc.LeaseKeepAliveResponse()  # reused, which is faster than a new message
 
     def start(self, batch: RequestBatch) -> None:
         """Serve a batch of ``LeaseKeepAliveRequest``. Raises ``RpcError`` if its token is invalid."""
@@ -176,7 +177,8 @@ class Renewals:
                 self._queue.appendleft((progress, positions[room:]))
                 positions = positions[:room]
             parts.append((progress, positions))
-            ids += map(progress.ids.__getitem__, positions)
+            is_whole = len(positions) == len(progress.ids)
+            ids += progress.ids if is_whole else [progress.ids[position] for position in positions]
         self._calls += 1
         done = partial(self._on_batch, parts, len(ids))
         self._leader.forward("lease/renew-batch", msgspec.msgpack.encode(ids), done, None)
@@ -237,9 +239,9 @@ class Renewals:
         progress.unsettled -= count
         if progress.unsettled or progress.batch.responded:
             return
-        header, response = self._responses.header(self._node.machine.revision), rpc.LeaseKeepAliveResponse()
+        header, response = self._responses.header(self._node.machine.revision), self._response
         responses = []
-        for lease_id, ttl in zip(progress.ids[: progress.failed_at], progress.ttls, strict=False):
-            response.ID, response.TTL = lease_id, ttl  # faster than a new message
+        for position in range(progress.failed_at):
+            response.ID, response.TTL = progress.ids[position], progress.ttls[position]
             responses.append(header + response.SerializeToString())
         progress.batch.complete(responses, progress.error)
