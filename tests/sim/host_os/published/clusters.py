@@ -119,6 +119,9 @@ async def pysyncobj_is_linearizable(world: SimulatedWorld) -> None:
         def inc() -> Any:
             return counter.inc(sync=True, timeout=2)
 
+        # A crash while PySyncObj creates its journal leaves an empty file, for which it raises ValueError.
+        if os.path.exists("journal") and not os.path.getsize("journal"):
+            os.remove("journal")
         counter = ReplCounter()
         config = pysyncobj.SyncObjConf(
             connectionRetryTime=0.5, journalFile="journal", fullDumpFile="dump", useFork=False
