@@ -177,8 +177,7 @@ class Renewals:
                 self._queue.appendleft((progress, positions[room:]))
                 positions = positions[:room]
             parts.append((progress, positions))
-            is_whole = len(positions) == len(progress.ids)
-            ids += progress.ids if is_whole else [progress.ids[position] for position in positions]
+            ids += map(progress.ids.__getitem__, positions)
         self._calls += 1
         done = partial(self._on_batch, parts, len(ids))
         self._leader.forward("lease/renew-batch", msgspec.msgpack.encode(ids), done, None)
