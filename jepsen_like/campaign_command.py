@@ -17,11 +17,11 @@ from tercet.sim.commands import list_faults_callback, parse_seeds
 from tercet.sim.faults.catalog import describe_schedule, parse_kinds
 from tercet.sim.output_files import OutputFile
 
+from .campaign.branch_coverage import BranchTracer, write_coverage
 from .campaign.changed import changed_files, focus_for
 from .campaign.dedupe import group_by_cause
 from .campaign.design import Design
 from .campaign.guided import GuidedSearch
-from .campaign.line_coverage import LineTracer, write_uncovered
 from .campaign.plan import Plan, RunResult, mutation_named, run_plan
 from .campaign.pool import NoWorkers
 from .campaign.progress import (
@@ -107,7 +107,7 @@ class _RunOptions(msgspec.Struct, frozen=True):
             mutation_named(self.mutation)
             _require_loadable(parse_workloads(self.workload))
             if self.coverage:
-                LineTracer()
+                BranchTracer()
             if self.dask_scheduler and (self.against or self.endpoints):
                 raise ValueError("--dask-scheduler supports only simulated runs")
             if self.changed and not self.is_designed:
@@ -235,7 +235,7 @@ def _nodes(text: str) -> list[int]:
 @click.option("--guided/--no-guided", default=True, show_default=True,
               help="Bias one run in four toward rarely reached states. Needs --faults all.")  # fmt: skip
 @click.option("--coverage", is_flag=True,
-              help="Report the lines of core and net that never ran. About 3 times slower.")  # fmt: skip
+              help="Report the branch coverage of core and net. Up to 3 times slower.")  # fmt: skip
 @click.option("--ignore-progress", is_flag=True,
               help="Do not check watch progress notifications (buggy in old etcd versions).")  # fmt: skip
 @click.option("--shrink", "shrink_first", type=click.IntRange(min=0), default=1, show_default=True,
@@ -283,7 +283,7 @@ def _print_summary(
     for line in (*summary_lines(summary), *cause_lines(failures, folder), *coverage_lines(summary, folder)):
         click.echo(line)
     if run_options.coverage:
-        for line in write_uncovered(load_outcomes(folder), folder / "lines.txt"):
+        for line in write_coverage((one.arcs for one in load_outcomes(folder)), folder / "branches.txt"):
             click.echo(line)
     click.echo(f"{spent:.1f} s, {summary.runs / max(spent, 1e-9):.2f} runs/s")
 
@@ -318,7 +318,7 @@ def _run_seeds(
             dask_scheduler=run_options.dask_scheduler,
             folder=folder,
             check_determinism=run_options.check_determinism,
-            lines=run_options.coverage,
+            coverage=run_options.coverage,
             listener=bar,
         )
     try:

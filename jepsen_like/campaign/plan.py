@@ -45,6 +45,7 @@ from ..workloads.registry import (
 )
 from ..workloads.scripted import Script, ScriptedWorkload
 from ..workloads.user import UserWorkload, user_faults
+from .branch_coverage import Arcs
 from .explanations import explain_verdict
 from .failure_timeline import FailureTimeline
 from .scenarios import draw_scenarios, knobs_for_faults, scenarios_named
@@ -131,7 +132,7 @@ class RunResult(msgspec.Struct, kw_only=True):
     check_seconds: float
     faults_fired: dict[str, int]
     points: dict[str, int] = {}  # hit count for each of ``sim.checkers.coverage_marks.COVERAGE_MARKS``
-    lines: dict[str, list[int]] = {}  # with line coverage: lines that were new to the worker process
+    arcs: Arcs = {}  # with branch coverage: the arcs that were new to the worker process
     operations: int
     unknown_operations: int
     violations: list[Violation] = []  # the first one determines the headline

@@ -96,7 +96,7 @@ def run_campaign(
     dask_scheduler: str = "",
     folder: Path | None = None,
     check_determinism: bool = False,
-    lines: bool = False,
+    coverage: bool = False,
     listener: CampaignListener | None = None,
 ) -> Generator[RunResult, None, None]:
     """Run plans in ``jobs`` processes and yield the results in completion order.
@@ -106,7 +106,7 @@ def run_campaign(
         dask_scheduler: Address of a Dask scheduler whose workers run the plans, or "" for local processes.
         folder: Directory for failing runs and one JSON line per result. None saves nothing.
         check_determinism: Also run each plan under a second hash seed and compare.
-        lines: Include newly executed lines in each result. About 3 times slower.
+        coverage: Fill in ``RunResult.arcs``. Before Python 3.14, this is about 3 times slower.
         listener: Receives progress updates.
 
     Raises:
@@ -126,7 +126,7 @@ def run_campaign(
         if folder is not None:
             folder.mkdir(parents=True, exist_ok=True)
             results_file = stack.enter_context((folder / "campaign.jsonl").open("wb"))
-        for first, second in _run_all(plans, pool, other, lines, listener):
+        for first, second in _run_all(plans, pool, other, coverage, listener):
             outcome = first if second is None else _compared(first, second)
             if outcome.verdict != "valid" and outcome.checker not in _NOT_OF_THE_STORE:
                 outcome = confirm(outcome, pool, folder)
@@ -141,7 +141,7 @@ _Pending = dict["Future[JobResult]", tuple[int, int, int]]
 
 
 def _run_all(
-    plans: Iterable[Plan], pool: _Pool, other: _Pool | None, lines: bool, listener: CampaignListener
+    plans: Iterable[Plan], pool: _Pool, other: _Pool | None, coverage: bool, listener: CampaignListener
 ) -> Iterator[tuple[RunResult, RunResult | None]]:
     """Keep the pools busy with a bounded number of queued plans."""
     source = iter(plans)
@@ -157,7 +157,7 @@ def _run_all(
             if plan is None:
                 exhausted = True
                 break
-            pending[pool.submit(Job(plan, lines=lines))] = (number, 0, plan.seed)
+            pending[pool.submit(Job(plan, coverage=coverage))] = (number, 0, plan.seed)
             if other is not None:
                 pending[other.submit(Job(plan))] = (number, 1, plan.seed)
             halves[number] = [None, None]

@@ -11,7 +11,7 @@ import sys
 import tempfile
 import traceback
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import cache
 from hashlib import blake2b
 from pathlib import Path
@@ -23,7 +23,7 @@ from tercet import core
 from tercet.net.common import portable
 from tercet.sim.violation import Checker, Violation
 
-from .line_coverage import LineTracer
+from .branch_coverage import BranchTracer
 from .plan import Plan, RunResult, run_plan
 from .store import run_files
 
@@ -37,7 +37,7 @@ class Job(msgspec.Struct, frozen=True):
 
     plan: Plan
     keep: str = ""  # directory name for the run's files; "": do not return files
-    lines: bool = False  # report executed lines
+    coverage: bool = False  # fill in ``RunResult.arcs``
     sources: str = ""  # required ``sources_digest``; "": any
     workload: str | None = None  # source of a user workload, whose file may not exist on the worker
 
@@ -70,8 +70,10 @@ def _python_files(directory: Path) -> Iterator[Path]:
 
 
 @cache
-def _tracer() -> LineTracer:
-    return LineTracer()
+def _tracer() -> BranchTracer:
+    tracer = BranchTracer()
+    tracer.start()
+    return tracer
 
 
 def run_job(job: Job) -> JobResult:
@@ -84,12 +86,13 @@ def run_job(job: Job) -> JobResult:
         )
     try:
         parts: list[bytes] = []
-        with _local_workload(job) as plan, _tracer() if job.lines else nullcontext():
+        tracer = _tracer() if job.coverage else None
+        with _local_workload(job) as plan:
             outcome, record = run_plan(plan, parts.append if job.keep else None)
         if job.workload is not None:  # report the original path, not the temporary one
             outcome.plan = msgspec.structs.replace(outcome.plan, workloads=job.plan.workloads)
-        if job.lines:
-            outcome.lines = _tracer().new_lines()
+        if tracer is not None:
+            outcome.arcs = tracer.new_arcs()
         return JobResult(outcome, run_files(job.keep, outcome, record, b"".join(parts)) if job.keep else {})
     except Exception:  # report this seed and continue the campaign
         return JobResult(harness_failure(job.plan, traceback.format_exc()))

@@ -46,6 +46,7 @@ _HARMLESS = frozenset({
 _READERS = frozenset({
     "importlib._bootstrap", "importlib._bootstrap_external", "linecache", "zipimport",
     "traceback",  # from Python 3.13, it parses source lines, and a syntax error opens the file "<unknown>"
+    "coverage.sysmon",  # from Python 3.14, it reads a source file when it meets the first branch in it
     "tercet.net.tls.load_pem",  # passes a certificate to OpenSSL in a temporary file
 })  # fmt: skip
 _SQLITE_STAND_IN = "tercet.sim.host_os.sqlite"  # opens databases on the simulated disk
