@@ -43,7 +43,7 @@ QUICK_TESTS ?= tests/core tests/net
 CLUSTER_TESTS ?= tests/e2e/test_crash.py
 NIGHTLY_MINUTES ?= 30
 
-.PHONY: help install cluster fast test test-ecosystem simulate-packages basic-tests quiet-checks bytecode seeds lab-matrix lab-mutants lab-grading site dist test-wheel test-pythons nightly new-seeds pins docs check lint types unit client-matrix discovery-acceptance fuzz-cost debian-basic debian tools etcd-tools bench zoo hypothesis-zoo simulate-zoo upstream kubernetes soak proto clean
+.PHONY: help install cluster fast test test-ecosystem simulate-packages basic-tests quiet-checks bytecode seeds lab-matrix lab-mutants lab-grading site dist test-wheel test-pythons nightly new-seeds campaign-coverage pins docs check lint types unit client-matrix discovery-acceptance fuzz-cost debian-basic debian tools etcd-tools bench zoo hypothesis-zoo simulate-zoo upstream kubernetes soak proto clean
 
 help:
 	@echo "make install        install into .venv; then run: . .venv/bin/activate"
@@ -66,6 +66,7 @@ help:
 	@echo "make discovery-acceptance  test DNS with nginx, in rolling restarts and in an outage; compare it with CoreDNS"
 	@echo "make bench          benchmark Tercet and etcd side by side"
 	@echo "make soak           load and kill real members for an hour, and check for leaks; see SOAK_ARGS=--help"
+	@echo "make campaign-coverage  report the branches of core and net that the default campaign does not reach"
 	@echo "make zoo            plant each known bug, then find, shrink and replay it"
 	@echo "make hypothesis-zoo plant consistency bugs, then let Hypothesis find and shrink them"
 	@echo "make simulate-zoo   let tercet.simulate find known bugs in small systems; see ZOO_ARGS=--help"
@@ -141,6 +142,11 @@ nightly:
 # The first seed is the current time, and the range is longer than the campaign can run.
 new-seeds: $(VENV)/.run-installed
 	first=$$(date +%s); $(BIN)/tercet campaign run --seeds $$first..$$((first + 86399)) --jobs 2 --minutes $(NIGHTLY_MINUTES)
+
+# About ten CPU minutes of runs. Before Python 3.14, coverage.py makes them three times slower.
+campaign-coverage: $(VENV)/.dev-installed
+	rm -rf build/campaign-coverage
+	$(BIN)/tercet campaign run --coverage --seeds 1..200 --jobs 2 --folder build/campaign-coverage
 
 lab-matrix: $(VENV)/.dev-installed
 	$(BIN)/python -m tests.reports.lab.matrix $(MATRIX_ARGS)

@@ -538,7 +538,7 @@ def _save_shrunk(target: Path, bar: ShrinkProgress, is_complete: bool, as_json: 
 def _shrink_processes(target: Path, found: RunResult, seconds: float, as_json: bool) -> Status:
     """Shrink a run of real processes within a time budget, save and print it, and return its verdict."""
     click.echo(
-        f"shrinking {len(found.plan.schedule or ())} faults for at most {seconds:g} s; "
+        f"shrinking {len(found.plan.all_faults)} faults for at most {seconds:g} s; "
         "press Ctrl-C to stop, or pass --shrink 0 to skip this step", err=True,
     )  # fmt: skip
     short = shrink_on_processes(found.plan, found, target, seconds=seconds, progress=_print_attempt)
@@ -580,7 +580,7 @@ def report(folder: Path, as_json: bool) -> None:
     for outcome in outcomes:
         if outcome.verdict != "valid":
             show_failure(outcome, folder)
-            for line in describe_schedule(outcome.plan.schedule or ()):
+            for line in describe_schedule(outcome.plan.all_faults):
                 click.echo(f"    {line}")
     for line in cause_lines(outcomes, folder):
         click.echo(line)

@@ -104,14 +104,14 @@ class Shrinker(Generic[P, R]):
             while any(map(self.attempt, candidates(self.plan))):
                 pass
 
-    def remove_faults(self) -> None:
-        """Remove all faults, or else groups of them, starting with halves."""
+    def remove_faults(self, field: str = "schedule") -> None:
+        """Remove all faults in a field of the plan, or else groups of them, starting with halves."""
 
         def attempt(rest: list[Fault], _: list[Fault]) -> list[Fault] | None:
-            return rest if self.attempt(replaced(self.plan, schedule=tuple(rest))) else None
+            return rest if self.attempt(replaced(self.plan, **{field: tuple(rest)})) else None
 
         attempt([], [])
-        ddmin(faults_of(self.plan), attempt)
+        ddmin(getattr(self.plan, field), attempt)
 
 
 def shrink_schedule(plan: P, fails: Callable[[P], bool], *, runs: int = 200) -> Shrunk[P, None]:

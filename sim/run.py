@@ -33,10 +33,11 @@ from .engine.engine import Livelock, SimulationStuck, seconds_to_ns
 from .engine.escape_guard import Escape
 from .faults.catalog import Schedule, Trait, generate_schedule, has_trait
 from .faults.client_faults import client_names
+from .faults.cluster_nemesis import ClusterNemesis
 from .faults.divergence import alarm_drill
 from .faults.fault_atlas import SimFaultAtlas
 from .faults.knobs import Knobs, generate_knobs, member_options, override_knobs
-from .faults.nemesis import FaultInterval, Nemesis
+from .faults.nemesis import FaultInterval
 from .faults.operator import Operator
 from .trace_recorder import Recording
 from .violation import Checker, Violation
@@ -50,6 +51,7 @@ _HEAL_SECONDS = 30.0  # timeout for every member to serve again
 _PAUSE_CLIENTS_SECONDS = 8.0  # clients are paused after this much of it; most clusters recover sooner
 _FINISH_SECONDS = 30.0  # timeout for clients to finish their last operations
 _POLL_SECONDS = 0.25
+_FAILURE_POLL_NS = 50_000_000
 _MEMBER_ID = re.compile(r"\d{12,}")  # longer than any index or term
 _UNUSED_KEY = b"\0probe"
 
@@ -197,6 +199,7 @@ def run_simulation(
     knobs: Knobs | None = None,
     drill: bool = False,
     until: float | None = None,
+    has_failed: Callable[[], bool] | None = None,
 ) -> Result:
     """Run one deterministic simulation, checking the properties of the Raft paper's figure 3 at every step.
 
@@ -213,16 +216,18 @@ def run_simulation(
         drill: End a run that has no violations with ``divergence.alarm_drill``, if it has at least three
             voters. ``options`` must set ``corrupt_check_time``.
         until: Stop at this virtual time in seconds, and skip the remaining phases. None runs them all.
+        has_failed: Returns whether a client has seen an anomaly. With it, the run stops soon after its first
+            anomaly or violation. With None, the faults continue, so that clients can see the consequences.
     """
     knobs = generate_knobs(seed) if knobs is None else knobs
     sim = SimWorld(seed, full_log=full_log)
     recording = None if trace is None else Recording(sim, trace)
     settings = {"bcrypt_cost": 4, **member_options(knobs), **(options or {})}
     checkers: Checkers = Checkers(sim, lambda: cluster)
-    marks, changes = Marks(), ChangeLog(lambda name: cluster.nodes.get(name))
+    marks = Marks(lambda name, mark: sim.hosts[name].count(mark))
+    changes = ChangeLog(lambda name: cluster.nodes.get(name))
     listeners = (*checkers.listeners, marks, changes, *listeners)
     cluster = Cluster(sim, nodes, listeners=listeners, recorder=recording, options=settings, upgrade=upgrade)
-    cluster.on_started = checkers.attach
     plan = generate_schedule(seed, cluster.names, seconds, kinds) if schedule is None else schedule
     run = _Run(sim, cluster, checkers, experiment, plan, seconds, clients)
     if recording is not None:
@@ -231,13 +236,13 @@ def run_simulation(
     started = time.process_time()
     with override_knobs(knobs), checkers.observing():
         try:
-            sim.run(partial(run.main, drill, until))
+            sim.run(partial(run.main, drill, until, has_failed))
         except Escape as error:
             run.violations.append(Violation(Checker.ISOLATION, "no escape", str(error)))
         except (Livelock, SimulationStuck) as error:
             run.violations.append(Violation(Checker.LIVENESS, "progress", f"{type(error).__name__}: {error}"))
         checkers.finish()
-    return run.result(seed, nodes, marks, changes, time.process_time() - started)
+    return run.result(seed, nodes, changes, time.process_time() - started)
 
 
 def _voters(cluster: Cluster) -> int:
@@ -278,14 +283,19 @@ class _Run:
         self.violations: list[Violation] = []
         self._began = 0
         self.operator = Operator(sim, cluster, SimFaultAtlas(sim, cluster))
-        self.nemesis = Nemesis(sim, cluster.names, cluster.leader, self.operator, cluster.needs_snapshot)
+        self.nemesis = ClusterNemesis(cluster, self.operator)
+        cluster.on_started = self._attach
         self._contexts = [_SimClientContext(sim, cluster, number, clients) for number in range(clients)]
         self._may_lose = any(has_trait(fault, Trait.DESTRUCTIVE) for fault in plan)
         # when the last fsync started before healing completes; a slow disk lasts until then
         self._disks_done = 0.0
         self._logs_before_drill: dict[str, list[LogLine]] = {}
 
-    def result(self, seed: int, nodes: int, marks: Marks, changes: ChangeLog, cpu_seconds: float) -> Result:
+    def _attach(self, name: str) -> None:
+        self.checkers.attach(name)
+        self.nemesis.attach(name)
+
+    def result(self, seed: int, nodes: int, changes: ChangeLog, cpu_seconds: float) -> Result:
         violations = map(self._with_names, (*self.checkers.violations(), *self.violations))
         return Result(
             seed=seed,
@@ -296,7 +306,7 @@ class _Run:
             operations=self.experiment.operations,
             events=self.sim.engine.events,
             faults_fired=dict(sorted(self.nemesis.fired.items())),
-            points=dict(sorted({**marks.counts, **_points(self.sim)}.items())),
+            points=dict(sorted(_points(self.sim).items())),
             violations=sorted(violations, key=lambda one: inf if one.seconds is None else one.seconds),
             began=self._began,
             schedule=self.plan,
@@ -314,8 +324,18 @@ class _Run:
         detail = _MEMBER_ID.sub(lambda number: names.get(number[0], number[0]), violation.detail)
         return msgspec.structs.replace(violation, detail=detail)
 
-    async def main(self, drill: bool, until: float | None) -> None:
+    async def main(self, drill: bool, until: float | None, has_failed: Callable[[], bool] | None) -> None:
+        def stop_if_failed(client_has_failed: Callable[[], bool]) -> bool:
+            self._check_failures()
+            if self.violations or self.checkers.failed or client_has_failed():
+                scope.cancel()
+                return True
+            self.sim.engine.after(_FAILURE_POLL_NS, stop_if_failed, client_has_failed)
+            return False
+
         with trio.CancelScope() as scope:
+            if has_failed is not None:
+                stop_if_failed(has_failed)
             if until is not None:
                 self.sim.engine.at(seconds_to_ns(until), lambda _: scope.cancel())
             await self._run_phases(drill)

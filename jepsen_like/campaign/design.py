@@ -6,8 +6,9 @@ ones that it has combined least with the run's other values, which is the greedy
 covering array (Cohen et al. 1997, AETG). Workloads, scenarios and failpoints bring the knobs and faults that
 they need. Times, targets and magnitudes stay random.
 
-The first ``OPENING_RUNS`` runs are short, and together use every feature workload. ``COVERING_RUNS`` runs
-use every value of every factor. After that, some runs are drawn without any constraint.
+Most runs are short, and inject their faults at events and failpoints (``event_faults``). Every third run has
+a timed scenario instead. The first ``OPENING_RUNS`` runs together use every feature workload, and
+``COVERING_RUNS`` runs use every value of every factor. After that, a few runs have no constraint.
 """
 
 from __future__ import annotations
@@ -22,39 +23,56 @@ from msgspec.structs import replace
 from tercet.sim.cluster import member_names
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import AT_POINTS, KINDS, Fault, Trait, generate_fault, parse_kinds
-from tercet.sim.faults.client_faults import generate_client_faults
+from tercet.sim.faults.client_faults import generate_client_faults, hits_members
 from tercet.sim.faults.knobs import KNOBS, generate_knobs
+from tercet.sim.faults.triggers import TriggeredFault
 
+from ..workloads.pacing import Pacing
 from ..workloads.registry import WORKLOADS, faults_for, knobs_for
+from .event_faults import EVENTS, faults_at, lost_response
 from .plan import Plan
 from .scenarios import FAILPOINTS, SCENARIOS, knobs_for_faults, needs_snapshot, reach_failpoint
 
 __all__ = ["COVERING_RUNS", "OPENING_RUNS", "Design"]
 
 OPENING_RUNS: Final = 6
-COVERING_RUNS: Final = 60
+COVERING_RUNS: Final = 130
 
-_SIZES: Final = {3: 10, 1: 2, 5: 2, 2: 1}  # with their weights
-_MAIN_WEIGHTS: Final = {one.name: one.weight for one in WORKLOADS.values()}
+_SIZES: Final = {3: 10, 1: 2, 5: 1, 2: 1}  # with their weights
+_WEIGHTS: Final = {one.name: one.weight for one in WORKLOADS.values()}
 _MAIN: Final = (*(one.name for one in WORKLOADS.values() if one.drawn and not one.is_feature), "v2")
-_FEATURES: Final = tuple(one.name for one in WORKLOADS.values() if one.drawn and one.is_feature)
+_DRAWN: Final = tuple(one for one in WORKLOADS.values() if one.drawn and one.is_feature)
+_MACHINES: Final = tuple(one.name for one in _DRAWN if "machines" in one.options)
+_FEATURES: Final = tuple(one.name for one in _DRAWN if one.name not in _MACHINES)
 _FAILPOINT_FAULTS: Final = tuple(f"{kind}:{point}" for kind in AT_POINTS for point in FAILPOINTS)
 #: After most failpoints, the next disk operation is a WAL write. Only these lead to a write of a backend.
 _FAILPOINT_WEIGHTS: Final = {
     f"disk-errors:{point}": 3
     for point in ("committer.commit.before", "snapshot.receive.begun", "snapshot.receive.written")
 }
-#: Scenarios that have their effect within a few seconds: restarts, snapshots, elections and compactions.
-_SHORT_SCENARIOS: Final = (
-    "rolling-crash", "power-loss-all", "snapshot-then-lead", "split-vote", "compacting", "slow-watchers",
-)  # fmt: skip
-_OPENING_MS: Final = 3000
-_FAILPOINT_MS: Final = 2500  # a later run starts with this phase, in which only its failpoints are armed
-_SCENARIO_MS: Final = (3500, 9500)  # bounds of the phase that follows
+_EVENT_WEIGHTS: Final = {name: event.weight for name, event in EVENTS.items()}
+#: The scenarios that have an effect on a single member.
+_LOCAL_SCENARIOS: Final = (
+    "rolling-crash",
+    "power-loss-all",
+    "crash-at-commit",
+    "compacting",
+    "slow-watchers",
+)
+_SCENARIO_EVERY: Final = 3  # one in this many runs has a scenario
+_SCENARIO_MS: Final = (3500, 9500)  # bounds of the duration of such a run
+_EVENT_RUN_MS: Final = 4500  # the duration of the other runs
+_EVENTS_PER_RUN: Final = 3
+_FAILPOINTS_PER_RUN: Final = 2
+_SINGLE_FAULT_MS: Final = 1200  # the maximum duration of a random fault between those
+_OTHER_FEATURES: Final = 3  # per run, in addition to one for state machines
+_FINAL_FRACTION: Final = 0.25  # of the feature workloads make a final iteration
+_CALLS_PER_RUN: Final = 60  # of each workload on each of its hosts
+_PAUSES_MS: Final = (500, 1500, 2500)  # of the main workload
 _FOCUS_FRACTION: Final = 0.8
-_UNCONSTRAINED_FRACTION: Final = 0.2
-_PREFERRED_FRACTION: Final = 0.7  # fraction of a main workload's runs that have only one of its scenarios
-_CALM_EVERY: Final = 4  # one in this many runs adds no faults to its scenario, so that it can complete
+_UNCONSTRAINED_FRACTION: Final = 0.05
+_PREFERRED_FRACTION: Final = 0.4  # fraction of a main workload's runs that have only one of its scenarios
+_CALM_EVERY: Final = 4  # one in this many runs adds no random faults, so that the others have their effect
 
 
 class _Coverage:
@@ -115,25 +133,37 @@ class Design:
         rng, pick = stream(seed, "design"), self._coverage.pick
         self._coverage.begin_run(rng)
         self._runs += 1
-        plan = replace(self._template, seed=seed, nodes=int(pick("size", self._sizes, self._sizes)))
+        nodes = int(pick("size", self._sizes, self._sizes))
+        plan = replace(self._template, seed=seed, nodes=nodes, fail_fast=True)
         if self._runs > COVERING_RUNS and rng.random() < _UNCONSTRAINED_FRACTION:
             return replace(plan, seconds=self._seconds or plan.seconds)
-        opening = self._runs <= OPENING_RUNS
-        main = plan.main_workload or pick("main", _MAIN, _MAIN_WEIGHTS)
-        preferred = bool(WORKLOADS[main].scenarios) and not opening and plan.nodes >= 3
+        main = plan.main_workload or pick("main", _MAIN, _WEIGHTS)
+        preferred = bool(WORKLOADS[main].scenarios) and self._runs > OPENING_RUNS and nodes >= 3
         preferred = preferred and rng.random() < _PREFERRED_FRACTION
-        features = plan.features
-        if not plan.workloads and not preferred:
-            share = len(_FEATURES[self._runs - 1 :: OPENING_RUNS])  # the opening runs cover all features
-            features = tuple(pick("feature", _FEATURES) for _ in range(share if opening else 2))
-        plan = replace(plan, workloads=(main, *features), clients=3 if opening else rng.randint(3, 5))
-        faults, total = self._preferred_faults(plan, rng) if preferred else self._faults(plan, rng, opening)
-        schedule = tuple(fault for fault in faults if fault.at < total)
-        schedule = faults_for(plan.workloads, schedule, total / 1000)
+        features = plan.features if plan.workloads or preferred else self._features()
+        plan = replace(plan, workloads=(main, *features), clients=3, pause_ms=rng.choice(_PAUSES_MS))
         knobs = generate_knobs(seed)
+        if preferred:
+            faults, total = self._preferred_faults(plan, rng)
+        elif self._runs % _SCENARIO_EVERY == 0:
+            faults, total = self._scenario_faults(plan, rng)
+        else:
+            faults, total = self._event_faults(plan, rng)
+            knobs["election_timeout_ms"] = KNOBS["election_timeout_ms"][0]
+        triggered = tuple(one for one in faults if isinstance(one, TriggeredFault))
+        timed = tuple(one for one in faults if one not in triggered and one.at < total)
+        schedule = faults_for(plan.workloads, timed, total / 1000)
         knobs |= {name: rng.choice(KNOBS[name]) for name in [pick("knob", KNOBS) for _ in range(4)]}
-        knobs = knobs_for(plan.workloads, knobs | knobs_for_faults(schedule, self._coverage.row), seed)
-        return replace(plan, seconds=total / 1000, schedule=schedule, knobs=knobs)
+        knobs |= knobs_for_faults((*schedule, *triggered), self._coverage.row)
+        knobs = knobs_for(plan.workloads, knobs, seed)
+        if not self._template.features:  # a workload that the user has asked for runs in full
+            plan = replace(plan, pacing=_pacing(features, total / 1000, rng))
+        return replace(plan, seconds=total / 1000, schedule=schedule, triggered=triggered, knobs=knobs)
+
+    def _features(self) -> tuple[str, ...]:
+        pick, weights = self._coverage.pick, _WEIGHTS if self._runs > OPENING_RUNS else {}
+        others = [pick("feature", _FEATURES, weights) for _ in range(_OTHER_FEATURES)]
+        return (pick("machine", _MACHINES, _WEIGHTS), *others)
 
     def _total(self, default_ms: int) -> int:
         return default_ms if self._seconds is None else round(self._seconds * 1000)
@@ -144,28 +174,57 @@ class Design:
         scenario = SCENARIOS[self._coverage.pick("preferred", main.scenarios)]
         return scenario(rng, member_names(plan.nodes), rng.randrange(1500)), self._total(main.seconds * 1000)
 
-    def _faults(self, plan: Plan, rng: random.Random, opening: bool) -> tuple[list[Fault], int]:
-        """Return failpoint faults, a scenario and single faults, and the run's duration in ms."""
-        pick, nodes = self._coverage.pick, member_names(plan.nodes)
-        small = (
-            "" if plan.nodes >= 3 else "small "
-        )  # many faults have no effect there, so it counts separately
-        start = 0 if opening else min(_FAILPOINT_MS, self._total(3 * _FAILPOINT_MS) // 3)
-        name = pick(small + "scenario", _SHORT_SCENARIOS if opening or plan.nodes == 1 else SCENARIOS)
-        faults = SCENARIOS[name](rng, nodes, start + rng.randrange(100, 500))
-        length = min(max(_SCENARIO_MS[0], max(faults).at + 1500 - start), _SCENARIO_MS[1])
-        total = self._total(_OPENING_MS if opening else start + length)
-        if not opening:
-            points = [kind for kind in _FAILPOINT_FAULTS if not (small and needs_snapshot(kind))]
-            for target in rng.sample(nodes, min(2, plan.nodes)):
-                kind = pick(small + "failpoint", points, _FAILPOINT_WEIGHTS)
-                faults += reach_failpoint(rng, kind, nodes, target, 0)
-                if kind.startswith("disk-errors"):  # each of the next operations has its own error path
-                    faults += reach_failpoint(rng, kind, nodes, target, start // 2)
-        if self._runs % _CALM_EVERY:
-            kinds = [kind for kind in parse_kinds("all") if not small or Trait.LOCAL in KINDS[kind].traits]
-            for _ in range(1 if opening else 3):
-                fault = generate_fault(rng, pick(small + "kind", kinds), nodes, total - start)
-                faults.append(replace(fault, at=start + fault.at))
-            faults += generate_client_faults(plan.seed, plan.clients, total / 1000)
+    def _scenario_faults(self, plan: Plan, rng: random.Random) -> tuple[list[Fault], int]:
+        """Return a scenario and random faults, and the run's duration in ms."""
+        name = self._pick_fault(plan, "scenario", _LOCAL_SCENARIOS if plan.nodes == 1 else SCENARIOS)
+        faults = SCENARIOS[name](rng, member_names(plan.nodes), rng.randrange(200, 800))
+        total = self._total(min(max(_SCENARIO_MS[0], max(faults).at + 1500), _SCENARIO_MS[1]))
+        return [*faults, *self._random_faults(plan, rng, total, 3)], total
+
+    def _event_faults(self, plan: Plan, rng: random.Random) -> tuple[list[Fault], int]:
+        """Return faults at events and failpoints, one after another, and the run's duration in ms."""
+        nodes, total = member_names(plan.nodes), self._total(_EVENT_RUN_MS)
+        slots = _EVENTS_PER_RUN + _FAILPOINTS_PER_RUN
+        times = [
+            total * slot // (slots + 1) + rng.randrange(total // 50, total // 15) for slot in range(slots)
+        ]
+        rng.shuffle(times)
+        faults = [
+            replace(one, duration=min(one.duration, _SINGLE_FAULT_MS)) if hits_members(one) else one
+            for one in self._random_faults(plan, rng, total, 1)
+        ]
+        events = [
+            name
+            for name, event in EVENTS.items()
+            if event.members <= plan.nodes and any(one.startswith(event.workloads) for one in plan.workloads)
+        ]
+        for at in times[:_EVENTS_PER_RUN]:
+            faults += faults_at(rng, self._pick_fault(plan, "event", events, _EVENT_WEIGHTS), at)
+        points = [kind for kind in _FAILPOINT_FAULTS if plan.nodes >= 3 or not needs_snapshot(kind)]
+        for at in times[_EVENTS_PER_RUN:]:
+            kind = self._pick_fault(plan, "failpoint", points, _FAILPOINT_WEIGHTS)
+            faults += reach_failpoint(rng, kind, nodes, rng.choice(nodes), at)
         return faults, total
+
+    def _random_faults(self, plan: Plan, rng: random.Random, total: int, count: int) -> list[Fault]:
+        """Return ``count`` faults of any kind, faults of clients and lost responses, within ``total`` ms."""
+        if self._runs % _CALM_EVERY == 1:
+            return []
+        kinds = [kind for kind in parse_kinds("all") if plan.nodes >= 3 or Trait.LOCAL in KINDS[kind].traits]
+        chosen = [self._pick_fault(plan, "kind", kinds) for _ in range(count)]
+        return [
+            *(generate_fault(rng, kind, member_names(plan.nodes), total) for kind in chosen),
+            *generate_client_faults(plan.seed, plan.clients, total / 1000),
+            *(lost_response(rng, rng.randrange(total)) for _ in range(plan.clients)),
+        ]
+
+    def _pick_fault(
+        self, plan: Plan, factor: str, values: Iterable[str], weights: Mapping[str, int] = {}
+    ) -> str:
+        # Many faults have no effect in a small cluster, so its uses count separately.
+        return self._coverage.pick(factor if plan.nodes >= 3 else f"small {factor}", values, weights)
+
+
+def _pacing(features: Sequence[str], seconds: float, rng: random.Random) -> Pacing:
+    brief = [name for name in features if not WORKLOADS[name].needs_final and rng.random() > _FINAL_FRACTION]
+    return Pacing(round(_CALLS_PER_RUN / seconds, 1), seconds, tuple(brief))

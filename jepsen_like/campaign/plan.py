@@ -19,6 +19,7 @@ from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import Schedule, Trait, generate_schedule, has_trait, parse_kinds
 from tercet.sim.faults.client_faults import generate_client_faults, hits_members
 from tercet.sim.faults.knobs import generate_knobs
+from tercet.sim.faults.triggers import TriggeredFault
 from tercet.sim.run import Result, run_simulation
 from tercet.sim.violation import Violation
 
@@ -30,6 +31,7 @@ from ..checkers.quorum_rounds import find_unconfirmed_response
 from ..checkers.verdict import Limits, Status, Verdict
 from ..checkers.watch import without_progress
 from ..history.format import History
+from ..workloads.pacing import Pacing
 from ..workloads.recorder import Activity, Idle
 from ..workloads.registry import (
     WORKLOADS,
@@ -95,6 +97,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     pause_ms: int = 0  # a client's maximum pause between two operations
     faults: str = "all"
     schedule: Schedule | None = None
+    triggered: tuple[TriggeredFault, ...] = ()  # further faults, which start at events
     knobs: dict[str, int] | None = None  # overrides (``sim.faults.knobs``); None: random
     mutation: str = ""
     against: str = ""  # command that accepts etcd's flags, to test real processes; see ``real.runner``
@@ -102,6 +105,13 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     ignore_progress: bool = False  # do not check watch progress notifications
     idle: tuple[Idle, ...] = ()  # operations that shrinking has removed
     until: float | None = None  # stop at this virtual time in seconds, without the remaining checks
+    fail_fast: bool = False  # stop soon after the first violation
+    pacing: Pacing = Pacing()
+
+    @property
+    def all_faults(self) -> Schedule:
+        """The scheduled and the triggered faults, in the order of their times."""
+        return tuple(sorted((*(self.schedule or ()), *self.triggered), key=lambda fault: fault.at))
 
     @property
     def main_workload(self) -> str:
@@ -172,7 +182,7 @@ def run_plan(plan: Plan, trace: Callable[[bytes], None] | None = None) -> tuple[
     """
     plan = resolve_plan(plan)
     workload, parts = workload_for(plan), list[bytes]()
-    workload.recorder.idle = plan.idle
+    workload.recorder.idle, workload.recorder.pacing = plan.idle, plan.pacing
     with mutation_named(plan.mutation)():
         result = run_simulation(
             plan.seed,
@@ -180,12 +190,13 @@ def run_plan(plan: Plan, trace: Callable[[bytes], None] | None = None) -> tuple[
             nodes=plan.nodes,
             seconds=plan.seconds,
             clients=plan.clients,
-            schedule=plan.schedule,
+            schedule=plan.all_faults,
             trace=None if trace is None else parts.append,
             options={"corrupt_check_time": _CORRUPT_CHECK_SECONDS, **workload.options},
             upgrade=workload.upgrade,
             knobs=plan.knobs,
             until=plan.until,
+            has_failed=(lambda: workload.recorder.has_anomaly) if plan.fail_fast else None,
             drill=stream(plan.seed, "campaign/drill").random() < _DRILL_FRACTION,
         )
     outcome, record = check_run(plan, workload, result)
@@ -208,7 +219,7 @@ def timeline_of(outcome: RunResult, history: History, verdict: Verdict) -> Failu
 def check_run(plan: Plan, workload: Clients, result: Result) -> tuple[RunResult, Record]:
     """Check a finished run, simulated or real, and return its result and record."""
     workload.recorder.add_compactions(result.compactions)
-    if workload.options.get("enable_lease_checkpoint") and _is_gentle(plan.schedule or ()):
+    if workload.options.get("enable_lease_checkpoint") and _is_gentle(plan.all_faults):
         workload.recorder.add_leader_changes(result.elections, _HANDOVER_SECONDS)
     history = workload.history()
     violations = list(result.violations)
@@ -260,7 +271,7 @@ def workload_for(plan: Plan) -> Clients:
     main = msgspec.structs.replace(WORKLOADS[plan.main_workload], pause_ms=plan.pause_ms)
     features = (WORKLOADS[name] for name in plan.features)
     wall_clock = any(WORKLOADS[name].wall_clock for name in plan.workloads)
-    fast_clocks = _fast_clocks(plan.schedule or (), wall_clock=wall_clock)
+    fast_clocks = _fast_clocks(plan.all_faults, wall_clock=wall_clock)
     return WorkloadRun(plan.seed, main, *features, fast_clocks=fast_clocks)
 
 

@@ -102,7 +102,7 @@ def describe_size(outcome: RunResult) -> str:
     """Return the dimensions of a run that shrinking reduces."""
     plan = outcome.plan
     counts = {
-        "fault": len(plan.schedule or ()), "workload": len(plan.workloads), "client": plan.clients,
+        "fault": len(plan.all_faults), "workload": len(plan.workloads), "client": plan.clients,
         "operation": outcome.operations, "knob": len(plan.knobs or ()),
     }  # fmt: skip
     sizes = (counted(count, noun) for noun, count in counts.items())

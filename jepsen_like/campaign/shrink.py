@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from ..shrink import Shrinker, Shrunk, faults_of, replaced, simpler_faults
+from ..shrink import Shrinker, Shrunk, replaced, simpler_faults
 from ..workloads.recorder import Activity, Idle
 from .plan import Plan, RunResult
 
@@ -74,6 +74,7 @@ def shrink_plan(
         _remove_operations(shrinker, _WHOLE_RUN_MS)  # early, because it makes all later runs cheaper
         shrinker.apply(_no_knobs, stop_early)
         shrinker.remove_faults()
+        shrinker.remove_faults("triggered")
         shrinker.apply(stop_early)
         _remove_operations(shrinker, *_IDLE_MS[:2])
         shrinker.apply(_fewer_hosts, _shorter, stop_early)
@@ -113,7 +114,7 @@ def _fewer_workloads(plan: Plan) -> Iterator[Plan]:
 
 def _shorter(plan: Plan) -> Iterator[Plan]:
     """End the run soon after the last fault."""
-    end = max((fault.at + fault.duration for fault in faults_of(plan)), default=0) / 1000
+    end = max((fault.at + fault.duration for fault in plan.all_faults), default=0) / 1000
     for seconds in (end + 1, end + 3, (plan.seconds + end) / 2):
         seconds = float(round(max(seconds, 1.0)))
         if seconds < min(plan.seconds, plan.until or inf):

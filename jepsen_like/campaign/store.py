@@ -86,7 +86,7 @@ def run_files(
         "plan.json": msgspec.json.format(_encoder.encode(outcome.plan)) + b"\n",
         "outcome.json": msgspec.json.format(_encoder.encode(outcome)) + b"\n",
         "verdict.json": msgspec.json.format(_encoder.encode(record.verdict)) + b"\n",
-        "schedule.json": _encoder.encode_lines(outcome.plan.schedule or ()),
+        "schedule.json": _encoder.encode_lines(outcome.plan.all_faults),
         "intervals.json": _encoder.encode_lines(record.result.intervals),
         "logs.jsonl": _encoder.encode_lines(_merged_logs(record.result.logs)),
         "history.cbor": encode(record.history),
@@ -115,9 +115,9 @@ def describe_run(directory: Path, outcome: RunResult, record: Record) -> list[st
         f"{plan.seconds:g} s of faults" + (f", mutation {plan.mutation}" if plan.mutation else ""),
         "",
         f"knobs     {', '.join(f'{name} {size}' for name, size in (plan.knobs or {}).items()) or 'default'}",
-        f"schedule  {counted(len(plan.schedule or ()), 'fault')}"
-        + (", timed from the first election" if plan.schedule else ""),
-        *(f"  {line}" for line in describe_schedule(plan.schedule or ())),
+        f"schedule  {counted(len(plan.all_faults), 'fault')}"
+        + (", timed from the first election" if plan.all_faults else ""),
+        *(f"  {line}" for line in describe_schedule(plan.all_faults)),
     ]
     if outcome.verdict == "invalid":
         lines += ["", *timeline_of(outcome, record.history, record.verdict).lines(record.result)]

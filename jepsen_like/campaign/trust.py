@@ -14,8 +14,10 @@ from collections.abc import Collection, Iterable
 from typing import Final
 
 from tercet.core.suggest import unknown_name_message
+from tercet.sim.checkers.coverage_marks import COVERAGE_MARKS
 from tercet.sim.faults.catalog import KINDS
 from tercet.sim.faults.knobs import KNOBS
+from tercet.sim.faults.triggers import EVENTS
 
 from ..workloads.registry import require_workloads
 from .member_flags import FLAGS
@@ -53,11 +55,12 @@ def require_trusted(plan: Plan, trusted: Collection[str]) -> None:
     """
     _require_known("knob", plan.knobs or (), FLAGS if plan.against else KNOBS)
     require_workloads(plan.workloads)
-    _require_known("fault", (fault.kind for fault in plan.schedule or ()), KINDS)
+    _require_known("fault", (fault.kind for fault in plan.all_faults), KINDS)
+    _require_known("event", (fault.event for fault in plan.triggered), (*EVENTS, *COVERAGE_MARKS))
     mutation_named(plan.mutation)
     if not 1 <= plan.nodes <= NODES_MAX:
         raise ValueError(f"need 1 to {NODES_MAX} nodes, got {plan.nodes}")
-    for target in (target for fault in plan.schedule or () for target in fault.targets):
+    for target in (target for fault in plan.all_faults for target in fault.targets):
         if not re.fullmatch(r"[\w-]+", target):  # with real processes, a member's name is part of a path
             raise ValueError(f"the fault target {target!r} is not a host name")
     actions = _external_actions(plan)

@@ -16,7 +16,8 @@ from itertools import chain, zip_longest
 from typing import Final, NamedTuple
 
 from tercet.sim.engine.seeds import stream
-from tercet.sim.testbed.nemesis import HostIo, TriggeredFault
+from tercet.sim.faults.triggers import TriggeredFault
+from tercet.sim.testbed.nemesis import HostIo
 
 from .runs import SimulationResult
 

@@ -22,7 +22,8 @@ from typing import Final, NamedTuple
 from msgspec.structs import asdict, replace
 
 from tercet.sim.faults.catalog import KINDS, Fault, Schedule, Trait, generate_fault, parse_kinds
-from tercet.sim.testbed.nemesis import HostIo, TriggeredFault
+from tercet.sim.faults.triggers import TriggeredFault
+from tercet.sim.testbed.nemesis import HostIo
 
 from .plan import in_order
 from .runs import SimulationResult

@@ -22,8 +22,8 @@ import msgspec
 
 from tercet.core.suggest import unknown_name_message
 from tercet.sim.faults.catalog import KINDS, Fault, Schedule
+from tercet.sim.faults.triggers import EVENTS, TriggeredFault
 from tercet.sim.host_os.preemption import Preempt, Preemption
-from tercet.sim.testbed.nemesis import EVENTS, TriggeredFault
 
 __all__ = ["FileSystem", "TestPlan", "choose_preemption", "in_order", "read_plan"]
 

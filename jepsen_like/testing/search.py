@@ -37,8 +37,8 @@ from msgspec.structs import replace
 from tercet.net.common.exception_groups import only_leaf
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import Schedule
+from tercet.sim.faults.triggers import TriggeredFault
 from tercet.sim.host_os.preemption import Preempt
-from tercet.sim.testbed.nemesis import TriggeredFault
 
 from ..shrink import shrink_schedule
 from .crash_points import CrashPoint, after_last_call, crash_points, most_varied_first, recovery_points

@@ -24,7 +24,7 @@ from tercet.core.errors import TercetError
 from tercet.core.suggest import unknown_name_message
 from tercet.net.statemachine.base import StateMachine
 from tercet.sim.faults.catalog import LEADER
-from tercet.sim.testbed.nemesis import TriggeredFault
+from tercet.sim.faults.triggers import TriggeredFault
 
 from .failure_report import format_failure
 from .placement import faults_for

@@ -24,6 +24,7 @@ from .clients.gateway import GatewayClient
 from .clients.operations import perform
 from .generator import GENERATORS, PREFIX, PREFIX_END, ClientView
 from .leases import hold_leases
+from .pacing import Pacer
 from .quota_recovery import recover_from_quota
 from .recorder import Recorder
 from .watch import WatchClient
@@ -116,6 +117,7 @@ class Requests(msgspec.Struct, frozen=True):
         kinds, weights = list(self.weights), list(self.weights.values())
 
         async def call() -> None:
+            pacer.count_call()
             kind = rng.choices(kinds, weights)[0]
             operation = GENERATORS[kind](view, Operation(context.number, kind, 0, key=view.key()))
             action = partial(with_login, client, partial(perform, client, operation))
@@ -127,9 +129,10 @@ class Requests(msgspec.Struct, frozen=True):
                 await recover_from_quota(context, recorder)
             await context.world.clock.sleep(_BACKOFF_SECONDS)
 
+        pacer = Pacer(recorder.pacing, context)
         while not context.stop.is_set():
             async with trio.open_nursery() as nursery:
                 for _ in range(rng.choice(self.bursts)):
                     nursery.start_soon(call)
             if rng.random() < _PAUSE_FRACTION:
-                await context.world.clock.sleep(rng.randrange(1, pause_ms + 1) / 1000)
+                await pacer.between_iterations(rng.randrange(1, pause_ms + 1) / 1000)

@@ -17,6 +17,7 @@ import trio
 from tercet.core.errors import OutcomeUnknown, Rejected
 
 from ..history.format import Header, History, Operation, Response, Result, Watch, WatchBatch
+from .pacing import Pacing
 
 __all__ = ["MAIN", "Activity", "Idle", "Recorder", "WatchRecord"]
 
@@ -71,6 +72,8 @@ class Recorder:
         #: Called after each indeterminate outcome to decide whether to retry, as a new operation.
         self.tries_again: Callable[[], bool] = _never
         self.idle: Sequence[Idle] = ()  # what shrinking has removed
+        self.pacing = Pacing()
+        self.has_anomaly = False  # a feature workload has reported one
         self.activity: list[Activity] = []  # what it may still remove
         #: Formats an operation, by invocation time. Only a failed run pays for calling these.
         self.descriptions: dict[int, Callable[[], str]] = {}

@@ -43,7 +43,8 @@ class Workload(msgspec.Struct, frozen=True):
         seconds: The duration of faults that it needs with those scenarios.
         wall_clock: Whether it also depends on the members' wall clocks.
         drawn: Whether campaigns select it by default.
-        weight: How often they select a main workload, relative to the others.
+        weight: How often they select it, relative to the other main workloads or feature workloads.
+        needs_final: Whether a feature workload makes most of its checks in its final iteration.
         summary: What it does or checks, in Markdown, for docs/faults.md.
         checks: The property that a feature workload's checks verify, unless they name their own.
         explanation: The guarantee that a report shows for its violations; "" shows ``summary``.
@@ -65,6 +66,7 @@ class Workload(msgspec.Struct, frozen=True):
     wall_clock: bool = False
     drawn: bool = True
     weight: int = 1
+    needs_final: bool = False
     summary: str = ""
     checks: str = ""
     explanation: str = ""

@@ -7,7 +7,7 @@ failpoints (``net.common.failpoint_names``).
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import Final
 
@@ -19,6 +19,7 @@ from tercet.core.raft.types import (
     Effects,
     EntryKind,
     ProposeRequest,
+    ReadIndex,
     ReadIndexRequest,
     Role,
     SnapshotRequest,
@@ -29,6 +30,11 @@ from tercet.net.common.failpoint_names import POINTS
 __all__ = ["COVERAGE_MARKS", "FAULT_MARKS", "RAFT_MARKS", "Marks"]
 
 RAFT_MARKS: Final[Mapping[str, str]] = MappingProxyType({
+    "entry appended": "a leader appended entries, which are not replicated yet",
+    "machine writes appended": "a leader appended the writes of state machine calls",
+    "read requested": "a member began a linearizable read",
+    "vote granted": "a member voted for another one",
+    "learner promoted": "a learner became a voter",
     "log truncated": "a new leader overwrote entries in a member's log",
     "truncated unwritten": "entries were overwritten before their predecessors were persisted",
     "committed at start": "a member started with committed entries to reapply",
@@ -70,6 +76,7 @@ _SENT: Final = {
     SnapshotRequest: "snapshot needed", TimeoutNow: "leadership handed over",
     ProposeRequest: "proposal forwarded", ReadIndexRequest: "read forwarded",
 }  # fmt: skip
+_MACHINE_WRITES: Final = bytes([Command.MACHINE_WRITES])
 _SEVERAL: Final = 8
 _CANDIDATE: Final = int(Role.CANDIDATE)
 _LEADER: Final = int(Role.LEADER)
@@ -85,24 +92,28 @@ COVERAGE_MARKS: Final[Mapping[str, str]] = MappingProxyType({
 
 
 class Marks:
-    """A ``cluster.StepListener`` that counts coverage marks for one cluster."""
+    """A ``cluster.StepListener`` that calls ``on_mark`` with the host and each mark that a step hits."""
 
-    def __init__(self) -> None:
-        self.counts: dict[str, int] = {}
+    def __init__(self, on_mark: Callable[[str, str], None]) -> None:
+        self._on_mark = on_mark
+        self._host = ""  # of the current step
         self._states: dict[str, RaftState] = {}
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
         before = self._states.get(name)
-        self._states[name] = state
+        self._states[name], self._host = state, name
+        if type(event) is ReadIndex:
+            self._count("read requested")
         if event is None:
             if state.commit_index > state.applied_index:
                 self._count("committed at start")
         elif effects is not NO_EFFECTS and isinstance(effects, Effects):
             assert before is not None
             self._count_step(before, effects, state)
+            self._count_writes(before, effects, state)
 
     def _count(self, mark: str) -> None:
-        self.counts[mark] = self.counts.get(mark, 0) + 1
+        self._on_mark(self._host, mark)
 
     def _count_step(self, before: RaftState, effects: Effects, state: RaftState) -> None:
         for rejection in effects.rejections:
@@ -129,16 +140,26 @@ class Marks:
         if effects.dropped_reads:
             self._count("read dropped")
         if effects.configuration is not None:
-            self._count_configuration(effects)
+            self._count_configuration(before, effects)
         if effects.soft_state is not None:
             self._count_role(before, state)
 
-    def _count_configuration(self, effects: Effects) -> None:
+    def _count_writes(self, before: RaftState, effects: Effects, state: RaftState) -> None:
+        if effects.entries and state.role == _LEADER:
+            self._count("entry appended")
+            if any(entry.data.startswith(_MACHINE_WRITES) for entry in effects.entries):
+                self._count("machine writes appended")
+        if state.voted_for not in (before.voted_for, state.config.node_id, 0):
+            self._count("vote granted")
+
+    def _count_configuration(self, before: RaftState, effects: Effects) -> None:
         assert effects.configuration is not None
         if effects.configuration.outgoing:
             self._count("configuration joint")
         if effects.configuration.learners:
             self._count("learner")
+        if any(one in effects.configuration.voters for one in before.configuration.learners):
+            self._count("learner promoted")
 
     def _count_role(self, before: RaftState, state: RaftState) -> None:
         if state.role == _LEADER != before.role:

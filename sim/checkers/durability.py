@@ -210,8 +210,8 @@ class DurabilityChecker:
             self._check_disk(name, disk, *self._permanent_promises(name))
             self.on_directory_change(name)
 
-    def check_recovered_copy(self, name: str, state: RaftState) -> None:
-        """Check a member's vote and committed entries against the state that it would recover now."""
+    def check_recovered_copy(self, name: str, state: RaftState, cause: str) -> None:
+        """Check a member's vote and committed entries against what it would recover after ``cause``."""
         term, vote, log = state.current_term, state.voted_for, state.log
         for promise in self._permanent_promises(name):
             if promise.vote:
@@ -219,7 +219,7 @@ class DurabilityChecker:
             else:
                 is_kept = promise.entry <= log.base_index or log.term_at(promise.entry) == promise.entry_term
             if not is_kept:
-                found = f"term {term}, a vote for {vote:x}, and entries up to {log.last_index}"
+                found = f"term {term}, a vote for {vote:x}, and entries up to {log.last_index} after {cause}"
                 self._report(name, promise.rule, f"{promise.description}, but it would recover {found}")
 
     def is_checked(self, name: str) -> bool:

@@ -12,10 +12,13 @@ import random
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from tercet.core.errors import Corruption
 from tercet.core.raft import step, types
 from tercet.core.raft.membership import meta_of
-from tercet.core.raft.state import RaftState
+from tercet.core.raft.snapshot import snapshot_meta
+from tercet.core.raft.state import Config, RaftState
 from tercet.core.raft.types import Change, ChangeKind, Effects, Entry, Event, Receive, Role
 
 from ..engine.seeds import stream
@@ -26,8 +29,9 @@ from .raft_rules import check_step
 __all__ = ["RuleChecker", "probe"]
 
 _PROBES_MAX: Final = 40  # per run
-_PROBE_INTERVAL: Final = 10  # the k-th probe comes k times this many steps after the previous one
+_PROBE_INTERVAL: Final = 5  # the k-th probe comes k times this many steps after the previous one
 _PROBE_MOVES: Final = 40  # a move is one event, or a burst of similar ones
+_OTHER_CONFIG_RATE: Final = 0.15  # of the probes
 _NEW_MEMBERS: Final = (1, 2, 3)  # IDs that a probe may add
 
 
@@ -58,6 +62,8 @@ class RuleChecker:
 
 def probe(state: RaftState, rng: random.Random) -> None:
     """Take a random walk from ``state``, which stays valid. Raise ``RuleViolation`` at a broken rule."""
+    if rng.random() < _OTHER_CONFIG_RATE:
+        state = replace(state, config=_other_config(state.config, rng))
     for _ in range(_PROBE_MOVES):
         for event in _Moves(state, rng).draw():
             try:
@@ -66,6 +72,17 @@ def probe(state: RaftState, rng: random.Random) -> None:
                 break
             _check(state, event, effects, after, "in a probe, it would break this rule on")
             state = after
+
+
+def _other_config(config: Config, rng: random.Random) -> Config:
+    """Return settings that the core supports, but that members never use."""
+    return replace(
+        config,
+        check_quorum=config.read_only_lease or rng.random() < 0.5,
+        heartbeat_ticks=rng.randint(1, 2),
+        max_inflight_bytes=rng.choice((0, config.max_inflight_bytes)),
+        max_uncommitted_bytes=rng.choice((0, config.max_uncommitted_bytes)),
+    )
 
 
 def _check(before: RaftState, event: object, effects: Effects, after: RaftState, how: str) -> None:
@@ -97,6 +114,9 @@ class _Moves:
             self._ticks: 2,
             self._drivers: 6,
             self._candidate: 1,
+            self._requests: 1,
+            self._snapshots: 1,
+            self._unexpected: 1,
         }
         if self._state.role == Role.LEADER:
             moves |= {self._acknowledgments: 8, self._confirmations: 3, self._requests: 7}
@@ -140,6 +160,33 @@ class _Moves:
         yield types.Persisted(index, self._term_at(index), self._term)
         if not self._rarely():
             yield types.Applied(state.released_index)
+
+    def _snapshots(self) -> Iterator[Event]:
+        state = self._state
+        if state.applied_index > self._log.base_index:
+            yield types.SnapshotReady(snapshot_meta(state), state.applied_index - self._rng.randrange(3))
+            if state.snapshot is not None and self._rarely():
+                yield types.SnapshotReady(state.snapshot, self._log.base_index)  # it completes late
+        yield self._rng.choice(
+            (types.SnapshotSent(self._peer, self._rarely()), types.Unreachable(self._peer))
+        )
+
+    def _unexpected(self) -> Iterator[Event]:
+        """Yield a message that is misdirected, comes from a removed member, or reports a lost entry."""
+        stranger, last = self._rng.choice(_NEW_MEMBERS), self._log.last_index
+        match self._rng.randrange(5):
+            case 0:
+                yield self._message(types.TimeoutNow, to=stranger)
+            case 1:
+                yield self._message(types.AppendReply, sender=stranger, success=True, match_index=last)
+            case 2:
+                yield self._message(types.HeartbeatReply, sender=stranger)
+            case 3:
+                change = self._rng.choice((b"?", types.encode_conf_change(self._change())))
+                yield self._message(types.ProposeRequest, entries=(), conf_changes=(change,))
+            case _:
+                lost = self._message(types.HeartbeatRequest, leader_commit=self._index(), lost=True)
+                yield from (lost, lost)
 
     def _candidate(self) -> Iterator[Event]:
         rng, pre_vote = self._rng, self._rng.random() < 0.3
@@ -194,20 +241,26 @@ class _Moves:
     def _confirmations(self) -> Iterator[Event]:
         assert self._state.leadership is not None
         context = max(0, self._state.leadership.read_round + self._rng.choice((0, 0, 0, -1, 1)))
+        sessions = {peer.node_id: peer.session for peer in self._state.leadership.progress}
         for sender in self._some_peers():
-            yield self._message(types.HeartbeatReply, sender=sender, context=context)
+            lacks, session = self._index() * self._rarely(), sessions.get(sender, 0)
+            yield self._message(
+                types.HeartbeatReply, sender=sender, context=context, lacks=lacks, session=session
+            )
 
     def _requests(self) -> Iterator[Event]:
         context = self._rng.getrandbits(32)
         reads = (types.ReadIndex(context), self._message(types.ReadIndexRequest, context=context))
         writes = (types.Propose((b"new",)), types.ProposeConfChange(self._change()))
-        yield self._rng.choices((*reads, *writes, types.TransferLeader(self._peer)), (4, 3, 3, 5, 1))[0]
+        target = self._state.config.node_id if self._rarely() else self._peer
+        transfers = (types.TransferLeader(target), self._message(types.TransferRequest, target=target))
+        yield self._rng.choices((*reads, *writes, *transfers), (8, 6, 6, 10, 1, 1))[0]
 
     def _change(self) -> types.ConfChange:
-        """Return a change of 1 to 3 members. One of several voters needs a joint configuration."""
+        """Return a change of up to 3 members. One of several voters needs a joint configuration."""
         rng, members = self._rng, self._state.configuration.members
         changes = (
             Change(rng.choice(list(ChangeKind)), member)
-            for member in rng.sample((*members, *_NEW_MEMBERS), rng.randint(1, 3))
+            for member in rng.sample((*members, *_NEW_MEMBERS), rng.choice((0, 1, 1, 2, 2, 3)))
         )
         return types.ConfChange(tuple(changes), rng.choice(list(types.TransitionKind)))

@@ -4,6 +4,8 @@ A real crash costs a run 1-2 s, and few crashes fall between two steps of a chan
 fsyncs, directory changes and backend commits, and more often during a snapshot installation, a copy of the
 disk loses power and ``net.startup.recovery`` runs on it. The recovered vote, log and configuration are
 compared with the member's, and the recovered state machine with a replay of the log.
+
+Some copies are damaged instead. Recovery may refuse such a copy, but must not accept it and lose something.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ from tercet.net.storage.data_format import check_directory
 
 from ..cluster import Cluster
 from ..engine.seeds import stream
+from ..faults.wal_corruption import DAMAGE
 from ..violation import Checker, Violation
 from ..world.disk import SimDisk
 from ..world.host import Process
@@ -39,9 +42,10 @@ __all__ = ["RECOVERY_ERRORS", "RestartChecker", "recovered_copy"]
 #: With these, a member refuses to start.
 RECOVERY_ERRORS: Final = (TercetError, OSError, ValueError)
 #: The fraction of the steps of each kind that are checked.
-RATES: Final = {"an fsync": 0.004, "a directory change": 0.03, "a backend commit": 0.08}
+RATES: Final = {"an fsync": 0.015, "a directory change": 0.08, "a backend commit": 0.08}
 _INSTALLING_RATE: Final = 0.3
 _TORN_RATE: Final = 0.4  # other power cuts rarely split the last record
+_DAMAGE_RATE: Final = 0.5  # of the checks are repeated with damage, which recovery usually rejects early
 _EQUAL: Final = "memory equals disk"
 
 
@@ -56,11 +60,14 @@ class _InstantDisk(SimDisk):
 
 
 @contextmanager
-def recovered_copy(cluster: Cluster, name: str, rng: random.Random | None) -> Iterator[RecoveredState]:
+def recovered_copy(
+    cluster: Cluster, name: str, rng: random.Random | None, damage: str = ""
+) -> Iterator[RecoveredState]:
     """Recover a member from a copy of its disk, without any effect on the run.
 
     Args:
         rng: Selects what a power cut loses. None loses nothing, as when the process is killed.
+        damage: A key of ``DAMAGE`` to apply with ``rng``, after a power cut that loses nothing; or "".
 
     Raises:
         TercetError, OSError, ValueError: The member would refuse to start.
@@ -69,7 +76,10 @@ def recovered_copy(cluster: Cluster, name: str, rng: random.Random | None) -> It
     host = sim.host(name)
     host.disk = _InstantDisk(sim.engine, host)
     host.disk.copy_from(cluster.sim.hosts[name].disk)
-    if rng is not None:
+    if rng is not None and damage:
+        host.disk.power_cut("keep")
+        DAMAGE[damage](host.disk, rng)
+    elif rng is not None:
         host.disk.rng = rng
         host.disk.power_cut("tear" if rng.random() < _TORN_RATE else None)
     world = sim.world_for(name)
@@ -125,18 +135,26 @@ class RestartChecker:
             return
         if self._rng.random() >= (_INSTALLING_RATE if state.installing else RATES[step]):
             return
+        self._recover(name, state, committer.meta.index, f"a power cut during {step}")
+        if not self.violation and self._rng.random() < _DAMAGE_RATE:
+            damage = self._rng.choice(list(DAMAGE))
+            # Without its backend, a member whose log is complete correctly starts from index 0.
+            self._recover(name, state, 0, damage, damage)
+
+    def _recover(self, name: str, state: RaftState, saved_index: int, cause: str, damage: str = "") -> None:
         violation = partial(Violation, host=name, seconds=self._sim.now)
         try:
-            with recovered_copy(self._cluster(), name, self._rng) as found:
+            with recovered_copy(self._cluster(), name, self._rng, damage) as found:
                 machine = found.committer.machine
                 self._replay.expect_state(machine, "its disk", violation(Checker.DIVERGENCE, _EQUAL, ""))
         except RECOVERY_ERRORS as error:
-            detail = f"it could not recover from a power cut during {step}: {error}"
-            self.violation = violation(Checker.DURABILITY, "recoverable disk", detail)
+            if not damage:
+                detail = f"it could not recover from {cause}: {error}"
+                self.violation = violation(Checker.DURABILITY, "recoverable disk", detail)
             return
-        self._durability.check_recovered_copy(name, found.state)
-        if difference := self._difference(state, committer.meta.index, found.state):
-            detail = f"after a power cut during {step}, it would recover {difference}"
+        self._durability.check_recovered_copy(name, found.state, cause)
+        if difference := self._difference(state, saved_index, found.state):
+            detail = f"after {cause}, it would recover {difference}"
             self.violation = violation(Checker.DIVERGENCE, _EQUAL, detail)
 
     def _difference(self, live: RaftState, saved_index: int, found: RaftState) -> str:

@@ -20,6 +20,8 @@ from typing import Any, Protocol, TypeAlias
 import trio
 import trio._core._run as _trio_run
 
+from .fast_scheduler import disable_signal_wakeups
+
 __all__ = [
     "SchedulerChanged", "SchedulerHook", "Shuffle", "current_run_loop", "deterministic_scheduling",
     "join_run_loop", "stream", "throw_into",
@@ -152,6 +154,13 @@ def _trio() -> str:
     return f"trio {version('trio')}"
 
 
+class _WithoutSignalWakeups(trio.abc.Instrument):
+    """Keeps a signal, such as that of a sampling profiler, from adding a task to a batch."""
+
+    def before_run(self) -> None:
+        disable_signal_wakeups()
+
+
 def _sample_order(text: str) -> list[int]:
     """Return the order in which 40 tasks run when one event wakes them (Trio stores them in a set)."""
     order: list[int] = []
@@ -169,5 +178,5 @@ def _sample_order(text: str) -> list[int]:
             event.set()
 
     with _seeded(random.Random(text)):
-        trio.run(main)
+        trio.run(main, instruments=[_WithoutSignalWakeups()])
     return order

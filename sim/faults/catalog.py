@@ -21,6 +21,7 @@ from tercet.net.common.failpoint_names import POINTS
 from ..engine.seeds import stream
 from . import injectors as injectors  # registers the kinds
 from .kind import REGISTERED, Fault, Kind, Trait, failpoint_of
+from .triggers import TriggeredFault
 
 __all__ = [
     "AT_POINTS",
@@ -159,4 +160,5 @@ def _describe_fault(fault: Fault) -> str:
     name, amount = (fault.kind + amount, "") if kind.unit == "k" else (fault.kind, amount)
     span = f" for {fault.duration / 1000:.3f} s" if fault.duration else ""
     on = f" on {', '.join(fault.targets)}" if fault.targets else ""
-    return f"{fault.at / 1000:8.3f} s  {name}{on}{amount}{span}"
+    trigger = f", {fault.describe_trigger()}" if isinstance(fault, TriggeredFault) else ""
+    return f"{fault.at / 1000:8.3f} s  {name}{on}{amount}{span}{trigger}"

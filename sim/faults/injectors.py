@@ -618,6 +618,14 @@ def _overload(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str,
     return context.operate(Job(Operator.overload), fault, targets)
 
 
+@fault_kind("reset-peers", "peers", "one", Trait.FOR_WORKLOADS | Trait.ON_REQUEST, durations=INSTANT)
+def _reset_peers(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    """Reset the connections between a member and its peers, but not those of its clients."""
+    sim, peers = context.sim, others(context, targets)
+    count = sum(sim.network.reset_between(sim.host(targets[0]), sim.host(name)) for name in peers)
+    return _noop if count else None
+
+
 @fault_kind("cut-link", "link", "pair", Trait.TESTBED)
 def _cut_link(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Drop traffic between two hosts, in both directions."""

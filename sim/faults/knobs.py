@@ -119,6 +119,9 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "net.background.v2_expiry._STALE_MAX": (1, 10),
     "sim.world.connection.CAPACITY": (1_000, 8_000, 40_000),  # makes partial sends common
     "pre_vote": (0,),
+    "election_timeout_ms": (500,),
+    "core.mvcc.pagination._HEAD_BYTES": (2,),
+    "core.mvcc.store._CHANGES_PER_KEY": (0,),
     "net.background.lease_expiry.RENEWALS_PER_BATCH": (1, 2),
     "net.server.grpc.streams._BATCH_REQUESTS": (1, 2),
     "net.server.services.renewals._SINGLE_CALLS_MAX": (8,),

@@ -21,6 +21,7 @@ from .context import Heal
 from .fault_atlas import all_errors_are
 from .hosts import Hosts
 from .operator import Job
+from .triggers import TriggeredFault, Triggers
 
 __all__ = ["FaultInterval", "Nemesis"]
 
@@ -72,6 +73,7 @@ class Nemesis:
         self._needs_snapshot = needs_snapshot
         self._active: dict[int, tuple[FaultInterval, Heal]] = {}
         self._number = 0
+        self._triggers = Triggers()  # a subclass reports the events
         self._healed = False
         self.overrides = Overrides()
         self._starting: FaultInterval | None = None  # the fault being injected
@@ -83,11 +85,15 @@ class Nemesis:
         """Schedule the faults relative to the current time."""
         start = self.sim.engine.now
         for fault in schedule:
-            self.sim.engine.at(start + fault.at * _MS, self._begin, fault)
+            if isinstance(fault, TriggeredFault):
+                self._triggers.add(fault, start)
+            else:
+                self.sim.engine.at(start + fault.at * _MS, self._begin, fault)
 
     def heal(self) -> None:
         """Heal all active faults, restart stopped hosts and cancel the rest of the schedule."""
         self._healed = True
+        self._triggers.clear()
         for number in list(self._active):
             self.end(number)
         for name in self.nodes:

@@ -18,7 +18,9 @@ from tercet.core.wal.record import frame_at, record_bytes
 from ..world.disk import SimDisk
 from ..world.inode import SECTOR, Inode
 
-__all__ = ["CORRUPTIONS"]
+__all__ = ["CORRUPTIONS", "DAMAGE"]
+
+_HEADER_FIELD_BYTES: Final = 64  # the rest of a header is padding
 
 
 def _segments(disk: SimDisk) -> list[Inode]:
@@ -83,4 +85,40 @@ CORRUPTIONS: Final[Mapping[str, Callable[[SimDisk, random.Random], bool]]] = Map
     "misread": _misread,
     "old-sector": _zero_sector,
     "cut-tail": _truncate_segment,
+})  # fmt: skip
+
+
+def _flip_header_bit(disk: SimDisk, rng: random.Random) -> bool:
+    """Flip a bit in the fields at the start of a segment."""
+    rng.choice(_segments(disk)).flip(rng.randrange(8 * _HEADER_FIELD_BYTES))
+    return True
+
+
+def _zero_last_record(disk: SimDisk, rng: random.Random) -> bool:
+    """Erase the last record of a segment that another segment follows."""
+    full = [segment for segment in _segments(disk)[:-1] if len(_records(segment)) > 1]
+    if full:
+        segment = rng.choice(full)
+        start, end = _records(segment)[-2:]
+        segment.write(start, bytes(end - start))
+    return bool(full)
+
+
+def _remove_file(disk: SimDisk, rng: random.Random) -> bool:
+    """Remove the backend, or a segment other than the newest."""
+    segments = [path for path in sorted(disk.files) if path.endswith(".wal")]
+    backends = [path for path in disk.files if path.endswith("/backend")]
+    if paths := [*segments[:-1], *backends]:
+        del disk.files[rng.choice(paths)]
+    return bool(paths)
+
+
+#: After each of these, a member must either refuse to start or lose nothing (``sim.checkers.restart``).
+DAMAGE: Final[Mapping[str, Callable[[SimDisk, random.Random], bool]]] = MappingProxyType({
+    "a flipped bit in a record": _flip_bit,
+    "a flipped bit in a segment header": _flip_header_bit,
+    "a zeroed sector": _zero_sector,
+    "a zeroed record": _zero_last_record,
+    "a truncated segment": _truncate_segment,
+    "a missing file": _remove_file,
 })  # fmt: skip

@@ -1,9 +1,4 @@
-"""The nemesis of a simulated test. It also starts faults at a program's own network and disk calls.
-
-Many bugs need a fault in a window of less than a millisecond, such as between an acknowledgment and the fsync
-that follows it. A start time rarely hits that window, and misses it again when the seed or another fault
-changes. A trigger such as "the third send from a to b" does not depend on the timing.
-"""
+"""The nemesis of a simulated test. It also starts faults at a program's own network and disk calls."""
 
 from __future__ import annotations
 
@@ -18,16 +13,15 @@ from ..engine.engine import SECOND
 from ..faults.catalog import KINDS, Fault, Schedule, Trait, has_trait
 from ..faults.kind import grace_period
 from ..faults.nemesis import FaultInterval, Nemesis, OperatorInjector
+from ..faults.triggers import TriggeredFault
 from ..host_os.kernel import Kernel, current_process
 from ..world.host import CURRENT_PROCESS, Process
 from ..world.world import SimWorld
 from .call_site import call_site, describe_call_site
 from .timeline import Timeline, TimelineEvent
 
-__all__ = ["EVENTS", "HostIo", "TestbedNemesis", "TriggeredFault"]
+__all__ = ["HostIo", "TestbedNemesis"]
 
-#: The operations that can trigger a fault. A "write" is any change to a file or a directory.
-EVENTS: Final = ("send", "receive", "write", "sync")
 _ACTIONS: Final = {
     "send": "sends to ",
     "receive": "receives from ",
@@ -37,23 +31,6 @@ _ACTIONS: Final = {
 _MS: Final = 1_000_000
 _DELAYS_SHOWN: Final = 4  # for each fault
 _ACTIVITY_MAX: Final = 100_000  # operations that a run records
-
-
-class TriggeredFault(Fault, frozen=True, order=True):
-    """A fault that starts at the ``count``-th (from 1) ``event`` of ``host`` after the time ``at``.
-
-    If ``peer`` is not "", only messages to or from that host count. The fault starts ``lag`` ms later. With a
-    lag of 0, a fault that acts on messages applies to the triggering send. Any other fault starts when a
-    file call returns, at the host's next call, or when the program next waits after the triggering call.
-    With ``is_before``, it starts before a program's write or sync takes effect.
-    """
-
-    event: str = "send"
-    host: str = ""
-    peer: str = ""
-    count: int = 1
-    lag: int = 0
-    is_before: bool = False
 
 
 class HostIo(NamedTuple):
@@ -66,11 +43,6 @@ class HostIo(NamedTuple):
     is_datagram: bool
     #: For a program's write or sync, the name of the call and a hash of the source lines that made it.
     site: tuple[str, int] | None = None
-
-
-class _Trigger:
-    def __init__(self, fault: TriggeredFault, armed_at: int) -> None:
-        self.fault, self.armed_at, self.left = fault, armed_at, fault.count
 
 
 class TestbedNemesis(Nemesis):
@@ -97,7 +69,6 @@ class TestbedNemesis(Nemesis):
         kernel.on_file_io = self._on_file_io
         self._is_recording = False
         self._waits = 0  # the calls of ``wait_until_healed``
-        self._triggers: list[_Trigger] = []
         self._busy_until = -1  # when the last scheduled fault ends, in virtual ns
         self._cause = ""  # describes the trigger of the fault that is being injected
         self._cuts: dict[tuple[str, str], int] = {}  # the links' counters before that fault
@@ -109,11 +80,9 @@ class TestbedNemesis(Nemesis):
         now = self.sim.engine.now
         self._is_recording = True
         for fault in schedule:
-            if isinstance(fault, TriggeredFault):
-                self._triggers.append(_Trigger(fault, now + fault.at * _MS))
-            else:
+            if not isinstance(fault, TriggeredFault):
                 self._extend(fault, now + fault.at * _MS)
-                super().play((fault,))
+        super().play(schedule)
 
     async def wait_until_healed(self) -> None:
         """Discard the triggers that have not fired, and wait for the end of all other scheduled faults."""
@@ -183,15 +152,7 @@ class TestbedNemesis(Nemesis):
         """Record an operation that is about to happen, and return the faults that it triggers."""
         if self._is_recording and len(self.activity) < _ACTIVITY_MAX:
             self.activity.append(io)
-        now, triggered = self.sim.engine.now, []
-        for trigger in tuple(self._triggers):
-            fault = trigger.fault
-            if fault.host == io.host and fault.event == io.event and fault.peer in ("", io.peer):
-                trigger.left -= trigger.armed_at <= now
-                if trigger.left <= 0:
-                    self._triggers.remove(trigger)
-                    triggered.append(fault)
-        return triggered
+        return self._triggers.take_due(io.host, io.event, io.peer, self.sim.engine.now)
 
     def _note_delay(self, host: str, peer: str) -> None:
         """Show the first messages that a slow link or sender delays."""

@@ -116,7 +116,6 @@ class SimulatedWorld:
         self._sim.engine.describe = blocked_tasks
         self._recording = Recording(self._sim, trace) if trace and members else None
         self._machines = tuple(map(definition_of, machines))
-        self._marks = Marks()
         self._cluster = self._make_cluster(members) if members else None
         names = () if self._cluster is None else self._cluster.names
         operator = None
@@ -148,9 +147,8 @@ class SimulatedWorld:
 
     def _make_cluster(self, members: int) -> Cluster:
         options = {"bcrypt_cost": 4, "machines": self._machines}
-        return Cluster(
-            self._sim, members, listeners=(self._marks,), recorder=self._recording, options=options
-        )
+        marks = Marks(lambda name, mark: self._sim.hosts[name].count(mark))
+        return Cluster(self._sim, members, listeners=(marks,), recorder=self._recording, options=options)
 
     # -- hosts ------------------------------------------------------------------------------------
 
@@ -293,7 +291,7 @@ class SimulatedWorld:
     def coverage(self) -> frozenset[str]:
         """The rare conditions reached so far: coverage marks, failpoints and the kinds of injected faults."""
         points = (host.points for host in self._sim.hosts.values())
-        return frozenset().union(self._marks.counts, self._nemesis.fired, *points)
+        return frozenset().union(self._nemesis.fired, *points)
 
     def _activity(self) -> tuple[float, Sequence[HostIo]]:
         """Return for how many seconds faults could start, and the programs' operations."""

@@ -127,6 +127,8 @@ class Host:
         self.on_rare_point: Callable[[str], None] | None = None
         #: Called with this host's name, "send", "datagram", "receive", "write" or "sync", and the peer or "".
         self.on_io: Callable[[str, str, str], None] | None = None
+        #: Called with this host's name and each failpoint or coverage mark that it hits.
+        self.on_mark: Callable[[str, str], None] | None = None
 
     @property
     def processes(self) -> list[Process]:
@@ -136,6 +138,8 @@ class Host:
     def count(self, point: str) -> None:
         """Count a hit of a failpoint or coverage mark."""
         self.points[point] = self.points.get(point, 0) + 1
+        if self.on_mark is not None:
+            self.on_mark(self.name, point)
 
     def defer(self, waiter: DeferredWakeup) -> None:
         """Defer ``waiter`` until the host is unblocked. It fires once, even if it is deferred repeatedly."""

@@ -18,7 +18,8 @@ def test_campaign_reports_missed_branches(tmp_path: Path) -> None:
     invoked = CliRunner().invoke(campaign, ["run", *options.split(), str(tmp_path)])
     assert invoked.exit_code == 0, invoked.output
     shares = {
-        area: float(share) for area, share in re.findall(r"(?m)^(\D+?) +\d+ +\d+ +(\S+)%", invoked.output)
+        area: float(share)
+        for area, share in re.findall(r"(?m)^([A-Za-z ]+?) +\d+ +\d+ +(\S+)%", invoked.output)
     }
     assert 0 < shares["snapshots"] < shares["Raft"] < 95
     report = (tmp_path / "branches.txt").read_text()

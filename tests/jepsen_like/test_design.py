@@ -14,6 +14,7 @@ from click.testing import CliRunner
 import tercet
 from tercet.jepsen_like.campaign.changed import AREAS, changed_files, focus_for, matching_names
 from tercet.jepsen_like.campaign.design import COVERING_RUNS, OPENING_RUNS, Design
+from tercet.jepsen_like.campaign.event_faults import EVENTS
 from tercet.jepsen_like.campaign.plan import Plan
 from tercet.jepsen_like.campaign.scenarios import FAILPOINTS, SCENARIOS, reach_failpoint
 from tercet.jepsen_like.campaign_command import campaign
@@ -32,13 +33,12 @@ def plans_from(first: int, count: int = COVERING_RUNS) -> list[Plan]:
 
 
 def kinds_of(plan: Plan) -> set[str]:
-    return {fault.kind for fault in plan.schedule or ()}
+    return {fault.kind for fault in plan.all_faults}
 
 
 @FIRST_SEEDS
-def test_opening_runs_are_short_and_use_every_feature_workload(first: int) -> None:
+def test_opening_runs_use_every_feature_workload(first: int) -> None:
     opening = plans_from(first)[:OPENING_RUNS]
-    assert {plan.seconds for plan in opening} == {3.0}
     assert {name for plan in opening for name in plan.features} == FEATURES
 
 
@@ -50,7 +50,8 @@ def test_covering_runs_use_every_size_workload_fault_and_knob(first: int) -> Non
     assert {name for plan in plans for name in plan.knobs or ()} == set(KNOBS)
     kinds = set().union(*(kinds_of(plan) for plan in plans if plan.nodes >= 3))
     assert kinds >= {f"{kind}:{point}" for kind in AT_POINTS for point in FAILPOINTS}
-    assert {kind.partition(":")[0] for kind in kinds} == {*parse_kinds("all"), *WORKLOADS["leases"].bursts}
+    assert {kind.partition(":")[0] for kind in kinds} >= {*parse_kinds("all"), *WORKLOADS["leases"].bursts}
+    assert {fault.event for plan in plans for fault in plan.triggered} == {*EVENTS, "send"}
 
 
 @FIRST_SEEDS
@@ -61,9 +62,16 @@ def test_covering_runs_use_every_scenario(first: int, monkeypatch: pytest.Monkey
     assert set().union(*(kinds_of(plan) for plan in plans if plan.nodes >= 3)) >= set(SCENARIOS)
 
 
-def test_feature_workloads_are_paired_without_much_repetition() -> None:
-    pairs = [pair for plan in plans_from(0) for pair in combinations(sorted(plan.features), 2)]
-    assert len(set(pairs)) > 0.9 * len(pairs)
+def test_most_pairs_of_feature_workloads_meet() -> None:
+    pairs = {pair for plan in plans_from(0) for pair in combinations(sorted(plan.features), 2)}
+    assert len(pairs) > 0.7 * len(list(combinations(FEATURES, 2)))
+
+
+def test_state_machines_permissions_and_learners_are_common() -> None:
+    plans = plans_from(0)[:100]
+    assert sum(any("machines" in WORKLOADS[name].options for name in one.features) for one in plans) > 85
+    assert sum("permissions" in one.features for one in plans) > 30
+    assert sum(any((f.kind, f.amount) == ("grow", 1) for f in one.all_faults) for one in plans) > 15
 
 
 @FIRST_SEEDS

@@ -4,7 +4,8 @@ A workload runs in iterations. An iteration generates calls, updates a simple mo
 response with that model. No other client touches its keys, so no search is needed. An indeterminate outcome
 ends the iteration, and the next one uses new keys. The state that an iteration leaves is verified at the
 start of the next one (``deferred_check``), when members may have crashed or installed a snapshot. After
-healing, one more iteration must complete, so every workload checks something.
+healing, one more iteration must complete, so every workload checks something. That iteration meets no
+fault, so a campaign lets most workloads skip it once they have checked something (``Pacing.brief``).
 
 Calls are recorded in the history as ``kind.call``. An anomaly is the ``error`` of an ok operation.
 """
@@ -27,6 +28,7 @@ from tercet.sim.faults.operator import LOGIN, with_login
 
 from ..accepted_errors import ErrorCause, cause_of, is_inconclusive
 from ..clients.gateway import via_gateway
+from ..pacing import Pacer
 from ..quota_recovery import recover_from_quota
 from ..recorder import Recorder
 from .call_text import describe_call, describe_response
@@ -84,6 +86,8 @@ class FeatureClient:
         # verifies the state that the last iteration left
         self.deferred_check: Callable[[], Awaitable[None]] | None = None
         self.is_final = False  # this is the final iteration, and all faults have healed
+        self._pacer = Pacer(recorder.pacing, context)
+        self._task: trio.lowlevel.Task | None = None  # the one that runs the iterations
         self._last_error = ""  # why the last iteration did not complete
 
     def name(self) -> str:
@@ -150,6 +154,9 @@ class FeatureClient:
         Raises:
             Indeterminate: The outcome is unknown, or the error is transient.
         """
+        self._pacer.count_call()
+        if trio.lowlevel.current_task() is self._task:  # the calls of other tasks are meant to race
+            await self._pacer.before_step()
         found: list[T | RpcError] = []
         times = invoked = 0
 
@@ -223,13 +230,18 @@ class FeatureClient:
             pause_ms: The maximum pause between two iterations.
             checks: The property of an anomaly that names none.
         """
+        self._task = trio.lowlevel.current_task()
         try:
             while not self.context.stop.is_set():
                 if self.recorder.admit(self.kind, self.context.number, self.context.now()):
                     await self._run_iteration(iteration)
-                await self.clock.sleep(self.rng.randrange(1, pause_ms + 1) / 1000)
-            await self._run_final_iteration(iteration)
+                await self._pacer.between_iterations(self.rng.randrange(1, pause_ms + 1) / 1000)
+            if self.checked and self.kind in self.recorder.pacing.brief:
+                await self._run_iteration(FeatureClient._run_deferred_check)
+            else:
+                await self._run_final_iteration(iteration)
         except Anomaly as anomaly:
+            self.recorder.has_anomaly = True
             self.record("wrong", key=anomaly.violates or checks, value=anomaly.calls, error=str(anomaly))
         finally:  # also if the client is killed or the run stops early
             self.record("checked", value=self.checked)

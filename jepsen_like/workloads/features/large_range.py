@@ -34,7 +34,7 @@ from .snapshot import save_keys
 __all__ = ["run_large_range"]
 
 _KEYS: Final = 30
-_ROUNDS: Final = (3, 9)
+_ROUNDS: Final = (1, 3)
 _CONCURRENT_READS: Final = (2, 6)  # concurrent reads
 _SLOW_READS: Final = (1, 4)
 _PAUSE_MS: Final = 60  # a reader's pause, during which compacted data is removed
@@ -49,6 +49,7 @@ _Rows = tuple[KeyValue[bytes], ...]
     "large-range",
     checks="range consistency",
     pause_ms=2500,
+    weight=2,
     summary=(
         "Slowly consumed range responses, saved snapshots and watches stay correct during writes and "
         "compactions."

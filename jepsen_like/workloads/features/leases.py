@@ -47,6 +47,7 @@ class _Lease(msgspec.Struct):
     "leases",
     checks="lease guarantee",
     pause_ms=500,
+    weight=2,
     summary=(
         "Attaching, moving and detaching keys; renewals that race with expiry. No lease expires "
         "early, or late after healing."

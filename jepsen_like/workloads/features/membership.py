@@ -33,6 +33,7 @@ _STATUS_CALLS: Final = (2, 6)
     "members",
     checks="membership guarantee",
     pause_ms=800,
+    needs_final=True,
     summary=(
         "All members agree on each term's leader. After healing, the member list tracks a learner "
         "that is added, updated and removed."

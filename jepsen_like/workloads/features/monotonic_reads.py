@@ -20,9 +20,9 @@ from .base import FeatureClient, Indeterminate
 
 __all__ = ["run_monotonic_reads"]
 
-_READS: Final = 100  # per member and iteration
-_READ_PAUSE_MS: Final = 60
-_WRITE_PAUSE_MS: Final = 200
+_READS: Final = 25  # per member and iteration
+_READ_PAUSE_MS: Final = 300
+_WRITE_PAUSE_MS: Final = 600
 _FAILURES_MAX: Final = 10  # failed reads in one iteration
 _CALL_SECONDS: Final = 1.0
 

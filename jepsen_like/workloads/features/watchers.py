@@ -45,6 +45,7 @@ class _Watcher(msgspec.Struct):
     "watchers",
     checks="watch guarantee",
     pause_ms=500,
+    weight=2,
     summary=("While concurrent watches on overlapping keys start and stop, each receives all of its events."),
     options={"watch_progress_notify_interval": 1.0},
     knobs={

@@ -19,7 +19,7 @@ from tercet.jepsen_like.testing.runs import SimulationResult
 from tercet.jepsen_like.testing.search import shrink
 from tercet.jepsen_like.testing.simulate import register_with_hypothesis
 from tercet.sim.faults.catalog import Fault
-from tercet.sim.testbed.nemesis import TriggeredFault
+from tercet.sim.faults.triggers import TriggeredFault
 
 
 @settings(max_examples=5)

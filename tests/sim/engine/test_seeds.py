@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import signal
 
 import pytest
 import trio
@@ -56,3 +57,18 @@ def test_streams_are_independent_and_repeatable() -> None:
     assert first[0] == first[1]
     assert seeds.stream(1, "disk", "n2").random() != first[0]
     assert seeds.stream(2, "disk", "n1").random() != first[0]
+
+
+def test_a_signal_does_not_change_the_order_in_the_self_test(monkeypatch: pytest.MonkeyPatch) -> None:
+    quiet, checkpoint = seeds._sample_order("text"), trio.lowlevel.checkpoint
+
+    async def signal_and_checkpoint() -> None:
+        signal.raise_signal(signal.SIGUSR1)
+        await checkpoint()
+
+    monkeypatch.setattr(trio.lowlevel, "checkpoint", signal_and_checkpoint)
+    previous = signal.signal(signal.SIGUSR1, lambda *_: None)
+    try:
+        assert seeds._sample_order("text") == quiet
+    finally:
+        signal.signal(signal.SIGUSR1, previous)

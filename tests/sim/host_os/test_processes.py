@@ -21,7 +21,7 @@ import trio
 
 import tercet
 from tercet.sim.engine.escape_guard import Escape
-from tercet.sim.testbed.nemesis import TriggeredFault
+from tercet.sim.faults.triggers import TriggeredFault
 from tercet.sim.testbed.world import SimulatedWorld
 
 from .test_programs import leaves_nothing_behind, run

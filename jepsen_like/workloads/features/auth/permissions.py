@@ -43,6 +43,7 @@ _Attempt: TypeAlias = tuple[str, list[Need], Callable[[], Awaitable[Any]], Calla
     "permissions",
     checks="authorization",
     pause_ms=2000,
+    weight=3,
     summary=(
         "Changes to users, roles, grants and passwords take effect on every member, including for "
         "watches, leases and tokens."

@@ -38,6 +38,7 @@ class _QueueState(msgspec.Struct):
     "queues",
     checks="queue, barrier or registry guarantee",
     pause_ms=800,
+    needs_final=True,
     summary=(
         "A job runs once unless its lease was lost, barrier parties start together, and registered "
         "services are found."

@@ -1,0 +1,68 @@
+"""Spend a run's requests while faults are active, and spread them over that time.
+
+A simulated request costs milliseconds of CPU time, and virtual time costs almost none. A workload at full
+speed completes its iterations between two faults. With pauses, a restart or a snapshot falls between the step
+that writes some state and the step that checks it.
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+if TYPE_CHECKING:
+    from tercet.sim.run import ClientContext
+
+__all__ = ["Pacer", "Pacing"]
+
+#: A client pauses once it is this far ahead, and for this long. Calls still follow each other in between.
+_PAUSE_SECONDS: Final = 0.4
+
+
+class Pacing(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The limits on the workloads of a run. The defaults limit nothing.
+
+    Attributes:
+        calls_per_second: The average rate of each workload on each of its hosts; None for any.
+        seconds: After this time, a client starts nothing new until the cluster has healed; None for never.
+        brief: The feature workloads that skip their final iteration, if they have checked something.
+    """
+
+    calls_per_second: float | None = None
+    seconds: float | None = None
+    brief: tuple[str, ...] = ()
+
+
+class Pacer:
+    """Applies a ``Pacing`` to one workload of one client. Every pause ends when ``context.stop`` is set."""
+
+    def __init__(self, pacing: Pacing, context: ClientContext) -> None:
+        self._context = context
+        self._seconds_per_call = 1 / (pacing.calls_per_second or inf)
+        self._due = self._now  # when the rate allows the next call
+        self._end = self._now + (pacing.seconds or inf)
+
+    @property
+    def _now(self) -> float:
+        return self._context.now() / 1e9
+
+    def count_call(self) -> None:
+        """Count a call toward the rate."""
+        self._due += self._seconds_per_call
+
+    async def before_step(self) -> None:
+        """Pause within an iteration, if the client is ahead of its rate."""
+        if self._due > self._now + _PAUSE_SECONDS:
+            await self._sleep(_PAUSE_SECONDS)
+
+    async def between_iterations(self, seconds: float) -> None:
+        """Pause for ``seconds``, or for longer if the limits require it."""
+        await self._sleep(max(seconds, self._due - self._now))
+        if self._now > self._end:
+            await self._context.stop.wait()
+
+    async def _sleep(self, seconds: float) -> None:
+        with self._context.world.clock.timeout(seconds):
+            await self._context.stop.wait()

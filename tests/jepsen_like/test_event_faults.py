@@ -1,0 +1,86 @@
+"""Faults start at the events of a cluster, and a run spends its requests while faults are active."""
+
+from collections.abc import Callable, Iterator
+from random import Random
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from tercet.jepsen_like.campaign.event_faults import EVENTS, REACTIONS, faults_at
+from tercet.jepsen_like.campaign.plan import Plan, run_plan
+from tercet.jepsen_like.campaign.scenarios import knobs_for_faults
+from tercet.jepsen_like.campaign.shrink import shrink_plan
+from tercet.jepsen_like.campaign.trust import require_trusted
+from tercet.jepsen_like.workloads.pacing import Pacing
+from tercet.sim.checkers.coverage_marks import COVERAGE_MARKS
+from tercet.sim.faults.catalog import KINDS, Fault, describe_schedule
+from tercet.sim.faults.triggers import OTHER, SELF, TriggeredFault
+
+pytestmark = pytest.mark.sim
+
+QUIET = Plan(seed=1, seconds=2.0, clients=3, workloads=("register",), pause_ms=400, schedule=(), knobs={})
+
+
+def test_tables_name_known_marks_reactions_and_kinds() -> None:
+    assert EVENTS.keys() <= COVERAGE_MARKS.keys()
+    assert {name for event in EVENTS.values() for name in event.reactions.split()} == set(REACTIONS)
+    assert all(step.kind in KINDS for steps in REACTIONS.values() for step in steps)
+
+
+@pytest.mark.parametrize("event", ["log truncated", "learner promoted", "snapshot.receive.written"])
+def test_cause_leads_to_the_event_and_its_reaction(
+    event: str, scan: Callable[[range], Iterator[int]]
+) -> None:
+    for seed in scan(range(5)):
+        faults = faults_at(Random(seed), event, 100)
+        knobs = {**knobs_for_faults(faults), "election_timeout_ms": 500}
+        outcome, _ = run_plan(replace(QUIET, seed=seed, seconds=3.0, triggered=tuple(faults), knobs=knobs))
+        assert outcome.verdict == "valid", outcome.reason
+        if event in outcome.points and faults[-1].kind in outcome.faults_fired:
+            return
+    pytest.fail(f"no run reacted to {event}")
+
+
+def test_fault_hits_the_member_of_the_event_after_its_lag() -> None:
+    moves = tuple(Fault(at, "move-leader", 0, (name,)) for at, name in ((100, "n1"), (600, "n2")))
+    triggered = (
+        TriggeredFault(500, "kill", 50, (SELF,), event="leader elected", lag=7),
+        TriggeredFault(500, "pause", 50, (OTHER,), event="leader elected"),
+        TriggeredFault(500, "power-cut", 50, (SELF,), event="leader elected", count=9),
+    )
+    _, record = run_plan(replace(QUIET, schedule=moves, triggered=triggered))
+    pause, kill = (one for one in record.result.intervals if one.kind != "move-leader")
+    assert (pause.kind, pause.targets, kill.kind, kill.targets) == ("pause", ("n3",), "kill", ("n2",))
+    assert kill.begin - pause.begin == pytest.approx(0.007)
+    assert any(0 <= pause.begin - time / 1e9 < 0.005 for time in record.result.elections)
+
+
+def test_lost_responses_make_outcomes_unknown() -> None:
+    lost = (TriggeredFault(at, "drop-message", 0, (SELF, "c1"), peer="c1") for at in range(100, 2000, 300))
+    outcome, record = run_plan(replace(QUIET, triggered=tuple(lost)))
+    assert outcome.verdict == "valid", outcome.reason
+    assert {one.process for one in record.history.operations if one.outcome == "info"} == {0}
+
+
+def test_triggers_are_stored_described_checked_and_shrunk() -> None:
+    needed = TriggeredFault(0, "kill", 50, (SELF,), event="vote granted", count=2, lag=5)
+    plan = replace(QUIET, triggered=(replace(needed, event="learner"), needed))
+    assert msgspec.json.decode(msgspec.json.encode(plan), type=Plan) == plan
+    assert describe_schedule((needed,))[0].endswith('5 ms after "vote granted" no. 2 of any member')
+    assert shrink_plan(plan, lambda one: needed in one.triggered).plan.triggered == (needed,)
+    with pytest.raises(ValueError, match="vote granted"):
+        require_trusted(replace(plan, triggered=(replace(needed, event="vote grantd"),)), ())
+
+
+def test_run_that_fails_fast_stops_at_its_violation() -> None:
+    outcome, _ = run_plan(replace(QUIET, mutation="ack-before-fsync", fail_fast=True))
+    assert outcome.verdict == "invalid"
+    assert outcome.virtual_seconds <= (outcome.violations[0].seconds or 0) + 0.051
+
+
+def test_pacing_limits_the_calls_and_still_checks() -> None:
+    plan = replace(QUIET, workloads=("register", "watchers"), pause_ms=50)
+    paced, _ = run_plan(replace(plan, pacing=Pacing(5.0, 2.0, ("watchers",))))
+    assert paced.verdict == "valid", paced.reason
+    assert paced.operations < 120  # without pacing, there are about 600
