@@ -41,6 +41,9 @@ REACTIONS: Final[Mapping[str, tuple[_Step, ...]]] = {
     "restart-and-lead": (_Step("kill", duration=30), _Step("move-leader", lag=400)),
     "kill-leader": (_Step("kill", LEADER, 100),),
     "reset": (_Step("reset"),),
+    # With these two, a client loses a response, and then its retry is rejected or finds no member.
+    "reset-and-overload": (_Step("reset"), _Step("overload", LEADER, 400)),
+    "outage": (_Step("reset"), _Step("power-cut-all", "", 3000)),
     "reset-peers": (_Step("reset-peers"),),
     "half-open": (_Step("half-open"),),
     "isolate": (*_ISOLATE, _LEAD_AGAIN),
@@ -52,6 +55,13 @@ REACTIONS: Final[Mapping[str, tuple[_Step, ...]]] = {
     "slow-disk-and-reset": (_Step("slow-disk", duration=600, amount=300), _Step("reset-peers", lag=50)),
     "slow-disk-and-hand-over": (_Step("slow-disk", duration=900, amount=500), _Step("move-leader", OTHER)),
     "slow-disk-and-isolate": (_Step("slow-disk", duration=_ELECTION_MS, amount=2000), *_ISOLATE),
+    "mute-and-reset": (_Step("mute", duration=200), _Step("reset-peers", lag=130)),
+    "stall-and-hand-over": (
+        _Step("slow-disk", duration=2000, amount=1500),
+        _Step("move-leader", OTHER, lag=30),
+    ),
+    "slow-reads": (_Step("slow-reads", "", 800, 200),),
+    "defragment-and-fail": (_Step("defragment"), _Step("disk-errors:committer.commit.before", SELF, 500, 1)),
     "slow-apply": (_Step("slow-apply", duration=600, amount=150),),
     "disk-error": (_Step("disk-errors", duration=300, amount=1),),
     "compact": (_Step("compact", duration=150),),
@@ -81,10 +91,20 @@ class _Event(NamedTuple):
 
 _CRASH: Final = "kill power-cut power-cut-all crash-twice restart-and-lead"
 _IN_FLIGHT: Final = "isolate isolate deaf pause kill tear hand-over slow-disk-and-isolate slow-apply reset"
-_COMMITTED: Final = "reset reset kill power-cut-all isolate hand-over lead restart-and-lead slow-apply"
-_IN_TRANSIT: Final = "reset-peers half-open kill kill-leader slow-disk-and-reset slow-disk-and-hand-over"
-_SENDING: Final = "reset-peers kill hand-over compact defragment"
+_COMMITTED: Final = "reset reset-and-overload outage kill isolate hand-over lead restart-and-lead slow-apply"
+_IN_TRANSIT: Final = (
+    "reset-peers mute-and-reset half-open kill kill-leader disk-error "
+    "slow-disk-and-reset slow-disk-and-hand-over"
+)
+_STAGED: Final = "mute-and-reset kill stall-and-hand-over stall-and-hand-over defragment"
+_SENDING: Final = "reset-peers kill hand-over pause compact defragment"
 _SNAPSHOT: Final = (_Step("black-hole", OTHER, 2500),)
+#: The snapshot arrives while the member still applies entries and serves reads.
+_BUSY_SNAPSHOT: Final = (
+    _Step("slow-apply", OTHER, 1500, 1000),
+    _Step("slow-reads", "", 1500, 300),
+    _Step("black-hole", OTHER, 2500, lag=200),
+)
 _TRANSFER: Final = (_Step("move-leader", OTHER),)
 _LEARNER: Final = (_Step("grow", "", 1500, 1),)
 _COMPACT: Final = (_Step("compact", duration=350, amount=3),)
@@ -97,7 +117,7 @@ EVENTS: Final[Mapping[str, _Event]] = {
     "entry AUTH": _Event(_COMMITTED, counts=12, workloads=("permissions", "tokens", "revoked-reads")),
     "entry LEASE_EXPIRE": _Event(_COMMITTED, counts=3, workloads=("lease",)),
     "loop.applied": _Event(_COMMITTED, counts=30, weight=2),
-    "read requested": _Event("isolate deaf pause kill hand-over compact slow-apply", counts=10, members=2),
+    "read requested": _Event("isolate deaf pause kill hand-over slow-reads slow-apply", counts=10, members=2),
     "log truncated": _Event(f"{_CRASH} tear lead", _ISOLATE, weight=2, members=3),
     "vote granted": _Event("kill power-cut crash-twice slow-disk isolate", _TRANSFER, 2, members=2),
     "leader elected": _Event("kill isolate deaf slow-disk slow-apply hand-over", _TRANSFER, members=2),
@@ -105,10 +125,11 @@ EVENTS: Final[Mapping[str, _Event]] = {
     "learner promoted": _Event(f"{_CRASH} isolate lead", _LEARNER, 4, 2),
     "snapshot.send.chunk": _Event(_SENDING, _SNAPSHOT, 5, 2, members=3),
     "snapshot.receive.written": _Event(_IN_TRANSIT, _SNAPSHOT, 3, 3, members=3),
-    "snapshot.receive.whole": _Event(f"{_IN_TRANSIT} defragment", _SNAPSHOT, weight=2, members=3),
+    "snapshot.receive.whole": _Event(_STAGED, _SNAPSHOT, weight=2, members=3),
+    "committer.install.staged": _Event("compact lead slow-disk", _BUSY_SNAPSHOT, weight=2, members=3),
     "committer.install.done": _Event(f"{_CRASH} lead lead lead tear", _SNAPSHOT, weight=4, members=3),
     "committer.commit.before": _Event(f"{_CRASH} slow-disk compact defragment disk-error", counts=6),
-    "committer.purge.step": _Event(f"{_CRASH} slow-disk defragment", _COMPACT, 6, 2),
+    "committer.purge.step": _Event(f"{_CRASH} slow-disk defragment defragment-and-fail", _COMPACT, 6, 2),
     "committer.purge.done": _Event("defragment defragment restart-and-lead", _COMPACT, 6, 2),
     "wal.append.before": _Event("tear crash-twice disk-error", counts=20, weight=2),
 }  # fmt: skip
