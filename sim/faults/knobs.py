@@ -2,7 +2,7 @@
 
 A simulated run never has enough data to reach the code for 1,000 keys or 1 MB. Each seed therefore shrinks
 some limits, so that a run of a few seconds covers pagination, full queues, multi-chunk snapshots and aborted
-transfers. No knob may change the responses that clients receive.
+transfers. Only ``VISIBLE_KNOBS`` may change the responses that clients receive.
 
 A knob's name is a ``MemberConfig`` field, ``limits.`` plus a key of its ``limits``, or the path of a constant
 in ``core`` or ``net``. Those remain plain constants, with no cost in production: ``override_knobs`` patches
@@ -28,6 +28,7 @@ from ..engine.seeds import stream
 __all__ = [
     "KNOBS",
     "LIMIT",
+    "VISIBLE_KNOBS",
     "Knobs",
     "binding_modules",
     "generate_knobs",
@@ -40,6 +41,24 @@ Knobs: TypeAlias = Mapping[str, int]
 
 #: Prefix of the knobs in ``MemberConfig.limits``.
 LIMIT: Final = "limits."
+
+#: Limits that clients can observe. No seed draws them: only a workload whose model knows them sets them.
+VISIBLE_KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
+    "net.server.machines.leader.PARTIAL_BYTES_MAX": (500,),
+    "net.statemachine.idempotency.KEYS_MAX": (2, 3),
+    "net.statemachine.idempotency.OUTCOME_BYTES_MAX": (400,),
+    "net.statemachine.idempotency.RETENTION_SECONDS": (1, 2),
+    "net.statemachine.layout.EVENTS_MAX": (24,),
+    "net.statemachine.lifecycle.ROWS_MAX": (7, 16),
+    "net.statemachine.sessions.COMMANDS_PER_SESSION_MAX": (4,),
+    "net.statemachine.sessions.IDLE_SECONDS": (1, 2),
+    "net.statemachine.sessions.RESULT_BYTES_MAX": (1_000,),
+    "net.statemachine.sessions.ROW_BYTES_MAX": (500,),
+    "net.statemachine.sessions.SESSIONS_MAX": (5,),
+    "net.statemachine.subscriptions.SUBSCRIPTIONS_MAX": (2,),
+    "net.statemachine.subscriptions.UNACKNOWLEDGED_MAX": (36,),
+    "net.statemachine.timers.TIMER_FAILURES_MAX": (1, 2),
+})  # fmt: skip
 
 #: Candidate values by knob name.
 KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
@@ -137,6 +156,24 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "net.request_memory.MEMBER_BYTES": (20_000, 400_000),
     "net.server.http.protocol.SMALL_BODY_BYTES": (10,),
     "net.server.services.watch_hub._QUEUED_BYTES": (500, 5_000),
+    "core.group.NODE_MAX": (3, 4, 8),
+    "net.server.machines.leader._REQUESTS_PER_ENTRY": (2,),
+    "net.server.machines.queries._QUERIES_PER_JOB": (1,),
+    "net.server.machines.queries._RESULT_BYTES_PER_JOB": (1,),
+    "net.server.machines.router.FORWARDED_RESULT_BYTES": (2_000,),
+    "net.server.machines.router._FORWARD_BYTES": (1,),
+    "net.server.services.machine_export._MESSAGE_ROWS": (1, 7),
+    "net.statemachine.evaluator.ENTRIES_IN_FLIGHT": (1, 2),
+    "net.statemachine.evaluator.ENTRY_BYTES": (20, 300, 1_500),
+    "net.statemachine.evaluator.LARGE_FIELD_BYTES": (20,),
+    "net.statemachine.evaluator.TIMERS_PER_ENTRY": (1, 2),
+    "net.statemachine.idempotency._STEP_KEYS": (1, 2),
+    "net.statemachine.lifecycle._MOVED_BYTES": (500,),
+    "net.statemachine.rewrite._BYTES_MAX": (200, 500),
+    "net.statemachine.rewrite._COUNTED_BATCHES": (1,),
+    "net.statemachine.rewrite.RETRY_SECONDS": (1,),
+    "net.statemachine.transaction._BACKLOG_PER_CALL": (2,),
+    **VISIBLE_KNOBS,
 })  # fmt: skip
 
 #: Minimum probabilities for knobs that affect every snapshot (which would otherwise be a single chunk) or
@@ -150,6 +187,7 @@ _MIN_PROBABILITY: Final[Mapping[str, float]] = MappingProxyType({
     "net.peers.snapshot_send.WINDOW_CHUNKS": 0.5,
     "net.server.services.watcher._MAX_PENDING": 0.3,
     "net.server.v2.keys.LONG_NODES": 0.4,
+    "net.statemachine.evaluator.ENTRY_BYTES": 0.5,
     "net.work_budget.STEPS_MAX": 0.7,
     "sim.world.backend.THREAD_DELAY_MS": 0.3,
     "sim.world.connection.CAPACITY": 0.4,
@@ -164,6 +202,8 @@ def generate_knobs(seed: int) -> dict[str, int]:
     share = rng.choice(_FRACTIONS)
     found = {}
     for name, small in KNOBS.items():
+        if name in VISIBLE_KNOBS:
+            continue
         drawn, value = rng.random(), rng.choice(small)
         if drawn < max(share, _MIN_PROBABILITY.get(name, 0.0)) or name in MEMBER_KNOBS:
             found[name] = value

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 import tercet
-from tercet.jepsen_like.workloads.features.exactly_once import Change, Meter, Undone
+from tercet.jepsen_like.workloads.features.machines.exactly_once import Change, Meter, Undone
 
 from .processes import CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster, Member, environment, wait_until
 

@@ -30,7 +30,7 @@ from tercet.jepsen_like.mutations.locks import keys_only_without_lease
 from tercet.jepsen_like.workloads.features import leases
 from tercet.jepsen_like.workloads.features.auth.revoke import error_of
 from tercet.jepsen_like.workloads.features.base import Indeterminate
-from tercet.jepsen_like.workloads.features.state_machine_upgrade import TallyNext
+from tercet.jepsen_like.workloads.features.machines.upgrades import TallyNext
 from tercet.jepsen_like.workloads.features.v2 import keys as features_tree
 from tercet.jepsen_like.workloads.features.v2 import ttl
 from tercet.jepsen_like.workloads.registry import faults_for, workload_names

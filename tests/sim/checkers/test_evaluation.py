@@ -11,7 +11,7 @@ import trio
 
 from tercet.jepsen_like.mutations import resolve_mutation
 from tercet.jepsen_like.mutations.mutation import replaced
-from tercet.jepsen_like.workloads.features.exactly_once import Meter
+from tercet.jepsen_like.workloads.features.machines.exactly_once import Meter
 from tercet.net.client.state_machines import call_machine
 from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.sessions import Sessions, _Session

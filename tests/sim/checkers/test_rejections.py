@@ -9,7 +9,7 @@ import pytest
 
 from tercet.core import rpc_errors
 from tercet.core.errors import TercetError
-from tercet.jepsen_like.workloads.features.state_machine_upgrade import Tally
+from tercet.jepsen_like.workloads.features.machines.upgrades import Tally
 from tercet.net.client.rpc.channel import GrpcChannel
 from tercet.net.client.rpc.commands import CommandSender
 from tercet.net.client.rpc.errors import ConnectionLost

@@ -16,7 +16,7 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.v2.values import Write
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
-from tercet.jepsen_like.workloads.features.state_machine_upgrade import Tally, TallyNext
+from tercet.jepsen_like.workloads.features.machines.upgrades import Tally, TallyNext
 from tercet.net.background.corruption_check import DEFAULT_SECONDS, PAUSE_FACTOR
 from tercet.net.client.state_machines import call_machine
 from tercet.net.statemachine.definition import definition_of

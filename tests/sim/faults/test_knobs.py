@@ -19,6 +19,7 @@ from tercet.net.server.limits import ServerLimits
 from tercet.sim.faults.knobs import (
     KNOBS,
     LIMIT,
+    VISIBLE_KNOBS,
     binding_modules,
     generate_knobs,
     member_options,
@@ -83,7 +84,7 @@ def test_cluster_is_valid_with_all_knobs_set(end: int) -> None:
 def test_seeds_vary_in_number_of_knobs() -> None:
     drawn = [generate_knobs(seed) for seed in range(200)]
     assert drawn[7] == generate_knobs(7)
-    assert set().union(*drawn) == set(KNOBS)
+    assert set().union(*drawn) == set(KNOBS) - set(VISIBLE_KNOBS)
     assert min(map(len, drawn)) < 10 < 25 < max(map(len, drawn))
 
 

@@ -2,7 +2,7 @@
 
 Members restart one by one with the next version of the class (``Workload.upgrade``). The old method
 runs until a majority is upgraded, and only the new one runs afterward. No response may mix the
-counts of the two versions. Calls run continuously through every member, so some are in flight when the
+counts of the two versions. Calls run continuously on two clients, so some are in flight when the
 version changes.
 """
 
@@ -19,13 +19,13 @@ from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, query
 from tercet.net.statemachine.definition import definition_of
 
-from ..workload import feature_workload
-from .base import FeatureClient, Indeterminate
+from ...workload import feature_workload
+from ..base import FeatureClient, Indeterminate
 
 __all__ = ["Tally", "TallyNext", "run_upgrades"]
 
-_CALLS: Final = (10, 30)
-_APART_MS: Final = 60
+_CALLS: Final = (3, 8)
+_APART_MS: Final = 240
 
 
 class Tally(StateMachine):
@@ -80,7 +80,7 @@ class _Known(msgspec.Struct):
     checks="atomic upgrade",
     pause_ms=50,
     summary="A new state machine version takes effect atomically on all members, under load.",
-    hosts=3,
+    hosts=2,
     faults={"rolling-restart": 0},
     options={"machines": (definition_of(Tally),)},
     upgrade={"machines": (definition_of(TallyNext),)},

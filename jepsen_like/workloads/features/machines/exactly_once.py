@@ -25,19 +25,21 @@ from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.client.rpc.batcher import CALL
 from tercet.net.client.rpc.commands import OPEN_SESSION
-from tercet.net.client.state_machines import EVENTS, Subscription, call_machine
+from tercet.net.client.state_machines import EVENTS, EventsLost, Subscription, call_machine
+from tercet.net.statemachine import layout
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, query
 from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.table import Table
 
-from ..workload import feature_workload
-from .base import FeatureClient, Indeterminate
+from ...workload import feature_workload
+from ..base import FeatureClient, Indeterminate
+from .requests import TIME_WAS_RESET, call, unique_number
 
 __all__ = ["Meter", "run_exactly_once"]
 
-_CALLERS: Final = (1, 5)
-_CALLS: Final = 4  # per caller and iteration
+_CALLERS: Final = (1, 4)
+_CALLS: Final = 4  # per caller and iteration; 1 as a part of another workload
 _PAUSE_MS: Final = 150
 _DELAYS: Final = (0.0, 0.01, 0.1, 0.5)
 _TICKETS: Final = 8  # in the pool
@@ -117,10 +119,12 @@ class Meter(StateMachine):
 async def run_exactly_once(feature: FeatureClient) -> None:
     """Make concurrent calls, and check everything that has happened so far."""
     key = f"g/{feature.kind}/meter/{feature.context.number}"
-    if key not in feature.recorder.shared:
-        feature.recorder.shared[key] = _Model(feature)
-    model: _Model = feature.recorder.shared[key]
-    await feature.concurrently(*[model.call_repeatedly] * feature.rng.randrange(*_CALLERS))
+    model: _Model | None = feature.recorder.shared.get(key)
+    if model is None or model.feature is not feature or model.has_lost_events:
+        _, last_event = await call(feature, Meter.read, 0)
+        model = feature.recorder.shared[key] = _Model(feature, last_event)
+    caller = partial(model.call_repeatedly, _CALLS if feature.kind == "exactly-once" else 1)
+    await feature.concurrently(*[caller] * feature.rng.randrange(*_CALLERS))
     await model.verify()
     if feature.is_final:
         await model.wait_for_timers()
@@ -129,26 +133,27 @@ async def run_exactly_once(feature: FeatureClient) -> None:
 class _Model:
     """The calls of one client, and the events of all clients."""
 
-    def __init__(self, feature: FeatureClient) -> None:
+    def __init__(self, feature: FeatureClient, last_event: int) -> None:
         self.feature, self.rng = feature, feature.rng
-        self.client = feature.context.number * 2 + (feature.kind == "machines")  # both workloads may run
+        self.client = unique_number(feature)  # a restarted client gets a new counter
+        self.has_lost_events = False
         self.tokens = 0
         self.results: dict[int, tuple[int, int]] = {}  # of the successful calls, by token
         self.unknown: set[int] = set()
         self.calls: dict[int, int] = {}  # the invocation times, by token
         self.added: dict[int, tuple[int, int]] = {}  # the count and ticket in each call's event, by token
         self.timers: dict[tuple[int, int], float] = {}  # the due times of the timers that are set
-        self.number, self.time = 0, 0.0  # of the last event
-        self.events = Subscription(feature.client, Meter, [Change], 0)
+        self.number, self.time = last_event, 0.0  # of the last event
+        self.events = Subscription(feature.client, Meter, [Change], last_event)
 
-    async def call_repeatedly(self) -> None:
+    async def call_repeatedly(self, count: int) -> None:
         """Make calls, whatever their outcomes."""
-        for _ in range(_CALLS):
+        for _ in range(count):
             self.tokens += 1
             token = self.tokens
             arguments = self.client, token, self.rng.choice(_DELAYS), self.rng.random() < 0.1
             with suppress(Indeterminate):
-                readers = [self._read_soon] * self.rng.choice((0, 0, 2))
+                readers = [self._read_soon] * self.rng.choice((0, 0, 1))
                 await self.feature.concurrently(partial(self._record_add, *arguments), *readers)
                 match self.rng.randrange(6):
                     case 0:
@@ -248,11 +253,18 @@ class _Model:
 
     async def _receive(self) -> None:
         with self.feature.clock.timeout(_WAIT_SECONDS * self.feature.timeout_scale) as scope:
-            number, change = await anext(self.events)
+            try:
+                number, change = await anext(self.events)
+            except EventsLost as gap:  # another workload has set a short retention
+                _, last = await call(self.feature, Meter.read, 0)
+                self.feature.check(last - self.number > layout.EVENTS_MAX, str(gap))
+                self.has_lost_events = True
+                raise Indeterminate(str(gap)) from gap
         if scope.cancelled_caught:
             raise Indeterminate(f"event {self.number + 1} did not arrive; {len(self.timers)} timers are set")
         self.feature.check_equal("the number of the next event", number, self.number + 1)
-        self.feature.check(change.time >= self.time, f"the time went back from {self.time}: {change}")
+        if TIME_WAS_RESET not in self.feature.recorder.shared:
+            self.feature.check(change.time >= self.time, f"the time went back from {self.time}: {change}")
         self.number, self.time = number, change.time
         self._check(change)
 
@@ -267,9 +279,11 @@ class _Model:
                 check(token in self.results or token in self.unknown, f"rejected call {token} was applied")
                 self.added[token] = change.count, change.ticket
             return
+        if change.client != self.client and timer not in self.timers:
+            return  # it may have been set before this subscription began
         check(timer in self.timers, f"timer {timer} {change.kind} after it had fired or was cancelled")
         due = self.timers.pop(timer)
-        if change.kind == "fired":
+        if change.kind == "fired" and TIME_WAS_RESET not in self.feature.recorder.shared:
             check(change.due == due, f"timer {timer} fired as it was set for {change.due}, not for {due}")
             check(change.time >= due, f"timer {timer} fired at {change.time}, before {due}")
             skipped = [other for other, earlier in self.timers.items() if earlier < due]

@@ -1,0 +1,1 @@
+"""Feature workloads for user state machines."""

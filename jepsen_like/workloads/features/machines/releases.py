@@ -1,0 +1,250 @@
+"""Four releases of one state machine, and a model of their state, for the ``machine-lifecycle`` workload.
+
+Each release is deployed under its own name. Importing the state of one into another activates that class, as
+a deployment does, but needs no restart. No conversion is idempotent, so a value shows how often each has run.
+
+| Release  | Version | Changes                                                                       |
+|----------|---------|-------------------------------------------------------------------------------|
+| `StockA` | 1       |                                                                               |
+| `StockB` | 2       | converts items, renames, retypes and removes fields, swaps a dict and a table |
+| `StockC` | 2       | adds a field and an attribute, which a rollback to `StockB` hides             |
+| `StockD` | 3       | converts items again, and the parts in them                                   |
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, ClassVar, Final
+
+import msgspec
+
+from tercet.net.statemachine.base import StateMachine
+from tercet.net.statemachine.declare import command, convert, field, query
+from tercet.net.statemachine.table import Table
+
+__all__ = ["BROKEN", "SUCCESSORS", "ItemModel", "Stock", "StockA", "StockB", "StockC", "StockD"]
+
+#: The conversion to version 2 fails for an item with one of these prices, each in another way.
+BROKEN: Final = (-1, -2, -3, -4)
+
+
+@dataclass
+class ItemModel:
+    """An item in the units of version 1. A part is a size and a color."""
+
+    price: int
+    parts: tuple[tuple[int, str], ...] = ((1, "red"), (2, "red"))
+
+    def plain(self, version: int, has_color: bool) -> dict[str, Any]:
+        """Return the JSON value of the item in a release."""
+
+        def part(size: int, color: str) -> dict[str, Any]:
+            colors = {"color": color} if has_color else {}
+            return {"type": "Part", "size": size * 2 if version == 3 else size, **colors}
+
+        def item(price: int, **attributes: Any) -> dict[str, Any]:
+            cost = {"price": price} if version == 1 else {"cents": price * 100 + version - 2}
+            empty = {"parts": [], "spares": {}, "inner": None}
+            return {**cost, "box": [4] if version == 1 else [4, 7], **empty, **attributes}
+
+        inner = item(9, spares={"a": part(3, "red"), "b": 5})
+        return item(self.price, parts=[part(*one) for one in self.parts], inner=inner)
+
+
+def _record(name: str, *fields: Any, **options: Any) -> Any:
+    """Define a Struct. Its name is the same in all releases, because events are converted by class name."""
+    return msgspec.defstruct(name, fields, module=__name__, forbid_unknown_fields=True, **options)
+
+
+def _item(alias: str, cost: str, part: Any, *box: Any) -> Any:
+    return _record(
+        "Item", ("box", _record("Box", ("width", int), *box, array_like=True)), (cost, int, 0),
+        ("parts", list[part], []), ("spares", dict[str, part | int], {}), ("inner", f"{alias} | None", None),
+    )  # fmt: skip
+
+
+Part: Any = _record("Part", ("size", int), tag=True)
+ColoredPart: Any = _record("Part", ("size", int), ("color", str, "red"), tag=True)
+ItemA: Any = _item("ItemA", "price", Part)
+ItemB: Any = _item("ItemB", "cents", Part, ("height", int, 7))
+ItemC: Any = _item("ItemC", "cents", ColoredPart, ("height", int, 7))
+
+
+@dataclass
+class Stocked:
+    """An event that contains a converted class."""
+
+    item: ItemA
+
+
+def _to_cents(old: dict[str, Any]) -> Any:
+    match price := old.pop("price"):
+        case -1:
+            return old["missing"]
+        case -2:
+            return None
+        case -3:
+            return {"box": old["box"], "cents": 0}  # loses the parts
+        case -4:
+            return {**old, "misspelled": 0}
+    return {**old, "cents": price * 100}
+
+
+class Stock(StateMachine):
+    """What all releases have. A command names its ``step``, so that a late duplicate has no effect."""
+
+    item_type: ClassVar[Any]
+    has_color: ClassVar[bool] = False
+    step: int = 0
+    shipped: list[tuple[int, bool]]  # the key of each timer that has fired, and whether its item was right
+    upgrades: list[int]
+
+    def _new(self, price: int) -> Any:
+        return msgspec.convert(ItemModel(price).plain(self.machine_version, self.has_color), self.item_type)
+
+    def _ship(self, key: int, item: Any) -> None:
+        self.shipped.append((key, item == self._new(key)))
+
+
+class StockA(Stock):
+    """The first release."""
+
+    item_type = ItemA
+    goods: Table[int, ItemA]
+    best: ItemA | None = None
+    growing: dict[int, ItemA]
+    shrinking: Table[int, ItemA]
+    label: int = 0
+    obsolete: Table[int, int]
+
+    @command
+    def fill(self, step: int, prices: list[int], delays: list[float]) -> int:
+        """Replace the state, with an event for each item and some timers. Return the last event's number."""
+        if step > self.step:
+            self.step, self.shipped, self.best, self.label = step, [], self._new(20), 5
+            self.growing[1], self.shrinking[2], self.obsolete[3] = self._new(21), self._new(22), 6
+            self.goods.clear()
+            for key, price in enumerate(prices):
+                self.goods[key] = self._new(price)
+                self.emit(Stocked(self.goods[key]) if key % 2 else self.goods[key])
+            for key, delay in enumerate(delays):
+                if key % 2:
+                    self.set_timer(str(key), delay, self.ship, key=key, item=self.goods[key])
+                else:
+                    self.set_timer(str(key), delay, self.ship, key, self.goods[key])
+        return self.last_event()
+
+    @command
+    def ship(self, key: int, item: ItemA) -> None:
+        """Record a timer."""
+        self._ship(key, item)
+
+
+class _Upgraded(Stock):
+    """What the releases from version 2 have."""
+
+    label: str = ""
+
+    def upgrade(self, version: int) -> None:
+        """Record the call, and combine two fields of version 1."""
+        self.upgrades.append(version)
+        if version == 2:
+            self.label = f"{self.former_value('label')}/{self.former_value('obsolete')[3]}"
+            if self.has_color:
+                self.edits = 0
+
+    @command
+    def edit(self: Any, step: int, edits: list[tuple[int, str]]) -> None:
+        """Change items by key."""
+        if step != self.step + 1:
+            return
+        self.step = step
+        if self.has_color:
+            self.edits += 1
+        for key, action in edits:
+            if action == "replace":
+                self.items[key] = self._new(key)
+            elif action == "reverse":
+                self.items[key].parts.reverse()
+            else:
+                self.items[key].parts[0].color = action
+
+    @query
+    def read(self: Any) -> str:
+        """Return the fields as JSON. An item that cannot be converted is null."""
+        items = dict.fromkeys(self.items)
+        for key in items:
+            with suppress(TypeError):
+                items[key] = self.items[key]
+        names = ("step", "shipped", "upgrades", "best", "shrinking", "label", "edits")
+        fields = {name: getattr(self, name, None) for name in names}
+        return msgspec.json.encode({**fields, "items": items, "growing": dict(self.growing)}).decode()
+
+
+class StockB(_Upgraded, version=2):
+    """The second release."""
+
+    item_type = ItemB
+    items: Table[int, ItemB] = field(formerly="goods")
+    best: ItemB | None = None
+    growing: Table[int, ItemB]
+    shrinking: dict[int, ItemB]
+
+    @convert(ItemB, to_version=2)
+    @staticmethod
+    def to_cents(old: dict[str, Any]) -> Any:
+        """Replace the price."""
+        return _to_cents(old)
+
+    @command
+    def ship(self, key: int, item: ItemB) -> None:
+        """Record a timer."""
+        self._ship(key, item)
+
+
+class StockC(_Upgraded, version=2):
+    """The third release."""
+
+    item_type, has_color = ItemC, True
+    items: Table[int, ItemC] = field(formerly="goods")
+    best: ItemC | None = None
+    growing: Table[int, ItemC]
+    shrinking: dict[int, ItemC]
+    edits: int = 0
+
+    @convert(ItemC, to_version=2)
+    @staticmethod
+    def to_cents(old: dict[str, Any]) -> Any:
+        """Replace the price."""
+        return _to_cents(old)
+
+    @command
+    def ship(self, key: int, item: ItemC) -> None:
+        """Record a timer."""
+        self._ship(key, item)
+
+
+class StockD(StockC, version=3):
+    """The fourth release."""
+
+    @convert(ItemC, to_version=3)
+    @staticmethod
+    def add_fee(old: dict[str, Any]) -> Any:
+        """Add a cent."""
+        return {**old, "cents": old["cents"] + 1}
+
+    @convert(ColoredPart, to_version=3)
+    @staticmethod
+    def double(old: dict[str, Any]) -> Any:
+        """Double the size, and leave it to Tercet to restore the tag."""
+        return {name: value * 2 if name == "size" else value for name, value in old.items() if name != "type"}
+
+
+#: The releases that can take over the state of each one. A repeated one is more likely.
+SUCCESSORS: Final[dict[type[Stock], tuple[type[Stock], ...]]] = {
+    StockA: (StockB, StockC, StockC, StockD),
+    StockB: (StockC, StockD),
+    StockC: (StockB, StockB, StockB, StockD),
+    StockD: (),
+}
