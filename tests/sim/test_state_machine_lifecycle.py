@@ -5,8 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+import trio
 
 import tercet
+from tercet.core.rpc_errors import TOO_MANY_REQUESTS
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.statemachine.definition import definition_of
 from tercet.sim.checkers.convergence import ConvergenceChecker
@@ -156,6 +158,43 @@ def test_changed_command_needs_no_new_version() -> None:
                 assert total - before in (1, 11), "a restart must not evaluate the earlier calls again"
                 await converge(sim, cluster)
             assert total - before == 11
+
+    sim.run(main)
+    assert sim.failures == []
+
+
+class Layaway(Till):
+    """Sales that take effect later."""
+
+    @tercet.command
+    def reserve(self) -> None:
+        """Sell after a second. The entry is large."""
+        self.set_timer("sale", 1, self.sell, "tea" * 2000, 1)
+
+    @tercet.query
+    def read(self) -> int:
+        """Return the total."""
+        return self.total
+
+
+def test_timer_fires_if_the_next_entry_is_rejected_while_its_own_is_in_flight() -> None:
+    sim = SimWorld(1)
+    cluster = Cluster(sim, 3, options={"machines": (definition_of(Layaway),), "max_uncommitted_bytes": 4000})
+
+    async def main() -> None:
+        cluster.start()
+        sim.adopt("app")
+        await sim.sleep(10)
+        async with tercet.connect(*cluster.endpoints) as db, tercet.connect(*cluster.endpoints) as other:
+            for client in (db, other):
+                await client.call(Layaway.sell, "tea", 0)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(db.call, Layaway.reserve)
+                await sim.sleep(0.001)
+                with pytest.raises(tercet.Rejected, match=TOO_MANY_REQUESTS.message):
+                    await other.call(Layaway.sell, "tea", 0)
+            await sim.sleep(3)
+            assert await db.call(Layaway.read) == 1
 
     sim.run(main)
     assert sim.failures == []

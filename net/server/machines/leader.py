@@ -181,8 +181,17 @@ class Leader:
             self.rollout.clock.observe(stored_time(groups).elapsed, self._world.clock.monotonic())
             self.rollout.wake()
             self.rollout.warn_about_missing_classes()
-        if self._evaluator is None and self.rollout.clock.offset is not None:
+        if (self._evaluator is None or self._is_outdated()) and self.rollout.clock.offset is not None:
             self._waker.wake()
+
+    def _is_outdated(self) -> bool:
+        """Return whether an entry of the previous evaluator has taken effect after this one copied the rows.
+
+        A proposal can be rejected while earlier ones are in flight. Their timers and activations would then
+        stay unknown until another entry fails, and there may never be one.
+        """
+        evaluator, applied = self._evaluator, self._node.machine.custom
+        return evaluator is not None and not self._in_flight and evaluator.last != applied.last
 
     async def run(self) -> None:
         """Evaluate until cancelled."""
@@ -227,7 +236,7 @@ class Leader:
                 if pending.evaluator is self._evaluator:  # its earlier entries have all taken effect
                     pending.evaluator = None
             self._evaluator = None
-        if self._evaluator is None:
+        if self._evaluator is None or self._is_outdated():
             limit, clock = node.limits.max_request_bytes, self._world.clock.monotonic
             self._evaluator = Evaluator(self._definitions, node.machine.custom, limit, clock, node.member_id)
         return self._evaluator
