@@ -16,7 +16,7 @@ from typing import Final
 from tercet.core.suggest import unknown_name_message
 from tercet.sim.checkers.coverage_marks import COVERAGE_MARKS
 from tercet.sim.faults.catalog import KINDS
-from tercet.sim.faults.knobs import KNOBS
+from tercet.sim.faults.knobs import KNOBS, VISIBLE_KNOBS
 from tercet.sim.faults.triggers import EVENTS
 
 from ..workloads.registry import require_workloads
@@ -53,7 +53,7 @@ def require_trusted(plan: Plan, trusted: Collection[str]) -> None:
         ValueError: the plan has an external action whose value is not in ``trusted`` (the message lists
             all actions), or a name that no campaign generates.
     """
-    _require_known("knob", plan.knobs or (), FLAGS if plan.against else KNOBS)
+    _require_known("knob", plan.knobs or (), FLAGS if plan.against else {**KNOBS, **VISIBLE_KNOBS})
     require_workloads(plan.workloads)
     _require_known("fault", (fault.kind for fault in plan.all_faults), KINDS)
     _require_known("event", (fault.event for fault in plan.triggered), (*EVENTS, *COVERAGE_MARKS))

@@ -173,7 +173,6 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "net.statemachine.rewrite._COUNTED_BATCHES": (1,),
     "net.statemachine.rewrite.RETRY_SECONDS": (1,),
     "net.statemachine.transaction._BACKLOG_PER_CALL": (2,),
-    **VISIBLE_KNOBS,
 })  # fmt: skip
 
 #: Minimum probabilities for knobs that affect every snapshot (which would otherwise be a single chunk) or
@@ -202,8 +201,6 @@ def generate_knobs(seed: int) -> dict[str, int]:
     share = rng.choice(_FRACTIONS)
     found = {}
     for name, small in KNOBS.items():
-        if name in VISIBLE_KNOBS:
-            continue
         drawn, value = rng.random(), rng.choice(small)
         if drawn < max(share, _MIN_PROBABILITY.get(name, 0.0)) or name in MEMBER_KNOBS:
             found[name] = value
@@ -230,7 +227,7 @@ def override_knobs(knobs: Knobs) -> Iterator[None]:
     Raises:
         ValueError: A knob is unknown. Nothing was changed.
     """
-    if unknown := [name for name in knobs if name not in KNOBS]:
+    if unknown := [name for name in knobs if name not in KNOBS and name not in VISIBLE_KNOBS]:
         raise ValueError(unknown_name_message("knob", unknown[0], KNOBS))
     defaults = _default_constants()
     chosen = {name: value for name, value in knobs.items() if name in defaults}
@@ -266,5 +263,5 @@ def binding_modules(name: str) -> tuple[ModuleType, ...]:
 
 @cache
 def _default_constants() -> Knobs:
-    names = [name for name in KNOBS if "." in name and not name.startswith(LIMIT)]
+    names = [name for name in (*KNOBS, *VISIBLE_KNOBS) if "." in name and not name.startswith(LIMIT)]
     return {name: getattr(binding_modules(name)[0], name.rpartition(".")[2]) for name in names}

@@ -20,7 +20,7 @@ from tercet.jepsen_like.campaign.scenarios import FAILPOINTS, SCENARIOS, reach_f
 from tercet.jepsen_like.campaign_command import campaign
 from tercet.jepsen_like.workloads.registry import WORKLOADS
 from tercet.sim.faults.catalog import AT_POINTS, Fault, parse_kinds
-from tercet.sim.faults.knobs import KNOBS
+from tercet.sim.faults.knobs import KNOBS, VISIBLE_KNOBS
 
 FEATURES = {one.name for one in WORKLOADS.values() if one.is_feature and one.drawn}
 MAIN = {one.name for one in WORKLOADS.values() if not one.is_feature and one.drawn} | {"v2"}
@@ -47,7 +47,7 @@ def test_covering_runs_use_every_size_workload_fault_and_knob(first: int) -> Non
     plans = plans_from(first)
     assert {plan.nodes for plan in plans} == {1, 2, 3, 5}
     assert {plan.main_workload for plan in plans} == MAIN
-    assert {name for plan in plans for name in plan.knobs or ()} == set(KNOBS)
+    assert {name for plan in plans for name in plan.knobs or ()} == {*KNOBS, *VISIBLE_KNOBS}
     kinds = set().union(*(kinds_of(plan) for plan in plans if plan.nodes >= 3))
     assert kinds >= {f"{kind}:{point}" for kind in AT_POINTS for point in FAILPOINTS}
     assert {kind.partition(":")[0] for kind in kinds} >= {*parse_kinds("all"), *WORKLOADS["leases"].bursts}

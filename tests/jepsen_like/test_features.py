@@ -48,6 +48,8 @@ from tercet.net.node.startup_gate import StartupGate
 from tercet.net.server.services.caller import Caller
 from tercet.net.server.services.concurrency import LockQueue, Waiter
 from tercet.net.statemachine import transaction
+from tercet.net.statemachine.conversion import StampedCodec
+from tercet.net.statemachine.idempotency import IdempotencyKeys
 from tercet.sim.faults.catalog import Fault
 
 from ..seeds import Scan
@@ -154,6 +156,8 @@ BUGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "client-api": lambda patch: patch.setattr(Key, "missing", Key.exists),
     "machines": _keep_deleted_rows,
     "exactly-once": lambda patch: patch.setattr(transaction.Transaction, "run", _keep_effects),
+    "machine-calls": lambda patch: patch.setattr(IdempotencyKeys, "find", lambda *_: None),
+    "machine-lifecycle": lambda patch: patch.setattr(StampedCodec, "is_current", lambda *_: True),
     "members": lambda patch: patch.setattr(Members, "_check_urls_unused", lambda *_, **__: None),
     "monotonic-reads": lambda patch: patch.setattr(StartupGate, "_has_caught_up", lambda _: True),
     "auto-compaction": lambda patch: patch.setattr(Compactor, "_compact", do_nothing),

@@ -45,12 +45,13 @@ def importers() -> dict[str, set[str]]:
     return found
 
 
-@pytest.mark.parametrize("name", CONSTANTS)
+@pytest.mark.parametrize("name", [*CONSTANTS, *VISIBLE_KNOBS])
 def test_constant_is_patched_in_every_importing_module(name: str) -> None:
     modules = binding_modules(name)
     assert {module.__name__ for module in modules[1:]} == importers().get(name, set())
     default = getattr(modules[0], name.rpartition(".")[2])
-    assert max(KNOBS[name]) < default or default == 0  # a smaller limit, or a delay that is off by default
+    values = KNOBS.get(name) or VISIBLE_KNOBS[name]
+    assert max(values) < default or default == 0  # a smaller limit, or a delay that is off by default
 
 
 def test_config_knobs_are_fields_and_do_not_exceed_defaults() -> None:
@@ -84,7 +85,7 @@ def test_cluster_is_valid_with_all_knobs_set(end: int) -> None:
 def test_seeds_vary_in_number_of_knobs() -> None:
     drawn = [generate_knobs(seed) for seed in range(200)]
     assert drawn[7] == generate_knobs(7)
-    assert set().union(*drawn) == set(KNOBS) - set(VISIBLE_KNOBS)
+    assert set().union(*drawn) == set(KNOBS)
     assert min(map(len, drawn)) < 10 < 25 < max(map(len, drawn))
 
 

@@ -24,7 +24,17 @@ from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, query
 from tercet.net.statemachine.table import Table
 
-__all__ = ["KEYS", "MISTAKES", "Ledger", "Report", "RolledBack", "contents", "plain_state", "run_program"]
+__all__ = [
+    "KEYS",
+    "MISTAKES",
+    "NOTES",
+    "Ledger",
+    "Report",
+    "RolledBack",
+    "contents",
+    "plain_state",
+    "run_program",
+]
 
 
 @dataclass
@@ -57,6 +67,13 @@ KEYS: Final[dict[str, tuple[Any, ...]]] = {
         product((date.min, _NOON.date()), (UUID(int=1), UUID(int=1 << 127)), (datetime.min, datetime.max))
     ),
 }
+#: The values of the field ``note``, by what ``Inspect`` shows.
+NOTES: Final[dict[str, Any]] = {
+    "null": None, "1": 1, "1.0": 1.0, "true": True,
+    '{"a":["Yg==","Infinity","1904-02-29T12:00:00Z"]}': {"a": [b"b", float("inf"), _TIMES[2]]},
+    '[[1,0],["1",[[0.5,0]]]]': {1: 0, "1": {0.5: 0}},
+    "[" * 64 + '"...(cut)"' + "]" * 64: json.loads("[" * 65 + "]" * 65),
+}  # fmt: skip
 #: Keys for lookups in any table. Some equal a stored key of another type or time zone.
 _FOREIGN_KEYS: Final = (
     None, 1, 1.0, -0.0, 1.5, float("nan"), 1 << 70, "a", (b"", 2), (b"", 1, 1), (1, 2, 3, 4), (_NOON,),
@@ -161,7 +178,7 @@ def run_program(state: Any, seed: int) -> list[str]:
     """Change a ``Ledger`` or the model, and return what the operations have returned."""
     rng, observed = Random(seed), [_observation("fields", (sorted(state.marks), state.note))]
     state.marks ^= {rng.randrange(4)}
-    state.note = rng.choice((state.note, None, 1, 1.0, True, {"a": [b"b", 0.5]}))
+    state.note = rng.choice((state.note, rng.choice(list(NOTES.values()))))
     for name in (rng.choice(("accounts", "numbers")), rng.choice(list(KEYS))):
         for operation in rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()), k=rng.choice((1, 3, 12))):
             try:

@@ -7,13 +7,18 @@ from functools import partial
 from typing import Any, Final, TypeAlias
 
 from msgspec import msgpack
+from msgspec.structs import replace
 
 from tercet.core.rpc_errors import NO_SPACE, RpcError, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.statemachine import lifecycle
+from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.layout import EVENTS, TIMERS, Event, Timer
+from tercet.net.statemachine.schema import Step, Stored
+from tercet.net.statemachine.shape import Shape, shape_of, table_shape
 
 from ..base import FeatureClient, Indeterminate
+from .releases import ItemC, StockC
 from .requests import TIME_WAS_RESET, expect, export, poll, retry, send, unique_number
 
 __all__ = ["Manage", "check_operations", "finish", "import_request"]
@@ -22,6 +27,7 @@ Manage: TypeAlias = rpc.ManageRequest
 _Row: TypeAlias = rpc.MachineRow
 _INVALID_ROWS: Final = (
     [_Row(group="x")],
+    [_Row(key=b"%d" % number) for number in range(1001)],
     [_Row(group="/due")],
     [_Row(key=b"twice")] * 2,
     [_Row(key=bytes(600))],
@@ -30,6 +36,31 @@ _INVALID_ROWS: Final = (
     [_Row(group=EVENTS, key=b"x", value=msgpack.encode(Event(1, "", "")))],
     [_Row(group=TIMERS, key=b"x", value=msgpack.encode(Timer("y", 1.0, "", "")))],
     [_Row(group=TIMERS, key=b"x", value=msgpack.encode(Timer("x", float("inf"), "", "")))],
+)
+
+
+def _schema(steps: tuple[Step, ...] = (), changes: Any = (), **fields: Shape) -> bytes:
+    """Return the schema row of ``StockC`` with other fields, unfinished ``steps``, or other attributes."""
+    schema = definition_of(StockC).schema
+    fields = schema.fields | fields
+    stored = {name: Stored(name, shape, len(steps), steps) for name, shape in fields.items()}
+    return msgpack.encode(replace(schema, fields=fields, stored=stored, **dict(changes)))
+
+
+_INT: Final = Shape("int")
+_ITEM: Final = shape_of(ItemC)
+#: States that ``StockC`` cannot take over.
+_INCOMPATIBLE: Final = (
+    _schema(label=_INT),
+    _schema(label=table_shape(int, _INT)),
+    _schema(best=_INT),
+    _schema(best=Shape("record")),
+    _schema(best=replace(_ITEM, parts={**_ITEM.parts, "required": _INT})),
+    _schema(items=table_shape(str, _ITEM)),
+    _schema(changes={"version": 3}),
+    _schema(changes={"conversions": ()}),
+    _schema(changes={"formerly": {}}, goods=_INT),
+    _schema((Step(1, Shape("int", conversions={2: "removed"})),), hidden=_INT),
 )
 
 
@@ -79,7 +110,8 @@ async def check_operations(feature: FeatureClient, exported: rpc.ExportResponse)
     """Import under a new name, compare, and delete it. A late request can affect only that name."""
     new_id, rng = partial(unique_number, feature), feature.rng
     name = f"copy-{new_id()}"
-    request = import_request(exported, name, new_id())
+    given, expected = _with_subscription(exported, [b"lock", 1, 0]), _with_subscription(exported, None)
+    request = import_request(given, name, new_id())
     await _advance(feature, request)
     refused, invalid = Status.FAILED_PRECONDITION, Status.INVALID_ARGUMENT
     rejections = (
@@ -92,17 +124,28 @@ async def check_operations(feature: FeatureClient, exported: rpc.ExportResponse)
         ("Events", rpc.EventsRequest(machine=name), refused),
         ("Call", rpc.CallRequest(machine=name, method="read"), refused),
     )
-    for rejection in rng.sample(rejections, 3):
-        await expect(feature, *rejection)
+    chosen = rng.sample(rejections, 4)
+    for schema in rng.sample(_INCOMPATIBLE, 2):
+        chosen.append(("Manage", _changed(request, id=new_id(), machine="stock_c", schema=schema), refused))
+    await feature.concurrently(*(partial(expect, feature, *one) for one in chosen))
     if rng.random() < 0.7:  # otherwise the deletion abandons the import
         resumed = _changed(request, id=rng.choice((request.id, new_id())))
-        await retry(partial(finish, feature, resumed, exported.rows))
+        await retry(partial(finish, feature, resumed, given.rows))
         await expect(feature, "Manage", _changed(request, id=new_id(), replace=False), Status.ALREADY_EXISTS)
         found = await export(feature, name)
         feature.check_equal("the schema after an import", found.schema, exported.schema)
-        feature.check_equal("the rows after an import", _rows(feature, found), _rows(feature, exported))
+        feature.check_equal("the rows after an import", _rows(feature, found), _rows(feature, expected))
     await retry(partial(finish, feature, Manage(kind=Manage.DELETE, id=new_id(), machine=name)))
     await expect(feature, "Inspect", rpc.InspectRequest(machine=name), Status.NOT_FOUND)
+
+
+def _with_subscription(exported: rpc.ExportResponse, consumer: object) -> rpc.ExportResponse:
+    """Return a copy with a named subscription. An import keeps its position, but not its consumer."""
+    rows = [*exported.rows, _Row(group="/subscriptions", key=b"s", value=msgpack.encode([1, consumer]))]
+    rows.sort(key=lambda row: row.group)
+    return rpc.ExportResponse(
+        schema=exported.schema, time_shift=exported.time_shift, row_count=len(rows), rows=rows
+    )
 
 
 def _rows(feature: FeatureClient, exported: rpc.ExportResponse) -> list[tuple[str, bytes, bytes]]:

@@ -10,7 +10,7 @@ from msgspec import msgpack
 from tercet.core.rpc_errors import AUTH_FAILED, PERMISSION_DENIED, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.core.wire.proto import rpc_pb2 as etcd
-from tercet.net.statemachine.schema import Schema
+from tercet.net.statemachine.schema import Schema, Stored
 from tercet.net.statemachine.shape import Shape
 from tercet.sim.faults.operator import call_unary
 
@@ -27,6 +27,7 @@ _query: Final[Any] = partial(_call, method="serials", arguments="[[]]")
 _inspect: Final[Any] = partial(rpc.InspectRequest, machine="gate")
 _subscription: Final[Any] = partial(rpc.SubscriptionRequest, machine="gate", name="s", action="REMOVE")
 _manage: Final[Any] = partial(Manage, machine="missing", id=1, kind=Manage.DELETE)
+_MISNAMED: Final = Schema(1, {}, stored={"/x": Stored("x", Shape("int"))})
 _LOST: Final = rpc.Held(key=b"machine/gate/lock", create_revision=1)
 
 #: Requests whose status does not depend on the state.
@@ -50,6 +51,7 @@ _STATUSES: Final[dict[Status, tuple[tuple[str, Any], ...]]] = {
         ("Manage", _manage(kind=Manage.RENAME, source="missing")),
         ("Manage", _manage(kind=Manage.IMPORT, schema=b"x")),
         ("Manage", _manage(kind=Manage.IMPORT, schema=msgpack.encode(Schema(1, {"lost": Shape("int")})))),
+        ("Manage", _manage(kind=Manage.IMPORT, schema=msgpack.encode(_MISNAMED))),
         ("Subscription", _subscription(name="-")),
         ("Subscription", _subscription(action=9)),
     ),
@@ -79,9 +81,9 @@ _NEEDS: Final[tuple[tuple[str, Any, dict[str, int]], ...]] = (
     ("Call", _query(is_retry=True), {"serials": READ}),
     ("OpenSession", _call(), {"time": WRITE}),
     (
-        "CallMany",
+        "CallMany",  # the space tells the checker of rejections that these are not the calls above
         rpc.CallManyRequest(
-            calls=[rpc.Calls(machine="gate", method=one, arguments=[""]) for one in ("time", "serials")]
+            calls=[rpc.Calls(machine="gate", method=one, arguments=["[ ]"]) for one in ("time", "serials")]
         ),
         {"time": WRITE, "serials": READ},
     ),
@@ -97,7 +99,7 @@ async def check_invalid_requests(feature: FeatureClient) -> None:
     """Send a few requests of ``_STATUSES``, and compare the list of methods with the class."""
     await call(feature, Gate.time)  # waits for the activation
     cases = [(*case, status) for status, listed in _STATUSES.items() for case in listed]
-    await feature.concurrently(*(partial(expect, feature, *case) for case in feature.rng.sample(cases, 5)))
+    await feature.concurrently(*(partial(expect, feature, *case) for case in feature.rng.sample(cases, 8)))
     listed = await expect(feature, "List", rpc.ListMachinesRequest())
     found = {m.name: m.query for one in listed.machines if one.name == "gate" for m in one.methods}
     expected = {"enter": False, "time": False, "serials": True, "forbidden": True}

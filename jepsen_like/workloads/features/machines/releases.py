@@ -23,7 +23,7 @@ from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, convert, field, query
 from tercet.net.statemachine.table import Table
 
-__all__ = ["BROKEN", "SUCCESSORS", "ItemModel", "Stock", "StockA", "StockB", "StockC", "StockD"]
+__all__ = ["BROKEN", "SUCCESSORS", "ItemC", "ItemModel", "Stock", "StockA", "StockB", "StockC", "StockD"]
 
 #: The conversion to version 2 fails for an item with one of these prices, each in another way.
 BROKEN: Final = (-1, -2, -3, -4)

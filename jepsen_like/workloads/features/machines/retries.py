@@ -39,7 +39,7 @@ class Gate(StateMachine):
     runs: Table[int, tuple[int, float]]
 
     @command
-    def enter(self, token: int, size: int = 0, tags: frozenset[int] = frozenset()) -> list[Any]:
+    def enter(self, token: int, size: int = 0, tags: tuple[set[int], ...] = ()) -> list[Any]:
         """Return the token, the serial number and time of this and the previous run, and ``size`` bytes."""
         if size < 0:
             raise Rejected(f"at {self.now()}") if size == -1 else ValueError(size)
@@ -70,8 +70,11 @@ def _enter(arguments: object, **fields: Any) -> rpc.CallRequest:
 
 async def _check_for_user(feature: FeatureClient, auth: object, holds: bool, text: str) -> None:
     """Check a condition that fails if enabling or disabling authentication has changed the user."""
-    if not holds and await auth_status(feature) != auth:
-        raise Indeterminate("the user may have changed")
+    if not holds:
+        is_enabled, revision = await auth_status(feature)
+        # After authentication was disabled, a member that lags still identifies the former user.
+        if (is_enabled, revision) != auth or (not is_enabled and revision > 1):
+            raise Indeterminate("the user may have changed")
     feature.check(holds, text, violates="exactly-once")
 
 
@@ -143,7 +146,7 @@ async def check_keys(feature: FeatureClient) -> None:
 
     async def attempt(token: int) -> None:
         size = sizes[token]
-        arguments = rng.choice(([token, size, [1, 2]], {"tags": [2, 1], "size": size, "token": token}))
+        arguments = rng.choice(([token, size, [[1, 2]]], {"tags": [[2, 1]], "size": size, "token": token}))
         request = _enter(arguments, idempotency_key=str(token), is_retry=rng.random() < 0.2)
         response = await retry(partial(_call_inline, feature, request))
         if response.failure.cause == _Failure.RESULT_DROPPED:

@@ -19,7 +19,7 @@ from tercet.net.statemachine.definition import definition_of
 from ...workload import feature_workload
 from ..base import FeatureClient
 from .exactly_once import Meter, run_exactly_once
-from .ledger import KEYS, MISTAKES, Ledger, Report, RolledBack, contents, plain_state, run_program
+from .ledger import KEYS, MISTAKES, NOTES, Ledger, Report, RolledBack, contents, plain_state, run_program
 from .requests import call, inspect_all, unique_number
 
 __all__ = ["run_machines"]
@@ -91,13 +91,19 @@ class _Model:
         _compare(feature, report, contents(state) + run_program(state, seed))
 
     async def inspect(self, feature: FeatureClient) -> None:
-        """Compare the pages of one table."""
+        """Compare the pages of one table, and the summary of the fields."""
         name, since = feature.rng.choice(list(KEYS)), len(self.seeds)
-        expected = sorted(getattr(pickle.loads(self.states[since]), name).items())
+        state = pickle.loads(self.states[since])
+        expected = sorted(getattr(state, name).items())
+        fields = {one.name: one for one in await inspect_all(feature, "fields", 6, machine="ledger")}
         items = await inspect_all(feature, "items", len(expected) // 2 + 1, machine="ledger", field=name)
         if self.pending:
             await self.read(feature)
         if len(self.seeds) == since:  # otherwise a late command may have run between the pages
+            counts = {one.name: one.item_count for one in fields.values() if one.name in KEYS}
+            feature.check_equal("the inspected counts", counts, {k: len(getattr(state, k)) for k in KEYS})
+            note = NOTES.get(fields["note"].value, fields["note"].value)
+            feature.check_equal("the inspected note", repr(note), repr(state.note))
             found = [[json.decode(one.key), json.decode(one.value)] for one in items]
             feature.check_equal(f"the inspected items of {name}", found, json.decode(json.encode(expected)))
 
