@@ -34,7 +34,7 @@ from tercet.net.statemachine.table import Table
 
 from ...workload import feature_workload
 from ..base import FeatureClient, Indeterminate
-from .requests import TIME_WAS_RESET, call, unique_number
+from .requests import TIME_WAS_RESET, call, time_out, unique_number
 
 __all__ = ["Meter", "run_exactly_once"]
 
@@ -68,6 +68,7 @@ class Meter(StateMachine):
 
     counts: Table[int, int]
     tickets: set[int]
+    padding: str = ""
 
     @command
     def add(self, client: int, token: int, delay: float, undo: bool) -> tuple[int, int]:
@@ -89,7 +90,8 @@ class Meter(StateMachine):
 
     @command
     def fire(self, client: int, token: int, due: float) -> None:
-        """Report a timer."""
+        """Report a timer. Every second one needs space, so it must wait while the database is full."""
+        self.padding = "" if self.padding else "x" * 200
         self.emit(Change("fired", client, token, self.now(), due))
 
     @command
@@ -261,7 +263,7 @@ class _Model:
                 self.has_lost_events = True
                 raise Indeterminate(str(gap)) from gap
         if scope.cancelled_caught:
-            raise Indeterminate(f"event {self.number + 1} did not arrive; {len(self.timers)} timers are set")
+            await time_out(self.feature, f"event {self.number + 1}; {len(self.timers)} timers are set")
         self.feature.check_equal("the number of the next event", number, self.number + 1)
         if TIME_WAS_RESET not in self.feature.recorder.shared:
             self.feature.check(change.time >= self.time, f"the time went back from {self.time}: {change}")

@@ -87,6 +87,10 @@ def _with_attribute() -> Account:
     return account
 
 
+def _raise_large_error(_: object) -> None:
+    raise RolledBack(Report([], ["x" * (64 << 10)]))
+
+
 #: Each of these must fail the command that does it.
 MISTAKES: Final[dict[str, Callable[[Any], object]]] = {
     "missing key": lambda self: self.accounts["missing"],
@@ -105,6 +109,7 @@ MISTAKES: Final[dict[str, Callable[[Any], object]]] = {
     "time zone": lambda self: setattr(self, "note", _FOREIGN_KEYS[-1]),
     "deep value": lambda self: setattr(self, "note", json.loads("[" * 130 + "]" * 130)),
     "large write": lambda self: setattr(self, "note", bytes(11 << 20)),
+    "large error": _raise_large_error,
     "shallow copy": lambda self: copy(self.numbers),
     "event type": lambda self: self.emit(1),
     "large event": lambda self: self.emit(Account(0, ["x" * (16 << 10)])),

@@ -14,12 +14,13 @@ from typing import Any, Final, TypeAlias
 
 from tercet.core.rpc_errors import Status
 from tercet.core.wire.proto import machines_pb2 as rpc
+from tercet.net.config import MemberConfig
 from tercet.net.statemachine.definition import definition_of
 
 from ...workload import feature_workload
 from ..base import FeatureClient
 from .operations import Manage, check_operations, finish, import_request
-from .releases import BROKEN, SUCCESSORS, ItemModel, StockA
+from .releases import BROKEN, SUCCESSORS, ItemModel, Review, Shelf, StockA
 from .requests import TIME_WAS_RESET, call, expect, export, inspect_all, poll, retry
 
 __all__ = ["run_lifecycle"]
@@ -40,7 +41,11 @@ _Step: TypeAlias = Callable[[FeatureClient], Awaitable[object]]
         "Export, import, renaming and rollbacks preserve the state of a state machine, and each item, event "
         "and timer is converted exactly once."
     ),
-    options={"machines": tuple(map(definition_of, SUCCESSORS))},
+    options={
+        "machines": tuple(map(definition_of, SUCCESSORS)),
+        # The schemas alone would fill a small quota for good, so that no workload could check anything.
+        "quota_backend_bytes": MemberConfig().quota_backend_bytes,
+    },
     knobs={
         "net.statemachine.lifecycle.ROWS_MAX": (7, 16, 1000),
         "net.statemachine.rewrite._BYTES_MAX": (200, 500, 100_000),
@@ -136,9 +141,12 @@ class _Model:
 
     async def compare(self, feature: FeatureClient) -> set[int]:
         """Compare the values that a query reads. Return the keys of the timers that have fired."""
-        found = json.loads(await call(feature, self.release.read))
+        text, shelves = await call(feature, self.release.read)
+        feature.check_equal(f"{self.name}.shelves", shelves, [(Shelf((1, 2)), Review("top!", 3))])
+        found = json.loads(text)
         expected = {
             "step": self.step,
+            "grade": "good!",
             "label": "5/6",
             "upgrades": list(range(2, self.release.machine_version + 1)),
             "edits": self.edits if self.release.has_color else None,

@@ -70,7 +70,11 @@ _STATUSES: Final[dict[Status, tuple[tuple[str, Any], ...]]] = {
         ("Manage", _manage(kind=Manage.RENAME, machine="bell", source="gate", replace=True)),
     ),
     Status.OUT_OF_RANGE: (("Call", _call(held=rpc.Held(key=b"k", create_revision=1 << 40))),),
-    Status.OK: (("OpenSession", _query()), ("Inspect", _inspect(field="serial"))),
+    Status.OK: (
+        ("Events", rpc.EventsRequest(machine="gate", wait_ms=1)),
+        ("OpenSession", _query()),
+        ("Inspect", _inspect(field="serial")),
+    ),
 }
 
 #: Requests without effects, and what they need below ``machine/gate/``. No user gets "all".

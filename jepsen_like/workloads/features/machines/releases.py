@@ -15,7 +15,8 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, ClassVar, Final
+from enum import Enum
+from typing import Annotated, Any, ClassVar, Final
 
 import msgspec
 
@@ -23,7 +24,19 @@ from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, convert, field, query
 from tercet.net.statemachine.table import Table
 
-__all__ = ["BROKEN", "SUCCESSORS", "ItemC", "ItemModel", "Stock", "StockA", "StockB", "StockC", "StockD"]
+__all__ = [
+    "BROKEN",
+    "SUCCESSORS",
+    "ItemC",
+    "ItemModel",
+    "Review",
+    "Shelf",
+    "Stock",
+    "StockA",
+    "StockB",
+    "StockC",
+    "StockD",
+]
 
 #: The conversion to version 2 fails for an item with one of these prices, each in another way.
 BROKEN: Final = (-1, -2, -3, -4)
@@ -78,6 +91,27 @@ class Stocked:
     item: ItemA
 
 
+class Grade(Enum):
+    """A string in version 1."""
+
+    GOOD = "good!"
+
+
+@dataclass(frozen=True)
+class Shelf:
+    """A record that is the key of a dict."""
+
+    place: Annotated[tuple[int, int], msgspec.Meta(description="row and column")]
+
+
+@dataclass
+class Review:
+    """A dict with other keys in version 1."""
+
+    text: str
+    stars: int = 3
+
+
 def _to_cents(old: dict[str, Any]) -> Any:
     match price := old.pop("price"):
         case -1:
@@ -116,6 +150,8 @@ class StockA(Stock):
     growing: dict[int, ItemA]
     shrinking: Table[int, ItemA]
     label: int = 0
+    grade: str | None = None
+    shelves: list[dict[Shelf, dict[str, str]]]
     obsolete: Table[int, int]
 
     @command
@@ -124,6 +160,7 @@ class StockA(Stock):
         if step > self.step:
             self.step, self.shipped, self.best, self.label = step, [], self._new(20), 5
             self.growing[1], self.shrinking[2], self.obsolete[3] = self._new(21), self._new(22), 6
+            self.grade, self.shelves = "good", [{Shelf((1, 2)): {"title": "top"}}]
             self.goods.clear()
             for key, price in enumerate(prices):
                 self.goods[key] = self._new(price)
@@ -145,14 +182,26 @@ class _Upgraded(Stock):
     """What the releases from version 2 have."""
 
     label: str = ""
+    grade: Grade | None = None
+    shelves: list[dict[Shelf, Review]]
+
+    @convert(Grade, to_version=2)
+    @staticmethod
+    def to_grade(old: str) -> str:
+        """Convert a value that is not a record."""
+        return f"{old}!"
+
+    @convert(Review, to_version=2)
+    @staticmethod
+    def to_review(old: dict[str, str]) -> dict[str, str]:
+        """Leave it to Tercet to remove an attribute and to add a default."""
+        return {**old, "text": f"{old['title']}!"}
 
     def upgrade(self, version: int) -> None:
         """Record the call, and combine two fields of version 1."""
         self.upgrades.append(version)
         if version == 2:
             self.label = f"{self.former_value('label')}/{self.former_value('obsolete')[3]}"
-            if self.has_color:
-                self.edits = 0
 
     @command
     def edit(self: Any, step: int, edits: list[tuple[int, str]]) -> None:
@@ -171,15 +220,16 @@ class _Upgraded(Stock):
                 self.items[key].parts[0].color = action
 
     @query
-    def read(self: Any) -> str:
-        """Return the fields as JSON. An item that cannot be converted is null."""
+    def read(self: Any) -> tuple[str, list[tuple[Shelf, Review]]]:
+        """Return the fields as JSON, and the shelves. An item that cannot be converted is null."""
         items = dict.fromkeys(self.items)
         for key in items:
             with suppress(TypeError):
                 items[key] = self.items[key]
-        names = ("step", "shipped", "upgrades", "best", "shrinking", "label", "edits")
+        names = ("step", "shipped", "upgrades", "best", "shrinking", "label", "grade", "edits")
         fields = {name: getattr(self, name, None) for name in names}
-        return msgspec.json.encode({**fields, "items": items, "growing": dict(self.growing)}).decode()
+        data = msgspec.json.encode({**fields, "items": items, "growing": dict(self.growing)})
+        return data.decode(), list(self.shelves[0].items())
 
 
 class StockB(_Upgraded, version=2):

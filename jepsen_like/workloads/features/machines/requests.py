@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 
 from tercet.core.errors import OutcomeUnknown
 from tercet.core.rpc_errors import RpcError, Status
@@ -21,7 +21,7 @@ from ..base import Anomaly, FeatureClient, Indeterminate
 
 __all__ = [
     "TIME_WAS_RESET", "auth_status", "call", "expect", "export", "inspect_all", "poll", "retry", "send",
-    "unique_number",
+    "time_out", "unique_number",
 ]  # fmt: skip
 
 T = TypeVar("T")
@@ -84,7 +84,11 @@ async def poll(feature: FeatureClient, what: str, is_done: Callable[[], Awaitabl
         if await is_done():
             return
         await feature.clock.sleep(seconds)
-    # In a full database, this raises the error that explains the delay.
+    await time_out(feature, what)
+
+
+async def time_out(feature: FeatureClient, what: str) -> NoReturn:
+    """Raise ``Indeterminate``. In a full database, it has the error that explains the delay."""
     await feature.expect_ok("put", partial(feature.client.put, f"g/{feature.kind}/space".encode(), b""))
     raise Indeterminate(f"timed out while waiting for {what}")
 

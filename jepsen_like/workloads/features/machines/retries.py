@@ -132,7 +132,8 @@ async def check_session(feature: FeatureClient) -> None:
         await feature.concurrently(*(partial(attempt, floor, one) for one in batches))
 
     async def repeat() -> None:
-        await attempt(floors[-1], list(range(len(calls))))
+        for _ in range(2):  # the first batch can make the session forget its oldest commands
+            await attempt(floors[-1], list(range(len(calls))))
         found = await call(feature, Gate.serials, list(serials))
         feature.check_equal("the last runs of a session's calls", found, list(serials.values()))
 
