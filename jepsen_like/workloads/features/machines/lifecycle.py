@@ -73,6 +73,7 @@ class _Model:
         self.steps = self._all_steps()
         self.current: _Step | None = None
         self.step = self.last_event = 0
+        self.fired: set[int] = set()  # the keys of the timers
         self.exported = rpc.ExportResponse()
 
     def _all_steps(self) -> Iterator[_Step | None]:
@@ -139,8 +140,8 @@ class _Model:
         has_color = self.edits > 0 if is_stored else self.release.has_color
         return item.plain(self.release.machine_version, has_color)
 
-    async def compare(self, feature: FeatureClient) -> set[int]:
-        """Compare the values that a query reads. Return the keys of the timers that have fired."""
+    async def compare(self, feature: FeatureClient) -> None:
+        """Compare the values that a query reads, and update ``fired``."""
         text, shelves = await call(feature, self.release.read)
         feature.check_equal(f"{self.name}.shelves", shelves, [(Shelf((1, 2)), Review("top!", 3))])
         found = json.loads(text)
@@ -160,7 +161,7 @@ class _Model:
         fired = {key for key, _ in found["shipped"]}
         once = [[key, self.prices[key] == key] for key in sorted(fired) if self.delays[key] != _NEVER]
         feature.check_equal(f"the fired timers of {self.name}", sorted(found["shipped"]), once)
-        return fired
+        self.fired = fired
 
     def _compare_json(self, feature: FeatureClient, what: str, item: Any, price: int) -> None:
         """Compare an item of an event or a timer, which gets its defaults only when it is decoded."""
@@ -208,10 +209,12 @@ class _Model:
         if any(self.delays[int(one.name)] < 1 and not one.failures for one in timers):
             await feature.clock.sleep(0.2)
             await poll(feature, "the imported timers", partial(self._have_fired, feature))
-        keys = {int(one.name) for one in timers} | await self.compare(feature)
+        await self.compare(feature)
+        keys = {int(one.name) for one in timers} | self.fired
         feature.check_equal("the timers that are set or have fired", keys, set(range(_TIMERS)))
 
     async def _have_fired(self, feature: FeatureClient) -> bool:
+        await self.compare(feature)
         due = {key for key, delay in enumerate(self.delays) if delay < 1 and self.prices[key] not in BROKEN}
         # An import keeps the Unix time of a timer, which is far away if the time was set back meanwhile.
-        return TIME_WAS_RESET in feature.recorder.shared or due <= await self.compare(feature)
+        return TIME_WAS_RESET in feature.recorder.shared or due <= self.fired

@@ -25,7 +25,9 @@ __all__ = ["check_invalid_requests", "check_permissions"]
 _call: Final[Any] = partial(rpc.CallRequest, machine="gate", method="time")
 _query: Final[Any] = partial(_call, method="serials", arguments="[[]]")
 _inspect: Final[Any] = partial(rpc.InspectRequest, machine="gate")
-_subscription: Final[Any] = partial(rpc.SubscriptionRequest, machine="gate", name="s", action="REMOVE")
+_subscription: Final[Any] = partial(
+    rpc.SubscriptionRequest, machine="gate", name="s", action=rpc.SubscriptionRequest.REMOVE
+)
 _manage: Final[Any] = partial(Manage, machine="missing", id=1, kind=Manage.DELETE)
 _MISNAMED: Final = Schema(1, {}, stored={"/x": Stored("x", Shape("int"))})
 _LOST: Final = rpc.Held(key=b"machine/gate/lock", create_revision=1)
@@ -127,7 +129,7 @@ async def check_permissions(feature: FeatureClient) -> None:
         partial(administer, "UserGrantRole", user=name, role=name),
         *(partial(administer, "RoleGrantPermission", name=name, perm=one) for one in grants),
     )
-    before, wrong = await auth_status(feature), []
+    before, wrong = await auth_status(feature), list[str]()
 
     async def attempt(method: str, request: Any, needs: dict[str, int]) -> None:
         response = await send(feature, method, request, client)

@@ -58,7 +58,7 @@ class ItemModel:
 
         def item(price: int, **attributes: Any) -> dict[str, Any]:
             cost = {"price": price} if version == 1 else {"cents": price * 100 + version - 2}
-            empty = {"parts": [], "spares": {}, "inner": None}
+            empty: dict[str, Any] = {"parts": [], "spares": {}, "inner": None}
             return {**cost, "box": [4] if version == 1 else [4, 7], **empty, **attributes}
 
         inner = item(9, spares={"a": part(3, "red"), "b": 5})
@@ -178,7 +178,7 @@ class StockA(Stock):
         self._ship(key, item)
 
 
-class _Upgraded(Stock):
+class _Upgraded(Stock, version=2):
     """What the releases from version 2 have."""
 
     label: str = ""

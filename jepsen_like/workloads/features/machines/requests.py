@@ -47,7 +47,9 @@ async def auth_status(feature: FeatureClient) -> tuple[bool, int]:
 
 async def call(feature: FeatureClient, method: Method[..., T], *arguments: Any) -> T:
     """Call a command or a query that must succeed."""
-    return await feature.expect_ok(method.name, partial(call_machine, feature.client, method, arguments, {}))
+    attempt = partial(call_machine, feature.client, method, arguments, {})
+    result: T = await feature.expect_ok(method.name, attempt)
+    return result
 
 
 async def send(feature: FeatureClient, method: str, request: Any, client: RpcClient | None = None) -> Any:
