@@ -48,7 +48,8 @@ def importers() -> dict[str, set[str]]:
 @pytest.mark.parametrize("name", [*CONSTANTS, *VISIBLE_KNOBS])
 def test_constant_is_patched_in_every_importing_module(name: str) -> None:
     modules = binding_modules(name)
-    assert {module.__name__ for module in modules[1:]} == importers().get(name, set())
+    differing = {module.__name__ for module in modules[1:]} ^ importers().get(name, set())
+    assert all(one.startswith("tercet.net.cli.") for one in differing), "only commands may not be loaded"
     default = getattr(modules[0], name.rpartition(".")[2])
     values = KNOBS.get(name) or VISIBLE_KNOBS[name]
     assert max(values) < default or default == 0  # a smaller limit, or a delay that is off by default
