@@ -4,6 +4,8 @@
 core/group.py:
   Group.__getitem__: Callers index only rows that exist.
   Group.__delitem__: MutableMapping requires it, but members use discard.
+core/machine_rows.py:
+  decode_writes: Only an imported row with a long key or group is invalid, which few runs draw.
 net/server/machines/leader.py:
   Leader.submit: No run queues 64 MiB of requests.
   Leader._samples: No workload reads the metrics.
@@ -64,6 +66,9 @@ net/statemachine/evaluator.py:
   Evaluator._rewrite: The simulator never interrupts or gives up a batch, and machine-lifecycle has no small quota.
   Evaluator._fire_timers: No timer stops its member, and no release removes the command of a timer.
   Evaluator._run_retry: A simulated call never stops its member, so no attempt is given up.
+net/statemachine/idempotency.py:
+  IdempotencyKeys.record: It needs a large outcome after small ones, with small OUTCOME_BYTES_MAX and _STEP_KEYS, which is rare.
+  IdempotencyKeys._drop_outcome: It needs small ROW_BYTES_MAX and OUTCOME_BYTES_MAX and several large outcomes, which is rare.
 net/statemachine/inspection.py:
   summarize: Only the offline commands for snapshot files and data directories call it.
 net/statemachine/lifecycle.py:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import count
 from typing import Any
 
 import pytest
@@ -11,6 +12,7 @@ import tercet
 from tercet.core.rpc_errors import TOO_MANY_REQUESTS
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.evaluator import Evaluator
 from tercet.sim.checkers.convergence import ConvergenceChecker
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.operator import call_unary
@@ -196,5 +198,35 @@ def test_timer_fires_if_the_next_entry_is_rejected_while_its_own_is_in_flight() 
             await sim.sleep(3)
             assert await db.call(Layaway.read) == 1
 
+    sim.run(main)
+    assert sim.failures == []
+
+
+def test_leader_pauses_after_a_rejected_proposal(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A timer is due while a large entry cannot commit. Without a pause, virtual time would stop."""
+    sim = SimWorld(1)
+    cluster = Cluster(sim, 3, options={"machines": (definition_of(Layaway),), "max_uncommitted_bytes": 4000})
+    take_entry, entries = Evaluator.take_entry, count()
+
+    def take_counted_entry(*args: Any) -> Any:
+        assert next(entries) < 100, "the leader evaluates in a busy loop"
+        return take_entry(*args)
+
+    async def main() -> None:
+        cluster.start()
+        sim.adopt("app")
+        await sim.sleep(10)
+        leader = next(name for name, node in cluster.nodes.items() if node.is_leader)
+        async with tercet.connect(Cluster.client_url(leader)) as db:
+            await db.call(Layaway.sell, "tea", 0)
+            await sim.sleep(0.3)
+            await db.call(Layaway.reserve)
+            await sim.sleep(0.7)
+            for name in sorted(set(cluster.names) - {leader}):
+                sim.kill(name)
+            with trio.move_on_after(1):
+                await db.put("large", "x" * 5000)
+
+    monkeypatch.setattr(Evaluator, "take_entry", take_counted_entry)
     sim.run(main)
     assert sim.failures == []

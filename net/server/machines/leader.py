@@ -118,6 +118,7 @@ class Leader:
         self.rollout = Rollout(world, parts, definitions, self._waker.wake)
         self._evaluator: Evaluator | None = None
         self._in_flight = 0  # entries of the evaluator
+        self._should_pause = False  # the last proposal has failed
         self._number = 0  # of the last entry; it is never used again, even if that entry has failed
         self._queue: deque[_Pending] = deque()
         self._held: list[_Pending] = []  # waiting for an activation, or for a member's answer
@@ -202,6 +203,9 @@ class Leader:
         clock = self._world.clock
         try:
             while True:
+                if self._should_pause:
+                    self._should_pause = False
+                    await clock.sleep(_POLL_SECONDS)
                 evaluator = self._current_evaluator()
                 if evaluator is not None and self._has_work(evaluator):
                     await self._evaluate(evaluator)
@@ -449,6 +453,8 @@ class Leader:
         error = outcome if isinstance(outcome, RpcError) else outcome.error
         if evaluator is self._evaluator:
             self._evaluator, self._in_flight = (None, 0) if error else (evaluator, self._in_flight - 1)
+            # While Raft rejects proposals, a due timer or a deletion would be evaluated in a busy loop.
+            self._should_pause = isinstance(outcome, RpcError)
         if has_attempt and error is None:
             evaluator.attempts.replicating = ""
         for pending, is_last in parts:
