@@ -115,7 +115,9 @@ class Checkers:
     @property
     def failed(self) -> bool:
         """Whether a checker has found a violation so far."""
-        checkers = (self._safety, self._evaluation, *(() if self._frozen else self._checkers))
+        if self._frozen:
+            return False
+        checkers = (self._safety, self._evaluation, *self._checkers)
         return any(self._replayed) or any(checker.violation for checker in checkers)
 
     def freeze(self) -> bool:

@@ -17,7 +17,7 @@ from ..seeds import Scan
 @pytest.mark.parametrize(("mutation", "cause"), [
     ("read-released-early", ("driver", "read after apply")),
     ("snapshot-resumes-after-failed-write", ("driver", "stop after a failed write")),
-    ("compaction-not-atomic", ("divergence", "same state at an index")),
+    ("compaction-not-atomic", ("divergence", "memory equals disk")),
     ("failed-expiry-reported", ("leases", "final expiry")),
     ("watch-before-compaction", ("auto-compaction", "compacted start")),
 ])  # fmt: skip

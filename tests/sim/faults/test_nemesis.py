@@ -138,7 +138,14 @@ def test_every_kind_fires_and_changes_the_world(kind: str) -> None:
     nemesis, middle, _ = play((fault,), 3.0)
     assert nemesis.fired == {fault.kind: 1}
     assert [interval.kind for interval in nemesis.intervals] == [fault.kind]
-    if kind not in ("reset", "half-open", "clock-strobe", *OPERATIONS, *parse_kinds("message")):
+    if kind not in (
+        "reset",
+        "reset-peers",
+        "half-open",
+        "clock-strobe",
+        *OPERATIONS,
+        *parse_kinds("message"),
+    ):
         assert middle != baseline()
 
 
