@@ -126,7 +126,7 @@ class LeaseCommands:
                 txn.delete(record)
             if number % PAGE_KEYS == 0:
                 yield
-        return txn.delta()
+        return (yield from txn.close())
 
     def _remove(self, lease: Lease, deleted: int) -> None:
         self._lessor.remove(lease.id)

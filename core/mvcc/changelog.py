@@ -10,7 +10,8 @@ revisions sorts the block's keys (``block_at``), and all others search them.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain
 from typing import Final, NamedTuple, TypeAlias
 
 from .history import History
@@ -36,12 +37,13 @@ class Block(NamedTuple):
 class ChangeLog:
     """The changed keys by revision. ``first`` is the oldest retained revision."""
 
-    __slots__ = ("_base", "_blocks", "_entries", "first")
+    __slots__ = ("_base", "_blocks", "_entries", "_last_sorted", "first")
 
     def __init__(self, first: int = 2) -> None:
         self._entries: list[Keys] = []
         self._base = first  # the revision of _entries[0]
         self._blocks: dict[tuple[int, int], Block | None] = {}  # by last revision and size; None: too large
+        self._last_sorted = 0  # the newest revision whose keys are known to be in ascending order
         self.first = first
 
     @property
@@ -52,6 +54,16 @@ class ChangeLog:
     def append(self, keys: Keys) -> None:
         """Record the keys that the next revision changed."""
         self._entries.append(keys)
+
+    def mark_sorted(self) -> None:
+        """Record that the keys of the newest revision are in ascending order."""
+        self._last_sorted = self.end - 1
+
+    def sorted_keys(self, first: int, last: int) -> Sequence[bytes]:
+        """Return the keys that the revisions ``first`` to ``last`` changed, in ascending order."""
+        if first == last == self._last_sorted:
+            return self.keys_at(last)
+        return sorted(chain.from_iterable(map(self.keys_at, range(first, last + 1))))
 
     def keys_at(self, revision: int) -> tuple[bytes, ...]:
         """Return the keys that ``revision`` (``first`` .. ``end - 1``) changed, ordered by ``sub``."""

@@ -82,7 +82,7 @@ def evaluate_delete(
     before = counters.operations
     body = yield from _delete_body(txn, request, counters)
     counters.end(before)
-    return body, txn.delta()
+    return body, (yield from txn.close())
 
 
 def evaluate_txn(
@@ -118,7 +118,7 @@ def evaluate_txn(
     if txn.range_bytes_left < 0:
         body = DISCARDED
         yield  # only an entry that is applied in steps can have both a delta and an error
-    return body, txn.delta()
+    return body, (yield from txn.close())
 
 
 def _previous_field(data: bytes) -> bytes:

@@ -18,6 +18,7 @@ __all__ = [
     "PAGE_KEYS",
     "Pace",
     "Steps",
+    "clear_in_pages",
     "finish",
     "next_batch",
     "run_first_step",
@@ -73,6 +74,14 @@ def run_first_step(steps: Steps[T]) -> T | Steps[T]:
         result: T = end.value
         return result
     return steps
+
+
+def clear_in_pages(items: list[T]) -> Steps[None]:
+    """Empty a list one page per step. Freeing a million references at once takes 20 to 100 ms."""
+    while len(items) > PAGE_KEYS:
+        yield
+        del items[-PAGE_KEYS:]
+    items.clear()
 
 
 def next_batch(records: int, size: int, budget: int = PAGE_BYTES) -> int:

@@ -43,7 +43,7 @@ from .history import (
     record_at,
     without_first,
 )
-from .incremental import PAGE_KEYS, Steps, finish
+from .incremental import PAGE_KEYS, Steps, clear_in_pages, finish
 from .key_index import KeyIndex
 from .range_counts import RangeCount, RangeCounts
 from .record import Delta, Event, Record, keys_added, share_key
@@ -168,6 +168,10 @@ class Store:
         """Yield the key of each change in revisions ``first`` (at least 2, and pinned) to ``last``."""
         for revision in range(first, last + 1):
             yield from self._changes.keys_at(revision)
+
+    def sorted_keys_changed(self, first: int, last: int) -> Sequence[bytes]:
+        """Like ``keys_changed``, but sorted. Takes constant time right after one large deletion."""
+        return self._changes.sorted_keys(first, last)
 
     def data_of(self, record: Record, *, keep: bool = True) -> bytes:
         """Return a record's encoded value, from memory or from disk.
@@ -455,7 +459,7 @@ class Store:
         elif delta:
             records = [event.record for event in delta]
             self._add_records(records)
-            self._finish_revision(records, [record.key for record in records])
+            self._finish_revision(records, tuple([record.key for record in records]))
 
     def advance_in_pages(self, delta: Delta) -> Steps[None]:
         """Like ``advance``, but in steps. Readers see the old state until the last step.
@@ -464,16 +468,23 @@ class Store:
         """
         records: list[Record] = []
         keys: list[bytes] = []
+        is_sorted = True
         self.advancing = True
         for first in range(0, len(delta), PAGE_KEYS):
             page = [event.record for event in delta[first : first + PAGE_KEYS]]
             self._add_records(page)
             records += page
             keys += [record.key for record in page]
+            newest = keys[-len(page) - 1 :]  # with the last key of the previous page
+            is_sorted = is_sorted and newest == sorted(newest)
             yield
+        changed = tuple(keys)
+        yield from clear_in_pages(keys)
         self.advancing = False
         if delta:
-            self._finish_revision(records, keys)
+            self._finish_revision(records, changed)
+            if is_sorted:
+                self._changes.mark_sorted()
 
     def _add_records(self, records: Iterable[Record]) -> None:
         """Append records to their histories, and update the index for created and deleted keys."""
@@ -490,9 +501,13 @@ class Store:
             if bool(was_live) != bool(record.version):
                 self._keys.move(key, live=not was_live)
 
-    def _finish_revision(self, records: list[Record], keys: list[bytes]) -> None:
-        self.fresh += records
-        self._changes.append(tuple(keys))
+    def _finish_revision(self, records: list[Record], keys: tuple[bytes, ...]) -> None:
+        if len(records) > len(self.fresh):  # copy the shorter list
+            records[:0] = self.fresh
+            self.fresh = records
+        else:
+            self.fresh += records
+        self._changes.append(keys)
         self.revision += 1
 
     def compact(self, revision: int) -> None:

@@ -14,7 +14,7 @@ from math import inf
 
 from sortedcontainers import SortedList
 
-from .incremental import PAGE_KEYS, Steps
+from .incremental import PAGE_KEYS, Steps, clear_in_pages
 from .key_index import count_in
 from .record import Delta, Event, Record, keys_added, make_record, make_tombstone
 from .store import Store
@@ -62,6 +62,16 @@ class WriteTxn:
     def delta(self) -> Delta:
         """Return the pending events."""
         return tuple(self._events)
+
+    def close(self) -> Steps[Delta]:
+        """Return ``delta()``, and free the transaction's memory in steps. It is unusable afterwards."""
+        while len(self._changed) > PAGE_KEYS:
+            yield
+            for _ in range(PAGE_KEYS):
+                self._changed.popitem()
+        delta = self.delta()
+        yield from clear_in_pages(self._events)
+        return delta
 
     def latest(self, key: bytes) -> Record | None:
         """Return the key's record, including pending writes, or None if the key does not exist."""

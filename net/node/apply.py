@@ -25,6 +25,7 @@ from .pending import PendingProposals
 
 __all__ = ["Applier", "Subscriber", "V2Subscriber"]
 
+#: Receives events and their last revision. The sequence is valid only during the call.
 Subscriber: TypeAlias = Callable[[Sequence[Any], int], None]
 #: Receives v2 events and a flag that is true if they are replayed from the log at startup.
 V2Subscriber: TypeAlias = Callable[[Sequence[V2Event], bool], None]
@@ -33,6 +34,8 @@ _PUT: Final = bytes([Command.PUT])
 _NORMAL: Final = EntryKind.NORMAL
 _SMALL_BYTES: Final = 4096
 _PUTS_PER_STEP: Final = 16
+#: A chunk frees at most this many events of an earlier one. Freeing 500,000 at once takes 50 ms.
+_FREED_EVENTS: Final = 20_000
 
 
 class Applier:
@@ -58,6 +61,7 @@ class Applier:
         self._replayed = replayed  # 0 once the replay is complete
         self._queue: deque[Entry] = deque()
         self._remaining_steps: Steps[ApplyResult] | None = None  # remaining steps of the first queued entry
+        self._published: list[Any] = []  # events that only wait to be freed
 
     @property
     def is_mid_entry(self) -> bool:
@@ -66,8 +70,8 @@ class Applier:
 
     @property
     def has_work(self) -> bool:
-        """Whether committed entries are waiting to be applied."""
-        return bool(self._queue)
+        """Whether committed entries are waiting to be applied, or the events of a large one to be freed."""
+        return bool(self._queue or self._published)
 
     def enqueue(self, committed: tuple[Entry, ...]) -> None:
         """Queue committed entries, in log order."""
@@ -102,6 +106,7 @@ class Applier:
         unpublished = self.machine.v2.unpublished
         observer = self._observer
         revision = applied = puts = 0
+        del self._published[-_FREED_EVENTS:]
         budget.renew()
         while applied < count and not budget.is_spent and len(unpublished) < UNPUBLISHED_MAX // 2:
             entry = queue[0]
@@ -146,6 +151,8 @@ class Applier:
         if events:
             for subscriber in self.subscribers:
                 subscriber(events, revision)
+            if len(events) > _FREED_EVENTS:
+                self._published = events
         return applied
 
     def _end_puts(self, count: int) -> None:

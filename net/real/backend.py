@@ -21,6 +21,7 @@ from typing import Final, TypeAlias, TypeVar
 
 import google_crc32c
 import lmdb
+import trio
 
 from tercet.core.errors import Corruption
 
@@ -275,9 +276,14 @@ class RealBackend:
     async def defragment(self) -> None:
         old, self._environment = self._environment, await self._job(self._rewrite)
         self._current.close()
-        old.release()
         self._current = _View(self._environment)
         self._sizes = self._environment.measure()
+        if old.users > 1:  # the last view closes it
+            old.release()
+            return
+        # The kernel frees the pages of the replaced file when it is closed, which takes 100 ms per gigabyte.
+        with trio.CancelScope(shield=True):
+            await self._threads.run(old.release)
 
     def _rewrite(self) -> _Environment:
         """Replace the file with a compact copy, and return its environment.

@@ -7,6 +7,7 @@ is applied in between. Without waiters, apply has no overhead.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import Final
 
 import trio
 
@@ -19,6 +20,9 @@ __all__ = ["KeyWaiters", "Range"]
 
 #: Start and exclusive end; None means unbounded.
 Range = tuple[bytes, "bytes | None"]
+
+#: A batch with more events wakes all waiters, because a lookup for each event would stall the member.
+_MANY_EVENTS: Final = 10_000
 
 
 class KeyWaiters:
@@ -33,7 +37,7 @@ class KeyWaiters:
         self._stopped = False
 
     async def wait(self, *ranges: Range) -> None:
-        """Wait until a key in one of the ranges is put or deleted.
+        """Wait until a key in one of the ranges is put or deleted. This may also return without a change.
 
         Raises:
             RpcError: STOPPED if the member is stopping.
@@ -76,7 +80,7 @@ class KeyWaiters:
             await trio.lowlevel.checkpoint()
 
     def wake_all(self) -> None:
-        """Wake all waiters, because a snapshot has replaced the store."""
+        """Wake all waiters, for example because a snapshot has replaced the store."""
         for changed in self._waiting.values():
             changed.set()
 
@@ -113,6 +117,9 @@ class KeyWaiters:
             self._unsubscribe = None
 
     def _publish(self, events: Sequence[Event], revision: int) -> None:
+        if len(events) > _MANY_EVENTS:
+            self.wake_all()
+            return
         for event in events:
             for number in self._index.matching(event.record.key):
                 self._waiting[number].set()

@@ -98,14 +98,16 @@ class WatchHub:
         if not self._watchers:
             return
         if len(events) > _MANY_EVENTS:
-            self._defer_to_store(events)
+            first = events[0].record.mod_revision
+            self._defer_to_store(self.store().sorted_keys_changed(first, revision), first)
             return
         if self._queued_bytes > _QUEUED_BYTES:
             self._drop_old_queues(events[0].record.mod_revision)
         deliveries = 0
         for position, event in enumerate(events):
             if deliveries > _MAX_DELIVERIES:
-                self._defer_to_store(events[position:])
+                keys = sorted([later.record.key for later in events[position:]])
+                self._defer_to_store(keys, event.record.mod_revision)
                 return
             watchers = self._index.matching(event.record.key)
             if not watchers:
@@ -127,10 +129,8 @@ class WatchHub:
                 watcher.fall_behind(0)
         self._queued_bytes, self._checked_revision = 0, revision
 
-    def _defer_to_store(self, events: Sequence[Event]) -> None:
-        """Make the watchers affected by these events read them from the store instead."""
-        keys = sorted([event.record.key for event in events])
-        revision = events[0].record.mod_revision
+    def _defer_to_store(self, keys: Sequence[bytes], revision: int) -> None:
+        """Make the watchers of any of the sorted ``keys`` read the store from ``revision`` on."""
         for watcher, stream in list(self._watchers.items()):
             position = bisect_left(keys, watcher.start)
             if position < len(keys) and (watcher.end is None or keys[position] < watcher.end):
