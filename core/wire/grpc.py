@@ -61,18 +61,15 @@ def check_prefix(flag: int, length: int, limit: int, encoding: str) -> None:
 class MessageReader:
     """Splits one stream's DATA into messages. Buffers at most one incomplete message (limit + 5 bytes)."""
 
-    __slots__ = ("_buffer", "_checked", "_encoding", "_limit")
+    __slots__ = ("_buffer", "_checked", "_encoding", "_limit", "pending")
 
     def __init__(self, limit: int, encoding: str) -> None:
         self._buffer = bytearray()
         self._limit = limit
         self._encoding = encoding
         self._checked = 0  # total size of the incomplete message; 0: prefix not yet received
-
-    @property
-    def pending(self) -> int:
-        """The number of buffered bytes of an incomplete message."""
-        return len(self._buffer)
+        #: The number of buffered bytes of an incomplete message.
+        self.pending = 0
 
     @property
     def expected(self) -> int:
@@ -82,6 +79,7 @@ class MessageReader:
     def clear(self) -> None:
         """Discard the incomplete message."""
         self._buffer.clear()
+        self.pending = 0
 
     def feed(self, data: bytes) -> list[bytes]:
         """Consume bytes of the stream and return the messages that they complete.
@@ -89,8 +87,12 @@ class MessageReader:
         Raises:
             RpcRejected: a message is invalid; the stream cannot be read any further.
         """
+        size = len(data) - 5
+        if not self.pending and 0 <= size <= self._limit and _PREFIX.unpack_from(data) == (0, size):
+            return [data[5:]]  # exactly one message, which needs no buffer
         buffer = self._buffer
         buffer += data
+        self.pending += len(data)
         messages: list[bytes] = []
         position = 0
         while True:
@@ -102,11 +104,12 @@ class MessageReader:
                 self._checked = length + 5
             if len(buffer) - position < self._checked:
                 break
-            messages.append(bytes(buffer[position + 5 : position + self._checked]))
+            messages.append(bytes(memoryview(buffer)[position + 5 : position + self._checked]))
             position += self._checked
             self._checked = 0
         if position:
             del buffer[:position]
+            self.pending -= position
         return messages
 
 

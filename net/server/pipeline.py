@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
+import msgspec
 import trio
 
 from tercet.core.rpc_errors import RpcError, Status
@@ -36,31 +37,22 @@ class StreamClient:
         callback()
 
 
-class RequestBatch:
+class RequestBatch(msgspec.Struct, eq=False):
     """Consecutive requests of one stream. The handler calls ``complete`` or ``fail``.
 
     It is a ``UnaryCall`` whose ``message`` is the first request, so it is admitted and authenticated as one.
     ``done`` is called once, when ``responses`` and ``error`` are set.
     """
 
-    __slots__ = (
-        "_done", "client", "client_common_name", "deadline", "error", "messages", "metadata", "responded",
-        "responses",
-    )  # fmt: skip
-
-    def __init__(
-        self, messages: Sequence[bytes], metadata: Mapping[str, str], client_common_name: str, client: Client,
-        deadline: float | None, done: Callable[[], None],
-    ) -> None:  # fmt: skip
-        self.messages = messages
-        self.metadata = metadata
-        self.client_common_name = client_common_name
-        self.client = client
-        self.deadline = deadline
-        self.responses: Sequence[bytes] = ()
-        self.error: RpcError | None = None
-        self.responded = False  # also set if the stream has ended
-        self._done = done
+    messages: Sequence[bytes]
+    metadata: Mapping[str, str]
+    client_common_name: str
+    client: Client
+    deadline: float | None
+    done: Callable[[], None]
+    responses: Sequence[bytes] = ()
+    error: RpcError | None = None
+    responded: bool = False  # also set if the stream has ended
 
     @property
     def message(self) -> bytes:
@@ -72,7 +64,7 @@ class RequestBatch:
         if not self.responded:
             assert error is not None or len(responses) == len(self.messages)
             self.responses, self.error, self.responded = responses, error, True
-            self._done()
+            self.done()
 
     def reply(self, message: bytes) -> None:
         """Respond to a batch of one request."""

@@ -19,7 +19,7 @@ Source: RFC 9113; RFC 7541; https://github.com/grpc/grpc/blob/master/doc/PROTOCO
 from __future__ import annotations
 
 import struct
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import Any
 
@@ -427,9 +427,10 @@ class ServerConnection(Sender):
                 raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "padding exceeds the payload")
             payload = payload[1 : framed - padding]
         stream = self.streams.get(stream_id)
-        if len(payload) < 16 and not flags & Flag.END_STREAM and not _is_whole_request(stream, payload):
+        ended = flags & Flag.END_STREAM != 0
+        if len(payload) < 16 and not ended and not _is_whole_request(stream, payload):
             self._spend_nuisance(1.0)
-        if not isinstance(stream, PartialRequest) and not (isinstance(stream, Stream) and stream.remote_open):
+        if not (type(stream) is PartialRequest or (type(stream) is Stream and stream.remote_open)):
             self._on_unexpected_data(stream_id)
             return
         stream.recv_window -= framed
@@ -438,7 +439,6 @@ class ServerConnection(Sender):
             raise StreamFault(stream_id, ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the stream window")
         stream.received += len(payload)
         expected = stream.head.content_length
-        ended = bool(flags & Flag.END_STREAM)
         if expected is not None and stream.received > expected:
             raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR, "more DATA than content-length")
         try:
@@ -476,7 +476,9 @@ class ServerConnection(Sender):
         if stream.finished:
             return
         for message in messages:
-            self._account_message(stream, message)
+            cost = len(message) + _MESSAGE_OVERHEAD
+            stream.unread += cost
+            self.buffered_bytes += cost
             self._events.append(MessageReceived(stream, message))
 
     def _reject_message(self, stream: PartialRequest | Stream, error: RpcError, ended: bool) -> None:
@@ -571,15 +573,12 @@ class ServerConnection(Sender):
         stream.head.route.count(error.code)
         self._reject_message(stream, error, ended=False)
 
-    def _account_message(self, stream: Stream, message: bytes) -> None:
-        cost = len(message) + _MESSAGE_OVERHEAD
-        stream.unread += cost
-        self.buffered_bytes += cost
-
-    def consumed(self, stream: Stream, *messages: bytes) -> None:
+    def consumed(self, stream: Stream, messages: Sequence[bytes]) -> None:
         """Record that the handler consumed messages, and release their share of the window."""
         if stream.unread:
-            cost = sum(map(len, messages)) + len(messages) * _MESSAGE_OVERHEAD
+            cost = 0
+            for message in messages:
+                cost += len(message) + _MESSAGE_OVERHEAD
             stream.unread -= cost
             self.buffered_bytes -= cost
             if stream.remote_open and not self.closed and stream.stream_id in self.streams:

@@ -51,6 +51,8 @@ _BURST_BYTES = 256 << 10  # maximum queued DATA per output
 _USEFUL_BYTES = 1024  # a DATA frame of at least this size counts as productive work
 _MAX_TRACKED_RESETS = 512
 
+_CANCELLED = Status.CANCELLED  # an Enum attribute lookup is slow
+
 
 class Sender:
     """The output of ``ServerConnection`` and the state that it depends on.
@@ -401,20 +403,21 @@ class Sender:
         del self.streams[stream.stream_id]
         if isinstance(stream, UnaryRequest):
             stream.responded = True
-            stream.head.route.count(Status.CANCELLED)
+            stream.head.route.count(_CANCELLED)
             if self.completed is not None:
                 self.completed.append((stream.head.path, stream.started, False))
             if stream.context is not None:
                 self._events.append(StreamReset(stream))
         elif isinstance(stream, Outgoing):
             self._waiting.pop(stream.stream_id, None)
-            self._count_queued(stream, -stream.queued)
-            stream.chunks.clear()
+            if stream.chunks:
+                self._count_queued(stream, -stream.queued)
+                stream.chunks.clear()
             self._notify_caught_up()
             if isinstance(stream, Stream):
                 if not stream.finished:
                     stream.finished = True
-                    stream.head.route.count(Status.CANCELLED)
+                    stream.head.route.count(_CANCELLED)
                 self._events.append(StreamReset(stream))
 
     # -- shutdown

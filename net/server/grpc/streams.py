@@ -7,7 +7,7 @@ stream for a single lease renewal, and a task costs several times as much as the
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, Protocol
 
 import trio
@@ -95,7 +95,7 @@ class _OpenStream:
             self._stream.context = None
             self._record_duration(success)
 
-    def _write(self, *messages: bytes) -> None:
+    def _write(self, messages: Sequence[bytes]) -> None:
         if self._connection.protocol.send_message(self._stream, *messages):
             self._connection.count_unread()  # blocked output causes no flush
         self._stream.head.route.sent += len(messages)
@@ -145,7 +145,7 @@ class GrpcStreamCall(_OpenStream):
             await self._arrived.park()
         message = self._inbox.popleft()
         self._stream.head.route.received += 1
-        self._connection.protocol.consumed(self._stream, message)
+        self._connection.protocol.consumed(self._stream, (message,))
         self._connection.server.flusher.request()
         return message
 
@@ -153,7 +153,7 @@ class GrpcStreamCall(_OpenStream):
         """Send responses, and wait while this client's queue exceeds the limit."""
         await trio.lowlevel.checkpoint_if_cancelled()
         connection = self._connection
-        self._write(*messages)
+        self._write(messages)
         connection.server.flusher.request()
         while True:
             if self._must_wait_for_window():
@@ -206,18 +206,15 @@ class GrpcPipelinedCall(_OpenStream):
 
     def start_batches(self) -> None:
         """Pass the requests that have arrived to the handler."""
-        stream, name, arrived = self._stream, self.client_common_name, self._arrived
-        stream.head.route.received += len(arrived)
-        for start in range(0, len(arrived), _BATCH_REQUESTS):
-            if stream.finished:
-                break
-            messages = arrived[start : start + _BATCH_REQUESTS]
+        stream, name = self._stream, self._connection.client_common_name
+        stream.head.route.received += len(self._arrived)
+        while self._arrived and not stream.finished:
+            messages = self._arrived[:_BATCH_REQUESTS]
+            del self._arrived[:_BATCH_REQUESTS]
             batch = RequestBatch(messages, self.metadata, name, self._client, stream.deadline, self.writable)
             self._batches.append(batch)
             self._handler(batch)
-        self._arrived = []
-        if self._half_closed:
-            self.writable()
+        self._arrived.clear()
 
     def half_close(self) -> None:
         """Record that the client has sent its last request."""
@@ -229,9 +226,9 @@ class GrpcPipelinedCall(_OpenStream):
         batches, stream = self._batches, self._stream
         while batches and batches[0].responded and not stream.finished and not self._must_wait_for_window():
             batch = batches.popleft()
-            self._connection.protocol.consumed(stream, *batch.messages)
+            self._connection.protocol.consumed(stream, batch.messages)
             if batch.responses:
-                self._write(*batch.responses)
+                self._write(batch.responses)
                 self._connection.server.flusher.request()
             if batch.error is not None:
                 self.finish(batch.error.code, batch.error.message)

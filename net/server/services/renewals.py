@@ -46,19 +46,18 @@ _COLLECT_SECONDS: Final = 0.01
 #: The permissions for a lease with more keys are checked apart, so that they delay no smaller lease.
 _FEW_KEYS: Final = 100
 
+_parse_request: Final = rpc.LeaseKeepAliveRequest.FromString
 
-class _Progress:
+
+class _Progress(msgspec.Struct):
     """The results of one ``RequestBatch``, by position."""
 
-    __slots__ = ("batch", "error", "failed_at", "ids", "ttls", "unsettled")
-
-    def __init__(self, batch: RequestBatch) -> None:
-        self.batch = batch
-        self.ids: list[int] = []
-        self.ttls = [0] * len(batch.messages)
-        self.unsettled = 0  # requests that have neither a TTL nor an error
-        self.error: RpcError | None = None  # of the first request that failed
-        self.failed_at = len(batch.messages)
+    batch: RequestBatch
+    ids: list[int]
+    ttls: list[int]
+    unsettled: int  # requests that have neither a TTL nor an error
+    failed_at: int  # the position of the first request that failed; their number if none did
+    error: RpcError | None  # of that request
 
     def record_error(self, position: int, error: RpcError) -> None:
         if position < self.failed_at:
@@ -92,20 +91,21 @@ class Renewals:
 
     def start(self, batch: RequestBatch) -> None:
         """Serve a batch of ``LeaseKeepAliveRequest``. Raises ``RpcError`` if its token is invalid."""
-        progress, parse = _Progress(batch), rpc.LeaseKeepAliveRequest.FromString
-        ids = progress.ids
+        ids: list[int] = []
+        malformed = None
         try:
             for message in batch.messages:
-                ids.append(parse(message).ID)
+                ids.append(_parse_request(message).ID)
         except DecodeError as error:
             if not ids:
                 raise
-            progress.record_error(len(ids), status_of(self._world.probe, error))
-        progress.unsettled = len(ids)
+            malformed = status_of(self._world.probe, error)
+        count = len(ids)
+        progress = _Progress(batch, ids, [0] * count, count, count, malformed)
         if self._node.machine.auth.enabled:
             self._start_authorizing(progress, self._authenticator.identify(batch))
         else:
-            self._enqueue(progress, range(len(ids)))
+            self._enqueue(progress, range(count))
 
     def _start_authorizing(self, progress: _Progress, user: Identity) -> None:
         batch, lessor = progress.batch, self._node.machine.lessor
@@ -177,7 +177,8 @@ class Renewals:
                 self._queue.appendleft((progress, positions[room:]))
                 positions = positions[:room]
             parts.append((progress, positions))
-            ids += map(progress.ids.__getitem__, positions)
+            for position in positions:
+                ids.append(progress.ids[position])
         self._calls += 1
         done = partial(self._on_batch, parts, len(ids))
         self._leader.forward("lease/renew-batch", msgspec.msgpack.encode(ids), done, None)

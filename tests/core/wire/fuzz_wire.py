@@ -102,7 +102,7 @@ def run_session(seed: int) -> bool:
             elif isinstance(event, StreamOpened):
                 streams.append(event.stream)
             elif isinstance(event, MessageReceived) and rng.random() < 0.8:
-                server.consumed(event.stream, event.message)
+                server.consumed(event.stream, [event.message])
         while held and rng.random() < 0.7:
             request = held.pop(rng.randrange(len(held)))
             if rng.random() < 0.8:

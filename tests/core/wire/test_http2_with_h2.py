@@ -112,7 +112,7 @@ class Harness:
                     self.got[event.stream.stream_id] = []
                 elif isinstance(event, MessageReceived):
                     self.got[event.stream.stream_id].append(event.message)
-                    self.server.consumed(event.stream, event.message)
+                    self.server.consumed(event.stream, [event.message])
                 elif isinstance(event, HalfClosed):
                     call = self.calls[event.stream.stream_id]
                     for respond in call.responses:
