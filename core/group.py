@@ -142,7 +142,8 @@ class Group(MutableMapping[bytes, bytes]):
                 node = children[index] = self._own(node.copy())
         return node  # type: ignore[no-any-return]
 
-    def __setitem__(self, key: bytes, value: bytes) -> None:
+    def put(self, key: bytes, value: bytes) -> None:
+        """Write a row. Python calls this faster than ``group[key] = value``."""
         path: list[tuple[_Branch, int]] = []
         leaf = self._root
         if type(leaf) is _Branch or id(leaf) not in self._owned:
@@ -156,6 +157,8 @@ class Group(MutableMapping[bytes, bytes]):
         self._count += 1
         if len(leaf) > NODE_MAX:
             self._split(leaf, key, path)
+
+    __setitem__ = put
 
     def _split(self, leaf: _Leaf, added: bytes, path: list[tuple[_Branch, int]]) -> None:
         keys = sorted(leaf)

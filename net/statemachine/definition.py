@@ -8,7 +8,7 @@ from copy import copy
 from functools import lru_cache
 from inspect import Parameter, cleandoc, signature
 from types import FunctionType, GenericAlias
-from typing import Any, Final, NamedTuple, get_args, get_origin, get_type_hints
+from typing import Any, Final, get_args, get_origin, get_type_hints
 
 import msgspec
 from msgspec import inspect as types
@@ -151,7 +151,7 @@ class Function:
         return ""
 
 
-class Scalar(NamedTuple):
+class Scalar(msgspec.Struct, frozen=True):
     """A field that is stored in a single row."""
 
     row: bytes  # the row key
@@ -164,6 +164,12 @@ class Definition:
 
     Only the result of ``bind`` can read the state of a cluster.
     """
+
+    # Without slots, Python reads the attributes of a copy from ``bind`` more slowly.
+    __slots__ = (
+        "_fields", "_hints", "active", "conversions", "description", "event_shapes", "events", "has_upgrade",
+        "machine", "marks", "methods", "name", "origins", "scalars", "schema", "tables",
+    )  # fmt: skip
 
     def __init__(self, machine: type[Any]) -> None:
         try:

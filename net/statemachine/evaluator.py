@@ -514,8 +514,8 @@ class Evaluator:
             if outcome.timers:
                 TimerQueue(self._rows, call.scope.definition.name).reorder(outcome.timers)
                 self._have_timers_changed = True
-            for write in outcome.writes:
-                self._rows.write(*write)
+            for group, key, value in outcome.writes:
+                self._rows.write(group, key, value)
             if outcome.size > LARGE_FIELD_BYTES:
                 self._warn_of_large_fields(batch, call.scope.definition, outcome.writes)
             batch.room -= outcome.size

@@ -174,7 +174,8 @@ class PendingRows(dict[str, Group]):
         if key is None:
             self[name], self._writes[name] = Group(), GroupWrites(clear=True)
         elif value is not None:
-            self[name][key] = writes.put[key] = value
+            self[name].put(key, value)
+            writes.put[key] = value
         elif self[name].discard(key):
             writes.put.pop(key, None)
             writes.delete[key] = None

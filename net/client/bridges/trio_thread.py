@@ -77,7 +77,7 @@ class ForkGuard:
 
     def check(self) -> None:
         """Raise ``CannotWait`` in a child process."""
-        if self.forked:
+        if os.getpid() != self._pid:
             raise CannotWait(
                 f"this client, watch or scope belongs to process {self._pid} and cannot be used after"
                 " fork(): open a new one in the child process"

@@ -15,6 +15,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 import trio
+from trio.lowlevel import current_trio_token
 
 from tercet.core import rpc_errors
 from tercet.core.errors import OutcomeUnknown, Rejected
@@ -132,7 +133,7 @@ class RpcClient(LeaseCalls):
         self._loop: trio.lowlevel.TrioToken | None = None
 
     async def __aenter__(self) -> RpcClient:
-        self._loop = trio.lowlevel.current_trio_token()
+        self._loop = current_trio_token()
         self._nurseries = trio.open_nursery()
         self._nursery = await self._nurseries.__aenter__()
         return self
@@ -148,7 +149,11 @@ class RpcClient(LeaseCalls):
 
     def check_loop(self) -> None:
         """Raise ``RuntimeError`` on another Trio loop than the client's, whose tasks could not wake it."""
-        if trio.lowlevel.in_trio_run() and self._loop not in (None, trio.lowlevel.current_trio_token()):
+        try:
+            loop = current_trio_token()
+        except RuntimeError:  # outside Trio, a bridge passes the call to the client's loop
+            return
+        if loop is not self._loop and self._loop is not None and trio.lowlevel.in_trio_run():
             raise RuntimeError(
                 "this client belongs to another event loop: use `async with tercet.connect(...)` on this one"
             )
