@@ -179,6 +179,8 @@ def _measure_embedded(program: Sequence[str], more: Sequence[str], seconds: floa
         _next_number(selector)  # wait for the start signal
         before = sum(cpu_seconds(process.pid) for process in members)
         throughput = _next_number(selector)
+        if not throughput:
+            raise TargetFailed(f"no embedded call finished in {seconds:g} s: use a higher --seconds")
         spent = sum(cpu_seconds(process.pid) for process in members) - before
         return _Sample(throughput, spent / (throughput * seconds) * 1e6)
 
