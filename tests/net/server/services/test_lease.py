@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, cast
 
+import msgspec
 import pytest
 import trio
 
 from tercet.core import rpc_errors
 from tercet.core.machine import Command
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.background import lease_expiry
 from tercet.net.server.pipeline import PipelinedStream, RequestBatch, StreamClient
 from tercet.net.server.services import renewals
 from tercet.net.world import World
@@ -432,5 +434,31 @@ def test_ttl_starts_at_the_grant_and_not_at_the_next_sweep() -> None:
         lease_id = grant(harness, 10).ID
         await harness.world.clock.sleep(1.1)
         assert (await time_to_live(harness, lease_id)).TTL == 8
+
+    with_harness(test)
+
+
+def test_renewals_that_are_split_between_calls_to_the_leader_get_their_own_results(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(lease_expiry, "RENEWALS_PER_BATCH", 3)
+
+    async def test(harness: ServiceHarness, _: trio.Nursery) -> None:
+        forwarded: list[list[int]] = []
+
+        async def call_leader(method: str, payload: bytes) -> bytes:
+            forwarded.append(msgspec.msgpack.decode(payload))
+            return await harness.member.calls[method](payload)
+
+        harness.member.call_leader = call_leader  # type: ignore[method-assign]
+        for lease_id in range(1, 9):
+            grant(harness, 10 * lease_id, lease_id)
+        requests = [(1, 2), (3, 4, 5, 6, 7), (8,)]
+        batches = [start_renewals(harness, *ids) for ids in requests]
+        await harness.world.clock.sleep(0.01)
+        assert sorted(forwarded) == [[1, 2, 3], [4, 5, 6], [7, 8]]
+        for ids, batch in zip(requests, batches, strict=True):
+            responses = map(rpc.LeaseKeepAliveResponse.FromString, batch.responses)
+            assert [(one.ID, one.TTL) for one in responses] == [(one, 10 * one) for one in ids]
 
     with_harness(test)
