@@ -383,3 +383,16 @@ def test_holds_does_not_depend_on_the_progress_of_purge() -> None:
             True,
         )
         assert store.purge(100)
+
+
+@pytest.mark.parametrize("rotation", [0, 1, PAGE_KEYS])
+def test_changed_keys_of_a_large_revision_are_sorted_also_across_pages(rotation: int) -> None:
+    store, keys = Store(), [b"%05d" % number for number in range(2 * PAGE_KEYS)]
+    put(store, b"z")
+    txn, written = WriteTxn(store), keys[rotation:] + keys[:rotation]
+    for key in written:
+        txn.put(key, b"", 0)
+    finish(store.advance_in_pages(finish(txn.close())))
+    assert list(store.sorted_keys_changed(3, 3)) == keys
+    assert list(store.sorted_keys_changed(2, 3)) == [*keys, b"z"]
+    assert [record.key for record in store.take_fresh()[0]] == [b"z", *written]

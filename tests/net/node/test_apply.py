@@ -5,12 +5,15 @@ from __future__ import annotations
 from itertools import count
 
 import msgspec
+import pytest
 
 from tercet.core.command import Command
 from tercet.core.machine import Machine, encode_command
 from tercet.core.machine_rows import GroupWrites, Writes
 from tercet.core.mvcc.incremental import PAGE_KEYS
 from tercet.core.raft.types import Entry
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.node import apply
 from tercet.net.node.apply import Applier
 from tercet.net.node.pending import PendingProposals
 from tercet.net.work_budget import SLICE_SECONDS, WorkBudget
@@ -60,3 +63,15 @@ def test_clearing_the_queue_abandons_a_partially_applied_entry() -> None:
     applier.replace(Machine())
     applier.enqueue((Entry(1, 1, b""),))
     assert applier.apply_chunk() == 1 and applier.applied_index == 1 and not applier.machine.custom.groups
+
+
+def test_events_of_a_large_entry_are_freed_over_several_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(apply, "_FREED_EVENTS", 4)
+    applier, published = with_writes(Machine()), []
+    applier.subscribers.append(lambda events, _: published.append(events))
+    puts = [rpc.RequestOp(request_put=rpc.PutRequest(key=b"%d" % number)) for number in range(10)]
+    payload = rpc.TxnRequest(success=puts).SerializeToString()
+    applier.enqueue((Entry(1, 1, encode_command(Command.TXN, 1, 1, payload)),))
+    for left in (10, 6, 2, 0):
+        applier.apply_chunk()
+        assert (len(published[0]), applier.has_work) == (left, left > 0)

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tercet.net.real.backend import RealBackend
+from tercet.net.real.backend import RealBackend, _Environment
 from tercet.net.real.thread_pool import DiskThreads
 
 READER = """
@@ -58,6 +58,24 @@ async def test_defragment_makes_no_fsync_on_the_event_loop(
     await backend.defragment()
     backend.close()
     assert threads and threading.get_ident() not in threads
+
+
+async def test_defragment_closes_the_replaced_file_in_a_thread(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    backend = RealBackend(str(tmp_path / "backend"), DiskThreads(1))
+    threads: list[int] = []
+    release = _Environment.release
+
+    def record(environment: _Environment) -> None:
+        release(environment)
+        if not environment.users:
+            threads.append(threading.get_ident())
+
+    monkeypatch.setattr(_Environment, "release", record)
+    await backend.defragment()
+    assert len(threads) == 1 and threading.get_ident() not in threads
+    backend.close()
 
 
 async def _assert_usable(backend: RealBackend, path: Path) -> None:

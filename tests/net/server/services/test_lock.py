@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+import pytest
 import trio
 
 from tercet.core import rpc_errors
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.server.services import key_waiters
 from tercet.net.world import World
 
 from ....simulated_host import run_in_world
@@ -272,5 +274,23 @@ def test_event_subscription_exists_only_while_there_are_waiters() -> None:
         await unlock(harness, nursery, b"l/1").response()
         await waiting.response()
         assert len(harness.member.subscribers) == before
+
+    with_harness(test)
+
+
+def test_large_batch_passes_the_lock_on_only_if_it_was_released(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(key_waiters, "_MANY_EVENTS", 0)
+
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        grant(harness, 1)
+        grant(harness, 2)
+        await lock(harness, nursery, 1).response()
+        waiting = lock(harness, nursery, 2)
+        await settle(harness)
+        harness.put(b"other")
+        await settle(harness)
+        assert not waiting.unread()
+        await unlock(harness, nursery, b"l/1").response()
+        assert (await waiting.response()).key == b"l/2"
 
     with_harness(test)
