@@ -157,7 +157,7 @@ class MachineRows:
                 if pace.add():
                     yield
             for key, value in group.put.items():
-                rows[key] = value
+                rows.put(key, value)
                 change(BUCKET, prefix + key, value)
                 if pace.add():
                     yield

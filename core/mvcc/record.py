@@ -83,7 +83,8 @@ def make_record(
             mod,
             b"\x20",
             encode_varint(version),
-            b"\x2a" + encode_varint(len(value)) + value if value else b"",
+            b"\x2a" + encode_varint(len(value)) if value else b"",
+            value,
             b"\x30" + encode_varint(lease & 0xFFFFFFFFFFFFFFFF) if lease else b"",
         )
     )

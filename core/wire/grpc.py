@@ -10,6 +10,7 @@ Source: https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterable
 
 from ..rpc_errors import RpcRejected, Status
 
@@ -18,6 +19,7 @@ __all__ = [
     "MessageReader",
     "check_prefix",
     "frame_message",
+    "frame_messages",
     "message_prefix",
     "parse_timeout",
     "percent_encode",
@@ -32,6 +34,15 @@ _PREFIX = struct.Struct(">BI")
 def frame_message(message: bytes) -> bytes:
     """Return the uncompressed message with its 5-byte prefix."""
     return _PREFIX.pack(0, len(message)) + message
+
+
+def frame_messages(messages: Iterable[bytes]) -> bytes:
+    """Like ``frame_message``, for consecutive messages."""
+    parts, pack = [], _PREFIX.pack
+    for message in messages:
+        parts.append(pack(0, len(message)))
+        parts.append(message)
+    return b"".join(parts)
 
 
 def message_prefix(size: int) -> bytes:

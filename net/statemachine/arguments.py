@@ -36,7 +36,10 @@ def encode_arguments(
     Raises:
         TypeError: the names do not match the signature, or the method would receive another value.
     """
-    if not named and EXACT_IN_JSON.issuperset(map(type, args)):
+    is_exact = not named
+    for value in args:  # faster than ``all`` for the usual few
+        is_exact = is_exact and type(value) in EXACT_IN_JSON
+    if is_exact:
         return arguments_to_json(args).decode()
     encode = to_json if is_stored else arguments_to_json
     given = dict(zip(_parameters(function), args, strict=False))

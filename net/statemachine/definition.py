@@ -128,7 +128,7 @@ class Function:
 
     def read(self, arguments: str) -> msgspec.Struct:
         """Decode the arguments, which runs their ``__post_init__``. May raise ``InvalidCall``."""
-        by_name = arguments[:1] != "[" and arguments.lstrip()[:1] == "{"
+        by_name = "{" in arguments and arguments.lstrip()[0] == "{"
         try:
             found: msgspec.Struct = (self._by_name if by_name else self._in_order)(arguments or "[]")
         except (msgspec.DecodeError, RecursionError) as problem:

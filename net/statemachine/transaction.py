@@ -108,10 +108,11 @@ class Transaction(msgspec.Struct):
         return Outcome(result) if self.function.is_query else self.finish(result, machine.__dict__)
 
     def _instance(self) -> Any:
-        machine: Any = object.__new__(self.scope.definition.machine)
+        definition = self.scope.definition
+        machine: Any = object.__new__(definition.machine)
         machine._transaction = self
-        if self.scope.definition.origins:
-            self.scope.definition.origins.clear()
+        if definition.origins:
+            definition.origins.clear()
         return machine
 
     # ---- fields

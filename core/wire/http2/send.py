@@ -16,7 +16,7 @@ from typing import Any, TypeAlias
 
 from tercet.core.rpc_errors import Status
 
-from ..grpc import frame_message, message_prefix
+from ..grpc import frame_message, frame_messages, message_prefix
 from .frames import (
     DEFAULT_WINDOW,
     FRAME,
@@ -214,10 +214,10 @@ class Sender:
             stream.headers_sent = True
             self._headers(stream.stream_id, _HEADERS_BLOCK, end_stream=False)
         if len(messages[-1]) > _BURST_BYTES:  # do not copy a large message
-            head = b"".join(map(frame_message, messages[:-1])) + message_prefix(len(messages[-1]))
+            head = frame_messages(messages[:-1]) + message_prefix(len(messages[-1]))
             self._queue(stream, head, messages[-1])
             return stream.queued
-        data = b"".join(map(frame_message, messages))
+        data = frame_messages(messages)
         if not stream.chunks and len(data) <= self._room(stream):
             self._data(stream, data)
         else:

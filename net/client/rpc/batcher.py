@@ -12,7 +12,7 @@ individually. If the outcome of a batch is unknown, so is the outcome of every c
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol
@@ -97,7 +97,7 @@ class _Batch:
         self._session = session
         self.number = number  # the ID of the session that all calls use; 0: none
         #: The arguments of each call, by (machine, method) and then by slot, which is its sequence number.
-        self.calls: dict[tuple[str, str], dict[int, str]] = {}
+        self.calls: defaultdict[tuple[str, str], dict[int, str]] = defaultdict(dict)
         self.slots = self.size = self.result_bytes = 0
         self.deadline = deadline  # the deadline of all calls, in monotonic seconds
         self.metadata: Metadata = ()
@@ -112,7 +112,7 @@ class _Batch:
     def join(self, command: tuple[str, str], slot: int, arguments: str, metadata: Metadata) -> None:
         """Add a call."""
         self.slots += 1
-        self.calls.setdefault(command, {})[slot] = arguments
+        self.calls[command][slot] = arguments
         self.size += len(arguments)
         self.metadata = metadata  # all calls belong to one user, and the last token is the newest
 

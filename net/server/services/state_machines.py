@@ -289,7 +289,7 @@ def _call_response(inline_failure: bool, response: Response) -> bytes | Failure:
 def _call_many_response(response: Response) -> bytes:
     message = rpc.CallManyResponse()
     for outcomes in response.groups:
-        failures = [one.to_message(number) for number, one in enumerate(outcomes) if isinstance(one, Failure)]
+        failures = [one.to_message(number) for number, one in enumerate(outcomes) if type(one) is Failure]
         results = [b"" if isinstance(one, Failure) else one for one in outcomes] if failures else outcomes
         message.groups.add(results=results, failures=failures)  # protobuf decodes the UTF-8
     return message.SerializeToString()
