@@ -223,8 +223,9 @@ def test_abandoned_incremental_apply_has_no_visible_effect() -> None:
         delete = rpc.DeleteRangeRequest(key=b"\0", range_end=b"\0").SerializeToString()
         begun = machine.begin(Entry(1, KEYS + 1, encode_command(Command.DELETE_RANGE, 1, 99, delete)))
         assert not isinstance(begun, ApplyResult)
-        for _ in range(24):
+        while not machine.store.advancing:
             next(begun)
+        next(begun)
         begun.close()
     assert machine.store.advancing, "the delta must be partly applied"
     assert serve_range(machine.store, EVERYTHING) == before
