@@ -60,7 +60,7 @@ RELEASE_BYTES: Final = 24 << 20
 TAIL_BYTES: Final = 16 << 20
 #: Maximum log size retained for followers that are receiving a snapshot.
 SNAPSHOT_RETENTION_BYTES: Final = 256 << 20
-_SETTLE_BATCH: Final = 4_000  # records per loop iteration
+_SETTLE_BATCH: Final = 10_000  # records per loop iteration
 
 
 class CommitterConfig(msgspec.Struct, frozen=True, kw_only=True):
