@@ -206,7 +206,7 @@ class GrpcConnection:
         budget.renew()
         was_cancelling = bool(self._reset)
         for event in events:
-            if type(event) is UnaryRequest:
+            if isinstance(event, UnaryRequest):
                 handler = event.head.route.handler
                 if type(handler) is UnaryTask:
                     event.context = task = GrpcUnaryTask(self, event)
