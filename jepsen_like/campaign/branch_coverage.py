@@ -2,7 +2,7 @@
 
 Each worker measures its runs with coverage.py, and each result carries the arcs that were new to that worker.
 An arc is a step from one line to another. Only functions count, because other code runs at import.
-``unreached.yaml`` says why the default campaign does not reach some branches in ``CRITICAL_AREAS``. Those
+``unreached.yaml`` records why the default campaign does not reach some branches in ``CRITICAL_AREAS``. Those
 branches still count as missed.
 """
 

@@ -156,7 +156,7 @@ class Design:
         knobs |= {name: rng.choice(KNOBS[name]) for name in [pick("knob", KNOBS) for _ in range(4)]}
         knobs |= knobs_for_faults((*schedule, *triggered), self._coverage.row)
         knobs = knobs_for(plan.workloads, knobs, seed)
-        if not self._template.features:  # a workload that the user has asked for runs in full
+        if not self._template.features:  # a workload that the user has requested runs in full
             plan = replace(plan, pacing=_pacing(features, total / 1000, rng))
         return replace(plan, seconds=total / 1000, schedule=schedule, triggered=triggered, knobs=knobs)
 

@@ -5,7 +5,7 @@ fsyncs, directory changes and backend commits, and more often during a snapshot 
 disk loses power and ``net.startup.recovery`` runs on it. The recovered vote, log and configuration are
 compared with the member's, and the recovered state machine with a replay of the log.
 
-Some copies are damaged instead. Recovery may refuse such a copy, but must not accept it and lose something.
+Some copies are damaged instead. Recovery may reject such a copy, but must not accept it and lose something.
 """
 
 from __future__ import annotations

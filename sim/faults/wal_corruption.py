@@ -113,7 +113,7 @@ def _remove_file(disk: SimDisk, rng: random.Random) -> bool:
     return bool(paths)
 
 
-#: After each of these, a member must either refuse to start or lose nothing (``sim.checkers.restart``).
+#: After each of these, a member must either fail to start or lose nothing (``sim.checkers.restart``).
 DAMAGE: Final[Mapping[str, Callable[[SimDisk, random.Random], bool]]] = MappingProxyType({
     "a flipped bit in a record": _flip_bit,
     "a flipped bit in a segment header": _flip_header_bit,
