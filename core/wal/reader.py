@@ -96,6 +96,9 @@ class Recovery:
             record_start = position.offset
             self._merge(name, record_start, record[0])
             position = record[1]
+        # A segment is deleted only after a later one has a record, which repeats the hard state.
+        if last and not self.records and header.previous_crc:
+            raise corrupt(name, 0, "it is empty, and the segment with the term and the vote is missing")
         self.tail = Tail(name, header, position, torn, data[record_start : position.offset])
 
     def _check_header(self, name: str, header: SegmentHeader, size: int) -> None:

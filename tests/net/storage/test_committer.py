@@ -485,6 +485,19 @@ async def test_missing_segment_with_unapplied_entries_raises_corruption(tmp_path
     storage.close()
 
 
+async def test_missing_segment_before_an_empty_one_raises_corruption(tmp_path: Path) -> None:
+    """After a crash in a snapshot installation, the backend needs no entry, but the vote would be lost."""
+    world = real_world("test", seed=1, log_level="error", environment={})
+    storage, _ = await Storage.open(world, str(tmp_path), ME, segment_bytes=4096)
+    await storage.append(HardState(TERM, 0xA1, 0), ())
+    await storage._rotate(0)
+    storage.close()
+    logs = f"{tmp_path}/member/wal"
+    world.disk.remove(f"{logs}/{min(world.disk.list(logs))}")
+    with pytest.raises(Corruption, match="the segment with the term and the vote is missing"):
+        await Storage.open(world, str(tmp_path), ME, segment_bytes=4096)
+
+
 def test_defragment_waits_for_reader_of_compacted_revisions() -> None:
     async def main(world: World) -> None:
         opened = await OpenMember.open(world, CommitterConfig())
