@@ -12,6 +12,8 @@ from dataclasses import replace
 from types import MappingProxyType
 from typing import Any, Final
 
+import trio
+
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Role
 from tercet.net.client.rpc import RpcClient, open_client
@@ -106,6 +108,7 @@ class Cluster:
         self._upgrade = upgrade or {}
         #: Per-member ``MemberConfig`` overrides that apply from the next start, as after an upgrade.
         self.options_of: dict[str, Mapping[str, Any]] = {}
+        self._shutdowns: dict[str, trio.CancelScope] = {}  # of the latest process, by host
         self._moved: set[str] = set()  # members that listen on the second of ``PEER_PORTS``
         self._initial_clusters = dict.fromkeys(self.names, self.names)  # each member's initial cluster
         for name in self.names:
@@ -184,6 +187,11 @@ class Cluster:
         """Start a stopped member."""
         self.sim.start(name, self._program(name))
 
+    def shut_down(self, name: str) -> None:
+        """Begin the graceful shutdown of a member, as SIGTERM does. No effect before its program runs."""
+        if name in self._shutdowns:
+            self._shutdowns[name].cancel()
+
     def join(self, name: str, peers: Sequence[str]) -> None:
         """Start a member on a new host after a client has added it to the cluster.
 
@@ -227,6 +235,10 @@ class Cluster:
         config = self.config(name)
 
         async def program(world: World) -> None:
+            with trio.CancelScope() as self._shutdowns[name]:
+                await run(world)
+
+        async def run(world: World) -> None:
             if config.auth_token == SIGNED_TOKENS:
                 world.disk.make_dirs(_KEY_FILE.rpartition("/")[0])
                 world.disk.write_atomic(_KEY_FILE, b"known to all members, and to nobody else")

@@ -12,6 +12,7 @@ import json
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
+from functools import cache
 from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
@@ -23,7 +24,16 @@ from tercet import core
 if TYPE_CHECKING:
     import coverage
 
-__all__ = ["CRITICAL_AREAS", "Arcs", "BranchTracer", "Function", "analyze", "load_reasons", "write_coverage"]
+__all__ = [
+    "CRITICAL_AREAS",
+    "Arcs",
+    "BranchTracer",
+    "Function",
+    "analyze",
+    "load_reasons",
+    "start_tracing",
+    "write_coverage",
+]
 
 #: Pairs of line numbers by path, such as ``core/machine.py``. A negative line leaves the function.
 Arcs: TypeAlias = dict[str, list[tuple[int, int]]]
@@ -89,6 +99,14 @@ class BranchTracer:
                 reported |= new
                 found[name] = sorted(new)
         return found
+
+
+@cache
+def start_tracing() -> BranchTracer:
+    """Start this process's tracer, unless it runs already, and return it. Raises like ``BranchTracer``."""
+    tracer = BranchTracer()
+    tracer.start()
+    return tracer
 
 
 class Function(NamedTuple):

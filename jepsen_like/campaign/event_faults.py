@@ -39,6 +39,8 @@ REACTIONS: Final[Mapping[str, tuple[_Step, ...]]] = {
     "tear": (_Step("torn-write", duration=150, amount=1), _Step("power-cut", duration=60, lag=400)),
     "crash-twice": (_Step("kill", duration=30), _Step("power-cut", duration=30, lag=60)),
     "restart-and-lead": (_Step("kill", duration=30), _Step("move-leader", lag=400)),
+    "shutdown": (_Step("shutdown"),),
+    "slow-disk-and-shutdown": (_Step("slow-disk", duration=1500, amount=1500), _Step("shutdown", lag=5)),
     "kill-leader": (_Step("kill", LEADER, 100),),
     "reset": (_Step("reset"),),
     # With these two, a client loses a response, and then its retry is rejected or finds no member.
@@ -90,14 +92,17 @@ class _Event(NamedTuple):
 
 
 _CRASH: Final = "kill power-cut power-cut-all crash-twice restart-and-lead"
-_IN_FLIGHT: Final = "isolate isolate deaf pause kill tear hand-over slow-disk-and-isolate slow-apply reset"
+_IN_FLIGHT: Final = (
+    "isolate isolate deaf pause kill tear hand-over slow-disk-and-isolate slow-apply reset shutdown "
+    "slow-disk-and-shutdown"
+)
 _COMMITTED: Final = "reset reset-and-overload outage kill isolate hand-over lead restart-and-lead slow-apply"
 _IN_TRANSIT: Final = (
     "reset-peers mute-and-reset half-open kill kill-leader disk-error "
     "slow-disk-and-reset slow-disk-and-hand-over"
 )
 _STAGED: Final = "mute-and-reset kill stall-and-hand-over stall-and-hand-over defragment"
-_SENDING: Final = "reset-peers kill hand-over pause compact defragment"
+_SENDING: Final = "reset-peers kill hand-over pause compact defragment shutdown"
 _SNAPSHOT: Final = (_Step("black-hole", OTHER, 2500),)
 #: The snapshot arrives while the member still applies entries and serves reads.
 _BUSY_SNAPSHOT: Final = (
@@ -105,6 +110,7 @@ _BUSY_SNAPSHOT: Final = (
     _Step("slow-reads", "", 1500, 300),
     _Step("black-hole", OTHER, 2500, lag=200),
 )
+_DAMAGED_SNAPSHOT: Final = (_Step("damage-snapshot", OTHER, 3000, 70),)
 _TRANSFER: Final = (_Step("move-leader", OTHER),)
 _LEARNER: Final = (_Step("grow", "", 1500, 1),)
 _COMPACT: Final = (_Step("compact", duration=350, amount=3),)
@@ -124,6 +130,7 @@ EVENTS: Final[Mapping[str, _Event]] = {
     "learner": _Event("kill-leader power-cut-all isolate hand-over", _LEARNER, 3, 2),
     "learner promoted": _Event(f"{_CRASH} isolate lead", _LEARNER, 4, 2),
     "snapshot.send.chunk": _Event(_SENDING, _SNAPSHOT, 5, 2, members=3),
+    "snapshot.receive.begun": _Event("slow-disk lead shutdown", _DAMAGED_SNAPSHOT, 2, 2, members=3),
     "snapshot.receive.written": _Event(_IN_TRANSIT, _SNAPSHOT, 3, 3, members=3),
     "snapshot.receive.whole": _Event(_STAGED, _SNAPSHOT, weight=2, members=3),
     "committer.install.staged": _Event("compact lead slow-disk", _BUSY_SNAPSHOT, weight=2, members=3),

@@ -19,7 +19,9 @@ __all__ = ["NoWorkers", "Pool", "Process", "serve"]
 
 _MAX_ATTEMPTS: Final = 3  # processes that may die on one job before it is reported as failed
 _thread_state = threading.local()
-_COMMAND: Final = (sys.executable, "-c", "from tercet.jepsen_like.campaign.worker import main; main()")
+_SERVE: Final = "from tercet.jepsen_like.campaign.worker import main; main()"
+#: This comes first, because the workloads define their state machines when they are imported.
+_TRACE: Final = "from tercet.jepsen_like.campaign.branch_coverage import start_tracing; start_tracing()"
 
 
 class NoWorkers(Exception):
@@ -40,7 +42,7 @@ class Process:
         for _ in range(_MAX_ATTEMPTS):
             if self._closed:
                 raise RuntimeError("the process is closed")
-            if response := self._request(request):
+            if response := self._request(request, f"{_TRACE}; {_SERVE}" if job.coverage else _SERVE):
                 return msgspec.json.decode(response, type=JobResult)
             status = self._stop()
         return JobResult(
@@ -50,11 +52,12 @@ class Process:
             )
         )
 
-    def _request(self, request: bytes) -> bytes:
+    def _request(self, request: bytes, program: str) -> bytes:
         """Send a request and return the response line, or b"" if the process has exited."""
         if self._running is None:
             self._running = subprocess.Popen(
-                _COMMAND, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=self._environment,
+                (sys.executable, "-c", program), stdin=subprocess.PIPE, stdout=subprocess.PIPE,
+                env=self._environment,
                 start_new_session=True,  # the parent handles Ctrl-C and stops the worker
             )  # fmt: skip
         assert self._running.stdin is not None and self._running.stdout is not None

@@ -444,8 +444,9 @@ def knobs_for_faults(schedule: Iterable[Fault], scenarios: Sequence[str] = ()) -
                 "net.peers.snapshot_send.CHUNK_BYTES": 500,
                 "net.peers.snapshot_receive.COMMIT_CHUNKS": 1,
             }
-        if (fault.kind == "cut-snapshot" or point.startswith("snapshot.")) and fault.at % 2:
-            knobs["net.peers.snapshot_send.ATTEMPTS_MAX"] = 1  # the transfer fails instead of resuming
+        if fault.kind == "cut-snapshot" or point.startswith("snapshot."):
+            # With one attempt, an interrupted transfer fails. With more, it resumes.
+            knobs["net.peers.snapshot_send.ATTEMPTS_MAX"] = 5 if fault.at % 3 else 1
         if fault.kind == "stalled-readers":
             knobs |= SMALL_RESPONSE_MEMORY
         if point.startswith("committer.purge."):

@@ -23,7 +23,7 @@ from tercet import core
 from tercet.net.common import portable
 from tercet.sim.violation import Checker, Violation
 
-from .branch_coverage import BranchTracer
+from .branch_coverage import start_tracing
 from .plan import Plan, RunResult, run_plan
 from .store import run_files
 
@@ -69,13 +69,6 @@ def _python_files(directory: Path) -> Iterator[Path]:
             yield path
 
 
-@cache
-def _tracer() -> BranchTracer:
-    tracer = BranchTracer()
-    tracer.start()
-    return tracer
-
-
 def run_job(job: Job) -> JobResult:
     """Run one job. A harness error becomes an invalid result that contains the traceback."""
     if job.sources not in ("", sources_digest()):
@@ -86,7 +79,7 @@ def run_job(job: Job) -> JobResult:
         )
     try:
         parts: list[bytes] = []
-        tracer = _tracer() if job.coverage else None
+        tracer = start_tracing() if job.coverage else None
         with _local_workload(job) as plan:
             outcome, record = run_plan(plan, parts.append if job.keep else None)
         if job.workload is not None:  # report the original path, not the temporary one

@@ -15,9 +15,9 @@ from typing import Final
 
 from tercet.core import rpc_errors
 
+from ..history.etcd_model import request_of
 from ..history.format import History, Operation, Request, Response
 from .auto_compaction import compactions_of, highest_compacted
-from .etcd_model import request_of
 from .verdict import Verdict
 
 __all__ = ["KEY_ERRORS", "check_errors"]

@@ -14,8 +14,8 @@ from typing import TypeAlias
 
 import msgspec
 
+from ..history.etcd_ranges import Version, in_range
 from ..history.format import History, Kv, Operation, Request, Response, Txn, View, Watch
-from .etcd_ranges import Version, in_range
 
 __all__ = [
     "NON_KV_OPERATIONS",

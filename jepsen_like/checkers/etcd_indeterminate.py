@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TypeAlias
 
+from ..history.etcd_model import Effects, execute, request_of
+from ..history.etcd_ranges import Store, Version, in_range
 from ..history.format import Header, Operation, Request
 from .etcd_evidence import Evidence
-from .etcd_model import Effects, execute, request_of
-from .etcd_ranges import Store, Version, in_range
 
 __all__ = ["Candidate", "WriteCandidates"]
 

@@ -17,11 +17,11 @@ from collections.abc import Iterator
 
 import msgspec
 
+from ..history.etcd_model import Effects, execute
+from ..history.etcd_ranges import Store, Version, format_version
 from ..history.format import Header, Operation, Txn
 from .etcd_evidence import Contradiction, Evidence
 from .etcd_indeterminate import Candidate, WriteCandidates
-from .etcd_model import Effects, execute
-from .etcd_ranges import Store, Version, format_version
 from .verdict import Budget
 
 __all__ = ["Replay", "replay"]

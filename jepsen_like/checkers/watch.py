@@ -26,11 +26,11 @@ import msgspec
 
 from tercet.sim.ddmin import ddmin
 
+from ..history.etcd_model import execute
+from ..history.etcd_ranges import Store, Version, format_version, in_range
 from ..history.format import History, Kv, Operation, Watch, WatchBatch, WatchEvent
 from .auto_compaction import compactions_of, highest_compacted
 from .etcd import EtcdCheck
-from .etcd_model import execute
-from .etcd_ranges import Store, Version, format_version, in_range
 from .verdict import Verdict
 
 __all__ = ["Change", "changes", "check_watches", "without_progress"]

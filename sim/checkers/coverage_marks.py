@@ -65,6 +65,7 @@ FAULT_MARKS: Final[Mapping[str, str]] = MappingProxyType({
     "tried again": "a client retried a call with an indeterminate outcome",
     "wire.cut-snapshot": "a snapshot transfer was aborted",
     "wire.damaged": "a bit was flipped in a peer frame",
+    "wire.damaged-snapshot": "a chunk of a snapshot was repeated, dropped or altered",
     "wire.delayed": "a peer message was delayed and reordered",
     "wire.repeated": "a peer message was duplicated",
     "wire.withheld": "a peer message was dropped by type",

@@ -618,6 +618,23 @@ def _overload(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str,
     return context.operate(Job(Operator.overload), fault, targets)
 
 
+@fault_kind("shutdown", "graceful", "one", Trait.FOR_WORKLOADS | Trait.ON_REQUEST, durations=INSTANT)
+def _shutdown(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    """Stop a member gracefully, as SIGTERM does, and start it again once it has exited."""
+    return context.operate(Job(Operator.shut_down), fault, targets)
+
+
+@fault_kind(
+    "damage-snapshot", "chunks", "one", Trait.FOR_WORKLOADS | Trait.ON_REQUEST | Trait.SHORT_LOG, unit="%",
+    amounts=(30, 90), durations=(3000, 10000),
+)  # fmt: skip
+def _damage_snapshot(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    """Like ``black-hole``, then repeat, drop or alter one chunk of some transfers, in intact frames."""
+    stop_damage = install_proxies(context, targets[0], "snapshot_damage_rate", fault.amount / 100, 0.0)
+    reconnect = isolate_until_snapshot_needed(context, targets[0], lambda heal: heal())
+    return reconnect and stop_damage and _both(reconnect, stop_damage)
+
+
 @fault_kind("reset-peers", "peers", "one", Trait.FOR_WORKLOADS | Trait.ON_REQUEST, durations=INSTANT)
 def _reset_peers(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Reset the connections between a member and its peers, but not those of its clients."""

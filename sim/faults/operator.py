@@ -191,6 +191,19 @@ class Operator(Generic[HostsT, ClusterT]):
         finally:
             node.limits.waiting_bytes = usual
 
+    async def shut_down(self: SimOperator, client: RpcClient, task: Task) -> None:
+        """Stop a member gracefully, and start it again once it has exited."""
+        host = self.sim.host(task.target)
+        process = host.process
+        if process is None or not process.alive:
+            return
+        while process.alive:
+            if not host.paused:  # a paused process handles no signal
+                self.cluster.shut_down(task.target)
+            await client.world.clock.sleep(_COMPACTION_SECONDS)
+        if task.target in self.cluster.names:
+            self.sim.restart(task.target)
+
     async def compact(self, client: RpcClient, task: Task) -> None:
         """Compact repeatedly, retaining ``amount`` revisions. Every second compaction is physical."""
         physical = False

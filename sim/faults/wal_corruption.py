@@ -1,4 +1,4 @@
-"""Detectable corruption of a stopped member's WAL.
+"""Detectable corruption of a stopped member's WAL and of its other files.
 
 If a disk loses its newest record without a trace, no reader of that disk alone can detect it. These faults
 therefore never remove only the last record. They hit checksummed bytes, a record that has successors, or the
@@ -9,18 +9,25 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Mapping
+from itertools import pairwise
 from types import MappingProxyType
 from typing import Final
 
-from tercet.core.wal.format import HEADER_BYTES
+from msgspec.structs import replace
+
+from tercet.core.backend_schema import META_BUCKET, META_KEY, decode_meta
+from tercet.core.mvcc.chunks import DATA_BUCKET
+from tercet.core.wal.format import HEADER_BYTES, SegmentHeader, decode_header, encode_header
 from tercet.core.wal.record import frame_at, record_bytes
 
+from ..world.backend_inode import BackendInode
 from ..world.disk import SimDisk
 from ..world.inode import SECTOR, Inode
 
 __all__ = ["CORRUPTIONS", "DAMAGE"]
 
 _HEADER_FIELD_BYTES: Final = 64  # the rest of a header is padding
+_RECORD_HEADER_BYTES: Final = 8  # at least
 
 
 def _segments(disk: SimDisk) -> list[Inode]:
@@ -105,15 +112,87 @@ def _zero_last_record(disk: SimDisk, rng: random.Random) -> bool:
 
 
 def _remove_file(disk: SimDisk, rng: random.Random) -> bool:
-    """Remove the backend, or a segment other than the newest."""
+    """Remove the backend, the format version, or a segment other than the newest."""
     segments = [path for path in sorted(disk.files) if path.endswith(".wal")]
-    backends = [path for path in disk.files if path.endswith("/backend")]
-    if paths := [*segments[:-1], *backends]:
+    others = [path for path in disk.files if path.endswith(("/backend", "/format"))]
+    if paths := [*segments[:-1], *others]:
         del disk.files[rng.choice(paths)]
     return bool(paths)
 
 
-#: After each of these, a member must either fail to start or lose nothing (``sim.checkers.restart``).
+def _flip_last_header_bit(disk: SimDisk, rng: random.Random) -> bool:
+    """Flip a bit in the header of the newest record, which must not look like a torn write."""
+    segment = _segments(disk)[-1]
+    if starts := _records(segment)[:-1]:
+        segment.flip(8 * starts[-1] + rng.randrange(8 * _RECORD_HEADER_BYTES))
+    return bool(starts)
+
+
+def _repeat_record(disk: SimDisk, rng: random.Random) -> bool:
+    """Simulate a misdirected write: copy an intact record to the end of its segment."""
+    segment = rng.choice(_segments(disk))
+    offsets = _records(segment)
+    if len(offsets) > 1:
+        start, end = rng.choice(list(pairwise(offsets)))
+        segment.write(offsets[-1], segment.read(start, end - start))
+    return len(offsets) > 1
+
+
+def _header(segment: Inode) -> SegmentHeader:
+    return decode_header("", segment.read(0, HEADER_BYTES))
+
+
+def _change_owner(disk: SimDisk, rng: random.Random) -> bool:
+    """Replace a segment with an empty one of another member."""
+    segment = rng.choice(_segments(disk))
+    header, end = _header(segment), _records(segment)[-1]
+    owner = replace(header.identity, member_id=header.identity.member_id ^ 1)
+    segment.write(0, encode_header(replace(header, identity=owner)).ljust(end, b"\0"))
+    return True
+
+
+def _backend_rows(disk: SimDisk, bucket: str) -> dict[bytes, bytes]:
+    """Return the rows of a bucket for modification. Other copies of the disk keep theirs."""
+    for path, inode in disk.files.items():
+        if path.endswith("/backend") and isinstance(inode, BackendInode) and bucket in inode.state:
+            inode.settle({**inode.state, bucket: inode.state[bucket].copy()}, durable=True)
+            return inode.state[bucket].rows
+    return {}
+
+
+def _lose_applied_entries(disk: SimDisk, rng: random.Random) -> bool:
+    """Erase the records of the newest segment, if the backend has applied one of its entries."""
+    segment, row = _segments(disk)[-1], _backend_rows(disk, META_BUCKET).get(META_KEY)
+    meta = None if row is None else decode_meta(row)
+    if meta is None or meta.installed or meta.index < _header(segment).first_index:
+        return False
+    segment.write(HEADER_BYTES, bytes(_records(segment)[-1] - HEADER_BYTES))
+    return True
+
+
+def _move_values(disk: SimDisk, rng: random.Random) -> bool:
+    """Remove the values of a chunk, or replace them with those of another chunk."""
+    rows = _backend_rows(disk, DATA_BUCKET)
+    if len(rows) < 2:
+        return False
+    target, source = rng.sample(sorted(rows), 2)
+    if rng.random() < 0.5:
+        del rows[target]
+    else:
+        rows[target] = rows[source]
+    return True
+
+
+def _empty_small_file(disk: SimDisk, rng: random.Random) -> bool:
+    """Erase the format version or the number of starts."""
+    files = [inode for path, inode in disk.files.items() if path.endswith(("/format", "/incarnation"))]
+    if files:
+        file = rng.choice(files)
+        file.write(0, bytes(file.size))
+    return bool(files)
+
+
+#: After each of these, a member must either report corruption or lose nothing (``sim.checkers.restart``).
 DAMAGE: Final[Mapping[str, Callable[[SimDisk, random.Random], bool]]] = MappingProxyType({
     "a flipped bit in a record": _flip_bit,
     "a flipped bit in a segment header": _flip_header_bit,
@@ -121,4 +200,10 @@ DAMAGE: Final[Mapping[str, Callable[[SimDisk, random.Random], bool]]] = MappingP
     "a zeroed record": _zero_last_record,
     "a truncated segment": _truncate_segment,
     "a missing file": _remove_file,
+    "a flipped bit in a record header": _flip_last_header_bit,
+    "a repeated record": _repeat_record,
+    "a segment of another member": _change_owner,
+    "the loss of applied entries": _lose_applied_entries,
+    "a misplaced row of values": _move_values,
+    "a zeroed file": _empty_small_file,
 })  # fmt: skip

@@ -17,7 +17,7 @@ from collections import deque
 from functools import partial
 
 from tercet.core.raft.types import Message, ProposeRequest
-from tercet.core.wire.peer import FRAME_BYTES_MAX, MAGIC, Batch, FrameDecoder, Hello, encode
+from tercet.core.wire.peer import FRAME_BYTES_MAX, MAGIC, Batch, FrameDecoder, Hello, SnapshotChunk, encode
 
 from ..engine.engine import SECOND, Engine
 from ..engine.seeds import stream
@@ -27,6 +27,7 @@ from .link import Link
 __all__ = ["Proxy"]
 
 _PREFIX = struct.Struct(">II")
+_DAMAGED_CHUNKS = 4  # damage hits one of the first chunks of a connection
 _REPLAY_BUFFER = 64  # number of messages stored for replay
 #: Upper bounds, in ns, for the delay of a delayed or duplicated message; one is chosen at random.
 _MAX_DELAYS = (SECOND // 100, SECOND // 10, SECOND, 4 * SECOND)
@@ -42,6 +43,7 @@ class Proxy:
         self.corrupt_rate = 0.0  # per frame
         self.withheld: frozenset[str] = frozenset()  # message type names to drop
         self.snapshot_frames = 0  # break a snapshot connection after this many frames; 0: never
+        self.snapshot_damage_rate = 0.0  # per connection: one of its first chunks is damaged
         self.sent: deque[Message] = deque(
             maxlen=_REPLAY_BUFFER
         )  # sent messages, for replay on any connection
@@ -50,7 +52,7 @@ class Proxy:
     @property
     def inactive(self) -> bool:
         """Whether no fault is active."""
-        rates = (self.duplicate_rate, self.delay_rate, self.corrupt_rate)
+        rates = (self.duplicate_rate, self.delay_rate, self.corrupt_rate, self.snapshot_damage_rate)
         return not (any(rates) or self.withheld or self.snapshot_frames)
 
     def open(self, engine: Engine, back: Link, sender: Endpoint, receiver: Endpoint) -> Pipe:
@@ -67,7 +69,7 @@ class Proxy:
 class _ProxiedPipe(Pipe):
     """The dialer's outgoing pipe, filtered by the proxy."""
 
-    __slots__ = ("_passthrough", "_proxy", "_rest", "_saw_preamble", "_snapshot")
+    __slots__ = ("_intact_chunks", "_passthrough", "_proxy", "_rest", "_saw_preamble", "_snapshot")
 
     def __init__(
         self, proxy: Proxy, engine: Engine, back: Link, sender: Endpoint, receiver: Endpoint
@@ -78,6 +80,9 @@ class _ProxiedPipe(Pipe):
         self._saw_preamble = False
         self._passthrough = False  # forward everything without decoding
         self._snapshot = 0  # snapshot frames seen
+        self._intact_chunks = -1  # snapshot chunks before the one to damage; negative: none is damaged
+        if proxy.snapshot_damage_rate and proxy.rng.random() < proxy.snapshot_damage_rate:
+            self._intact_chunks = proxy.rng.randrange(_DAMAGED_CHUNKS)
 
     def send(self, data: bytes, fin: bool = False) -> None:
         if not self._passthrough:
@@ -114,6 +119,9 @@ class _ProxiedPipe(Pipe):
         """Apply faults to a complete frame and return the bytes to forward."""
         proxy = self._proxy
         (found,) = FrameDecoder(FRAME_BYTES_MAX).feed(frame)
+        if isinstance(found, SnapshotChunk) and proxy.snapshot_damage_rate:
+            frame = self._damage(found) if self._intact_chunks == 0 else frame
+            self._intact_chunks -= 1
         if self._snapshot or (isinstance(found, Hello) and found.snapshot):
             return self._filter_snapshot_frame(frame)
         if isinstance(found, Batch) and not proxy.inactive:
@@ -125,6 +133,14 @@ class _ProxiedPipe(Pipe):
             frame = bytes(damaged)
             self._count("damaged")
         return frame
+
+    def _damage(self, chunk: SnapshotChunk) -> bytes:
+        """Return frames with valid checksums that repeat a chunk, omit it, or change one of its rows."""
+        self._count("damaged-snapshot")
+        (bucket, key, value), *rest = chunk.rows
+        row = self._proxy.rng.choice(((bucket, key, value[::-1]), (bucket, key[::-1], value)))
+        changed = SnapshotChunk(chunk.number, (row, *rest))
+        return b"".join(map(encode, self._proxy.rng.choice(([chunk, chunk], [], [changed]))))
 
     def _filter_snapshot_frame(self, frame: bytes) -> bytes:
         """Forward a snapshot frame, or break the connection once the frame limit is exceeded."""

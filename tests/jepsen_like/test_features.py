@@ -16,7 +16,7 @@ from tercet.core.auth.store import IntervalSet
 from tercet.core.lease.deadlines import Deadlines
 from tercet.core.lease.lessor import Lessor
 from tercet.core.members import Members
-from tercet.core.mvcc import compare, watch_index
+from tercet.core.mvcc import compare, validate, watch_index
 from tercet.core.mvcc.incremental import Steps
 from tercet.core.mvcc.store import Store
 from tercet.core.v2 import auth, tree
@@ -169,6 +169,7 @@ BUGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "heavy-writes": lambda patch: patch.setattr(compare, "_range_holds", _holds_never),
     "signed-tokens": lambda patch: patch.setattr(watch, "_RENEWALS_MAX", 0),
     "tokens": lambda patch: patch.setattr(RpcClient, "lacks_token", lambda *_: False),
+    "transactions": lambda patch: patch.setattr(validate._Writes, "check_duplicates", lambda *_: iter(())),
     "ttls": lambda patch: patch.setattr(V2Expiry, "_on_events", lambda *_: None),
     "upgrades": lambda patch: patch.setattr(TallyNext, "upgrade", lambda *_: None),
     "watchers": lambda patch: patch.setattr(watch_index.WatchIndex, "remove", _drop_all),

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Final, TypeAlias
 
-from ..history.format import Kv, Request, Response, View
-from ..history.timeline import shown
+from .format import Kv, Request, Response, View
+from .timeline import shown
 
 __all__ = ["Store", "Version", "check_get", "compare_kvs", "format_version", "in_range", "matching"]
 

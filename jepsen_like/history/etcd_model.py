@@ -11,8 +11,8 @@ from collections.abc import Callable
 from operator import eq, gt, lt, ne
 from typing import Any, Final, TypeAlias
 
-from ..history.format import Comparison, Operation, Request, Response, Txn
 from .etcd_ranges import Store, Version, check_get, compare_kvs, matching
+from .format import Comparison, Operation, Request, Response, Txn
 
 __all__ = ["Effects", "execute", "request_of"]
 

@@ -1,0 +1,187 @@
+"""Concurrent transactions and the revocation of a lease collide on a few keys.
+
+Every transaction writes, so the revisions of the responses give the order in which to apply them to the
+reference model (``history.etcd_model``). No search is needed, and so these transactions can be more varied
+than those of the main workloads. An invalid transaction must fail as a whole, also after valid steps.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect
+from collections.abc import Iterator
+from functools import partial
+from typing import Final
+
+from tercet.core import rpc_errors as errors
+from tercet.core.rpc_errors import RpcError
+from tercet.core.wire.proto.rpc_pb2 import LeaseRevokeRequest
+from tercet.jepsen_like.history.etcd_model import execute
+from tercet.jepsen_like.history.etcd_ranges import Store
+from tercet.jepsen_like.history.format import Comparison, Operation, Request, Response, Txn, View
+from tercet.sim.faults.operator import call_unary
+
+from ..clients.operations import perform
+from ..workload import feature_workload
+from .base import FeatureClient
+
+__all__ = ["run_transactions"]
+
+_KEYS: Final = 8
+_ROUNDS: Final = 4
+_CONCURRENT: Final = 4
+_TTL: Final = 3600  # seconds; no clock fault ends the lease
+_UNUSED: Final = 1 << 40  # neither a revision nor the ID of a lease
+#: Long values share their start, so that sorting must read them. Zeros look like unwritten sectors of a WAL.
+_PREFIXES: Final = ("", "", "", "." * 70, "\0" * 1100)
+_TARGETS: Final = ("value", "version", "create", "mod")
+
+
+@feature_workload(
+    "transactions",
+    checks="transaction semantics",
+    pause_ms=2500,
+    summary=(
+        "Concurrent nested transactions and a lease's revocation on the same keys match a model. An invalid "
+        "transaction has no effect."
+    ),
+    knobs={"core.mvcc.incremental.PAGE_KEYS": (1, 3, 1000)},
+)
+async def run_transactions(feature: FeatureClient) -> None:
+    """Run one iteration."""
+    lease = await feature.expect_ok("grant", partial(feature.client.lease_grant, _TTL))
+    iteration = _Iteration(feature, lease.id)
+    await iteration.fill()
+    for left in reversed(range(_ROUNDS)):
+        other = iteration.send_invalid if left else iteration.revoke
+        actions = [other, *[iteration.transact] * _CONCURRENT]
+        feature.rng.shuffle(actions)
+        await feature.concurrently(*actions)
+        iteration.apply_responses()
+    await iteration.verify()
+    feature.deferred_check = iteration.verify
+
+
+class _Iteration:
+    def __init__(self, feature: FeatureClient, lease: int) -> None:
+        self.feature, self.rng, self.lease = feature, feature.rng, lease
+        name = feature.name()
+        self.start, self.end = f"{name}/", f"{name}0"
+        self.keys = [f"{self.start}{number}" for number in range(_KEYS)]
+        self.always = Request("put", f"{self.start}always")
+        self.is_revoking = False
+        self.responses: list[tuple[int, Operation]] = []  # with their revisions; not in the model yet
+        self.revisions: list[int] = [0]
+        self.states: list[Store] = [{}]  # from each of those revisions on
+
+    async def fill(self) -> None:
+        """Create the keys. One of them stays on the lease, so that the revocation has its own revision."""
+        leased = Request("put", f"{self.start}leased", lease=self.lease)
+        await self._send(Txn((), (leased, *map(self._put, self.keys))))
+        self.apply_responses()
+
+    async def transact(self) -> None:
+        """Send a random transaction."""
+        txn = self._txn(self.keys, depth=2)
+        await self._send(Txn(txn.compare, (*txn.then, self.always), (*txn.otherwise, self.always)))
+
+    async def revoke(self) -> None:
+        """Revoke the lease."""
+        self.is_revoking = True
+        call = partial(
+            call_unary, self.feature.client, "Lease/LeaseRevoke", LeaseRevokeRequest(ID=self.lease)
+        )
+        revoked = await self.feature.expect_ok("revoke", call)
+        self.responses.append((revoked.header.revision, Operation(0, "revoke", 0, lease=self.lease)))
+
+    async def send_invalid(self) -> None:
+        """Send a transaction whose last step is invalid."""
+        key, missing = self.rng.choice(self.keys), f"{self.start}missing"
+        put = self._put(key)
+        error, step = self.rng.choice([
+            (errors.LEASE_NOT_FOUND, Request("put", missing, lease=_UNUSED)),
+            (errors.KEY_NOT_FOUND, Request("put", missing, keep="value")),
+            (errors.FUTURE_REVISION, Request("get", key, at=_UNUSED)),
+            (errors.VALUE_PROVIDED, Request("put", missing, "value", keep="value")),
+            (errors.LEASE_PROVIDED, Request("put", missing, lease=self.lease, keep="lease")),
+            (errors.DUPLICATE_KEY, put),
+            (errors.DUPLICATE_KEY, Request("delete", self.start, range_end=self.end)),
+            (errors.EMPTY_KEY, Request(self.rng.choice(("put", "get", "delete")), "")),
+            (errors.EMPTY_KEY, Request("txn", txn=Txn((Comparison("", "mod", "=", 0),), ()))),
+            (errors.TOO_MANY_OPERATIONS, Request("txn", txn=Txn((), (Request("get", key),) * 129))),
+        ])  # fmt: skip
+        if self.rng.random() < 0.5:
+            step = Request("txn", txn=Txn((), (step,)))
+        call = partial(perform, self.feature.client, Operation(0, "txn", 0, value=Txn((), (put, step))))
+        await self.feature.expect_error("invalid", call, error, key=key)
+
+    async def verify(self) -> None:
+        """Read all keys. None may be attached to the revoked lease."""
+        await self._send(Txn((), (self.always, Request("get", self.start, range_end=self.end))))
+        self.apply_responses()
+        leased = [key for key, (*_, lease) in self.states[-1].items() if lease]
+        self.feature.check_equal("the keys of a revoked lease", leased, [])
+
+    async def _send(self, txn: Txn) -> None:
+        call = partial(perform, self.feature.client, Operation(0, "txn", 0, value=txn))
+        response: Response | RpcError = await self.feature.request("txn", call)
+        if isinstance(response, Response):
+            self.responses.append((response.revision, Operation(0, "txn", 0, value=txn, result=response)))
+        elif response != errors.COMPACTED and not (self.is_revoking and response == errors.LEASE_NOT_FOUND):
+            raise response
+
+    def apply_responses(self) -> None:
+        """Check the responses in the order of their revisions, and update the model."""
+        responses, self.responses = self.responses, []
+        for revision, operation in sorted(responses, key=lambda pair: pair[0]):
+            self.feature.check(revision > self.revisions[-1], f"{revision} followed {self.revisions[-1]}")
+            effects, mismatch = execute(operation, self.states[-1], revision - 1, self._state_at)
+            self.feature.check(not mismatch, f"the transaction of revision {revision} is wrong: {mismatch}")
+            changed = {**self.states[-1], **dict(effects)}
+            self.revisions.append(revision)
+            self.states.append({key: version for key, version in changed.items() if version})
+
+    def _state_at(self, revision: int) -> Store:
+        return self.states[bisect(self.revisions, revision) - 1]
+
+    def _txn(self, keys: list[str], depth: int) -> Txn:
+        guards = tuple(self._guard() for _ in range(self.rng.randrange(3)))
+        return Txn(guards, tuple(self._steps(keys, depth)), tuple(self._steps(keys, depth)))
+
+    def _steps(self, keys: list[str], depth: int) -> Iterator[Request]:
+        """Yield reads of any keys, and writes that divide ``keys``, because none may be written twice."""
+        while keys:
+            count, roll = self.rng.randint(1, 4), self.rng.random()
+            own, keys = keys[:count], keys[count:]
+            if roll < 0.5:
+                yield from map(self._put, own)
+            elif roll < 0.7:
+                yield Request("delete", own[0], range_end=own[-1] + "\0", prev_kv=roll < 0.6)
+            elif depth > 1:
+                yield Request("txn", txn=self._txn(own, depth - 1))
+            if self.rng.random() < 0.5:
+                yield self._get()
+
+    def _put(self, key: str) -> Request:
+        value = self.rng.choice(_PREFIXES) + f"{self.rng.getrandbits(40):x}"
+        lease = self.rng.choice((0, 0, self.lease))
+        return Request("put", key, value, lease=lease, prev_kv=self.rng.random() < 0.3)
+
+    def _get(self) -> Request:
+        choice, (start, end) = self.rng.choice, self._span()
+        view = View(
+            limit=choice((0, 1, 3)),
+            order=choice(("ascend", "descend")),
+            target=choice(("key", "key", "value")),
+            count_only=self.rng.random() < 0.2,
+        )
+        return Request("get", start, range_end=end, view=view, at=choice((0, 0, 0, choice(self.revisions))))
+
+    def _guard(self) -> Comparison:
+        (start, end), target = self._span(), self.rng.choice(_TARGETS)
+        operand = {"value": "8", "version": 2}.get(target, self.rng.choice(self.revisions))
+        assert isinstance(operand, str | int)
+        return Comparison(start, target, self.rng.choice(("!=", "!=", "<", ">", "=")), operand, end)
+
+    def _span(self) -> tuple[str, str]:
+        first, last = sorted(self.rng.sample(self.keys, 2))
+        return first, self.rng.choice(("", last, self.end))
