@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -45,6 +46,8 @@ def _ignore(_: object) -> None:
 
 def _respond_when_proposed(self: Node, kind: int, payload: bytes, done: Callable[[Any], None]) -> None:
     if isinstance(done, partial) and isinstance(getattr(done.func, "__self__", None), Leader):
+        # The entry no longer counts as in flight, so the leader would evaluate it again in an endless loop.
+        vars(done.func.__self__)["_is_outdated"] = lambda: False  # type: ignore[attr-defined]
         done(ApplyResult(0, 0, self.machine.revision))
         done = _ignore
     _propose(self, kind, payload, done)
@@ -55,17 +58,21 @@ def _query_pending_rows(self: Queries, queries: Any, rows: Any, log: Any) -> Any
     return _evaluate(self, queries, rows if evaluator is None else evaluator._rows, log)
 
 
-def _init_with_applied_sessions(self: Evaluator, definitions: Any, applied: MachineRows, *rest: Any) -> None:
+def _init_with_applied_rows(self: Evaluator, definitions: Any, applied: MachineRows, *rest: Any) -> None:
     _init(self, definitions, applied, *rest)
-    self._sessions = sessions = Sessions(self._rows)
-    vars(sessions)["known"] = partial(_known_if_applied, sessions, applied)
+    vars(self._rows)["applied"] = applied  # a new attribute of ``Sessions`` would itself be a violation
 
 
-def _known_if_applied(
-    self: Sessions, rows: MachineRows, name: str, calls: Calls
-) -> dict[int, bytes | Failure]:
+@contextmanager
+def _sessions_from_applied_rows() -> Iterator[None]:
+    with replaced(Evaluator, "__init__", _init_with_applied_rows):
+        with replaced(Sessions, "known", _known_if_applied):
+            yield
+
+
+def _known_if_applied(self: Sessions, name: str, calls: Calls) -> dict[int, bytes | Failure]:
     known, session = _known(self, name, calls), self._user(name).sessions.get(calls.session)
-    applied = rows.groups.get(SESSIONS, ())
+    applied = vars(self._rows)["applied"].groups.get(SESSIONS, ())
     for position, sequence in enumerate(calls.sequences):
         if session is not None and (key := session.row_of.get(sequence)) and key not in applied:
             session.rows = [row for row in session.rows if row[1] != key]
@@ -140,12 +147,12 @@ MUTATIONS = (
         "a query on the leader while an entry is being replicated",
         Queries, "_evaluate", _query_pending_rows,
     ),
-    _mutation(
+    Mutation(
         "pending-retry-evaluated-again",
         "Ongaro's thesis, section 6.3",
         "The leader recognizes a retry only if the entry of the first attempt is applied.",
         "a retry that reaches the leader while the first attempt is being replicated",
-        Evaluator, "__init__", _init_with_applied_sessions,
+        _sessions_from_applied_rows, world="simulated",
     ),
     _mutation(
         "retry-without-session",

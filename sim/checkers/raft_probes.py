@@ -28,8 +28,7 @@ from .raft_rules import check_step
 
 __all__ = ["RuleChecker", "probe"]
 
-_PROBES_MAX: Final = 40  # per run
-_PROBE_INTERVAL: Final = 5  # the k-th probe comes k times this many steps after the previous one
+_PROBES_MAX: Final = 70  # per run; the k-th probe comes k steps after the previous one
 _PROBE_MOVES: Final = 40  # a move is one event, or a burst of similar ones
 _OTHER_CONFIG_RATE: Final = 0.15  # of the probes
 _NEW_MEMBERS: Final = (1, 2, 3)  # IDs that a probe may add
@@ -53,7 +52,7 @@ class RuleChecker:
         self._steps += 1
         try:
             _check(before, event, effects, state, "it broke this rule on")
-            if self._probes < _PROBES_MAX and self._steps > self._probes * _PROBE_INTERVAL:
+            if self._probes < _PROBES_MAX and self._steps > self._probes:
                 self._probes, self._steps = self._probes + 1, 0
                 probe(state, self._rng)
         except RuleViolation as violation:

@@ -164,7 +164,8 @@ def _lose_applied_entries(disk: SimDisk, rng: random.Random) -> bool:
     """Erase the records of the newest segment, if the backend has applied one of its entries."""
     segment, row = _segments(disk)[-1], _backend_rows(disk, META_BUCKET).get(META_KEY)
     meta = None if row is None else decode_meta(row)
-    if meta is None or meta.installed or meta.index < _header(segment).first_index:
+    # An empty first segment looks like that of a new member, which writes its initial entries again.
+    if meta is None or meta.installed or not 1 < _header(segment).first_index <= meta.index:
         return False
     segment.write(HEADER_BYTES, bytes(_records(segment)[-1] - HEADER_BYTES))
     return True
