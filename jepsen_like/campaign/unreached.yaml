@@ -1,11 +1,127 @@
 # Why the default campaign does not reach some branches of Raft, storage, recovery, snapshots and state
 # machines, by file and function. `make campaign-coverage` shows each reason next to the missed branches.
 # Prefer a new fault or workload to a new row.
+core/backend_schema.py:
+  decode_meta: No fault changes the bytes of a backend row, because simulated rows have no checksum.
+  load_members: Only the cluster command and the advice after a failed start call it.
 core/group.py:
   Group.__getitem__: Callers index only rows that exist.
   Group.__delitem__: MutableMapping requires it, but members use discard.
+core/machine.py:
+  Machine.begin: No member proposes a malformed command, and Raft delivers entries in order.
+  Machine._authorize: No member proposes a malformed command, and Raft delivers entries in order.
+  is_known_command: No member proposes a malformed command, and Raft delivers entries in order.
+  command_of: No member proposes a malformed command, and Raft delivers entries in order.
+  Machine._execute: All members have one apply version.
+  Machine._in_steps: No transaction reads more than its limit.
+  Machine._apply_evaluation: A write must finish its evaluation in one step and still change more than a page of keys.
+  Machine.take_changes: Members use the backend for this, not the in-memory form.
+  Machine.digest: Members use the backend for this, not the in-memory form.
+  Machine.snapshot: Members use the backend for this, not the in-memory form.
+  Machine.restore: Members use the backend for this, not the in-memory form.
 core/machine_rows.py:
   decode_writes: Only an imported row with a long key or group is invalid, which few runs draw.
+  MachineRows.rows: Members use the backend for this, not the in-memory form.
+core/mvcc/chunk_map.py:
+  ChunkMap.drop: Every stored record is in a chunk.
+core/mvcc/chunks.py:
+  position_of_key: No fault changes the bytes of a backend row, because simulated rows have no checksum.
+  decode_gone: No fault changes the bytes of a backend row, because simulated rows have no checksum.
+  data_in: No fault changes the bytes of a backend row, because simulated rows have no checksum.
+  _search: A position must also match across two fields of the table, which is rare.
+  stored_chunks: Rows are lost only on copies of a disk, which are read but do not serve or commit.
+core/mvcc/evaluate.py:
+  evaluate_txn: No transaction reads more than its limit.
+  _op_response: No transaction reads more than its limit, or has an operation without a request.
+core/mvcc/hashing.py:
+  hash_in_pages: No workload requests the hash of a negative revision.
+core/mvcc/history.py:
+  index_of_record: No workload writes a key twice in one revision.
+core/mvcc/pagination.py:
+  _Value.__eq__: Sorting compares a value only with other values.
+core/mvcc/range_counts.py:
+  RangeCounts.add: No workload lists a range with very long bounds.
+core/mvcc/store.py:
+  Store.latest: It must run between two steps of one large revision, which is rare.
+  Store.records: It must run between two steps of one large revision, which is rare.
+  Store._trim: No workload writes a key twice in one revision.
+core/mvcc/validate.py:
+  check_range: No workload sends an unknown sort order or target.
+  _KeyRanges.add: No transaction deletes an empty range.
+  _Writes.add: No transaction has an operation without a request.
+core/mvcc/value_cache.py:
+  ValueCache.mark_persisted: A record must be cached or evicted before its commit completes, which is rare.
+core/mvcc/watch_index.py:
+  WatchIndex.remove: Members remove only watchers that they have added.
+core/mvcc/write_txn.py:
+  WriteTxn.put: No workload writes a key twice in one revision.
+core/raft/election.py:
+  learn_commit_from_vote: A candidate must learn of a committed membership change from a vote, which is rare.
+core/raft/initial_state.py:
+  restart: Recovery has already matched the log with the backend.
+  _log: Recovery has already matched the log with the backend.
+  _with_changes: A member's backend stores the configuration at its applied index.
+core/raft/log.py:
+  log_of: Recovery has already checked the order of the entries, and members never compare logs.
+  Log.__eq__: Recovery has already checked the order of the entries, and members never compare logs.
+core/raft/membership.py:
+  _apply_changes: It rejects invalid arguments, which members never pass.
+core/raft/quorum.py:
+  configuration_of: It rejects invalid arguments, which members never pass.
+core/raft/read_index.py:
+  start_waiting: Its callers have waiting reads.
+core/raft/state.py:
+  Config.__post_init__: It rejects invalid arguments, which members never pass.
+core/wal/reader.py:
+  Recovery._merge: Every record of a member has a hard state, and no fault forges a record with a valid checksum.
+  read_record: No fault forges a record with a valid checksum.
+  recover: Members feed one segment at a time.
+core/wal/record.py:
+  _choose_mask: No value has a sector of zeros and also a sector of ones.
+net/node/apply.py:
+  Applier.clear_queue: A snapshot must arrive between two steps of one large entry, which is rare.
+  Applier.apply_chunk: A member always has an observer, and no entry has 20,000 events.
+  Applier._end_puts: A member always has an observer, and no entry has 20,000 events.
+net/node/cooperative.py:
+  restarting: A snapshot must be installed between two steps of one long read, which is rare.
+net/node/node.py:
+  Node.propose: All members have one apply version, and simulated clients send no grpc-timeout.
+  Node._register: Simulated clients send no grpc-timeout.
+  Node.read_index: A member stops serving before its node stops, and simulated clients send no grpc-timeout.
+  Node.confirm_leadership: A member stops serving before its node stops, and simulated clients send no grpc-timeout.
+  Node._rejection: A request above --max-request-bytes costs too much CPU time on the simulated network.
+  Node.propose_change: A membership change must reach a member that is busy or far behind, which is rare.
+  Node.match_index: The leader or the learner must change during a promotion, which is rare.
+  Node.deliver: The inbox is larger than what can be in flight to one member.
+  Node.run: The simulator records every step.
+  Node._step: The simulator records every step.
+  Node._loop: It needs stall-after-apply on a member that applies entries, which few runs draw.
+  Node._campaign_if_sole_voter: A sole voter always wins within two election timeouts.
+  Node._ticks: A leader's disk rarely stalls for longer than a run's faults last.
+net/node/peer_calls.py:
+  PeerCalls.serve: All members run one build, so they know the same calls.
+net/node/persist.py:
+  Persister.enqueue: Every record of a member has a hard state.
+  DiskMonitor.stall_message: No workload reads the health endpoints.
+net/node/proposal_queue.py:
+  proposer_of: No member proposes a malformed command.
+net/peers/snapshot_receive.py:
+  SnapshotReceiver._receive: No peer violates the protocol.
+  SnapshotReceiver.take: Raft installs or discards only the snapshot that was delivered.
+  SnapshotReceiver.forget: Raft installs or discards only the snapshot that was delivered.
+  SnapshotReceiver._begin: No offer is misaddressed, and two connections of one transfer rarely overlap.
+  SnapshotReceiver._stage: No offer is misaddressed, and two connections of one transfer rarely overlap.
+  SnapshotReceiver._check_offer: The result of a transfer must be lost, which few runs draw.
+  SnapshotReceiver._write: Another leader's snapshot must arrive just before a commit, which is rare.
+  SnapshotReceiver._finish: Another leader's snapshot must arrive just before a commit, which is rare.
+net/peers/snapshot_send.py:
+  SnapshotSender.send: A leader needs a snapshot only after it has started and committed.
+  SnapshotSender._send: A leader needs a snapshot only after it has started and committed.
+  _Transfer._receive_acks: A receiver's disk must stall for seconds within a transfer, which few runs draw.
+  _Transfer._resume: No peer violates the protocol.
+  _Transfer._receive_frame: No peer violates the protocol.
+net/server/machines/attempt_checks.py:
+  AttemptChecks._ask: The leader must step down while it waits for a member's response, which is rare.
 net/server/machines/leader.py:
   Leader.submit: No run queues 64 MiB of requests.
   Leader._samples: No workload reads the metrics.
@@ -13,11 +129,14 @@ net/server/machines/leader.py:
   Leader._count_results: An entry of a long request must fail while its next calls are being evaluated, which is rare.
   Leader._admit: A request must expire or lose an earlier entry while it is queued on a member that still leads, which is rare.
   Leader._report: No activation fails, because that would make the members unhealthy for the other workloads.
+  Leader._current_evaluator: A schema must change while a partly evaluated request waits, which is rare.
 net/server/machines/queries.py:
   Queries.submit: No run queues 64 MiB of requests.
   Queries._retry: A client must give up while its result waits for memory, which is rare.
   Queries.run: The clients of state machines always read their responses.
   Queries._take: The clients of state machines always read their responses.
+  Queries._run: A query must find the memory for responses full, which is rare.
+  Queries._respond: A query must find the memory for responses full, which is rare.
 net/server/machines/rollout.py:
   Rollout.rejection: No activation fails, because that would make the members unhealthy for the other workloads.
 net/server/machines/router.py:
@@ -27,10 +146,17 @@ net/server/machines/router.py:
   _rpc_error: A leader always sends a response or an error.
 net/server/services/machine_events.py:
   _read_events: No workload waits for the events of a state machine while it starts an operation on it.
+  MachineEventService._wait: No workload abandons the last wait for an event.
 net/server/services/machine_export.py:
   MachineExportService.export: No run has five concurrent exports.
 net/server/services/state_machines.py:
   MachineService._request: A request above --max-request-bytes costs too much CPU time on the simulated network.
+  MachineService.list: No workload lists the state machines during an operation or before an activation.
+  MachineService._describe: No workload lists the state machines during an operation or before an activation.
+net/startup/recovery.py:
+  recover: No fault uses --force-new-cluster, which may lose committed entries by design.
+  _defragment: No run sets the threshold, because no backend has a free megabyte.
+  is_obsolete: The segments after a missing one must have only hard states, which is rare.
 net/statemachine/activation.py:
   Activation._check_not_renamed: No activation fails, because that would make the members unhealthy for the other workloads.
   Activation._moved: No activation fails, because that would make the members unhealthy for the other workloads.
@@ -40,12 +166,11 @@ net/statemachine/attempts.py:
   Attempts.decide: A simulated call never stops its member, so no attempt is given up.
   Attempts._store: An abandoned attempt expires only after ten minutes.
 net/statemachine/base.py:
-  _MachineClass.__setattr__: An assignment succeeds only outside a call, as when the class is defined.
-  StateMachine.__init_subclass__: It runs when the class is defined, before a run begins.
+  StateMachine.__init_subclass__: The classes of the workloads are valid.
   StateMachine.__delattr__: No command deletes an attribute that is not a field.
   StateMachine._standalone: Only unit tests create an instance outside a cluster.
-  _declare_fields: It runs when the class is defined, before a run begins.
-  _annotations: It runs when the class is defined, before a run begins.
+  _declare_fields: The classes of the workloads are valid.
+  _annotations: The branch depends on the version of Python.
 net/statemachine/call_log.py:
   CallLog.log: No entry has enough unexpected failures to reach the limit on log records.
   CallLog.failure_in: The simulator never interrupts a call.
@@ -66,11 +191,14 @@ net/statemachine/evaluator.py:
   Evaluator._rewrite: The simulator never interrupts or gives up a batch, and machine-lifecycle has no small quota.
   Evaluator._fire_timers: No timer stops its member, and no release removes the command of a timer.
   Evaluator._run_retry: A simulated call never stops its member, so no attempt is given up.
+  Evaluator._run_single: These invalid options are two of many that machine-calls draws.
 net/statemachine/idempotency.py:
   IdempotencyKeys.record: It needs a large outcome after small ones, with small OUTCOME_BYTES_MAX and _STEP_KEYS, which is rare.
   IdempotencyKeys._drop_outcome: It needs small ROW_BYTES_MAX and OUTCOME_BYTES_MAX and several large outcomes, which is rare.
+  IdempotencyKeys._drop_outcomes: It needs small OUTCOME_BYTES_MAX and _STEP_KEYS and several outcomes, which is rare.
 net/statemachine/inspection.py:
   summarize: Only the offline commands for snapshot files and data directories call it.
+  inspect: This invalid request is one of many that machine-calls draws.
 net/statemachine/lifecycle.py:
   Lifecycle._start: machine-lifecycle has no small quota.
   Lifecycle._import: machine-lifecycle has no small quota.
@@ -94,6 +222,7 @@ net/statemachine/schema.py:
   _check_order: No conversion moves a nested record that an earlier version converts.
 net/statemachine/sessions.py:
   Sessions.open: Two random 64-bit session IDs never collide.
+  Sessions._enforce_limits: It needs a small SESSIONS_MAX and many sessions of one user, which is rare.
 net/statemachine/shape.py:
   _Builder._conversions: No converted class has a subclass.
   as_plain: No stored value is invalid msgpack.
@@ -102,7 +231,30 @@ net/statemachine/shape.py:
 net/statemachine/table.py:
   Table._remaining: Only a unit test outside a cluster gives a table other stored rows during a loop.
 net/statemachine/table_keys.py:
-  _encoder: It runs when the class is defined, before a run begins.
-  _encoder_of_values: It runs when the class is defined, before a run begins.
+  _encoder: No workload has an invalid key type, or one with Annotated, Literal or a string Enum.
+  _encoder_of_values: No workload has an invalid key type, or one with Annotated, Literal or a string Enum.
 net/statemachine/transaction.py:
   Transaction.emit: No workload uses Pydantic, which is optional.
+net/storage/committer.py:
+  Committer.view: A snapshot follows a commit, so it has a meta row.
+  Committer.install: A snapshot follows a commit, so it has a meta row.
+  Committer.commit: A commit must fail while a defragmentation waits to commit, which is rare.
+  Committer.defragment: A defragmentation must overlap a large or blocked compaction, which is rare.
+  Committer._commit_while: A defragmentation must overlap a large or blocked compaction, which is rare.
+  Committer._next_base: The newest commit always ends the search.
+  gc_paused: The simulator has already disabled the garbage collector.
+net/storage/quota.py:
+  Quota.admit_v2: No run disables the quota or fills it with v2 keys.
+net/storage/record_chunks.py:
+  ValueReader.fetch: Every stored record is in a chunk.
+  ValueReader._scan: Rows are lost only on copies of a disk, which are read but do not serve or commit.
+  ChunkCommit._live_records: Rows are lost only on copies of a disk, which are read but do not serve or commit.
+  ChunkCommit._remove: Rows are lost only on copies of a disk, which are read but do not serve or commit.
+net/storage/views.py:
+  OpenViews.track: A simulated view retains no space, and snapshots of a full backend are rare.
+  OpenViews.enforce: A simulated view retains no space, and snapshots of a full backend are rare.
+  _RevocableView._check: A simulated view retains no space, and snapshots of a full backend are rare.
+net/storage/wal.py:
+  Storage.open: The segment size is valid, and no second process opens a member's directory.
+  Storage._begin: A member stops before it appends after a failure.
+  Storage._end: Every record of a member has a hard state.

@@ -65,9 +65,11 @@ def _init_with_applied_rows(self: Evaluator, definitions: Any, applied: MachineR
 
 @contextmanager
 def _sessions_from_applied_rows() -> Iterator[None]:
-    with replaced(Evaluator, "__init__", _init_with_applied_rows):
-        with replaced(Sessions, "known", _known_if_applied):
-            yield
+    with (
+        replaced(Evaluator, "__init__", _init_with_applied_rows),
+        replaced(Sessions, "known", _known_if_applied),
+    ):
+        yield
 
 
 def _known_if_applied(self: Sessions, name: str, calls: Calls) -> dict[int, bytes | Failure]:

@@ -21,6 +21,7 @@ __all__ = ["MUTATIONS"]
 
 _PROGRESS_REQUESTED = "_progress_requested"  # an attribute of the server's watch streams
 _REPLAYED = 20  # revisions
+_offer = Watcher.offer
 _open = Watch._open
 
 
@@ -66,10 +67,8 @@ def _compaction_drops_tombstone() -> AbstractContextManager[None]:
     return replaced(mvcc, "first_kept", _first_kept_without_tombstones)
 
 
-def _drop_when_full(self: Watcher, event: Event) -> bool:
-    if len(self._pending) < 2:
-        self._pending.append(event)
-    return True
+def _drop_when_full(self: Watcher, event: Event, size: int) -> bool:
+    return len(self._pending) >= 2 or _offer(self, event, size)
 
 
 def _slow_watch_drops_events() -> AbstractContextManager[None]:

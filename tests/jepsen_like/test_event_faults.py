@@ -83,4 +83,30 @@ def test_pacing_limits_the_calls_and_still_checks() -> None:
     plan = replace(QUIET, workloads=("register", "watchers"), pause_ms=50)
     paced, _ = run_plan(replace(plan, pacing=Pacing(5.0, 2.0, ("watchers",))))
     assert paced.verdict == "valid", paced.reason
-    assert paced.operations < 120  # without pacing, there are about 600
+    assert paced.operations < min(120, run_plan(plan)[0].operations / 2)
+
+
+def test_leader_transfers_leadership_in_a_graceful_shutdown_and_returns() -> None:
+    outcome, _ = run_plan(replace(QUIET, schedule=(Fault(200, "shutdown", 0, ("leader",)),)))
+    assert outcome.verdict == "valid", outcome.reason
+    assert (outcome.points["leadership handed over"] > 0, outcome.points["start.counted"]) == (True, 4)
+
+
+def test_damaged_snapshot_reveals_a_missing_checksum(
+    monkeypatch: pytest.MonkeyPatch, scan: Callable[[range], Iterator[int]]
+) -> None:
+    schedule = (Fault(100, "damage-snapshot", 3000, ("n3",), 100),)
+    base = replace(QUIET, seconds=3.0, schedule=schedule, knobs=knobs_for_faults(schedule), fail_fast=True)
+    base = replace(base, knobs={**(base.knobs or {}), "net.peers.snapshot_send.CHUNK_BYTES": 500})
+    with monkeypatch.context() as patch:
+        for side in ("send", "receive"):
+            patch.setattr(f"tercet.net.peers.snapshot_{side}.rows_checksum", lambda *_: 0)
+        plans = (replace(base, seed=seed) for seed in scan(range(20)))
+        plan = next(one for one in plans if run_plan(one)[0].verdict == "invalid")
+    assert run_plan(plan)[0].verdict == "valid"
+
+
+def test_dropped_watch_events_violate_a_watch_guarantee(scan: Callable[[range], Iterator[int]]) -> None:
+    """This planted bug once had an outdated signature, so a run found only its ``TypeError``."""
+    plan = replace(QUIET, workloads=("watch",), mutation="slow-watch-drops-events")
+    assert any(run_plan(replace(plan, seed=seed))[0].checker == "watch" for seed in scan(range(10)))
