@@ -45,9 +45,9 @@ def _ignore(_: object) -> None:
 
 
 def _respond_when_proposed(self: Node, kind: int, payload: bytes, done: Callable[[Any], None]) -> None:
-    if isinstance(done, partial) and isinstance(getattr(done.func, "__self__", None), Leader):
+    if isinstance(done, partial) and isinstance(leader := getattr(done.func, "__self__", None), Leader):
         # The entry no longer counts as in flight, so the leader would evaluate it again in an endless loop.
-        vars(done.func.__self__)["_is_outdated"] = lambda: False  # type: ignore[attr-defined]
+        vars(leader)["_is_outdated"] = lambda: False
         done(ApplyResult(0, 0, self.machine.revision))
         done = _ignore
     _propose(self, kind, payload, done)

@@ -195,7 +195,7 @@ class Operator(Generic[HostsT, ClusterT]):
         """Stop a member gracefully, and start it again once it has exited."""
         host = self.sim.host(task.target)
         process = host.process
-        if process is None or not process.alive:
+        if process is None or not self.sim.running(task.target):
             return
         while process.alive:
             if not host.paused:  # a paused process handles no signal
