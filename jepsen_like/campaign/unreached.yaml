@@ -95,7 +95,7 @@ net/node/node.py:
   Node.deliver: The inbox is larger than what can be in flight to one member.
   Node.run: The simulator records every step.
   Node._step: The simulator records every step.
-  Node._loop: It needs stall-after-apply on a member that applies entries, which few runs draw.
+  Node._loop: Only the failpoints of real members return a delay. The simulator stalls the host instead.
   Node._campaign_if_sole_voter: A sole voter always wins within two election timeouts.
   Node._ticks: A leader's disk rarely stalls for longer than a run's faults last.
 net/node/peer_calls.py:

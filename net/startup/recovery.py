@@ -176,7 +176,10 @@ def is_obsolete(log: Recovered | Recovery, meta: Meta) -> bool:
         raise Corruption(
             f"the log starts after entry {base[0]}, but the backend is only applied up to entry {meta.index}"
         )
-    if meta.installed and base != (meta.index, meta.term):
+    # The old log begins at or before the snapshot. One that begins later is the new log, which has lost the
+    # segment with its base and may hold acknowledged entries.
+    is_new_log = base is None and (entries[0].index if entries else log.next_index) > meta.index
+    if meta.installed and base != (meta.index, meta.term) and not is_new_log:
         return True
     if entries and entries[0].index > meta.base_index + 1:
         raise Corruption(

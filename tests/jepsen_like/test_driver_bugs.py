@@ -23,7 +23,8 @@ from ..seeds import Scan
 ])  # fmt: skip
 def test_planted_driver_bug_is_found(mutation: str, cause: tuple[str, str], scan: Scan) -> None:
     outcomes = (run_plan(plan)[0] for seed in scan(range(50)) for plan in _plans(mutation, seed, 1, None))
-    assert next(one for one in outcomes if one.violations).violations[0].cause() == cause
+    # Disks are checked at a sample of steps, so in some runs a real restart shows the difference first.
+    assert any(one.violations[0].cause() == cause for one in outcomes if one.violations)
 
 
 def test_applied_changes_decide_a_history_with_many_unobserved_writes() -> None:

@@ -19,7 +19,7 @@ from tercet.core.raft.types import Entry, Event, HardState, SnapshotMeta, Snapsh
 from tercet.core.wal import Identity
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.real.world import real_world
-from tercet.net.startup.recovery import match_log
+from tercet.net.startup.recovery import is_obsolete, match_log
 from tercet.net.storage.committer import LOADING_SECONDS, Committer, CommitterConfig
 from tercet.net.storage.wal import Recovered, Storage, StorageFailed
 from tercet.net.world import World
@@ -465,6 +465,17 @@ def test_log_inconsistent_with_backend_raises_corruption() -> None:
     assert "start after entry 0" in missing
     assert "starts after entry 25" in void and "up to entry 20" in void
     assert "it reached entry 13" in forgotten and "WAL segments are missing" in forgotten
+
+
+def test_log_that_begins_after_an_installed_snapshot_is_not_obsolete() -> None:
+    """The segment that marks the installation is missing. Discarding the others would lose entries."""
+    meta = Meta(20, TERM, 5, -1, SnapshotMeta(20, TERM, ()), 20, TERM, installed=True)
+    assert is_obsolete(Recovered(HardState(), (entry(20), entry(21)), False, 0), meta)
+    assert not is_obsolete(Recovered(HardState(), (entry(21),), False, 0), meta)
+    with pytest.raises(Corruption, match="begins with entry 25"):
+        is_obsolete(Recovered(HardState(), (entry(25),), False, 0), meta)
+    with pytest.raises(Corruption, match="it reached entry 24"):
+        is_obsolete(Recovered(HardState(), (), False, 0, next_index=25), meta)
 
 
 async def test_missing_segment_with_unapplied_entries_raises_corruption(tmp_path: Path) -> None:
