@@ -144,6 +144,8 @@ def _header(segment: Inode) -> SegmentHeader:
 
 def _change_owner(disk: SimDisk, rng: random.Random) -> bool:
     """Replace a segment with an empty one of another member."""
+    if len(_segments(disk)) < 2:
+        return False  # a member takes its identity from its WAL, so this would be the other member's disk
     segment = rng.choice(_segments(disk))
     header, end = _header(segment), _records(segment)[-1]
     owner = replace(header.identity, member_id=header.identity.member_id ^ 1)
