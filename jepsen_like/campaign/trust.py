@@ -51,12 +51,15 @@ def require_trusted(plan: Plan, trusted: Collection[str]) -> None:
 
     Raises:
         ValueError: the plan has an external action whose value is not in ``trusted`` (the message lists
-            all actions), or a name that no campaign generates.
+            all actions), or a name or number that no campaign generates.
     """
     _require_known("knob", plan.knobs or (), FLAGS if plan.against else {**KNOBS, **VISIBLE_KNOBS})
     require_workloads(plan.workloads)
     _require_known("fault", (fault.kind for fault in plan.all_faults), KINDS)
     _require_known("event", (fault.event for fault in plan.triggered), (*EVENTS, *COVERAGE_MARKS))
+    for fault in plan.triggered:
+        if fault.count < 1 or fault.lag < 0:
+            raise ValueError(f"a trigger needs count >= 1 and lag >= 0, got {fault.count} and {fault.lag}")
     mutation_named(plan.mutation)
     if not 1 <= plan.nodes <= NODES_MAX:
         raise ValueError(f"need 1 to {NODES_MAX} nodes, got {plan.nodes}")

@@ -8,7 +8,7 @@ that writes some state and the step that checks it.
 from __future__ import annotations
 
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 
@@ -30,8 +30,8 @@ class Pacing(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         brief: The feature workloads that skip their final iteration, if they have checked something.
     """
 
-    calls_per_second: float | None = None
-    seconds: float | None = None
+    calls_per_second: Annotated[float, msgspec.Meta(ge=0)] | None = None
+    seconds: Annotated[float, msgspec.Meta(ge=0)] | None = None
     brief: tuple[str, ...] = ()
 
 

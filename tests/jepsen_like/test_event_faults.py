@@ -71,6 +71,9 @@ def test_triggers_are_stored_described_checked_and_shrunk() -> None:
     assert shrink_plan(plan, lambda one: needed in one.triggered).plan.triggered == (needed,)
     with pytest.raises(ValueError, match="vote granted"):
         require_trusted(replace(plan, triggered=(replace(needed, event="vote grantd"),)), ())
+    for invalid in (replace(needed, count=0), replace(needed, lag=-1)):
+        with pytest.raises(ValueError, match="count >= 1 and lag >= 0"):
+            require_trusted(replace(plan, triggered=(invalid,)), ())
 
 
 def test_run_that_fails_fast_stops_at_its_violation() -> None:
