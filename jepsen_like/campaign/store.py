@@ -119,6 +119,9 @@ def describe_run(directory: Path, outcome: RunResult, record: Record) -> list[st
         + (", timed from the first election" if plan.all_faults else ""),
         *(f"  {line}" for line in describe_schedule(plan.all_faults)),
     ]
+    unfired = sorted({fault.kind for fault in plan.all_faults} - outcome.faults_fired.keys())
+    if outcome.verdict == "valid" and unfired:
+        lines.append(f"not fired {', '.join(unfired)}")
     if outcome.verdict == "invalid":
         lines += ["", *timeline_of(outcome, record.history, record.verdict).lines(record.result)]
     return lines

@@ -1,17 +1,21 @@
 """Faults start at the events of a cluster, and a run spends its requests while faults are active."""
 
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from random import Random
 
 import msgspec
 import pytest
+from click.testing import CliRunner
 from msgspec.structs import replace
 
+from tercet.jepsen_like.campaign.design import Design
 from tercet.jepsen_like.campaign.event_faults import EVENTS, REACTIONS, faults_at
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.jepsen_like.campaign.scenarios import knobs_for_faults
 from tercet.jepsen_like.campaign.shrink import shrink_plan
 from tercet.jepsen_like.campaign.trust import require_trusted
+from tercet.jepsen_like.campaign_command import campaign
 from tercet.jepsen_like.workloads.pacing import Pacing
 from tercet.sim.checkers.coverage_marks import COVERAGE_MARKS
 from tercet.sim.faults.catalog import KINDS, Fault, describe_schedule
@@ -71,9 +75,20 @@ def test_triggers_are_stored_described_checked_and_shrunk() -> None:
     assert shrink_plan(plan, lambda one: needed in one.triggered).plan.triggered == (needed,)
     with pytest.raises(ValueError, match="vote granted"):
         require_trusted(replace(plan, triggered=(replace(needed, event="vote grantd"),)), ())
-    for invalid in (replace(needed, count=0), replace(needed, lag=-1)):
-        with pytest.raises(ValueError, match="count >= 1 and lag >= 0"):
-            require_trusted(replace(plan, triggered=(invalid,)), ())
+    for invalid in ({"count": 0}, {"lag": -1}, {"duration": -1}, {"targets": ()}):
+        with pytest.raises(ValueError, match=" needs "):
+            require_trusted(replace(plan, triggered=(replace(needed, **invalid),)), ())
+
+
+def test_every_plan_of_a_default_campaign_can_be_replayed() -> None:
+    for plan in map(Design(Plan(seed=0)).plan, range(300)):
+        require_trusted(plan, ())
+
+
+def test_replay_names_a_fault_that_did_not_fire(tmp_path: Path) -> None:
+    plan = replace(QUIET, seconds=0.5, triggered=(TriggeredFault(0, "kill", 50, (SELF,), host="n9"),))
+    (tmp_path / "plan.json").write_bytes(msgspec.json.encode(plan))
+    assert "not fired kill" in CliRunner().invoke(campaign, ["replay", str(tmp_path)]).output
 
 
 def test_run_that_fails_fast_stops_at_its_violation() -> None:
