@@ -273,6 +273,7 @@ class _Run:
             self._check_exits()
             self.progress("healing all faults")
             self.nemesis.heal()
+            await self._restart_after_late_exits()
             await self._settle()
             stop.set()
             clients.cancel_scope.deadline = trio.current_time() + _FINISH_SECONDS
@@ -304,6 +305,20 @@ class _Run:
             self.world.check_exit(name)
         self.violations += self.world.failures
         self.world.failures.clear()
+
+    async def _restart_after_late_exits(self) -> None:
+        """Restart the members that a disk fault has stopped, but that were still exiting during healing."""
+
+        async def restart_if_it_exits(name: str) -> None:
+            try:
+                await self.world.processes.healthy(name)
+            except ClusterFailed:
+                self.world.restart(name)  # if it still runs, the final check reports it
+
+        async with trio.open_nursery() as nursery:
+            for name in self.members.names:
+                if self.world.host(name).disk.failed:
+                    nursery.start_soon(restart_if_it_exits, name)
 
     async def _settle(self) -> None:
         """Wait for the operator to undo its changes."""

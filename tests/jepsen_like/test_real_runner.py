@@ -74,9 +74,10 @@ def test_injector_of_every_real_fault_is_typed_for_real_hosts() -> None:
 
 
 def test_member_recovers_from_a_full_disk(tmp_path: Path) -> None:
-    schedule, program = (Fault(100, "disk-full", 300, ("n1",)),), f"{sys.executable} -m tercet"
-    plan = Plan(seed=1, nodes=1, seconds=0.5, schedule=schedule, against=program, workloads=("register",))
-    (outcome,) = run_against([plan], tmp_path)
+    """On a busy host, the member is still exiting when the fault ends. Some calls must succeed before it."""
+    schedule, program = (Fault(1100, "disk-full", 300, ("n1",)),), f"{sys.executable} -m tercet"
+    plan = Plan(seed=1, nodes=1, seconds=1.5, schedule=schedule, against=program, workloads=("register",))
+    (outcome,) = run_against([msgspec.structs.replace(plan, pause_ms=20)], tmp_path)
     assert (outcome.verdict, outcome.faults_fired) == ("valid", {"disk-full": 1}), outcome.reason
 
 
