@@ -421,7 +421,7 @@ class _Run:
         """Check that every member serves a linearizable read and a write after healing."""
         probe = _AvailabilityProbe(self.cluster)
         self.sim.start("probe", probe.program)
-        if not (found := await self._wait(lambda: not probe.errors)):
+        if not (found := await self._wait(lambda: probe.has_succeeded) or not probe.errors):
             members = ", ".join(f"{name} ({error})" for name, error in sorted(probe.errors.items()))
             self._timed_out(
                 "availability",
@@ -469,7 +469,7 @@ class _Run:
 
 
 class _AvailabilityProbe:
-    """Polls every member with a read and a write.
+    """Polls every member with a read and a write, until all of them succeed in the same round.
 
     The write has no effect: it deletes a key that is never created.
     """
@@ -477,23 +477,29 @@ class _AvailabilityProbe:
     def __init__(self, cluster: Cluster) -> None:
         #: Why the latest poll failed, by member. A member that serves requests is absent.
         self.errors = dict.fromkeys(cluster.names, "no response")
+        self.has_succeeded = False
         self._cluster = cluster
+        self._failures = 0  # in this round
 
     async def program(self, world: World) -> None:
-        async with trio.open_nursery() as nursery:
-            for name, url in zip(self._cluster.names, self._cluster.endpoints, strict=True):
-                nursery.start_soon(self._poll, name, url, world)
+        while not self.has_succeeded:
+            self.errors, self._failures = dict.fromkeys(self._cluster.names, "no response"), 0
+            async with trio.open_nursery() as nursery:
+                for name, url in zip(self._cluster.names, self._cluster.endpoints, strict=True):
+                    nursery.start_soon(self._poll, name, url, world)
+            self.has_succeeded = not self._failures
 
     async def _poll(self, name: str, url: str, world: World) -> None:
         async with self._cluster.client("probe", (url,), 2.0) as client:
-            while True:
+            while name in self.errors:
                 try:
                     await client.get(b"\0", limit=1)
                     await client.delete(_UNUSED_KEY)
-                    self.errors.pop(name, None)
+                    del self.errors[name]
                 except TercetError as error:
                     self.errors[name] = str(error)
-                await world.clock.sleep(_POLL_SECONDS)
+                    self._failures += 1
+                    await world.clock.sleep(_POLL_SECONDS)
 
 
 def _crash(host: str, seconds: float, error: BaseException) -> Violation:

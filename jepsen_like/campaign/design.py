@@ -8,7 +8,8 @@ they need. Times, targets and magnitudes stay random.
 
 Most runs are short, and inject their faults at events and failpoints (``event_faults``). Every third run has
 a timed scenario instead. The first ``OPENING_RUNS`` runs together use every feature workload, and
-``COVERING_RUNS`` runs use every value of every factor. After that, a few runs have no constraint.
+``COVERING_RUNS`` runs use every value of every factor. After that, a few runs have no constraint. The first
+run is a smoke test, with one workload for each of the subsystems that have had the most bugs.
 """
 
 from __future__ import annotations
@@ -44,6 +45,8 @@ _MAIN: Final = (*(one.name for one in WORKLOADS.values() if one.drawn and not on
 _DRAWN: Final = tuple(one for one in WORKLOADS.values() if one.drawn and one.is_feature)
 _MACHINES: Final = tuple(one.name for one in _DRAWN if "machines" in one.options)
 _FEATURES: Final = tuple(one.name for one in _DRAWN if one.name not in _MACHINES)
+#: The values that the first run prefers, unless the campaign has a focus.
+_SMOKE_TEST: Final = ("watch", "machines", "auto-compaction", "lock", "tokens")
 _FAILPOINT_FAULTS: Final = tuple(f"{kind}:{point}" for kind in AT_POINTS for point in FAILPOINTS)
 #: After most failpoints, the next disk operation is a WAL write. Only these lead to a write of a backend.
 _FAILPOINT_WEIGHTS: Final = {
@@ -84,13 +87,16 @@ class _Coverage:
         self._pairs: Counter[tuple[str, str]] = Counter()
         self.row: list[str] = []  # the values of the current run
         self._rng = random.Random(0)
+        self._preferred: Collection[str] = ()
 
     def begin_run(self, rng: random.Random) -> None:
+        self._preferred = () if self._focus or self._uses else _SMOKE_TEST
         self.row, self._rng = [], rng
 
     def pick(self, factor: str, values: Iterable[str], weights: Mapping[str, int] = {}) -> str:
         """Add the value to the run that is most overdue for its weight. Uses are counted per ``factor``."""
         unused = [value for value in values if value not in self.row]
+        unused = [value for value in unused if value in self._preferred] or unused
         focused = [value for value in unused if value in self._focus]
         candidates = focused if focused and self._rng.random() < _FOCUS_FRACTION else unused
 
@@ -208,7 +214,7 @@ class Design:
 
     def _random_faults(self, plan: Plan, rng: random.Random, total: int, count: int) -> list[Fault]:
         """Return ``count`` faults of any kind, faults of clients and lost responses, within ``total`` ms."""
-        if self._runs % _CALM_EVERY == 1:
+        if self._runs % _CALM_EVERY == 0:
             return []
         kinds = [kind for kind in parse_kinds("all") if plan.nodes >= 3 or Trait.LOCAL in KINDS[kind].traits]
         chosen = [self._pick_fault(plan, "kind", kinds) for _ in range(count)]
