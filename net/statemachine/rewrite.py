@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import lru_cache
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -17,13 +17,13 @@ from msgspec.structs import replace
 from tercet.core.group import Group
 
 from .attempts import GIVEN_UP, Attempts, Suspect, code_identity, suspect
-from .codec import encode
+from .codec import encode, to_json
 from .conversion import StampedCodec, convert_json, needs_conversion
 from .definition import Definition
 from .errors import MESSAGE_CHARACTERS_MAX
 from .layout import EVENT_BYTES_MAX, EVENTS, REWRITES, SCHEMAS, TIMERS, Event, PendingRows, Timer, Write
 from .schema import Schema, Step
-from .shape import TABLE
+from .shape import TABLE, Outer, Shape, children, resolve
 from .table_keys import decode_key
 from .transaction import Outcome, Scope, Transaction, event_readers
 
@@ -264,6 +264,9 @@ class Rewrite(Transaction):
         if event.type in definition.events:  # the old form is about to be overwritten
             read, _ = event_readers(definition.events[event.type])
             read(text.encode())
+        else:
+            shapes = [one.shape.parts[event.type] for one in steps if event.type in one.shape.parts]
+            _read_converted_parts(definition, shapes[-1], msgspec.json.decode(text), ())
         return encode(replace(event, data=text, version=definition.schema.version))
 
     def _convert_timer(self, data: bytes) -> bytes:
@@ -293,6 +296,18 @@ class OldTimer(Transaction):
         assert self.timer is not None
         self.arguments = _arguments(self.scope.definition, self.timer)
         return super().execute()
+
+
+def _read_converted_parts(definition: Definition, shape: Shape, data: Any, outer: Outer) -> None:
+    """Raise an error unless each converted value in an event of an unknown class has its declared type."""
+    shape, outer = resolve(shape, data, outer)
+    known = definition.event_shapes.get(shape.name)
+    if known is not None and known.conversions:
+        read, _ = event_readers(definition.events[shape.name])
+        read(to_json(data))
+        return
+    for key, part in children(shape, data):
+        _read_converted_parts(definition, part, data[key], (*outer, shape) if shape.is_record else outer)
 
 
 def _arguments(definition: Definition, timer: Timer) -> str:

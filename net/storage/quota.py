@@ -50,13 +50,15 @@ class Quota:
         self.limit = limit or DEFAULT_QUOTA_BYTES
         self._admitted_bytes = 0  # bytes since the last commit
         self._earlier_bytes = 0  # admitted before the last commit ended, which may not include them
+        self._size = 0  # on disk, at the last refresh
         self.near_limit = False
         self.refresh()
 
     def refresh(self) -> None:
         """Update the accounting after a commit or a defragmentation."""
         self._earlier_bytes, self._admitted_bytes = self._admitted_bytes, 0
-        self.near_limit = self.limit > 0 and self._database_size()[0] + _NEAR_LIMIT_BYTES > self.limit
+        self._size = self._database_size()[0]
+        self.near_limit = self.limit > 0 and self._size + _NEAR_LIMIT_BYTES > self.limit
 
     def reject_if_full(self, cost: int, on_rejected: Callable[[RpcError], None]) -> bool:
         """Return whether the request exceeds the quota; if so, call ``on_rejected`` once the alarm is raised.
@@ -84,8 +86,12 @@ class Quota:
             member.propose(Command.ALARM, alarm.SerializeToString(), lambda _: then())
 
     def room(self) -> float:
-        """Return the bytes that may still be admitted; infinity far below the limit. See also ``count``."""
-        return self.limit - self._database_size()[0] - self._admitted_bytes if self.near_limit else inf
+        """Return the bytes that may still be admitted; infinity without a quota. See also ``count``."""
+        if self.limit < 0:
+            return inf
+        # Also far below the limit: an import asks for the room of a whole file before it deletes anything.
+        size = self._database_size()[0] if self.near_limit else self._size
+        return self.limit - size - self._admitted_bytes
 
     def count(self, cost: int) -> None:
         """Count bytes that the caller has admitted."""

@@ -19,11 +19,13 @@ import trio
 import tercet
 from tercet.core.mvcc.incremental import finish
 from tercet.core.wire.proto import machines_pb2 as rpc
+from tercet.core.wire.proto.machines_pb2 import ManageRequest
 from tercet.net.server.http.health import CHECKS, HealthChecks
 from tercet.net.statemachine.attempts import FAILURES_MAX, GIVEN_UP
 from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.inspection import inspect
+from tercet.net.statemachine.layout import SCHEMAS
 
 from .harness import Harness
 
@@ -385,10 +387,14 @@ def _payments(amount: Any, version: int, **members: Any) -> tuple[Any, type[Any]
     return paid, release({}, version, pay=tercet.command(pay), **members)
 
 
-def test_subscriber_gets_converted_events_and_an_error_for_one_that_fails() -> None:
+@pytest.mark.parametrize(("function", "error"), [
+    (lambda old: {"cents": 100 // old["euros"]}, "ZeroDivision"),
+    (lambda old: {"cents": 100 * old["euros"] or "nothing"}, "Expected `int`"),
+])  # fmt: skip
+def test_subscriber_gets_converted_events_and_an_error_for_one_that_fails(function: Any, error: str) -> None:
     old, new = (make_dataclass("Amount", [(name, int)]) for name in ("euros", "cents"))
     _, first = _payments(old, 1)
-    paid, broken = _payments(new, 2, f=conversion(new, 2, lambda old: {"cents": 100 // old["euros"]}))
+    paid, broken = _payments(new, 2, f=conversion(new, 2, function))
     _, corrected = _payments(new, 2, f=conversion(new, 2, lambda old: {"cents": 0}))
 
     async def test(world: tercet.SimulatedWorld) -> None:
@@ -399,7 +405,7 @@ def test_subscriber_gets_converted_events_and_an_error_for_one_that_fails() -> N
             await db.call("shop.pay", 7)
             events = db.subscribe("shop", paid, since=0)
             assert await anext(events) == (1, paid(new(100)))
-            with pytest.raises(tercet.Rejected, match=r"event 2 of shop cannot be converted.*ZeroDivision"):
+            with pytest.raises(tercet.Rejected, match=f"event 2 of shop cannot be converted.*{error}"):
                 await anext(events)
             await world.deploy(corrected)
             await trio.sleep(5)
@@ -445,3 +451,19 @@ def test_conversion_that_stops_its_members_is_given_up_until_it_changes() -> Non
     deploy(harness, release({"data": Table[int, Cents]}, 2, to_cents=corrected))
     harness.rewrite()
     assert not rewrites(harness)
+
+
+def test_import_beyond_the_quota_keeps_the_state_also_in_a_nearly_empty_database() -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        async with tercet.connect(timeout=20) as db:
+            await db.call("shop.pay", 1)
+            request = ManageRequest(
+                kind="IMPORT", id=1, machine="shop", replace=True, size=3 << 30,
+                schema=next(iter(world._cluster.nodes["n1"].machine.custom.groups[SCHEMAS].values())),
+            )  # fmt: skip
+            with pytest.raises(tercet.Rejected, match="exceed the free database space"):
+                await db._rpc.call("/tercetpb.Machines/Manage", request, bytes)
+            assert (await anext(db.subscribe("shop", paid, since=0)))[0] == 1
+
+    paid, shop = _payments(make_dataclass("Amount", [("euros", int)]), 1)
+    tercet.SimulatedWorld(1, members=1, machines=[shop]).run(test)
