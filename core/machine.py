@@ -64,11 +64,6 @@ __all__ = [
 #: Cached for the hot path: an Enum attribute lookup costs 0.1 µs.
 _CONF_CHANGE: Final = EntryKind.CONF_CHANGE
 _AS_USER: Final = Command.AS_USER
-#: UNKNOWN, because clients take RESOURCE_EXHAUSTED to mean that nothing has changed.
-_RESPONSE_DISCARDED: Final = rpc_errors.RpcUnknown(
-    rpc_errors.Status.UNKNOWN,
-    "etcdserver: the transaction was applied, but its response is too large: read less in one request",
-)
 
 
 class Machine:
@@ -274,7 +269,7 @@ class Machine:
         except DecodeError:
             error = rpc_errors.undecodable(f"command {entry.data[0]}")
         if parts is DISCARDED:
-            error = _RESPONSE_DISCARDED
+            error = rpc_errors.RESPONSE_DISCARDED
         self.changes |= self._staged
         self._staged = None
         self.applied_index, self.applied_term = entry.index, entry.term

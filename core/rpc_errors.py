@@ -55,6 +55,7 @@ __all__ = [
     "PERMISSION_NOT_GIVEN",
     "PERMISSION_NOT_GRANTED",
     "REQUEST_TOO_LARGE",
+    "RESPONSE_DISCARDED",
     "ROLE_EMPTY",
     "ROLE_EXISTS",
     "ROLE_NOT_FOUND",
@@ -172,6 +173,11 @@ NO_LEADER = RpcRejected(Status.UNAVAILABLE, "etcdserver: no leader")
 NOT_LEADER = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: not leader")
 LEADER_CHANGED = RpcRejected(Status.UNAVAILABLE, "etcdserver: leader changed")
 NOT_CAPABLE = RpcRejected(Status.UNAVAILABLE, "etcdserver: not capable")
+#: UNKNOWN, because clients take RESOURCE_EXHAUSTED to mean that nothing has changed.
+RESPONSE_DISCARDED = RpcUnknown(
+    Status.UNKNOWN,
+    "etcdserver: the transaction was applied, but its response is too large: read less in one request",
+)
 STOPPED = RpcUnknown(Status.UNAVAILABLE, "etcdserver: server stopped")
 UNHEALTHY = RpcRejected(Status.UNAVAILABLE, "etcdserver: unhealthy cluster")
 CORRUPT = RpcRejected(Status.DATA_LOSS, "etcdserver: corrupt cluster")

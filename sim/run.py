@@ -12,6 +12,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from math import inf
 from typing import Any, Protocol
@@ -31,6 +32,7 @@ from .checkers.suite import Checkers
 from .cluster import Cluster, StepListener
 from .engine.engine import Livelock, SimulationStuck, seconds_to_ns
 from .engine.escape_guard import Escape
+from .engine.stalls import interrupt_stalls
 from .faults.catalog import Schedule, Trait, generate_schedule, has_trait
 from .faults.client_faults import client_names
 from .faults.cluster_nemesis import ClusterNemesis
@@ -46,6 +48,8 @@ from .world.world import Program, SimWorld
 
 __all__ = ["ClientContext", "Experiment", "Result", "run_simulation"]
 
+#: CPU seconds that a member or a client may use without waiting.
+STEP_CPU_SECONDS = 15.0
 _BOOT_SECONDS = 10.0  # timeout for the first election
 _HEAL_SECONDS = 30.0  # timeout for every member to serve again
 _PAUSE_CLIENTS_SECONDS = 8.0  # clients are paused after this much of it; most clusters recover sooner
@@ -54,6 +58,10 @@ _POLL_SECONDS = 0.25
 _FAILURE_POLL_NS = 50_000_000
 _MEMBER_ID = re.compile(r"\d{12,}")  # longer than any index or term
 _UNUSED_KEY = b"\0probe"
+
+
+class _Stalled(BaseException):
+    """Interrupts code that has exceeded ``STEP_CPU_SECONDS``."""
 
 
 class ClientContext(Protocol):
@@ -234,7 +242,8 @@ def run_simulation(
         recording.begin(cluster)
         run.nemesis.on_change = recording.note
     started = time.process_time()
-    with override_knobs(knobs), checkers.observing():
+    watchdog = interrupt_stalls(run.progress, STEP_CPU_SECONDS, _Stalled, run.report_stall)
+    with override_knobs(knobs), checkers.observing(), suppress(_Stalled), watchdog:
         try:
             sim.run(partial(run.main, drill, until, has_failed))
         except Escape as error:
@@ -294,6 +303,15 @@ class _Run:
     def _attach(self, name: str) -> None:
         self.checkers.attach(name)
         self.nemesis.attach(name)
+
+    def progress(self) -> object:
+        return self.sim.engine.progress, self.checkers.replayed_index
+
+    def report_stall(self, _: object, stack: str) -> None:
+        """Record an endless loop, and end the run. The watchdog's thread calls this."""
+        detail = f"one step has not ended after {STEP_CPU_SECONDS:g} s of CPU time:\n{stack}"
+        self.violations.append(Violation(Checker.LIVENESS, "bounded step", detail, "", self.sim.now))
+        self.sim.engine.at(0, self.sim.engine.fail, _Stalled())
 
     def result(self, seed: int, nodes: int, changes: ChangeLog, cpu_seconds: float) -> Result:
         violations = map(self._with_names, (*self.checkers.violations(), *self.violations))

@@ -36,7 +36,7 @@ from .scenarios import FAILPOINTS, SCENARIOS, knobs_for_faults, needs_snapshot, 
 
 __all__ = ["COVERING_RUNS", "OPENING_RUNS", "Design"]
 
-OPENING_RUNS: Final = 6
+OPENING_RUNS: Final = 7
 COVERING_RUNS: Final = 130
 
 _SIZES: Final = {3: 10, 1: 2, 5: 1, 2: 1}  # with their weights

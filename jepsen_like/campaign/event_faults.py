@@ -62,6 +62,7 @@ REACTIONS: Final[Mapping[str, tuple[_Step, ...]]] = {
         _Step("slow-disk", duration=2000, amount=1500),
         _Step("move-leader", OTHER, lag=30),
     ),
+    "hung-disk": (_Step("slow-disk", duration=1500, amount=3000),),
     "slow-reads": (_Step("slow-reads", "", 800, 200),),
     "defragment-and-fail": (_Step("defragment"), _Step("disk-errors:committer.commit.before", SELF, 500, 1)),
     "slow-apply": (_Step("slow-apply", duration=600, amount=150),),
@@ -94,7 +95,7 @@ class _Event(NamedTuple):
 _CRASH: Final = "kill power-cut power-cut-all crash-twice restart-and-lead"
 _IN_FLIGHT: Final = (
     "isolate isolate deaf pause kill tear hand-over slow-disk-and-isolate slow-apply reset shutdown "
-    "slow-disk-and-shutdown"
+    "slow-disk-and-shutdown hung-disk"
 )
 _COMMITTED: Final = "reset reset-and-overload outage kill isolate hand-over lead restart-and-lead slow-apply"
 _IN_TRANSIT: Final = (

@@ -15,9 +15,9 @@ from typing import Final
 
 from tercet.core.suggest import unknown_name_message
 from tercet.sim.checkers.coverage_marks import COVERAGE_MARKS
-from tercet.sim.faults.catalog import KINDS, Fault
+from tercet.sim.faults.catalog import KINDS, LEADER, Fault
 from tercet.sim.faults.knobs import KNOBS, VISIBLE_KNOBS
-from tercet.sim.faults.triggers import EVENTS, TriggeredFault
+from tercet.sim.faults.triggers import EVENTS, OTHER, SELF, TriggeredFault
 
 from ..workloads.registry import require_workloads
 from .member_flags import FLAGS
@@ -62,9 +62,6 @@ def require_trusted(plan: Plan, trusted: Collection[str]) -> None:
     mutation_named(plan.mutation)
     if not 1 <= plan.nodes <= NODES_MAX:
         raise ValueError(f"need 1 to {NODES_MAX} nodes, got {plan.nodes}")
-    for target in (target for fault in plan.all_faults for target in fault.targets):
-        if not re.fullmatch(r"[\w-]+", target):  # with real processes, a member's name is part of a path
-            raise ValueError(f"the fault target {target!r} is not a host name")
     actions = _external_actions(plan)
     if any(value not in trusted for _, value in actions):
         listed = "".join(f"  {action} {value!r}\n" for action, value in actions)
@@ -78,6 +75,11 @@ def _require_valid(fault: Fault) -> None:
         raise ValueError(f"the fault {fault.kind} needs at >= 0 and duration >= 0")
     if not fault.targets and KINDS[fault.kind].targets != "all":
         raise ValueError(f'the fault {fault.kind} needs a target, such as "n1" or "leader"')
+    observed = (fault.host, fault.peer) if isinstance(fault, TriggeredFault) else ()
+    # With real processes, a member's name is part of a path.
+    for host in (*fault.targets, *filter(None, observed)):
+        if host not in (LEADER, SELF, OTHER) and not re.fullmatch("[nc][1-9][0-9]*", host):
+            raise ValueError(f'the fault {fault.kind} needs a host such as "n1" or "leader", got {host!r}')
     if isinstance(fault, TriggeredFault) and (fault.count < 1 or fault.lag < 0):
         raise ValueError(f"a trigger needs count >= 1 and lag >= 0, got {fault.count} and {fault.lag}")
 

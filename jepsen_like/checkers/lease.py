@@ -130,12 +130,11 @@ def _late_expiry(history: History, leases: dict[int, _Lease], bound_seconds: flo
     healed = history.header.healed
     if not healed:
         return None
-    by_key = {lease.key: lease for lease in leases.values() if lease.key}
     for read in history.operations:
         if read.f != "get" or read.outcome != "ok" or read.serializable or read.at:
             continue
         for kv in getattr(read.result, "kvs", ()):
-            lease = by_key.get(kv.key)
+            lease = leases.get(kv.lease)  # a later put may have detached the key
             if lease is None:
                 continue
             last = max((o.returned or o.invoke) for o in lease.attempts)

@@ -34,13 +34,15 @@ class ClientView:
 
     Args:
         name: The prefix of every value that the client writes.
-        hot: The number of keys that most operations use.
+        hot: The number, or the names after ``PREFIX``, of the keys that most operations use.
         plain: Use only the hot keys and short values.
     """
 
-    def __init__(self, rng: random.Random, name: str, hot: int, *, plain: bool = False) -> None:
+    def __init__(
+        self, rng: random.Random, name: str, hot: int | tuple[str, ...], *, plain: bool = False
+    ) -> None:
         self.rng, self.name, self.plain = rng, name, plain
-        self.hot = [f"{PREFIX}{number}" for number in range(hot)]
+        self.hot = [f"{PREFIX}{key}" for key in (range(hot) if isinstance(hot, int) else hot)]
         self.serial = 0
         self.revision = 0
         self.seen: dict[str, Kv] = {}

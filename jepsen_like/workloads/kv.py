@@ -86,19 +86,27 @@ async def _record_healing(recorder: Recorder, context: ClientContext) -> None:
     recorder.mark_healed(context.now())
 
 
-def lease_client(ttls: tuple[int, int]) -> KvClient:
-    """Return a client that holds leases with TTLs in this half-open range of seconds."""
-    return KvClient(
-        lambda recorder, context, client, _: hold_leases(recorder, context, client, PREFIX, PREFIX_END, ttls),
-        request_seconds=1.5,
-    )
+def lease_client(ttls: tuple[int, int], requests: Requests | None = None) -> KvClient:
+    """Return a client that holds leases with TTLs in this half-open range of seconds.
+
+    Args:
+        requests: Sent at the same time. They may overwrite the keys of the leases, but must not delete them.
+    """
+
+    async def work(recorder: Recorder, context: ClientContext, client: RpcClient, pause_ms: int) -> None:
+        async with trio.open_nursery() as nursery:
+            if requests is not None:
+                nursery.start_soon(requests, recorder, context, client, pause_ms)
+            await hold_leases(recorder, context, client, PREFIX, PREFIX_END, ttls)
+
+    return KvClient(work, request_seconds=1.5)
 
 
 class Requests(msgspec.Struct, frozen=True):
     """Random key-value requests; a ``KvClient.work``."""
 
     weights: Mapping[str, int]  # the relative frequency of each kind in ``generator.GENERATORS``
-    keys: int = 4
+    keys: int | tuple[str, ...] = 4  # the number or the names of the keys that most operations use
     bursts: tuple[int, ...] = (1, 1, 3, 8, 24)  # choices for the number of concurrent operations
     plain: bool = False  # see ``generator.ClientView``
 

@@ -79,7 +79,7 @@ class _Holder:
         # From now on, the lease may expire at any time. Record that as an indeterminate revoke.
         self.recorder.note(Operation(number, "revoke", self.recorder.time(now()), lease=lease))
         key = f"{self.prefix}{number}.{self.serial}"
-        put = Operation(number, "put", 0, key=key, value=f"{number}.{self.serial}", lease=lease)
+        put = Operation(number, "put", 0, key=key, value=f"leased {number}.{self.serial}", lease=lease)
         await self.recorder.call(put, self._as_user(partial(perform, self.client, put)), now)
         for _ in range(self.rng.choice(_RENEWALS)):
             if not self.context.stop.is_set():

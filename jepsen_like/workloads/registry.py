@@ -51,7 +51,10 @@ __all__ = [
 ANY: Final = "any"  # stands for the main workload that the seed selects
 _V2_FRACTION: Final = 0.08  # fraction of runs that use the v2 API
 _FEATURES_PER_RUN: Final = (1, 2)
-
+#: The key "1.2" belongs to the second lease of client 1.
+_ON_LEASED_KEYS: Final = Requests(
+    {"put": 3, "cas": 3, "get": 2, "list": 2}, keys=("0.1", "1.2", "2.3"), bursts=(1, 2), plain=True
+)
 
 # The order determines which workload a seed selects.
 _MAIN: Final = (
@@ -80,8 +83,9 @@ _MAIN: Final = (
         bursts=("stalled-readers",), summary="Appends and gets on 2 keys.",
     ),
     Workload(
-        "lease-expiry", lease_client(ttls=(2, 4)), scenarios=("leader-flap",), bursts=("slow-apply", "pause"),
-        summary="Keys attached to leases that are renewed or left to expire.",
+        "lease-expiry", lease_client((2, 4), _ON_LEASED_KEYS),
+        scenarios=("leader-flap",), bursts=("slow-apply", "pause"),
+        summary="Keys attached to leases that are renewed or left to expire. Other clients overwrite some.",
     ),
     Workload(
         "lease-checkpoint", lease_client(ttls=(12, 13)),
@@ -95,6 +99,7 @@ _MAIN: Final = (
         watchers=5, gateway=True
     ), knobs={
         "net.server.services.watcher.CHUNK_BYTES": (50, 500, 100_000),
+        "net.server.services.watcher._MAX_PENDING": (1, 1, 5, 1000),
         "net.server.services.watcher._READ_EVENTS": (1, 5),
         "core.wire.http2.send._BURST_BYTES": (100, 100, 256 << 10),  # so that events wait in the send queue
     },

@@ -32,6 +32,7 @@ from .recorder import Recorder, WatchRecord
 if TYPE_CHECKING:
     from tercet.net.client.rpc import RpcClient
     from tercet.net.client.rpc.channel import Call
+    from tercet.net.client.rpc.watch import Watch as LibraryWatch
     from tercet.sim.run import ClientContext
 
 __all__ = ["WatchClient"]
@@ -43,6 +44,9 @@ _FOREVER: Final = 1000
 _SILENCE_SECONDS: Final = 3.0
 _LAST_SECONDS: Final = 8.0  # for the latest revision to arrive after healing
 _CANCEL_MS: Final = 2000
+_EARLY_LOSS_FRACTION: Final = 0.5  # of the library's watches lose their stream before the first event
+_LOSS_FRACTION: Final = 0.05  # of its batches are followed by such a loss
+_LOSS_MS: Final = 500
 
 
 class WatchClient:
@@ -170,7 +174,8 @@ class WatchClient:
         rng, newest = self.rng, self.recorder.newest
         compacted = self.recorder.oldest
         past = max(newest - rng.randrange(100), 1)
-        start = rng.choice((0, 0, past, max(0, compacted + rng.randrange(-1, 2)), newest + 5))
+        future = newest + rng.choice((5, 100))  # other workloads soon pass a near one
+        start = rng.choice((0, past, max(0, compacted + rng.randrange(-1, 2)), future))
         return min(start, self._due) if self._due else start
 
     async def _request_progress(self, call: Call) -> None:
@@ -279,17 +284,25 @@ class WatchClient:
                     start_revision=watch.next_revision,
                 )  # fmt: skip
                 record = self.last = self.recorder.watch(_to_watch(self.context.number, request, invoked, 0))
+                await self._lose_stream(watch, _EARLY_LOSS_FRACTION)
                 async for batch in watch:
                     received = tuple(_event(event) for event in batch.events)
                     record.add(WatchBatch(self.recorder.time(self.context.now()), batch.revision, received))
                     self.next = max(self.next, watch.next_revision)
                     self._check_caught_up()
+                    await self._lose_stream(watch, _LOSS_FRACTION)
         except Compacted as error:
             self.next = max(self.next, error.compact_revision)
             if record is not None:
                 record.compacted(error.compact_revision)
         except WatchCancelled as error:
             await self._reauthenticate(str(error))
+
+    async def _lose_stream(self, watch: LibraryWatch, probability: float) -> None:
+        """Sometimes end the stream and let others write, so that the watch resumes from every state."""
+        if not self._due and self.rng.random() < probability:
+            watch._close_stream()
+            await self.context.world.clock.sleep(self.rng.randrange(_LOSS_MS) / 1000)
 
 
 def _to_watch(process: int, request: rpc.WatchCreateRequest, invoked: int, created: int) -> Watch:

@@ -1,6 +1,6 @@
 """Check that the members of a healed cluster converge on the same state, in memory and on disk.
 
-The check compares the applied index, the whole state machine, etcd's hash of the key history,
+The check compares the applied index, the whole state machine, etcd's hash of the key history, some metrics,
 and the state that each member would recover from its disk. It cannot succeed while entries are still being
 applied or written, so the caller polls.
 """
@@ -14,11 +14,18 @@ from tercet.net.parts import MemberParts
 
 from ..cluster import Cluster
 from ..violation import Checker, Violation
+from ..world.probe import SimProbe
 from .restart import RECOVERY_ERRORS, recovered_copy
 from .state_diff import describe_difference, describe_rows
 from .state_dump import dump
 
 __all__ = ["ConvergenceChecker"]
+
+_METRICS = (
+    "etcd_debugging_mvcc_keys_total",
+    "etcd_debugging_auth_revision",
+    "tercet_machine_suspended_timers",
+)
 
 
 class ConvergenceChecker:
@@ -46,6 +53,8 @@ class ConvergenceChecker:
             )
         if found := _difference({name: node.machine for name, node in nodes.items()}):
             return Violation(Checker.DIVERGENCE, "convergence", found)
+        if found := describe_rows({name: self._metrics(name) for name in nodes}):
+            return Violation(Checker.DIVERGENCE, "convergence", found)
         for name, node in nodes.items():
             try:
                 with recovered_copy(self._cluster, name, None) as recovered:
@@ -55,6 +64,15 @@ class ConvergenceChecker:
             if found:
                 return Violation(Checker.DIVERGENCE, "memory equals disk", found, name)
         return None
+
+    def _metrics(self, name: str) -> dict[str, str]:
+        """Collect all metrics of a member, and return those that describe the replicated state."""
+        probe = self._cluster.sim.world_for(name).probe
+        assert isinstance(probe, SimProbe)
+        samples = [sample for source in probe.sources for sample in source()]
+        return {
+            f"{one.metric}{one.labels or ''}": f"{one.value:g}" for one in samples if one.metric in _METRICS
+        }
 
 
 def _unwritten(parts: MemberParts) -> bool:

@@ -11,6 +11,7 @@ Breaking one of them reaches a client only in a rare interleaving, but the rule 
   after the writes from which they were computed.
 - A failed write stops the member or, for a snapshot that is being received, discards it.
 - The role, term and leader that services see are those of the core.
+- One call of user code ends only a bounded number of processes.
 
 ``durability`` checks the rules about fsync, ``serving`` the startup gate and ``restart`` the backend. The
 simulated world checks that one task steps the core, and that the event loop never waits for the disk.
@@ -36,6 +37,8 @@ from ..world.world import SimWorld
 __all__ = ["DriverChecker"]
 
 _CONFIRMED_MAX = 1024  # more rounds than a member confirms while one read waits
+#: Twice the limit on counted attempts, because deposed leaders may run a first attempt too.
+_EXITS_MAX = 4
 
 
 class _Incarnation:
@@ -70,6 +73,9 @@ class DriverChecker:
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
         if event is None:
             self._members[name] = _Incarnation(state, self._node_of(name))
+            for (call, _), exits in self._sim.harmful_calls.exits.items():
+                if exits > _EXITS_MAX:
+                    self._report(name, "bounded attempts", f"one call of {call} has ended {exits} processes")
             return
         member = self._members[name]
         if member.node is not None:

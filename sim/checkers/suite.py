@@ -113,6 +113,11 @@ class Checkers:
                 checker.violation = replace(checker.violation, seconds=self._sim.now)
 
     @property
+    def replayed_index(self) -> int:
+        """The last entry that ``finish`` has replayed so far."""
+        return self._replay.machine.applied_index
+
+    @property
     def failed(self) -> bool:
         """Whether a checker has found a violation so far."""
         if self._frozen:

@@ -635,6 +635,12 @@ def _damage_snapshot(context: FaultContext[SimWorld], fault: Fault, targets: tup
     return reconnect and stop_damage and _both(reconnect, stop_damage)
 
 
+@fault_kind("harmful-calls", "user-code", "all", Trait.FOR_WORKLOADS | Trait.ON_REQUEST)
+def _harmful_calls(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
+    """Let the user code of the workload `machine-failures` exceed its time limit, or end its member."""
+    return context.overrides.put(context.sim.harmful_calls, "is_active", True, False)
+
+
 @fault_kind("reset-peers", "peers", "one", Trait.FOR_WORKLOADS | Trait.ON_REQUEST, durations=INSTANT)
 def _reset_peers(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Reset the connections between a member and its peers, but not those of its clients."""

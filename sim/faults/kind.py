@@ -20,7 +20,7 @@ _DEFAULT_GRACE_MS: Final = 10_000  # as for ``docker stop``
 Targets: TypeAlias = Literal["one", "leader", "some", "pair", "client", "all"]
 
 
-class Fault(msgspec.Struct, frozen=True, order=True):
+class Fault(msgspec.Struct, frozen=True, order=True, forbid_unknown_fields=True):
     """One fault. The kind defines the unit of ``amount``, which is 0 if the kind has no unit.
 
     ``targets`` are member names; "leader" stands for the member that leads when the fault starts. See

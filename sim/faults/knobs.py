@@ -173,12 +173,22 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "net.statemachine.rewrite._COUNTED_BATCHES": (1,),
     "net.statemachine.rewrite.RETRY_SECONDS": (1,),
     "net.statemachine.transaction._BACKLOG_PER_CALL": (2,),
+    "bootstrap_defrag_threshold_megabytes": (1,),
+    "quota_backend_bytes": (-1,),
+    "core.mvcc.evaluate.RANGE_BYTES_MAX": (1 << 20,),
+    "core.mvcc.range_counts._RANGE_BYTES_MAX": (10,),
+    "net.node.apply._FREED_EVENTS": (2,),
+    "net.node.persist.STALL_SECONDS": (1,),
+    "net.server.machines.rollout.RETRY_SECONDS": (1,),
+    "net.statemachine.call_log._LOGGED_MAX": (0,),
+    "net.statemachine.requests.QUEUED_BYTES_MAX": (1 << 20,),
 })  # fmt: skip
 
 #: Minimum probabilities for knobs that affect every snapshot (which would otherwise be a single chunk) or
 #: select between two equivalent code paths.
 _MIN_PROBABILITY: Final[Mapping[str, float]] = MappingProxyType({
     "core.mvcc.incremental.PAGE_KEYS": 0.4,
+    "net.node.persist.STALL_SECONDS": 0.4,  # few faults stall a disk for the default 3 s
     "net.peers.snapshot_receive.COMMIT_CHUNKS": 0.7,
     "net.peers.snapshot_send.ATTEMPTS_MAX": 0.5,  # a transfer rarely fails five times in a row
     "net.peers.snapshot_send.CHUNK_BYTES": 0.8,

@@ -16,7 +16,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from tercet.core.backend_schema import META_BUCKET, META_KEY, decode_meta
-from tercet.core.mvcc.chunks import DATA_BUCKET
+from tercet.core.mvcc.chunks import DATA_BUCKET, GONE_BUCKET, INDEX_BUCKET
 from tercet.core.wal.format import HEADER_BYTES, SegmentHeader, decode_header, encode_header
 from tercet.core.wal.record import frame_at, record_bytes
 
@@ -186,6 +186,18 @@ def _move_values(disk: SimDisk, rng: random.Random) -> bool:
     return True
 
 
+def _shorten_row(disk: SimDisk, rng: random.Random) -> bool:
+    """Remove the first byte of the meta row or of a list of dropped records, or of the key of a chunk."""
+    bucket = rng.choice((META_BUCKET, GONE_BUCKET, INDEX_BUCKET))
+    if rows := _backend_rows(disk, bucket):
+        key = META_KEY if bucket == META_BUCKET else rng.choice(sorted(rows))
+        if bucket == INDEX_BUCKET:
+            rows[key[1:]] = rows.pop(key)
+        else:
+            rows[key] = rows[key][1:]
+    return bool(rows)
+
+
 def _empty_small_file(disk: SimDisk, rng: random.Random) -> bool:
     """Erase the format version or the number of starts."""
     files = [inode for path, inode in disk.files.items() if path.endswith(("/format", "/incarnation"))]
@@ -208,5 +220,6 @@ DAMAGE: Final[Mapping[str, Callable[[SimDisk, random.Random], bool]]] = MappingP
     "a segment of another member": _change_owner,
     "the loss of applied entries": _lose_applied_entries,
     "a misplaced row of values": _move_values,
+    "a shortened row": _shorten_row,
     "a zeroed file": _empty_small_file,
 })  # fmt: skip

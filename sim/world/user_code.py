@@ -5,30 +5,32 @@ slow ones do on a real member, so that entries are applied and leaders change in
 
 No simulated timeout can end a call that does not return. The limit here is CPU time, which neither load nor a
 breakpoint uses up. It depends on the host, so it fails the whole run and never becomes the result of a call.
+The state machines of campaigns request an interruption or the end of their member with ``simulate_harm``.
 """
 
 from __future__ import annotations
 
 import random
-import sys
-import threading
-import time
-import traceback
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from itertools import takewhile
 from typing import Final
 
-from tercet.net.real.user_code import raise_in_thread
-from tercet.net.world import Clock, UserCall, UserJob
+from tercet.net.world import Interrupted, UserCall, UserJob
 
-__all__ = ["RunawayCall", "SimUserCode", "abort_runaway_calls"]
+from ..engine.stalls import interrupt_stalls
+from .host import CURRENT_PROCESS, Process
+
+__all__ = ["HARMS", "HarmfulCalls", "RunawayCall", "SimUserCode", "abort_runaway_calls", "simulate_harm"]
 
 #: CPU seconds that one call may use in a simulation.
 CPU_SECONDS = 10.0
 #: The probability that a job is slow, and the virtual seconds for which it then stops.
 _SLOW: Final = 0.1
 _STOP_SECONDS: Final = (0.001, 0.005, 0.02, 0.1)
+
+#: The call exceeds its time limit, ends the process, or does not run because no thread can be started.
+HARMS: Final = ("timeout", "exit", "no thread")
 
 _running: UserCall | None = None
 
@@ -40,63 +42,105 @@ class RunawayCall(BaseException):
     """
 
 
+class HarmfulCalls:
+    """The state of the fault ``harmful-calls`` in one world.
+
+    Args:
+        end_process: Kills a process, and has its program started again.
+    """
+
+    def __init__(self, end_process: Callable[[Process], None]) -> None:
+        self.end_process = end_process
+        self.is_active = False
+        #: How often each call has ended a process, by its name and the number that it has given.
+        self.exits: Counter[tuple[str, int]] = Counter()
+        #: The host and the ``UserCall.attempt`` of each of those exits. A real member keeps them on disk.
+        self.attempts: set[tuple[str, str]] = set()
+
+
+def simulate_harm(harm: str, number: int) -> bool:
+    """Discard the outcome of the running call once it returns, as a real member would in a worse case.
+
+    Args:
+        harm: One of ``HARMS``.
+        number: The same in all attempts of this call, and different in other calls.
+
+    Returns:
+        False if nothing happens, because the member is real or the fault ``harmful-calls`` is not active.
+    """
+    process = CURRENT_PROCESS.get(None)
+    user_code = process and process.world.user_code
+    if not isinstance(user_code, SimUserCode) or not user_code.harmful_calls.is_active:
+        return False
+    user_code.harm = user_code.harm or (harm, number)
+    return True
+
+
 class SimUserCode:
     """The ``UserCode`` of a simulated process."""
 
-    def __init__(self, clock: Clock, rng: random.Random) -> None:
-        self._clock = clock
+    def __init__(self, process: Process, rng: random.Random, harmful_calls: HarmfulCalls) -> None:
+        self.harmful_calls = harmful_calls
+        self.harm: tuple[str, int] | None = None  # what the running call has passed to ``simulate_harm``
+        self._process = process
         self._rng = rng
 
     async def run(self, job: UserJob, seconds: float, close: Callable[[], None]) -> None:
         """As in ``UserCode``, but ``seconds`` is ignored."""
         global _running
-        is_slow, outcome = self._rng.random() < _SLOW, None
+        is_slow, outcome, clock = self._rng.random() < _SLOW, None, self._process.world.clock
         with suppress(StopIteration):
             while True:
                 call = job.send(outcome)
                 if is_slow and self._rng.random() < 0.5:
                     close()
-                    await self._clock.sleep(self._rng.choice(_STOP_SECONDS))
+                    await clock.sleep(self._rng.choice(_STOP_SECONDS))
                 _running = call
                 outcome = call.run()
                 if _running is None:
                     raise RunawayCall
                 _running = None
+                if self.harm is not None:
+                    (harm, number), self.harm = self.harm, None
+                    if harm == "exit":
+                        self._exit_in(call, number)
+                    close()
+                    await clock.sleep(_STOP_SECONDS[-1])
+                    outcome = Interrupted(f"has failed: {harm}", has_run=harm == "timeout")
+
+    def _exit_in(self, call: UserCall, number: int) -> None:
+        """End the process, and raise ``ProcessDied``."""
+        if self._process.alive:
+            self.harmful_calls.exits[call.name, number] += 1
+            self.harmful_calls.attempts.add((self._process.host.name, call.attempt))
+            self.harmful_calls.end_process(self._process)
+        self._process.check()
 
     def has_stopped_in(self, attempt: str) -> bool | None:
-        """As in ``UserCode``. A simulated process ends only between calls."""
-        return False
+        """As in ``UserCode``. Other faults end a simulated process only between calls."""
+        return (self._process.host.name, attempt) in self.harmful_calls.attempts
 
 
 @contextmanager
 def abort_runaway_calls() -> Iterator[None]:
     """Raise ``RunawayCall`` from the body if a call in this thread uses more than ``CPU_SECONDS``."""
-    thread, done, stuck = threading.get_ident(), threading.Event(), list[str]()
+    stuck: list[str] = []
 
-    def watch() -> None:
+    def running() -> tuple[int, UserCall] | None:
+        call = _running
+        return None if call is None else (id(call), call)  # two calls can be equal
+
+    def report(found: tuple[int, UserCall], stack: str) -> None:
         global _running
-        watched, since = None, 0.0
-        while not done.wait(CPU_SECONDS / 10):
-            if (call := _running) is None or call is not watched:
-                watched, since = call, time.process_time()
-            elif time.process_time() - since >= CPU_SECONDS:
-                frames = traceback.walk_stack(sys._current_frames()[thread])
-                own = takewhile(lambda one: one[0].f_code is not SimUserCode.run.__code__, frames)
-                lines = ((frame, line or frame.f_code.co_firstlineno) for frame, line in own)
-                stack = "".join(reversed(traceback.StackSummary.extract(lines, limit=20).format()))
-                stuck.append(
-                    f"{call.name} has not returned after {CPU_SECONDS:g} s of CPU time. A real member would "
-                    f"interrupt and reject it:\n{stack}"
-                )
-                _running = None
-                raise_in_thread(thread, RunawayCall)
+        stuck.append(
+            f"{found[1].name} has not returned after {CPU_SECONDS:g} s of CPU time. A real member would "
+            f"interrupt and reject it:\n{stack}"
+        )
+        _running = None
 
-    watcher = threading.Thread(target=watch, name="runaway calls", daemon=True)
-    watcher.start()
     try:
-        yield
+        with interrupt_stalls(running, CPU_SECONDS, RunawayCall, report):
+            yield
     finally:
-        done.set()
-        watcher.join()
         if stuck:
             raise RunawayCall(stuck[0]) from None

@@ -29,7 +29,7 @@ from .disk_port import DiskPort
 from .host import CURRENT_PROCESS, DISK_FAILURES, Host, Process
 from .network import NetworkPort, SimNetwork
 from .probe import SimProbe
-from .user_code import SimUserCode, abort_runaway_calls
+from .user_code import HarmfulCalls, SimUserCode, abort_runaway_calls
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
@@ -39,6 +39,7 @@ T = TypeVar("T")
 Program: TypeAlias = Callable[[World], Awaitable[object]]
 StepRecorder: TypeAlias = Callable[[object, object, object], None]
 
+_RESTART_NS = 30_000_000
 _NOTE_LIFECYCLE = 0x30
 
 
@@ -78,6 +79,7 @@ class SimWorld:
         self.on_io: Callable[[str, str, str], None] | None = None
         #: Whether clients retry calls whose outcome is indeterminate.
         self.clients_retry = False
+        self.harmful_calls = HarmfulCalls(self._end_and_restart)
         self.hosts: dict[str, SimMachine] = {}
         #: Environment variables for programs started from now on.
         self.environment: dict[str, str] = {}
@@ -130,7 +132,7 @@ class SimWorld:
             rng=rng,
             probe=SimProbe(process, step, self.failures),
             environment=self.environment,
-            user_code=SimUserCode(clock, rng.stream("user code")),
+            user_code=SimUserCode(process, rng.stream("user code"), self.harmful_calls),
             budget=WorkBudget(clock.monotonic),
         )
         return process
@@ -305,6 +307,13 @@ class SimWorld:
             one.die()
             one.scope.cancel()
         return True
+
+    def _end_and_restart(self, process: Process) -> None:
+        """End the process that is running now. A supervisor starts its program again."""
+        host = self.hosts[process.host.name]
+        died_at = max(self.engine.now, host.stalled_until)
+        self._end(host, power=False, died_at=died_at)
+        self.engine.at(died_at + _RESTART_NS, lambda name: bool(self.restart(name)), host.name)
 
     def _cut_sockets(self, process: Process, silent: bool) -> None:
         for socket in list(process.sockets.values()):

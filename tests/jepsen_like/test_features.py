@@ -30,6 +30,7 @@ from tercet.jepsen_like.mutations.locks import keys_only_without_lease
 from tercet.jepsen_like.workloads.features import leases
 from tercet.jepsen_like.workloads.features.auth.revoke import error_of
 from tercet.jepsen_like.workloads.features.base import Indeterminate
+from tercet.jepsen_like.workloads.features.machines import failures
 from tercet.jepsen_like.workloads.features.machines.upgrades import TallyNext
 from tercet.jepsen_like.workloads.features.v2 import keys as features_tree
 from tercet.jepsen_like.workloads.features.v2 import ttl
@@ -47,7 +48,8 @@ from tercet.net.node.read_index import Done, ReadIndexQueue
 from tercet.net.node.startup_gate import StartupGate
 from tercet.net.server.services.caller import Caller
 from tercet.net.server.services.concurrency import LockQueue, Waiter
-from tercet.net.statemachine import transaction
+from tercet.net.statemachine import attempts, transaction
+from tercet.net.statemachine.activation import Activation
 from tercet.net.statemachine.conversion import StampedCodec
 from tercet.net.statemachine.idempotency import IdempotencyKeys
 from tercet.sim.faults.catalog import Fault
@@ -157,6 +159,10 @@ BUGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "machines": _keep_deleted_rows,
     "exactly-once": lambda patch: patch.setattr(transaction.Transaction, "run", _keep_effects),
     "machine-calls": lambda patch: patch.setattr(IdempotencyKeys, "find", lambda *_: None),
+    "machine-failures": lambda patch: patch.setattr(Activation, "_check_not_renamed", lambda *_: None),
+    "unusual-requests": lambda patch: patch.setattr(
+        validate._KeyRanges, "add", lambda known, start, _: known._bounds.append(start)
+    ),
     "machine-lifecycle": lambda patch: patch.setattr(StampedCodec, "is_current", lambda *_: True),
     "members": lambda patch: patch.setattr(Members, "_check_urls_unused", lambda *_, **__: None),
     "monotonic-reads": lambda patch: patch.setattr(StartupGate, "_has_caught_up", lambda _: True),
@@ -183,6 +189,44 @@ def test_upgrades_workload_accepts_a_machine_that_starts_at_version_2() -> None:
     )
     outcome, _ = run_plan(plan)
     assert outcome.verdict == "valid", outcome.reason
+
+
+@pytest.mark.parametrize("place", ["command", "timer", "upgrade", "item"])
+def test_user_code_that_keeps_ending_its_member_is_reported(
+    place: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for mistakes in ("_EXITS", "_MISTAKES"):
+        monkeypatch.setattr(failures, mistakes, [(place, "exit")])
+    outcome, _ = run_workload("machine-failures", nodes=1)
+    assert outcome.verdict == "valid", outcome.reason
+    monkeypatch.setattr(attempts, "FAILURES_MAX", 100)
+    outcome, _ = run_workload("machine-failures", nodes=1)
+    assert ("driver", "bounded attempts") in [one.cause() for one in outcome.violations]
+
+
+def test_watch_that_forgets_its_start_before_its_first_event_is_found(
+    monkeypatch: pytest.MonkeyPatch, scan: Scan
+) -> None:
+    def created(own: watch.Watch, revision: int) -> None:
+        own.next_revision = own.next_revision or revision + 1
+
+    monkeypatch.setattr(watch.Watch, "_created", created)
+    plans = (
+        Plan(seed=seed, nodes=1, seconds=1, workloads=("watch",), faults="none") for seed in scan(range(30))
+    )
+    assert any(outcome.checker == "watch" for outcome, _ in map(run_plan, plans))
+
+
+def test_member_that_loops_forever_ends_the_run_with_its_stack(monkeypatch: pytest.MonkeyPatch) -> None:
+    def spin(*_: object) -> None:
+        while True:
+            pass
+
+    monkeypatch.setattr("tercet.sim.run.STEP_CPU_SECONDS", 1.0)
+    monkeypatch.setattr(Lessor, "detach", spin)
+    outcome, _ = run_workload("leases")
+    assert outcome.violations[0].cause() == ("liveness", "bounded step")
+    assert "in spin" in outcome.reason
 
 
 def test_every_feature_has_a_planted_bug() -> None:

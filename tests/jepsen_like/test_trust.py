@@ -63,6 +63,8 @@ def test_suggested_options_run_the_plan() -> None:
     ({"against": COMMAND, "schedule": [{"at": 0, "kind": "wipe", "targets": ["../x"]}]}, "../x"),
     ({"against": COMMAND, "nodes": 10}, "need 1 to 9 nodes"),
     ({"schedule": [{"at": 0, "kind": "other"}]}, "other"),
+    ({"schedule": [{"at": 0, "kind": "kill", "targets": ["node1"]}]}, "node1"),
+    ({"schedule": [{"at": 0, "kind": "kill", "targets": ["n1"], "seconds": 1}]}, "unknown field `seconds`"),
     ({"workloads": ["mix", "other"]}, "unknown workload 'other'"),
     ({"workloads": ["mix", "run/w.py"]}, "cannot be combined"),
     ({"workloads": ["mix", "txn"]}, "only one main workload"),

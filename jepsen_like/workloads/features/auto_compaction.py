@@ -59,6 +59,7 @@ async def run_auto_compaction(feature: FeatureClient) -> None:
         iteration.read_old_revision,
         iteration.read_old_revision,
         iteration.keys.verify_events,
+        iteration.watch_before_compaction,
     )
     for _ in range(feature.rng.randrange(*_STEPS)):
         if not feature.context.stop.is_set():

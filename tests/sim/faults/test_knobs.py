@@ -61,7 +61,7 @@ def test_config_knobs_are_fields_and_do_not_exceed_defaults() -> None:
             owners = (Config, Limits, ServerLimits, Http2Limits)
             assert sum(name.removeprefix(LIMIT) in owner.__annotations__ for owner in owners) == 1, name
         else:
-            assert max(KNOBS[name]) <= getattr(MemberConfig(), name)
+            assert max(KNOBS[name]) <= (getattr(MemberConfig(), name) or 1)  # 0 turns a feature off
 
 
 def test_knobs_are_restored_and_unknown_knobs_rejected() -> None:

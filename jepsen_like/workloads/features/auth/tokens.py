@@ -16,9 +16,11 @@ from typing import Any, Final, TypeVar
 from tercet.core import rpc_errors
 from tercet.core.rpc_errors import RpcError, RpcRejected
 from tercet.core.rpc_errors import Status as Code
+from tercet.core.wire.proto.rpc_pb2 import AuthStatusRequest
 from tercet.net.client.rpc import Compacted, RpcClient, WatchCancelled
 from tercet.net.client.rpc.retry import wants_token
 from tercet.sim.cluster import SIGNED_TOKENS
+from tercet.sim.faults.operator import LOGIN, call_unary
 
 from ...workload import feature_workload
 from ..base import Anomaly, FeatureClient, Indeterminate
@@ -66,23 +68,60 @@ async def run_tokens(feature: FeatureClient) -> None:
     """Run one iteration, after waiting for authentication to be enabled."""
     admins = AuthAdmin(feature), AuthAdmin(feature)
     await admins[0].wait_for_auth()
+    # A token takes half of a run to expire, and faults leave only some members up for so long.
+    members = () if feature.context.stop.is_set() else range(len(feature.context.endpoints))
+    expiries = [partial(_use_expired_token, feature, member) for member in members]
+    await feature.concurrently(partial(_use_two_users, feature, admins), *expiries)
+    feature.deferred_check = partial(_finish, admins)
+
+
+async def _use_expired_token(feature: FeatureClient, member: int) -> None:
+    """Use a token before and after it expires, on a member that stays up."""
+    context = feature.context
+    async with context.client(member, login=LOGIN) as owner, context.client(member) as finder:
+
+        async def status() -> tuple[bool, int]:
+            found = await call_unary(owner, "Auth/AuthStatus", AuthStatusRequest())
+            return found.enabled, found.authRevision
+
+        await feature.request("log-in", owner.log_in, client=owner)
+        finder.metadata, owner.metadata = owner.metadata, ()  # each use of a simple token would extend it
+        get = partial(finder.get, b"g/tokens")
+        if not finder.metadata or await error_of(get):
+            return
+        connection = await finder.connection()
+        await feature.clock.sleep(TOKEN_TTL_SECONDS * _LATE)
+        before, late, after = await status(), await error_of(get), await status()
+        # A member that has restarted issues the tokens in its log again.
+        if (
+            before == after
+            and before[0]
+            and connection is await finder.connection()
+            and not feature.clocks_jump
+        ):
+            feature.check_equal("the error for an expired token", late, rpc_errors.INVALID_AUTH_TOKEN)
+
+
+async def _use_two_users(feature: FeatureClient, admins: tuple[AuthAdmin, ...]) -> None:
     async with AsyncExitStack() as stack:
         users = []
         for admin in admins:
             await admin.create_user()
             users.append(_User(admin, await stack.enter_async_context(admin.user_client())))
             await users[-1].begin()
-        for _ in range(feature.rng.randrange(*_STEPS)):
-            one, other = feature.rng.sample(users, 2)
-            steps: list[Callable[[], Awaitable[None]]] = [
-                one.put, one.read, one.watch, one.watch, one.renew, partial(one.intrude, other),
-            ]  # fmt: skip
-            # after the stop, time is short and authentication is disabled
-            if not feature.context.stop.is_set():
-                await feature.clock.sleep(TOKEN_TTL_SECONDS * feature.rng.choice(_PAUSES))
-                steps.append(one.use_expired_token)
-            await feature.rng.choice(steps)()
-    feature.deferred_check = partial(_finish, admins)
+        await _make_calls(feature, users)
+
+
+async def _make_calls(feature: FeatureClient, users: list[_User]) -> None:
+    for _ in range(feature.rng.randrange(*_STEPS)):
+        one, other = feature.rng.sample(users, 2)
+        steps: list[Callable[[], Awaitable[None]]] = [
+            one.put, one.read, one.watch, one.watch, one.renew, partial(one.intrude, other),
+        ]  # fmt: skip
+        # After the stop, time is short and authentication is disabled.
+        with feature.clock.timeout(TOKEN_TTL_SECONDS * feature.rng.choice(_PAUSES)):
+            await feature.context.stop.wait()
+        await feature.rng.choice(steps)()
 
 
 async def _finish(admins: tuple[AuthAdmin, ...]) -> None:
@@ -162,26 +201,6 @@ class _User:
             self.feature.check_equal(
                 "the response to a write of another user's key", response, rpc_errors.PERMISSION_DENIED
             )
-
-    async def use_expired_token(self) -> None:
-        """Use a token before and after it expires, on a member that stays up."""
-        context, before = self.feature.context, await self.admin.status()
-        if not before[0]:
-            return
-        member = self.rng.randrange(len(context.endpoints))
-        async with self.admin.user_client(member) as owner, context.client(member) as finder:
-            await self.feature.request("log-in", owner.log_in, client=owner)
-            finder.metadata = owner.metadata
-            get = partial(finder.get, self.keys.prefix)
-            fresh, connection = await error_of(get), await finder.connection()
-            await self.feature.clock.sleep(TOKEN_TTL_SECONDS * _LATE)
-            late = await error_of(get)
-            same = connection is await finder.connection()
-        if fresh or not same or self.feature.clocks_jump or await self.admin.status() != before:
-            raise Indeterminate(
-                "the connection to the member was lost, or another client changed the auth state"
-            )
-        self.feature.check_equal("the error for an expired token", late, rpc_errors.INVALID_AUTH_TOKEN)
 
     # -- calls ------------------------------------------------------------------------------------
 

@@ -18,8 +18,8 @@ from .timers import Bell, check_timers
 __all__ = ["run_calls"]
 
 _WEIGHTS: Final = {
-    check_session: 3, check_keys: 3, check_fencing: 2, check_subscriptions: 4, check_timers: 3,
-    check_invalid_requests: 1,
+    check_session: 3, check_keys: 3, check_fencing: 2, check_subscriptions: 5, check_timers: 3,
+    check_invalid_requests: 2,
 }  # fmt: skip
 _PERMISSIONS_CHECKED: Final = "g/machine-calls/permissions"
 
@@ -40,7 +40,11 @@ def _choices(knob: str) -> tuple[int, ...]:
         "permissions of state machines follow their models, also at their limits."
     ),
     options={"machines": tuple(map(definition_of, (Gate, Feed, Bell)))},
-    knobs={knob: _choices(knob) for knob in VISIBLE_KNOBS},
+    knobs={
+        **{knob: _choices(knob) for knob in VISIBLE_KNOBS},
+        "net.statemachine.evaluator.ENTRY_BYTES": (20, 20, 300, 256 << 10),
+        "net.statemachine.idempotency._STEP_KEYS": (1, 1, 2, 500),
+    },
 )
 async def run_calls(feature: FeatureClient) -> None:
     """Run one check. Permissions are checked once, because each change of a role disturbs other workloads."""

@@ -157,14 +157,14 @@ class _Model:
             with suppress(Indeterminate):
                 readers = [self._read_soon] * self.rng.choice((0, 0, 1))
                 await self.feature.concurrently(partial(self._record_add, *arguments), *readers)
-                match self.rng.randrange(6):
+                match self.rng.randrange(5):
                     case 0:
                         await self.feature.request("cancel", self._cancel(token), value=token)
-                    case 1:
+                    case 1 | 2:
                         moved = self.client, token, self.rng.choice(_DELAYS)
                         move = partial(call_machine, self.feature.client, Meter.move, moved, {})
                         await self.feature.request("move", move, value=token)
-                    case 2:
+                    case 3:
                         await self._read()
             await self.feature.clock.sleep(self.rng.randrange(_PAUSE_MS) / 1000)
 
@@ -199,7 +199,7 @@ class _Model:
     async def _add(self, client: int, token: int, delay: float, undo: bool) -> tuple[int, int] | Undone:
         arguments = client, token, delay, undo
         try:
-            if not undo and self.rng.random() < 0.15:
+            if not undo and self.rng.random() < 0.25:
                 self.results[token] = await self._add_twice(token, json.dumps(arguments))
             else:
                 self.results[token] = await call_machine(self.feature.client, Meter.add, arguments, {})

@@ -15,13 +15,16 @@ from enum import Enum
 from itertools import product
 from random import Random
 from types import SimpleNamespace
-from typing import Any, Final
+from typing import Annotated, Any, Final, Literal
 from uuid import UUID
 from zlib import crc32
+
+from msgspec import Meta
 
 from tercet.core.errors import Rejected
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, query
+from tercet.net.statemachine.layout import OPERATIONS
 from tercet.net.statemachine.table import Table
 
 __all__ = [
@@ -45,6 +48,16 @@ class Account:
     notes: list[str] = field(default_factory=list)
 
 
+@dataclass
+class Statement:
+    """A value with an attribute that is derived instead of stored."""
+
+    amounts: list[int] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        self.total = sum(self.amounts)
+
+
 class Side(int, Enum):
     """A part of a key."""
 
@@ -63,14 +76,17 @@ KEYS: Final[dict[str, tuple[Any, ...]]] = {
     "pairs": tuple(product((b"", b"\0", b"\0\xff", b"\xff"), (False, True), Side)),
     "paths": ((), *product(_TEXTS[:3]), *product(_TEXTS[:3], repeat=2)),
     "times": _TIMES,
+    "levels": tuple(product(("high", "low"), (0, 7))),
     "days": tuple(
         product((date.min, _NOON.date()), (UUID(int=1), UUID(int=1 << 127)), (datetime.min, datetime.max))
     ),
 }
+_MIXED: Final = {"a": [b"b", float("inf"), _TIMES[2]]}
 #: The values of the field ``note``, by what ``Inspect`` shows.
 NOTES: Final[dict[str, Any]] = {
     "null": None, "1": 1, "1.0": 1.0, "true": True,
-    '{"a":["Yg==","Infinity","1904-02-29T12:00:00Z"]}': {"a": [b"b", float("inf"), _TIMES[2]]},
+    f'"{OPERATIONS}"': OPERATIONS,  # members search each entry for this name
+    '{"a":["Yg==","Infinity","1904-02-29T12:00:00Z"]}': _MIXED,
     '[[1,0],["1",[[0.5,0]]]]': {1: 0, "1": {0.5: 0}},
     "[" * 64 + '"...(cut)"' + "]" * 64: json.loads("[" * 65 + "]" * 65),
 }  # fmt: skip
@@ -104,6 +120,9 @@ MISTAKES: Final[dict[str, Callable[[Any], object]]] = {
     "undeclared field": lambda self: setattr(self, "undeclared", 1),
     "undeclared attribute": lambda self: self.accounts.update(a=_with_attribute()),
     "deleted field": lambda self: delattr(self, "marks"),
+    "deleted attribute": lambda self: delattr(self, "undeclared"),
+    "stale derived attribute": lambda self: self.statement.amounts.append(1),
+    "rounded element": lambda self: self.instants.add((1 << 60) + 1),
     "class attribute": lambda self: setattr(type(self), "undeclared", 1),
     "tuple read as list": lambda self: setattr(self, "note", [(1, 2)]),
     "time zone": lambda self: setattr(self, "note", _FOREIGN_KEYS[-1]),
@@ -149,7 +168,10 @@ class Ledger(StateMachine):
     paths: Table[tuple[str, ...], int]
     times: Table[datetime, int]
     days: Table[tuple[date, UUID, datetime], int]
+    levels: Table[tuple[Literal["high", "low"], Annotated[int, Meta(description="a rank")]], int]
     marks: set[int]
+    instants: set[float]
+    statement: Statement = Statement()
     note: Any = None
 
     @command
@@ -171,7 +193,7 @@ class Ledger(StateMachine):
 
 def plain_state() -> SimpleNamespace:
     """Return the initial state of the model."""
-    return SimpleNamespace(**{name: {} for name in KEYS}, marks=set(), note=None)
+    return SimpleNamespace(**{name: {} for name in KEYS}, marks=set(), statement=Statement(), note=None)
 
 
 def contents(state: Any) -> list[str]:
@@ -182,8 +204,10 @@ def contents(state: Any) -> list[str]:
 def run_program(state: Any, seed: int) -> list[str]:
     """Change a ``Ledger`` or the model, and return what the operations have returned."""
     rng, observed = Random(seed), [_observation("fields", (sorted(state.marks), state.note))]
+    observed.append(_observation("total", state.statement.total))
+    state.statement = Statement([seed % 7, 1])
     state.marks ^= {rng.randrange(4)}
-    state.note = rng.choice((state.note, rng.choice(list(NOTES.values()))))
+    state.note = rng.choice((state.note, _MIXED, *rng.sample(list(NOTES.values()), 2)))
     for name in (rng.choice(("accounts", "numbers")), rng.choice(list(KEYS))):
         for operation in rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()), k=rng.choice((1, 3, 12))):
             try:

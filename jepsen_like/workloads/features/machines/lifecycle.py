@@ -7,10 +7,10 @@ that may have started also finishes, and the cluster recognizes a late duplicate
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from random import Random
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from tercet.core.rpc_errors import Status
 from tercet.core.wire.proto import machines_pb2 as rpc
@@ -21,15 +21,13 @@ from ...workload import feature_workload
 from ..base import FeatureClient
 from .operations import Manage, check_operations, finish, import_request
 from .releases import BROKEN, SUCCESSORS, ItemModel, Review, Shelf, StockA
-from .requests import TIME_WAS_RESET, call, expect, export, inspect_all, poll, retry
+from .requests import TIME_WAS_RESET, Step, call, expect, export, inspect_all, poll, run_steps
 
 __all__ = ["run_lifecycle"]
 
 _KEY: Final = "g/machine-lifecycle"
 _TIMERS: Final = 4
 _NEVER: Final = 1e9  # seconds
-
-_Step: TypeAlias = Callable[[FeatureClient], Awaitable[object]]
 
 
 @feature_workload(
@@ -53,31 +51,23 @@ _Step: TypeAlias = Callable[[FeatureClient], Awaitable[object]]
 )
 async def run_lifecycle(feature: FeatureClient) -> None:
     """Move the state to the next release, or continue an earlier attempt to do so."""
-    if _KEY not in feature.recorder.shared:
-        feature.recorder.shared[_KEY] = _Model(Random(feature.rng.random()))
-    model: _Model = feature.recorder.shared[_KEY]
-    model.current = model.current or next(model.steps)
-    while model.current is not None:
-        await retry(partial(model.current, feature))
-        model.current = next(model.steps)
+    model: _Model = feature.recorder.shared.setdefault(_KEY, _Model())
+    await run_steps(feature, model.all_steps)
     feature.deferred_check = partial(model.compare, feature)
     if feature.rng.random() < 0.25:
         await check_operations(feature, model.exported)
 
 
 class _Model:
-    """The expected state, and the steps that lead to it. None in ``steps`` ends an iteration."""
+    """The expected state, and the steps that lead to it."""
 
-    def __init__(self, rng: Random) -> None:
-        self.rng = rng
-        self.steps = self._all_steps()
-        self.current: _Step | None = None
+    def __init__(self) -> None:
         self.step = self.last_event = 0
         self.fired: set[int] = set()  # the keys of the timers
         self.exported = rpc.ExportResponse()
 
-    def _all_steps(self) -> Iterator[_Step | None]:
-        rng = self.rng
+    def all_steps(self, rng: Random) -> Iterator[Step | None]:
+        self.rng = rng
         while True:
             self.release: Any = StockA
             self.prices = list(range(rng.randrange(_TIMERS, 8)))
@@ -93,7 +83,7 @@ class _Model:
                 yield from rng.sample((self.compare, self._compare_events, self._compare_stored), 2)
                 yield None
 
-    def _move(self, release: Any) -> Iterator[_Step]:
+    def _move(self, release: Any) -> Iterator[Step]:
         source, target, new_id = self.name, release.machine_name, partial(self.rng.randrange, 1, 1 << 64)
         yield self._export
         if self.rng.random() < 0.6:
@@ -118,7 +108,7 @@ class _Model:
     async def _export(self, feature: FeatureClient) -> None:
         self.exported = await export(feature, self.name)
 
-    def _plan_edit(self) -> _Step:
+    def _plan_edit(self) -> Step:
         """Change the model, and return the step that makes the same changes."""
         has_color, edits = self.release.has_color, []
         self.step, self.edits = self.step + 1, self.edits + has_color

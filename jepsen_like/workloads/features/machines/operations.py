@@ -54,6 +54,7 @@ _INCOMPATIBLE: Final = (
     _schema(label=_INT),
     _schema(label=table_shape(int, _INT)),
     _schema(best=_INT),
+    _schema(best=replace(_ITEM, parts={**_ITEM.parts, "spares": shape_of(dict[str, None])})),
     _schema(best=Shape("record")),
     _schema(best=replace(_ITEM, parts={**_ITEM.parts, "required": _INT})),
     _schema(items=table_shape(str, _ITEM)),
@@ -111,7 +112,7 @@ async def check_operations(feature: FeatureClient, exported: rpc.ExportResponse)
     new_id, rng = partial(unique_number, feature), feature.rng
     name = f"copy-{new_id()}"
     given, expected = _with_subscription(exported, [b"lock", 1, 0]), _with_subscription(exported, None)
-    request = import_request(given, name, new_id())
+    request = _changed(import_request(given, name, new_id()), replace=rng.random() < 0.5)
     await _advance(feature, request)
     refused, invalid = Status.FAILED_PRECONDITION, Status.INVALID_ARGUMENT
     rejections = (
@@ -120,6 +121,11 @@ async def check_operations(feature: FeatureClient, exported: rpc.ExportResponse)
         ("Manage", _changed(request, id=new_id(), has_started=True), refused),
         ("Manage", _changed(request, id=new_id(), checksum="other"), refused),
         ("Manage", Manage(kind=Manage.RENAME, id=new_id(), machine=f"{name}-2", source=name), refused),
+        (
+            "Manage",
+            _changed(request, id=new_id(), machine=f"{name}-2", size=1 << 40),
+            Status.RESOURCE_EXHAUSTED,
+        ),
         ("Inspect", rpc.InspectRequest(machine=name), refused),
         ("Events", rpc.EventsRequest(machine=name), refused),
         ("Call", rpc.CallRequest(machine=name, method="read"), refused),
@@ -128,6 +134,9 @@ async def check_operations(feature: FeatureClient, exported: rpc.ExportResponse)
     for schema in rng.sample(_INCOMPATIBLE, 2):
         chosen.append(("Manage", _changed(request, id=new_id(), machine="stock_c", schema=schema), refused))
     await feature.concurrently(*(partial(expect, feature, *one) for one in chosen))
+    listed = await expect(feature, "List", rpc.ListMachinesRequest())
+    is_usable = any(one.name == name and not one.problem for one in listed.machines)
+    feature.check(not is_usable, f"{name} is listed without a problem during its import")
     if rng.random() < 0.7:  # otherwise the deletion abandons the import
         resumed = _changed(request, id=rng.choice((request.id, new_id())))
         await retry(partial(finish, feature, resumed, given.rows))
@@ -135,13 +144,26 @@ async def check_operations(feature: FeatureClient, exported: rpc.ExportResponse)
         found = await export(feature, name)
         feature.check_equal("the schema after an import", found.schema, exported.schema)
         feature.check_equal("the rows after an import", _rows(feature, found), _rows(feature, expected))
-    await retry(partial(finish, feature, Manage(kind=Manage.DELETE, id=new_id(), machine=name)))
+    events = (msgpack.decode(row.value, type=Event) for row in given.rows if row.group == EVENTS)
+    last_event = max(event.number for event in events)
+    deletion = Manage(kind=Manage.DELETE, id=new_id(), machine=name)
+    await feature.concurrently(
+        partial(_wait_for_event, feature, name, last_event),
+        partial(retry, partial(finish, feature, deletion)),
+    )
     await expect(feature, "Inspect", rpc.InspectRequest(machine=name), Status.NOT_FOUND)
 
 
+async def _wait_for_event(feature: FeatureClient, name: str, last: int) -> None:
+    """Check that a subscriber gets no event from a state machine that is being deleted."""
+    found = await send(feature, "Events", rpc.EventsRequest(machine=name, after=last, wait_ms=100))
+    feature.check(isinstance(found, RpcError) or not found.events, f"a deletion has emitted {found}")
+
+
 def _with_subscription(exported: rpc.ExportResponse, consumer: object) -> rpc.ExportResponse:
-    """Return a copy with a named subscription. An import keeps its position, but not its consumer."""
+    """Return a copy with an overdue timer and a subscription, whose consumer an import does not keep."""
     rows = [*exported.rows, _Row(group="/subscriptions", key=b"s", value=msgpack.encode([1, consumer]))]
+    rows.append(_Row(group=TIMERS, key=b"overdue", value=msgpack.encode(Timer("overdue", 0.0, "ship", ""))))
     rows.sort(key=lambda row: row.group)
     return rpc.ExportResponse(
         schema=exported.schema, time_shift=exported.time_shift, row_count=len(rows), rows=rows

@@ -105,10 +105,12 @@ async def check_invalid_requests(feature: FeatureClient) -> None:
     """Send a few requests of ``_STATUSES``, and compare the list of methods with the class."""
     await call(feature, Gate.time)  # waits for the activation
     cases = [(*case, status) for status, listed in _STATUSES.items() for case in listed]
-    await feature.concurrently(*(partial(expect, feature, *case) for case in feature.rng.sample(cases, 8)))
+    await feature.concurrently(*(partial(expect, feature, *case) for case in feature.rng.sample(cases, 20)))
+    echoed = await expect(feature, "Call", _call(method="echo", arguments='[{"token":1}]'))
+    feature.check_equal("a result with a default", echoed.result, '{"token":1,"priority":5}')
     listed = await expect(feature, "List", rpc.ListMachinesRequest())
     found = {m.name: m.query for one in listed.machines if one.name == "gate" for m in one.methods}
-    expected = {"enter": False, "time": False, "serials": True, "forbidden": True}
+    expected = {"enter": False, "time": False, "serials": True, "echo": True, "forbidden": True}
     feature.check_equal("the listed methods", found, expected)
 
 

@@ -39,7 +39,7 @@ __all__ = [
 ]
 
 #: The conversion to version 2 fails for an item with one of these prices, each in another way.
-BROKEN: Final = (-1, -2, -3, -4)
+BROKEN: Final = (-1, -2, -3, -4, -5, -6, -7)
 
 
 @dataclass
@@ -72,7 +72,7 @@ def _record(name: str, *fields: Any, **options: Any) -> Any:
 
 def _item(alias: str, cost: str, part: Any, *box: Any) -> Any:
     return _record(
-        "Item", ("box", _record("Box", ("width", int), *box, array_like=True)), (cost, int, 0),
+        "Item", ("box", _record("Box", ("width", int), *box, array_like=True) | int), (cost, int, 0),
         ("parts", list[part], []), ("spares", dict[str, part | int], {}), ("inner", f"{alias} | None", None),
     )  # fmt: skip
 
@@ -105,10 +105,16 @@ class Shelf:
 
 
 @dataclass
-class Review:
-    """A dict with other keys in version 1."""
+class Comment:
+    """The base of a class that has a conversion."""
 
     text: str
+
+
+@dataclass
+class Review(Comment):
+    """A dict with other keys in version 1."""
+
     stars: int = 3
 
 
@@ -122,6 +128,12 @@ def _to_cents(old: dict[str, Any]) -> Any:
             return {"box": old["box"], "cents": 0}  # loses the parts
         case -4:
             return {**old, "misspelled": 0}
+        case -5:
+            return {**old, "parts": [{"type": "Part", "misspelled": 0}]}
+        case -6:
+            return {**old, "box": []}  # lacks a required element
+        case -7:
+            return {**old, "parts": 0}
     return {**old, "cents": price * 100}
 
 
@@ -191,6 +203,7 @@ class _Upgraded(Stock, version=2):
         """Convert a value that is not a record."""
         return f"{old}!"
 
+    @convert(Comment, to_version=2)
     @convert(Review, to_version=2)
     @staticmethod
     def to_review(old: dict[str, str]) -> dict[str, str]:

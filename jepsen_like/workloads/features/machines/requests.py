@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NoReturn, TypeVar
+from random import Random
+from typing import Any, Final, NoReturn, TypeAlias, TypeVar
 
 from tercet.core.errors import OutcomeUnknown
 from tercet.core.rpc_errors import RpcError, Status
@@ -20,11 +21,13 @@ from tercet.sim.faults.operator import call_unary
 from ..base import Anomaly, FeatureClient, Indeterminate
 
 __all__ = [
-    "TIME_WAS_RESET", "auth_status", "call", "expect", "export", "inspect_all", "poll", "retry", "send",
-    "time_out", "unique_number",
+    "TIME_WAS_RESET", "Step", "auth_status", "call", "expect", "export", "inspect_all", "poll", "retry",
+    "run_steps", "send", "time_out", "unique_number",
 ]  # fmt: skip
 
 T = TypeVar("T")
+#: An idempotent part of an iteration.
+Step: TypeAlias = Callable[[FeatureClient], Awaitable[object]]
 
 #: A key of ``Recorder.shared``. Once it exists, the replicated time may go back at any moment.
 TIME_WAS_RESET: Final = "g/machines/time-was-reset"
@@ -78,6 +81,21 @@ async def retry(attempt: Callable[[], Awaitable[T]]) -> T:
         with suppress(Indeterminate):
             return await attempt()
     return await attempt()
+
+
+async def run_steps(feature: FeatureClient, all_steps: Callable[[Random], Iterator[Step | None]]) -> None:
+    """Run the next steps, up to a None. The next call repeats an unfinished one, also after a restart.
+
+    Args:
+        all_steps: Returns the steps of a workload, without end. It is called once per run.
+    """
+    shared, steps, current = feature.recorder.shared, f"g/{feature.kind}/steps", f"g/{feature.kind}/step"
+    if steps not in shared:
+        shared[steps] = all_steps(Random(feature.rng.random()))
+    shared[current] = shared.get(current) or next(shared[steps])
+    while shared[current] is not None:
+        await retry(partial(shared[current], feature))
+        shared[current] = next(shared[steps])
 
 
 async def poll(feature: FeatureClient, what: str, is_done: Callable[[], Awaitable[bool]]) -> None:

@@ -6,6 +6,7 @@ The result of ``Gate.enter`` names the previous run of the same call, so a secon
 from __future__ import annotations
 
 import json
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
@@ -32,6 +33,14 @@ _SIZES: Final = (0, 0, 0, 200, 600)
 _DELAYS: Final = (0.0, 0.0005, 0.002)
 
 
+@dataclass
+class Ticket:
+    """An argument whose caller may omit an attribute."""
+
+    token: int
+    priority: int = 5
+
+
 class Gate(StateMachine):
     """Numbers its calls."""
 
@@ -56,6 +65,11 @@ class Gate(StateMachine):
     def serials(self, tokens: list[int]) -> list[int]:
         """Return the serial number of each token's last run; 0 if it has none."""
         return [self.runs.get(token, (0,))[0] for token in tokens]
+
+    @query
+    def echo(self, ticket: Ticket) -> Ticket:
+        """Return the argument."""
+        return ticket
 
     @query
     def forbidden(self) -> float:

@@ -45,7 +45,7 @@ async def run_machines(feature: FeatureClient) -> None:
     commands = [partial(model.run, feature)] * feature.rng.randrange(2, 8)
     try:
         await feature.concurrently(partial(run_exactly_once, feature), *commands)
-        if feature.rng.random() < 0.2:
+        if feature.rng.random() < 0.35:
             await model.inspect(feature)
     finally:
         feature.deferred_check = partial(model.read, feature)

@@ -1,0 +1,64 @@
+"""Notice code that computes forever. Virtual time stands still meanwhile, so this takes a real thread."""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from itertools import takewhile
+from typing import Final, TypeVar
+
+from tercet.net.real.user_code import raise_in_thread
+
+__all__ = ["interrupt_stalls"]
+
+T = TypeVar("T")
+
+_CALLERS: Final = ("tercet.sim.engine.fast_scheduler", "tercet.sim.world.user_code")
+
+
+@contextmanager
+def interrupt_stalls(
+    progress: Callable[[], T | None],
+    seconds: float,
+    error: type[BaseException],
+    on_stall: Callable[[T, str], None],
+) -> Iterator[None]:
+    """Raise ``error`` in the body each time that ``progress()`` stays the same for ``seconds`` of CPU time.
+
+    Args:
+        progress: Called in another thread. None means that no limit applies now.
+        on_stall: Called in that thread before the interruption, with the value and the body's stack.
+    """
+    thread, done = threading.get_ident(), threading.Event()
+
+    def watch() -> None:
+        watched: object = None
+        since = 0.0
+        while not done.wait(seconds / 10):
+            current = progress()
+            if current is None or current != watched:
+                watched, since = current, time.process_time()
+            elif time.process_time() - since >= seconds:
+                watched = None
+                on_stall(current, _stack_of(thread))
+                raise_in_thread(thread, error)
+
+    watcher = threading.Thread(target=watch, name="stall watchdog", daemon=True)
+    watcher.start()
+    try:
+        yield
+    finally:
+        done.set()
+        watcher.join()
+
+
+def _stack_of(thread: int) -> str:
+    """Format the innermost frames of a thread, up to the simulator's call of the program."""
+    frames = traceback.walk_stack(sys._current_frames()[thread])
+    own = takewhile(lambda one: one[0].f_globals.get("__name__") not in _CALLERS, frames)
+    lines = ((frame, line or frame.f_code.co_firstlineno) for frame, line in own)
+    return "".join(reversed(traceback.StackSummary.extract(lines, limit=20).format()))
