@@ -54,7 +54,6 @@ WAIT_SECONDS: Final = 2.0
 PARTIAL_BYTES_MAX: Final = 32 << 20
 #: A request was not started, because its recipient is behind. It can be submitted again.
 BACKLOG: Final = RpcRejected(Status.RESOURCE_EXHAUSTED, "earlier results have not been delivered yet")
-_LOCK_WAIT_SECONDS: Final = 1.0  # for the revision that has created a lock
 #: Moving a dict into a table takes several times as long as the last command that could still write it.
 _MOVE_TIME_FACTOR: Final = 10
 _REQUESTS_PER_ENTRY: Final = 256
@@ -75,7 +74,8 @@ class _Pending(Progress):
     """A request that the leader has accepted. ``done`` is None once it has been called."""
 
     __slots__ = (
-        "arrived", "counted", "deadline", "done", "entries", "error", "evaluator", "on_results", "recipient",
+        "arrived", "counted", "deadline", "done", "entries", "error", "evaluator", "has_read", "is_reading",
+        "on_results", "recipient",
     )  # fmt: skip
 
     def __init__(
@@ -92,6 +92,11 @@ class _Pending(Progress):
         self.entries = 0  # that hold some of its calls
         self.evaluator: Evaluator | None = None  # of those entries
         self.error: RpcError | None = None  # a missing permission
+        self.is_reading = False  # a ReadIndex for its lock is in flight
+        self.has_read = False  # this member has applied all that was committed when the request arrived
+
+    def on_read(self, error: RpcError | None) -> None:
+        self.is_reading, self.has_read = False, error is None
 
 
 class Leader:
@@ -402,9 +407,13 @@ class Leader:
             pending.has_lost_lock = not options.held.holds(machine.store.latest)
             return True
         # A follower can apply the creation of the lock, and respond to its client, before the leader does.
-        if now >= pending.arrived + _LOCK_WAIT_SECONDS:
+        # Only a linearizable read shows that the revision does not exist, however slowly this member applies.
+        if pending.has_read:
             self._reject(pending, rpc_errors.FUTURE_REVISION)
         else:
+            if not pending.is_reading:
+                pending.is_reading = True
+                self._node.read_index(pending.on_read)
             self._held.append(pending)
             self._held_until = now + _POLL_SECONDS
         return False

@@ -135,7 +135,7 @@ class Rollout:
                     )  # fmt: skip
 
     def record_problem(self, machine: str, text: str) -> None:
-        """Record that the activation of a class has failed. Other members then stop counting it."""
+        """Record that the activation of a class has failed. Members without it then stop counting it."""
         self._problems[machine] = text, self._world.clock.monotonic()
         self._world.probe.log("error", "failed to activate a state machine", machine=machine, error=text)
 
@@ -264,10 +264,20 @@ class Rollout:
             (name, one.schema)
             for voter in voters
             for name, one in self._classes.get(voter, {}).items()
-            if one.schema.can_replace(active.get(name), one.has_upgrade)
-            and (self._may_retry(name) if voter == self._node.member_id else not one.problem)
+            if one.schema.can_replace(active.get(name), one.has_upgrade) and self._counts(voter, name, one)
         ]
         return {name: schema for name, schema in votes if 2 * votes.count((name, schema)) > len(voters)}
+
+    def _counts(self, voter: int, machine: str, one: _Class) -> bool:
+        """Return whether the class of a voter counts toward a majority.
+
+        A class that has failed counts only for a leader that can try it again. So a leader with the former
+        class keeps serving, and an upgrade is still retried after it has failed on a majority.
+        """
+        own = self._node.member_id
+        if voter != own and not one.problem:
+            return True
+        return self._schema_of(own, machine) == one.schema and self._may_retry(machine)
 
     def _may_retry(self, machine: str) -> bool:
         _, failed_at = self._problems.get(machine, ("", -inf))

@@ -13,8 +13,10 @@ import tercet
 from tercet.core.command import Command
 from tercet.core.machine_rows import decode_writes
 from tercet.core.wire.proto import auth_pb2, machines_pb2, rpc_pb2
+from tercet.core.wire.proto.machines_pb2 import CallRequest
 from tercet.net.client.rpc.batcher import CALL, CALL_MANY
 from tercet.net.client.state_machines import SUBSCRIPTION
+from tercet.net.node.apply import Applier
 from tercet.net.node.node import Node
 from tercet.net.server.machines import leader, router
 from tercet.net.statemachine import evaluator, transaction
@@ -342,3 +344,28 @@ def test_batches_end_early_when_their_results_exceed_the_leaders_limit(
                 assert await db.call(Till.read) == applied
 
     with_cluster(test, options=OPTIONS)
+
+
+def test_new_lock_is_accepted_by_a_leader_that_applies_slowly(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        await trio.sleep(3)
+        nodes, has_work = world._cluster.nodes, Applier.has_work.fget
+        follower = next(name for name in nodes if name != world.leader)
+        async with tercet.connect(f"http://{follower}:2379", timeout=20) as db:
+            await db.call(Clicks.add)
+            slow, until = nodes[world.leader]._applier, trio.current_time() + 3
+            is_due = property(lambda one: has_work(one) and (one is not slow or trio.current_time() > until))
+            monkeypatch.setattr(Applier, "has_work", is_due)
+            request = CallRequest(
+                machine="clicks", method="add", held={"key": b"k", "create_revision": await db.put("k", "")}
+            )
+            await db._rpc.call("/tercetpb.Machines/Call", request, bytes)
+
+    class Clicks(tercet.StateMachine):
+        count: int = 0
+
+        @tercet.command
+        def add(self) -> None:
+            self.count += 1
+
+    tercet.SimulatedWorld(1, members=3, machines=[Clicks]).run(test)

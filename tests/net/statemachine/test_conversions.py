@@ -26,6 +26,7 @@ from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.inspection import inspect
 from tercet.net.statemachine.layout import SCHEMAS
+from tercet.net.statemachine.schema import stored_schemas
 
 from .harness import Harness
 
@@ -467,3 +468,21 @@ def test_import_beyond_the_quota_keeps_the_state_also_in_a_nearly_empty_database
 
     paid, shop = _payments(make_dataclass("Amount", [("euros", int)]), 1)
     tercet.SimulatedWorld(1, members=1, machines=[shop]).run(test)
+
+
+def test_failed_upgrade_is_retried_after_it_has_failed_on_a_majority() -> None:
+    divisors = [0]
+    first, second = release({}), release({}, 2, upgrade=lambda *_: 1 / divisors[0] and None)
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        await trio.sleep(3)
+        await world.deploy(second)
+        await trio.sleep(8)
+        nodes = world._cluster.nodes
+        nodes[world.leader].transfer_leadership(0)
+        await trio.sleep(3)
+        divisors[0] = 1
+        await trio.sleep(25)
+        assert stored_schemas(nodes["n1"].machine.custom.groups)["shop"].version == 2
+
+    tercet.SimulatedWorld(1, members=2, machines=[first]).run(test)
