@@ -393,12 +393,13 @@ class _Member:
 
 
 def _limits(config: MemberConfig) -> Limits:
+    overrides = config.limits_of(Limits)
+    overrides.setdefault("request_timeout", 5.0 + 2 * config.election_timeout_ms / 1000)
     return Limits(
         max_request_bytes=config.max_request_bytes,
-        request_timeout=5.0 + 2 * config.election_timeout_ms / 1000,
         slow_apply_seconds=config.warning_apply_duration,
         learner_error=config.behavior.learner_error,
-        **config.limits_of(Limits),
+        **overrides,
     )
 
 

@@ -44,6 +44,7 @@ from .faults.operator import Operator
 from .trace_recorder import Recording
 from .violation import Checker, Violation
 from .world.host import LogLine
+from .world.user_code import RunawayCall
 from .world.world import Program, SimWorld
 
 __all__ = ["ClientContext", "Experiment", "Result", "run_simulation"]
@@ -250,6 +251,8 @@ def run_simulation(
             run.violations.append(Violation(Checker.ISOLATION, "no escape", str(error)))
         except (Livelock, SimulationStuck) as error:
             run.violations.append(Violation(Checker.LIVENESS, "progress", f"{type(error).__name__}: {error}"))
+        except RunawayCall as error:
+            run.violations.append(Violation(Checker.LIVENESS, "bounded step", str(error), "", sim.now))
         checkers.finish()
     return run.result(seed, nodes, changes, time.process_time() - started)
 
@@ -310,7 +313,8 @@ class _Run:
     def report_stall(self, _: object, stack: str) -> None:
         """Record an endless loop, and end the run. The watchdog's thread calls this."""
         detail = f"one step has not ended after {STEP_CPU_SECONDS:g} s of CPU time:\n{stack}"
-        self.violations.append(Violation(Checker.LIVENESS, "bounded step", detail, "", self.sim.now))
+        if not self.violations:
+            self.violations.append(Violation(Checker.LIVENESS, "bounded step", detail, "", self.sim.now))
         self.sim.engine.at(0, self.sim.engine.fail, _Stalled())
 
     def result(self, seed: int, nodes: int, changes: ChangeLog, cpu_seconds: float) -> Result:

@@ -103,6 +103,9 @@ properties:
   fresh read:
     - Stale read
     - Once one member has acknowledged a revision, a linearizable read on any member must return that revision or a later one.
+  bounded step:
+    - Endless computation
+    - A member, a state machine or a workload has computed for many seconds without waiting. The end of the stack shows where.
   progress:
     - Liveness violated
     - After all faults have healed, every program and workload must make progress.

@@ -2,7 +2,6 @@
 # machines, by file and function. `make campaign-coverage` shows each reason next to the missed branches.
 # Prefer a new fault or workload to a new row.
 core/backend_schema.py:
-  decode_meta: No fault changes the bytes of a backend row, because simulated rows have no checksum.
   load_members: Only the cluster command and the advice after a failed start call it.
 core/group.py:
   Group.__getitem__: Callers index only rows that exist.
@@ -13,7 +12,6 @@ core/machine.py:
   is_known_command: No member proposes a malformed command, and Raft delivers entries in order.
   command_of: No member proposes a malformed command, and Raft delivers entries in order.
   Machine._execute: All members have one apply version.
-  Machine._in_steps: No transaction reads more than its limit.
   Machine._apply_evaluation: A write must finish its evaluation in one step and still change more than a page of keys.
   Machine.take_changes: Members use the backend for this, not the in-memory form.
   Machine.digest: Members use the backend for this, not the in-memory form.
@@ -25,36 +23,26 @@ core/machine_rows.py:
 core/mvcc/chunk_map.py:
   ChunkMap.drop: Every stored record is in a chunk.
 core/mvcc/chunks.py:
-  position_of_key: No fault changes the bytes of a backend row, because simulated rows have no checksum.
-  decode_gone: No fault changes the bytes of a backend row, because simulated rows have no checksum.
-  data_in: No fault changes the bytes of a backend row, because simulated rows have no checksum.
+  data_in: No fault changes the bytes of a value, because simulated rows have no checksum.
   _search: A position must also match across two fields of the table, which is rare.
   stored_chunks: Rows are lost only on copies of a disk, which are read but do not serve or commit.
 core/mvcc/evaluate.py:
-  evaluate_txn: No transaction reads more than its limit.
-  _op_response: No transaction reads more than its limit, or has an operation without a request.
+  _op_response: Validation rejects an operation without a request before it is proposed.
 core/mvcc/hashing.py:
   hash_in_pages: No workload requests the hash of a negative revision.
-core/mvcc/history.py:
-  index_of_record: No workload writes a key twice in one revision.
 core/mvcc/pagination.py:
   _Value.__eq__: Sorting compares a value only with other values.
-core/mvcc/range_counts.py:
-  RangeCounts.add: No workload lists a range with very long bounds.
 core/mvcc/store.py:
   Store.latest: It must run between two steps of one large revision, which is rare.
   Store.records: It must run between two steps of one large revision, which is rare.
-  Store._trim: No workload writes a key twice in one revision.
 core/mvcc/validate.py:
   check_range: No workload sends an unknown sort order or target.
-  _KeyRanges.add: No transaction deletes an empty range.
-  _Writes.add: No transaction has an operation without a request.
 core/mvcc/value_cache.py:
   ValueCache.mark_persisted: A record must be cached or evicted before its commit completes, which is rare.
 core/mvcc/watch_index.py:
   WatchIndex.remove: Members remove only watchers that they have added.
 core/mvcc/write_txn.py:
-  WriteTxn.put: No workload writes a key twice in one revision.
+  WriteTxn.put: Only a deletion of all later keys may precede a put of the same key, and it would disturb the other workloads.
 core/raft/election.py:
   learn_commit_from_vote: A candidate must learn of a committed membership change from a vote, which is rare.
 core/raft/initial_state.py:
@@ -64,8 +52,10 @@ core/raft/initial_state.py:
 core/raft/log.py:
   log_of: Recovery has already checked the order of the entries, and members never compare logs.
   Log.__eq__: Recovery has already checked the order of the entries, and members never compare logs.
+  Log.digest: Only traces use it, and a campaign records one only for a failing run.
 core/raft/membership.py:
   _apply_changes: It rejects invalid arguments, which members never pass.
+  enter_joint: A probe must change the configuration of a member that has none yet, which is rare.
 core/raft/quorum.py:
   configuration_of: It rejects invalid arguments, which members never pass.
 core/raft/read_index.py:
@@ -80,15 +70,15 @@ core/wal/record.py:
   _choose_mask: No value has a sector of zeros and also a sector of ones.
 net/node/apply.py:
   Applier.clear_queue: A snapshot must arrive between two steps of one large entry, which is rare.
-  Applier.apply_chunk: A member always has an observer, and no entry has 20,000 events.
-  Applier._end_puts: A member always has an observer, and no entry has 20,000 events.
+  Applier.apply_chunk: A member always has an observer.
+  Applier._end_puts: A member always has an observer.
 net/node/cooperative.py:
   restarting: A snapshot must be installed between two steps of one long read, which is rare.
 net/node/node.py:
-  Node.propose: All members have one apply version, and simulated clients send no grpc-timeout.
-  Node._register: Simulated clients send no grpc-timeout.
-  Node.read_index: A member stops serving before its node stops, and simulated clients send no grpc-timeout.
-  Node.confirm_leadership: A member stops serving before its node stops, and simulated clients send no grpc-timeout.
+  Node.propose: All members have one apply version.
+  Node._register: No membership change has a grpc-timeout.
+  Node.read_index: A member stops serving before its node stops.
+  Node.confirm_leadership: A member stops serving before its node stops.
   Node._rejection: A request above --max-request-bytes costs too much CPU time on the simulated network.
   Node.propose_change: A membership change must reach a member that is busy or far behind, which is rare.
   Node.match_index: The leader or the learner must change during a promotion, which is rare.
@@ -97,12 +87,13 @@ net/node/node.py:
   Node._step: The simulator records every step.
   Node._loop: Only the failpoints of real members return a delay. The simulator stalls the host instead.
   Node._campaign_if_sole_voter: A sole voter always wins within two election timeouts.
-  Node._ticks: A leader's disk rarely stalls for longer than a run's faults last.
+  Node.propose_internal: A background task must propose while its member shuts down, which is rare.
 net/node/peer_calls.py:
   PeerCalls.serve: All members run one build, so they know the same calls.
 net/node/persist.py:
   Persister.enqueue: Every record of a member has a hard state.
   DiskMonitor.stall_message: No workload reads the health endpoints.
+  SnapshotInstaller.run: A WAL write must still be pending when an installation begins, which few runs draw.
 net/node/proposal_queue.py:
   proposer_of: No member proposes a malformed command.
 net/peers/snapshot_receive.py:
@@ -111,147 +102,99 @@ net/peers/snapshot_receive.py:
   SnapshotReceiver.forget: Raft installs or discards only the snapshot that was delivered.
   SnapshotReceiver._begin: No offer is misaddressed, and two connections of one transfer rarely overlap.
   SnapshotReceiver._stage: No offer is misaddressed, and two connections of one transfer rarely overlap.
-  SnapshotReceiver._check_offer: The result of a transfer must be lost, which few runs draw.
-  SnapshotReceiver._write: Another leader's snapshot must arrive just before a commit, which is rare.
   SnapshotReceiver._finish: Another leader's snapshot must arrive just before a commit, which is rare.
+  SnapshotReceiver._add_chunk: A chunk must be repeated within a transfer, which few runs draw.
+  SnapshotReceiver._keep_alive: A connection must stay open after its transfer, which few runs draw.
 net/peers/snapshot_send.py:
   SnapshotSender.send: A leader needs a snapshot only after it has started and committed.
   SnapshotSender._send: A leader needs a snapshot only after it has started and committed.
   _Transfer._receive_acks: A receiver's disk must stall for seconds within a transfer, which few runs draw.
   _Transfer._resume: No peer violates the protocol.
   _Transfer._receive_frame: No peer violates the protocol.
-net/server/machines/attempt_checks.py:
-  AttemptChecks._ask: The leader must step down while it waits for a member's response, which is rare.
 net/server/machines/leader.py:
-  Leader.submit: No run queues 64 MiB of requests.
-  Leader._samples: No workload reads the metrics.
   Leader._reject_waiting: A leader that cannot evaluate usually steps down before a queued request expires.
   Leader._count_results: An entry of a long request must fail while its next calls are being evaluated, which is rare.
   Leader._admit: A request must expire or lose an earlier entry while it is queued on a member that still leads, which is rare.
-  Leader._report: No activation fails, because that would make the members unhealthy for the other workloads.
+  Leader._report: A call must be the first write to exceed the quota, which few runs draw.
   Leader._current_evaluator: A schema must change while a partly evaluated request waits, which is rare.
 net/server/machines/queries.py:
-  Queries.submit: No run queues 64 MiB of requests.
   Queries._retry: A client must give up while its result waits for memory, which is rare.
-  Queries.run: The clients of state machines always read their responses.
-  Queries._take: The clients of state machines always read their responses.
-  Queries._run: A query must find the memory for responses full, which is rare.
-  Queries._respond: A query must find the memory for responses full, which is rare.
-net/server/machines/rollout.py:
-  Rollout.rejection: No activation fails, because that would make the members unhealthy for the other workloads.
 net/server/machines/router.py:
-  Router.submit: No run queues 64 MiB of requests.
-  Router._take: The clients of state machines always read their responses.
+  Router._take: A request must expire in a follower's queue, which is rare.
   Router._serve: No follower forwards an empty batch.
   _rpc_error: A leader always sends a response or an error.
-net/server/services/machine_events.py:
-  _read_events: No workload waits for the events of a state machine while it starts an operation on it.
-  MachineEventService._wait: No workload abandons the last wait for an event.
-net/server/services/machine_export.py:
-  MachineExportService.export: No run has five concurrent exports.
 net/server/services/state_machines.py:
   MachineService._request: A request above --max-request-bytes costs too much CPU time on the simulated network.
-  MachineService.list: No workload lists the state machines during an operation or before an activation.
-  MachineService._describe: No workload lists the state machines during an operation or before an activation.
 net/startup/recovery.py:
   recover: No fault uses --force-new-cluster, which may lose committed entries by design.
-  _defragment: No run sets the threshold, because no backend has a free megabyte.
+  _defragment: No backend has a free megabyte.
   is_obsolete: The segments after a missing one must have only hard states, which is rare.
 net/statemachine/activation.py:
-  Activation._check_not_renamed: No activation fails, because that would make the members unhealthy for the other workloads.
-  Activation._moved: No activation fails, because that would make the members unhealthy for the other workloads.
-  Activation.former_value: No activation fails, because that would make the members unhealthy for the other workloads.
+  Activation._moved: No table that becomes a dict is larger than --max-request-bytes.
 net/statemachine/attempts.py:
   code_identity: All conversions and upgrades of the workloads are plain functions.
-  Attempts.decide: A simulated call never stops its member, so no attempt is given up.
   Attempts._store: An abandoned attempt expires only after ten minutes.
 net/statemachine/base.py:
   StateMachine.__init_subclass__: The classes of the workloads are valid.
-  StateMachine.__delattr__: No command deletes an attribute that is not a field.
   StateMachine._standalone: Only unit tests create an instance outside a cluster.
   _declare_fields: The classes of the workloads are valid.
   _annotations: The branch depends on the version of Python.
-net/statemachine/call_log.py:
-  CallLog.log: No entry has enough unexpected failures to reach the limit on log records.
-  CallLog.failure_in: The simulator never interrupts a call.
 net/statemachine/codec.py:
   Codec.check: No workload uses Pydantic, which is optional.
   check_models: No workload uses Pydantic, which is optional.
-  _difference: No workload stores a set whose elements are read back as other values.
-  _lost_attribute: No stored class derives an attribute in __post_init__.
   _declared_names: No workload uses Pydantic, which is optional.
-  fill_defaults: No workload returns or emits a dataclass that was decoded without one of its defaults.
 net/statemachine/conversion.py:
-  _complete: No release renames an attribute of a nested record, or adds a required one to an array-like record.
   _pairs: No release has a TypedDict next to hidden attributes.
 net/statemachine/errors.py:
   error_of: Simulated clients share a process with the members, so they have every error class.
 net/statemachine/evaluator.py:
-  Evaluator._activate: No activation fails, because that would make the members unhealthy for the other workloads.
-  Evaluator._rewrite: The simulator never interrupts or gives up a batch, and machine-lifecycle has no small quota.
-  Evaluator._fire_timers: No timer stops its member, and no release removes the command of a timer.
-  Evaluator._run_retry: A simulated call never stops its member, so no attempt is given up.
-  Evaluator._run_single: These invalid options are two of many that machine-calls draws.
+  Evaluator._fire_timers: A timer must end two leaders, or lack a thread right after an election, which few runs draw.
+  Evaluator._run_retry: A command must end two leaders before the faults heal, which few runs draw.
 net/statemachine/idempotency.py:
-  IdempotencyKeys.record: It needs a large outcome after small ones, with small OUTCOME_BYTES_MAX and _STEP_KEYS, which is rare.
   IdempotencyKeys._drop_outcome: It needs small ROW_BYTES_MAX and OUTCOME_BYTES_MAX and several large outcomes, which is rare.
-  IdempotencyKeys._drop_outcomes: It needs small OUTCOME_BYTES_MAX and _STEP_KEYS and several outcomes, which is rare.
 net/statemachine/inspection.py:
   summarize: Only the offline commands for snapshot files and data directories call it.
-  inspect: This invalid request is one of many that machine-calls draws.
 net/statemachine/lifecycle.py:
-  Lifecycle._start: machine-lifecycle has no small quota.
-  Lifecycle._import: machine-lifecycle has no small quota.
+  Lifecycle._import: The database must fill up between two requests of an import, which is rare.
   Lifecycle._check_can_end: The workload finishes a renaming before it deletes the old name.
-  Lifecycle._has_data: The only import without replace goes to a name that has data.
-  _imported: ResetTime must change the shift between an export and its import, and two different workloads do these.
 net/statemachine/operations.py:
-  Operation.rejection: The workload does not use a name during its deletion or renaming.
-  logged_changes: No user data contains the name of the group of operations, and no entry ends and starts an operation on one name.
+  logged_changes: No entry ends and starts an operation on one name.
 net/statemachine/preview.py:
   _Reader.read: No workload stores a msgpack extension type other than a timestamp.
 net/statemachine/rewrite.py:
-  Rewrite.skip.fail: The simulator never interrupts a call.
-  Rewrite._visit: No conversion returns more than --max-request-bytes.
-  Rewrite._is_current: The simulator never interrupts a call.
-  Rewrite._convert_event: No conversion makes an event larger than 16 KiB.
-  Rewrite._convert_timer: No release removes the command of a timer.
+  Rewrite._convert_timer: No release removes the command of a timer whose conversion is still pending.
 net/statemachine/schema.py:
   Schema.problem_with: Every release that skips a version has an upgrade.
-  Plan._merge_alternative: No release removes None from a union.
   _check_order: No conversion moves a nested record that an earlier version converts.
 net/statemachine/sessions.py:
   Sessions.open: Two random 64-bit session IDs never collide.
   Sessions._enforce_limits: It needs a small SESSIONS_MAX and many sessions of one user, which is rare.
 net/statemachine/shape.py:
-  _Builder._conversions: No converted class has a subclass.
+  _Builder._conversions: The classes of the workloads are valid.
   as_plain: No stored value is invalid msgpack.
-  _matches: No release has an array-like record in a union.
-  children: No stored value is a scalar where its shape has nested records.
+net/statemachine/subscriptions.py:
+  change_subscription: A replaced consumer must acknowledge an event, which few runs draw.
 net/statemachine/table.py:
   Table._remaining: Only a unit test outside a cluster gives a table other stored rows during a loop.
 net/statemachine/table_keys.py:
-  _encoder: No workload has an invalid key type, or one with Annotated, Literal or a string Enum.
-  _encoder_of_values: No workload has an invalid key type, or one with Annotated, Literal or a string Enum.
+  _encoder: No workload has an invalid key type.
+  _encoder_of_values: No workload has an invalid key type.
 net/statemachine/transaction.py:
   Transaction.emit: No workload uses Pydantic, which is optional.
+  Transaction._expired_events: Events must reach their limit without any subscription, which few runs draw.
 net/storage/committer.py:
   Committer.view: A snapshot follows a commit, so it has a meta row.
   Committer.install: A snapshot follows a commit, so it has a meta row.
   Committer.commit: A commit must fail while a defragmentation waits to commit, which is rare.
   Committer.defragment: A defragmentation must overlap a large or blocked compaction, which is rare.
-  Committer._commit_while: A defragmentation must overlap a large or blocked compaction, which is rare.
   Committer._next_base: The newest commit always ends the search.
   gc_paused: The simulator has already disabled the garbage collector.
-net/storage/quota.py:
-  Quota.admit_v2: No run disables the quota or fills it with v2 keys.
 net/storage/record_chunks.py:
   ValueReader.fetch: Every stored record is in a chunk.
   ValueReader._scan: Rows are lost only on copies of a disk, which are read but do not serve or commit.
   ChunkCommit._live_records: Rows are lost only on copies of a disk, which are read but do not serve or commit.
   ChunkCommit._remove: Rows are lost only on copies of a disk, which are read but do not serve or commit.
 net/storage/views.py:
-  OpenViews.track: A simulated view retains no space, and snapshots of a full backend are rare.
   OpenViews.enforce: A simulated view retains no space, and snapshots of a full backend are rare.
   _RevocableView._check: A simulated view retains no space, and snapshots of a full backend are rare.
 net/storage/wal.py:

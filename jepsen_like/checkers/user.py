@@ -25,5 +25,7 @@ def check_user_workload(history: History) -> Verdict:
                 total=total,
             )
     if not any(operation.f == "check" and operation.outcome == "ok" for operation in operations):
-        return Verdict(verdict="unknown", checker="user", reason="check(db) did not complete", total=total)
+        errors = [one.error for one in operations if one.f == "check" and one.error]
+        reason = ": ".join(["check(db) did not complete", *errors])
+        return Verdict(verdict="unknown", checker="user", reason=reason, total=total)
     return Verdict(verdict="valid", checker="user", checked=total, total=total)

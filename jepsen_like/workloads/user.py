@@ -103,7 +103,10 @@ class UserWorkload:
         if check is None:
             return found
         now = self.recorder.time(0)
-        anomaly = check(found.operations)
+        try:
+            anomaly = check(found.operations)
+        except Exception as error:
+            anomaly = self._describe_error(error)
         if not isinstance(anomaly, str | None):  # False could mean "failed" or "no violation"
             anomaly = f"check_operations returned {anomaly!r}: return a description of the violation, or None"
         self.recorder.note(
@@ -144,6 +147,8 @@ class UserWorkload:
 
         async def act() -> str | None:
             result = await call()
+            if name == "check" and result is not None:  # False or a description must not count as a pass
+                raise TypeError(f"check returned {result!r}: use assert, and return nothing")
             return None if result is None else str(result)
 
         try:

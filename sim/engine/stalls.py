@@ -37,13 +37,13 @@ def interrupt_stalls(
 
     def watch() -> None:
         watched: object = None
-        since = 0.0
-        while not done.wait(seconds / 10):
+        since, limit = 0.0, seconds
+        while not done.wait(limit / 10):
             current = progress()
             if current is None or current != watched:
                 watched, since = current, time.process_time()
-            elif time.process_time() - since >= seconds:
-                watched = None
+            elif time.process_time() - since >= limit:
+                watched, limit = None, seconds / 10  # each other task may run into the same loop
                 on_stall(current, _stack_of(thread))
                 raise_in_thread(thread, error)
 

@@ -174,6 +174,7 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "net.statemachine.rewrite.RETRY_SECONDS": (1,),
     "net.statemachine.transaction._BACKLOG_PER_CALL": (2,),
     "bootstrap_defrag_threshold_megabytes": (1,),
+    "limits.request_timeout": (1,),
     "quota_backend_bytes": (-1,),
     "core.mvcc.evaluate.RANGE_BYTES_MAX": (1 << 20,),
     "core.mvcc.range_counts._RANGE_BYTES_MAX": (10,),
@@ -188,6 +189,7 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
 #: select between two equivalent code paths.
 _MIN_PROBABILITY: Final[Mapping[str, float]] = MappingProxyType({
     "core.mvcc.incremental.PAGE_KEYS": 0.4,
+    "limits.request_timeout": 0.25,  # with the default, every client gives up before its member does
     "net.node.persist.STALL_SECONDS": 0.4,  # few faults stall a disk for the default 3 s
     "net.peers.snapshot_receive.COMMIT_CHUNKS": 0.7,
     "net.peers.snapshot_send.ATTEMPTS_MAX": 0.5,  # a transfer rarely fails five times in a row

@@ -51,3 +51,31 @@ def test_custom_checker_decides_the_verdict(tmp_path: Path) -> None:
     )
     assert (outcome.verdict, outcome.checker) == ("invalid", "user")
     assert "calls are too many" in outcome.reason
+
+
+SPINNING_COMMAND = """
+class Wheel(tercet.StateMachine):
+    @tercet.command
+    def spin(self) -> None:
+        while True: pass
+machines = (Wheel,)
+async def client(db, rng): await db.call(Wheel.spin)
+"""
+
+
+@pytest.mark.parametrize(("source", "verdict", "reason"), [
+    ("async def check(db): return False", "invalid", "check returned False"),
+    ("async def check(db): await db.call('no.such')", "unknown", "unknown state machine"),
+    ("def check_operations(calls): assert not calls", "invalid", "AssertionError at wrong.py:"),
+    ("async def client(db, rng):\n    while True: pass", "invalid", "while True"),
+    (SPINNING_COMMAND, "invalid", "wheel.spin has not returned"),
+], ids=["result", "error", "assertion", "endless client", "endless command"])  # fmt: skip
+def test_mistake_in_a_hook_is_named(
+    source: str, verdict: str, reason: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tercet.sim.run.STEP_CPU_SECONDS", 1.5)
+    monkeypatch.setattr("tercet.sim.world.user_code.CPU_SECONDS", 0.3)
+    file = tmp_path / "wrong.py"
+    file.write_text(f"{BANK.read_text()}\n{source}\n")
+    outcome, _ = run_plan(Plan(seed=1, nodes=1, seconds=0.5, clients=3, workloads=(str(file),), schedule=()))
+    assert outcome.verdict == verdict and outcome.reason.count(reason) == 1, outcome.reason

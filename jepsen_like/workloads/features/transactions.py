@@ -48,8 +48,8 @@ _TARGETS: Final = ("value", "version", "create", "mod")
 )
 async def run_transactions(feature: FeatureClient) -> None:
     """Run one iteration."""
-    lease = await feature.expect_ok("grant", partial(feature.client.lease_grant, _TTL))
-    iteration = _Iteration(feature, lease.id)
+    grant = partial(feature.expect_ok, "grant", partial(feature.client.lease_grant, _TTL))
+    iteration = _Iteration(feature, (await grant()).id, (await grant()).id)
     await iteration.fill()
     for left in reversed(range(_ROUNDS)):
         other = iteration.send_invalid if left else iteration.revoke
@@ -62,8 +62,9 @@ async def run_transactions(feature: FeatureClient) -> None:
 
 
 class _Iteration:
-    def __init__(self, feature: FeatureClient, lease: int) -> None:
+    def __init__(self, feature: FeatureClient, lease: int, kept_lease: int) -> None:
         self.feature, self.rng, self.lease = feature, feature.rng, lease
+        self.kept_lease = kept_lease  # keys move between both leases
         name = feature.name()
         self.start, self.end = f"{name}/", f"{name}0"
         self.keys = [f"{self.start}{number}" for number in range(_KEYS)]
@@ -118,7 +119,7 @@ class _Iteration:
         """Read all keys. None may be attached to the revoked lease."""
         await self._send(Txn((), (self.always, Request("get", self.start, range_end=self.end))))
         self.apply_responses()
-        leased = [key for key, (*_, lease) in self.states[-1].items() if lease]
+        leased = [key for key, (*_, lease) in self.states[-1].items() if lease == self.lease]
         self.feature.check_equal("the keys of a revoked lease", leased, [])
 
     async def _send(self, txn: Txn) -> None:
@@ -163,7 +164,7 @@ class _Iteration:
 
     def _put(self, key: str) -> Request:
         value = self.rng.choice(_PREFIXES) + f"{self.rng.getrandbits(40):x}"
-        lease = self.rng.choice((0, 0, self.lease))
+        lease = self.rng.choice((0, self.lease, self.kept_lease))
         return Request("put", key, value, lease=lease, prev_kv=self.rng.random() < 0.3)
 
     def _get(self) -> Request:
