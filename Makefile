@@ -146,7 +146,7 @@ new-seeds: $(VENV)/.run-installed
 # About ten CPU minutes of runs. Before Python 3.14, coverage.py makes them three times slower.
 campaign-coverage: $(VENV)/.dev-installed
 	rm -rf build/campaign-coverage
-	$(BIN)/tercet campaign run --coverage --seeds 1..200 --jobs 2 --folder build/campaign-coverage
+	$(BIN)/tercet campaign run --coverage --seeds 1..240 --jobs 2 --folder build/campaign-coverage
 
 lab-matrix: $(VENV)/.dev-installed
 	$(BIN)/python -m tests.reports.lab.matrix $(MATRIX_ARGS)

@@ -105,18 +105,23 @@ net/peers/snapshot_receive.py:
   SnapshotReceiver._finish: Another leader's snapshot must arrive just before a commit, which is rare.
   SnapshotReceiver._add_chunk: A chunk must be repeated within a transfer, which few runs draw.
   SnapshotReceiver._keep_alive: A connection must stay open after its transfer, which few runs draw.
+  SnapshotReceiver._check_offer: The result of a transfer must be lost, or an offer must meet an installation, which few runs draw.
+  SnapshotReceiver._write: Another leader's snapshot must arrive just before a commit, which is rare.
 net/peers/snapshot_send.py:
   SnapshotSender.send: A leader needs a snapshot only after it has started and committed.
   SnapshotSender._send: A leader needs a snapshot only after it has started and committed.
   _Transfer._receive_acks: A receiver's disk must stall for seconds within a transfer, which few runs draw.
   _Transfer._resume: No peer violates the protocol.
   _Transfer._receive_frame: No peer violates the protocol.
+net/server/machines/attempt_checks.py:
+  AttemptChecks._request: The member that made an attempt must be removed before it answers, which few runs draw.
 net/server/machines/leader.py:
   Leader._reject_waiting: A leader that cannot evaluate usually steps down before a queued request expires.
   Leader._count_results: An entry of a long request must fail while its next calls are being evaluated, which is rare.
   Leader._admit: A request must expire or lose an earlier entry while it is queued on a member that still leads, which is rare.
   Leader._report: A call must be the first write to exceed the quota, which few runs draw.
   Leader._current_evaluator: A schema must change while a partly evaluated request waits, which is rare.
+  Leader._check_lock: The leader must apply slowly right after a lock was created, which few runs draw.
 net/server/machines/queries.py:
   Queries._retry: A client must give up while its result waits for memory, which is rare.
 net/server/machines/router.py:
@@ -139,12 +144,14 @@ net/statemachine/base.py:
   StateMachine._standalone: Only unit tests create an instance outside a cluster.
   _declare_fields: The classes of the workloads are valid.
   _annotations: The branch depends on the version of Python.
+  StateMachine.__delattr__: These mistakes are two of many that machines draws.
 net/statemachine/codec.py:
   Codec.check: No workload uses Pydantic, which is optional.
   check_models: No workload uses Pydantic, which is optional.
   _declared_names: No workload uses Pydantic, which is optional.
 net/statemachine/conversion.py:
   _pairs: No release has a TypedDict next to hidden attributes.
+  _complete: This mistake of a conversion is one of many that machine-lifecycle draws.
 net/statemachine/errors.py:
   error_of: Simulated clients share a process with the members, so they have every error class.
 net/statemachine/evaluator.py:
@@ -152,6 +159,7 @@ net/statemachine/evaluator.py:
   Evaluator._run_retry: A command must end two leaders before the faults heal, which few runs draw.
 net/statemachine/idempotency.py:
   IdempotencyKeys._drop_outcome: It needs small ROW_BYTES_MAX and OUTCOME_BYTES_MAX and several large outcomes, which is rare.
+  IdempotencyKeys._drop_outcomes: It needs a small OUTCOME_BYTES_MAX and several outcomes, which few runs draw.
 net/statemachine/inspection.py:
   summarize: Only the offline commands for snapshot files and data directories call it.
 net/statemachine/lifecycle.py:
@@ -163,9 +171,11 @@ net/statemachine/preview.py:
   _Reader.read: No workload stores a msgpack extension type other than a timestamp.
 net/statemachine/rewrite.py:
   Rewrite._convert_timer: No release removes the command of a timer whose conversion is still pending.
+  Rewrite.skip.fail: The conversion of an event must be interrupted twice, which few runs draw.
 net/statemachine/schema.py:
   Schema.problem_with: Every release that skips a version has an upgrade.
   _check_order: No conversion moves a nested record that an earlier version converts.
+  Plan._merge_alternative: This incompatible schema is one of many that machine-lifecycle draws.
 net/statemachine/sessions.py:
   Sessions.open: Two random 64-bit session IDs never collide.
   Sessions._enforce_limits: It needs a small SESSIONS_MAX and many sessions of one user, which is rare.
@@ -189,6 +199,7 @@ net/storage/committer.py:
   Committer.defragment: A defragmentation must overlap a large or blocked compaction, which is rare.
   Committer._next_base: The newest commit always ends the search.
   gc_paused: The simulator has already disabled the garbage collector.
+  Committer._commit_while: A defragmentation must overlap a large or blocked compaction, which is rare.
 net/storage/record_chunks.py:
   ValueReader.fetch: Every stored record is in a chunk.
   ValueReader._scan: Rows are lost only on copies of a disk, which are read but do not serve or commit.

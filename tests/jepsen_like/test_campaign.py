@@ -139,7 +139,8 @@ def test_planted_bug_is_found_stored_shrunk_replayed_and_reported(tmp_path: Path
     for line in (
         "Watch guarantee violated",
         r"\* c\d: the watch delivers",
-        "VIOLATION: bookmarkable on c",
+        # The notification may skip a deletion at the start revision, which has a property of its own.
+        "VIOLATION: (bookmarkable|reliable start) on c",
     ):
         assert re.search(line, shrunk.stdout), shrunk.stdout
     assert "after 0 runs: " in shrunk.stderr

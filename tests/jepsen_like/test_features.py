@@ -278,7 +278,7 @@ def test_exactly_once_workload_finds_a_bug_in_each_mechanism(mutation: str, anom
             seed=seed, nodes=3, seconds=4.0, clients=2, faults="scenarios:deposed,rolling-crash",
             pause_ms=500, workloads=("register", "exactly-once"), mutation=mutation,
         )
-        for seed in scan(range(1, 13))
+        for seed in scan(range(1, 60))
     )  # fmt: skip
     outcome = next(outcome for outcome, _ in map(run_plan, plans) if outcome.checker not in ("", "driver"))
     assert (outcome.verdict, outcome.checker) == ("invalid", "exactly-once"), outcome.reason

@@ -66,7 +66,7 @@ class Snapshot:
 
     @classmethod
     def of(cls, sim: SimWorld) -> Snapshot:
-        values: dict[str, object] = {"clients": sim.clients_retry}
+        values: dict[str, object] = {"clients": sim.clients_retry, "calls": sim.harmful_calls.is_active}
         for link in sim.network.links(NODES, NODES):
             values[f"{link.source.name}>{link.target.name}"] = (
                 link.cut, link.clogged, link.loss, link.extra_latency, link.bytes_per_second, link.split_rate,
