@@ -114,7 +114,7 @@ net/peers/snapshot_send.py:
   _Transfer._resume: No peer violates the protocol.
   _Transfer._receive_frame: No peer violates the protocol.
 net/server/machines/attempt_checks.py:
-  AttemptChecks._request: The member that made an attempt must be removed before it answers, which few runs draw.
+  AttemptChecks._request: The member that made an attempt must be removed before it responds, which few runs draw.
 net/server/machines/leader.py:
   Leader._reject_waiting: A leader that cannot evaluate usually steps down before a queued request expires.
   Leader._count_results: An entry of a long request must fail while its next calls are being evaluated, which is rare.

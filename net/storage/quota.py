@@ -89,7 +89,7 @@ class Quota:
         """Return the bytes that may still be admitted; infinity without a quota. See also ``count``."""
         if self.limit < 0:
             return inf
-        # Also far below the limit: an import asks for the room of a whole file before it deletes anything.
+        # Also far below the limit: an import requests the space for a whole file before it deletes anything.
         size = self._database_size()[0] if self.near_limit else self._size
         return self.limit - size - self._admitted_bytes
 

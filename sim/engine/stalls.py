@@ -1,4 +1,4 @@
-"""Notice code that computes forever. Virtual time stands still meanwhile, so this takes a real thread."""
+"""Notice code that computes forever. Virtual time stalls meanwhile, so this takes a real thread."""
 
 from __future__ import annotations
 
@@ -28,6 +28,8 @@ def interrupt_stalls(
     on_stall: Callable[[T, str], None],
 ) -> Iterator[None]:
     """Raise ``error`` in the body each time that ``progress()`` stays the same for ``seconds`` of CPU time.
+
+    After the first interruption, the limit is a tenth of ``seconds``.
 
     Args:
         progress: Called in another thread. None means that no limit applies now.

@@ -55,7 +55,7 @@ _RESULT_BYTES: Final = 3_000
 
 @dataclass
 class Job:
-    """A value that tells the code which handles it what mistake to make; "" for none."""
+    """A value that names the mistake which its handler makes; "" for none."""
 
     check: int = 0
     mistake: str = ""
@@ -235,8 +235,8 @@ class _Check:
                 found = await send(
                     feature, "Call", rpc.CallRequest(machine="fragile_b", method="read"), client
                 )
-            is_refused = isinstance(found, RpcError) and found.code == Status.FAILED_PRECONDITION
-            feature.check(is_refused, f"after a failed upgrade, a query returned {found}")
+            is_rejected = isinstance(found, RpcError) and found.code == Status.FAILED_PRECONDITION
+            feature.check(is_rejected, f"after a failed upgrade, a query returned {found}")
         state = await expect(feature, "Inspect", rpc.InspectRequest(machine="fragile_b", field="runs"))
         seen, allowed = (state.version, state.fields[0].value), [(1, "0"), (2, "1")]
         text = f"an upgrade ({self.mistake}) has left the version and count {seen}"
