@@ -249,7 +249,7 @@ class _Member:
             world.probe.add_source(partial(expiry_samples, world, client_tls, peer_tls))
         node.on_soft_state.append(partial(log_soft_state, world))
         node.on_members.append(self._update_peers)
-        peers.on_removed = node.removed.set
+        peers.on_removed = self._confirm_removal
         peers.on_lost = lambda member_id: node.post_event(Unreachable(member_id))
 
     async def run(self, listeners: Listeners, task_status: trio.TaskStatus[RunningMember]) -> None:
@@ -281,10 +281,13 @@ class _Member:
                 stop()
 
     async def _leave_the_cluster(self) -> None:
-        """Log this member's removal and wait briefly before stopping.
+        """Log this member's removal and wait before stopping.
 
         If it was the leader, it may be the only member that knows that the removal is committed. Its vote
         rejections inform candidates within two election timeouts (``core.raft.election.on_vote_reply``).
+
+        If only one voter remains, this member also waits until that voter has saved the removal. The voter
+        could otherwise crash, forget that the removal is committed, and need this member's vote forever.
         """
         log = self._world.probe.log
         log("warn", "server error", error="the member has been permanently removed from the cluster")
@@ -293,13 +296,22 @@ class _Member:
         if self.node.led_when_removed:
             seconds += 2 * self._config.election_timeout_ms / 1000
         await self._world.clock.sleep(seconds)
+        if len(self.node.machine.members.voters()) == 1 and not self.node.removal_confirmed.is_set():
+            log("warn", "waiting until the last voter has saved the removal; it may need this member's vote")
+            await self.node.removal_confirmed.wait()
+
+    def _confirm_removal(self) -> None:
+        self.node.removed.set()
+        self.node.removal_confirmed.set()
 
     # Peers.
 
     def _admit(self, sender: int, urls: tuple[str, ...]) -> HelloReject | None:
         """Check an inbound peer handshake. Return None to accept it, or else the rejection."""
         if sender in self.node.machine.members.removed:
-            return HelloReject(f"member {sender:x} has been removed from the cluster", removed=True)
+            # The flag makes the sender exit. Set it only if a voter will know of the removal after a crash.
+            is_final = not self.node.is_learner and self._committer.meta.index >= self.node.members_index
+            return HelloReject(f"member {sender:x} has been removed from the cluster", removed=is_final)
         known = self._peers.peers.get(sender)
         if known is not None:
             known.advertised_urls = urls

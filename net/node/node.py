@@ -128,6 +128,10 @@ class Node:
         #: Set when this member applies its own removal or a peer reports it.
         self.removed = trio.Event()
         self.led_when_removed = False
+        #: Set when a remaining voter reports that it has saved the removal of this member.
+        self.removal_confirmed = trio.Event()
+        #: An applied index that includes the latest membership change.
+        self.members_index = 0
         #: Called in the node's task after a membership change.
         self.on_members: list[Callable[[], None]] = []
         #: Called in the node's task after entries are applied.
@@ -429,7 +433,7 @@ class Node:
     def _on_members_changed(self) -> None:
         """Handle a possible membership change."""
         members = self.machine.members
-        self._members_version = members.version
+        self._members_version, self.members_index = members.version, self.machine.applied_index
         mine = members.get(self.member_id)
         self.is_learner = mine is not None and mine.is_learner
         if self.member_id in members.removed and not self.removed.is_set():

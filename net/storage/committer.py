@@ -60,6 +60,7 @@ RELEASE_BYTES: Final = 24 << 20
 TAIL_BYTES: Final = 16 << 20
 #: Maximum log size retained for followers that are receiving a snapshot.
 SNAPSHOT_RETENTION_BYTES: Final = 256 << 20
+_POLL_SECONDS: Final = 0.01
 _SETTLE_BATCH: Final = 10_000  # records per loop iteration
 
 
@@ -141,6 +142,11 @@ class Committer:
             view.close()
             raise OSError("nothing has been written yet")
         return decode_meta(row).configuration, view
+
+    async def wait_saved(self, index: int) -> None:
+        """Wait until the backend durably holds the state after the entry at ``index``, or a later state."""
+        while self.meta.index < index:
+            await self._world.clock.sleep(_POLL_SECONDS)
 
     def has_stored_compaction(self, revision: int) -> bool:
         """Return whether the last commit omits or marks all records that this compaction has dropped."""

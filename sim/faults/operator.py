@@ -255,7 +255,9 @@ class Operator(Generic[HostsT, ClusterT]):
         await self._remove(client, name, give_up=False)
         self.cluster.leave(name)
         await client.world.clock.sleep(_STOP_SECONDS)
-        self.sim.kill(name)
+        # If the response was lost, a last voter may not have saved the removal, and may need this member.
+        if len(self.cluster.names) > 1:
+            self.sim.kill(name)
 
     async def replace(self, client: RpcClient, task: Task) -> None:
         """Remove a member and add a new one on a new host."""

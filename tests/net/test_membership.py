@@ -217,6 +217,54 @@ def test_leader_removed_without_transfer_stays_two_election_timeouts(
     in_cluster(test, **LOOSE)
 
 
+@pytest.mark.parametrize("removed_role", ["follower", "leader"])
+@pytest.mark.parametrize("delay", [0, 0.05])
+def test_last_voter_that_forgets_the_removal_still_gets_the_vote(
+    removed_role: str, delay: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The remaining voter loses power as the other applies the removal, and stays down for long."""
+    monkeypatch.setattr(Node, "transfer_leadership", lambda *_: None)
+
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        leader = await leader_of(sim, cluster)
+        follower = next(name for name in cluster.names if name != leader)
+        victim, last = (leader, follower) if removed_role == "leader" else (follower, leader)
+
+        async def cut_power() -> None:
+            await cluster.nodes[victim].removed.wait()
+            await sim.sleep(delay)
+            sim.crash(last)
+
+        await sim.sleep(2)
+        async with cluster.client("c1", urls([last])) as client, trio.open_nursery() as nursery:
+            nursery.start_soon(cut_power)
+            with contextlib.suppress(TercetError):
+                await remove(client, victim)
+        await sim.sleep(10)
+        sim.restart(last)
+        await sim.sleep(10)
+        assert cluster.leader() == last
+        assert not sim.running(victim)
+
+    in_cluster(test, size=2, **LOOSE)
+
+
+@pytest.mark.parametrize("endpoint", ["n1", "n2"])
+def test_acknowledged_removal_of_the_second_voter_survives_a_power_cut(endpoint: str) -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        await sim.sleep(2)
+        async with cluster.client("c1", urls([endpoint])) as client:
+            await remove(client, "n2")
+            sim.crash("n1")
+            sim.crash("n2")
+        await sim.sleep(1)
+        sim.restart("n1")
+        await sim.sleep(5)
+        assert cluster.leader() == "n1"
+
+    in_cluster(test, size=2, **LOOSE)
+
+
 def test_member_removed_while_down_stops_after_restart() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = await leader_of(sim, cluster)

@@ -101,10 +101,10 @@ class Services:
             MachineInspectService(),
             MachineExportService(node),
             AuthService(node, authenticator, Passwords(world, config.bcrypt_cost), tokens, world.probe),
-            ClusterService(world, node, peer_calls, leader, config),
+            ClusterService(world, parts, leader, config),
             self._maintenance,
             DowngradeService(node),
-            SnapshotService(world, partial(open_view, world, parts)),
+            SnapshotService(world, partial(open_view, parts)),
             self._health,
             ReflectionService(),
         )

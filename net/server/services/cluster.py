@@ -21,11 +21,10 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.flags.flag_values import check_url
 from tercet.net.node.future import wait_applied
-from tercet.net.node.node import Node
-from tercet.net.node.peer_calls import PeerCalls
 
 from ...common.address import read_url
 from ...config import MemberConfig
+from ...parts import MemberParts
 from ...world import World
 from .caller import Caller, Reply
 from .declare import Access, unary
@@ -61,17 +60,16 @@ def _peer_urls_of(request: rpc.MemberAddRequest) -> list[str]:
 class ClusterService:
     """``etcdserverpb.Cluster`` of one member. Create one per node: it registers peer call handlers."""
 
-    def __init__(
-        self, world: World, node: Node, peer_calls: PeerCalls, leader: LeaderCalls, config: MemberConfig
-    ) -> None:
+    def __init__(self, world: World, parts: MemberParts, leader: LeaderCalls, config: MemberConfig) -> None:
         self._clock = world.clock
         self._probe = world.probe
-        self._node = node
+        self._node = parts.node
+        self._committer = parts.committer
         self._leader = leader
         self._strict = config.strict_reconfig_check
         self._max_learners = config.max_learners
-        peer_calls.register("member/promote", self._promote_as_leader)
-        peer_calls.register("member/step-aside", self._step_down)
+        parts.peer_calls.register("member/promote", self._promote_as_leader)
+        parts.peer_calls.register("member/step-aside", self._step_down)
 
     @unary("/etcdserverpb.Cluster/MemberList", access=Access.USER_SINCE_3_5)
     async def list(self, request: rpc.MemberListRequest, caller: Caller) -> Reply:
@@ -103,7 +101,25 @@ class ClusterService:
         if self._node.leader_id == request.ID and self._others(request.ID):
             with suppress(RpcError):  # without the transfer, the failover is only slower
                 await self._leader.wait("member/step-aside", payload, deadline, final=(STEPPED_DOWN,))
-        return Reply(0, (await caller.propose_change(MemberCommand.REMOVE, payload)).parts)
+        applied = await caller.propose_change(MemberCommand.REMOVE, payload)
+        if len(self._node.machine.members.voters()) == 1:
+            await self._wait_until_last_voter_has_saved()
+        return Reply(0, applied.parts)
+
+    async def _wait_until_last_voter_has_saved(self) -> None:
+        """Wait until the only remaining voter has saved an applied removal, or raise TIMEOUT.
+
+        The caller may destroy the removed member once it has the response. If the remaining voter then
+        crashed and forgot that the removal is committed, it could never win an election.
+        """
+        node = self._node
+        with self._clock.timeout(node.limits.request_timeout):
+            if node.removed.is_set():
+                await node.removal_confirmed.wait()
+            else:
+                await self._committer.wait_saved(node.members_index)
+            return
+        raise rpc_errors.TIMEOUT.with_traceback(None)
 
     @unary("/etcdserverpb.Cluster/MemberUpdate", access=Access.ADMIN)
     async def update(self, request: rpc.MemberUpdateRequest, caller: Caller) -> Reply:

@@ -32,7 +32,6 @@ __all__ = ["SNAPSHOT_CHUNK_BYTES", "VIEWS_MAX", "SnapshotService", "SnapshotView
 SNAPSHOT_CHUNK_BYTES: Final = 32_768
 #: Concurrent Snapshot and Hash calls. The backend has 126 readers, and a commit fails without a free one.
 VIEWS_MAX: Final = 16
-_COMMIT_POLL_SECONDS: Final = 0.01
 
 
 class SnapshotView(AbstractContextManager["SnapshotView"]):
@@ -64,12 +63,9 @@ class SnapshotView(AbstractContextManager["SnapshotView"]):
         self._view.close()
 
 
-async def open_view(world: World, parts: MemberParts) -> SnapshotView:
+async def open_view(parts: MemberParts) -> SnapshotView:
     """Return a view that includes every entry applied so far, and possibly later ones."""
-    node, committer = parts.node, parts.committer
-    wanted = node.machine.applied_index
-    while committer.meta.index < wanted:
-        await world.clock.sleep(_COMMIT_POLL_SECONDS)
+    await parts.committer.wait_saved(parts.node.machine.applied_index)
     return SnapshotView(parts)
 
 

@@ -202,6 +202,10 @@ class FakeCommitter:
     def view(self) -> tuple[SnapshotMeta, BackendView]:
         return self.meta.configuration, self.backend.view()
 
+    async def wait_saved(self, index: int) -> None:
+        while self.meta.index < index:
+            await self._world.clock.sleep(0.01)
+
     def has_stored_compaction(self, revision: int) -> bool:
         return False
 
