@@ -70,8 +70,8 @@ def examine(history: History, limits: Limits | None = None) -> EtcdCheck:
         return EtcdCheck(_invalid(after, history, budget, facts), facts)
     failed = [o for o in history.operations if o.outcome == "fail"] if facts.gaps else []
     done = replay(facts, after, history.header, budget, failed)
-    if facts.shown and (done.contradiction is not None or done.limit is not None):
-        facts.shown.clear()  # a watch event may be wrong; the watch checker reports that
+    # A watch event may be wrong; the watch checker reports that.
+    if (done.contradiction is not None or done.limit is not None) and facts.forget_watch_constraints():
         budget = Budget(limits)
         done = replay(facts, after, history.header, budget, failed)
     doubted: tuple[Watch, ...] = ()

@@ -15,7 +15,7 @@ from typing import TypeAlias
 import msgspec
 
 from ..history.etcd_ranges import Version, in_range
-from ..history.format import History, Kv, Operation, Request, Response, Txn, View, Watch
+from ..history.format import History, Kv, Operation, Request, Response, Txn, View, Watch, WatchBatch
 
 __all__ = [
     "NON_KV_OPERATIONS",
@@ -23,6 +23,8 @@ __all__ = [
     "Evidence",
     "Fact",
     "collect",
+    "covered_revision",
+    "covered_revisions",
     "executed_steps",
     "is_write",
     "revision_of",
@@ -61,11 +63,13 @@ class Evidence:
         listeners: The watches on all keys.
         by_key: Key -> its facts, sorted.
         shown: Revision of a known write -> its keys as watches reported them. Filled only if there are gaps.
+        deleted: Revision -> the deletions that watches reported. Filled like ``shown``.
+        deletion_watches: The watches that report deletions. Filled like ``shown``.
     """
 
     __slots__ = (
-        "by_key", "evidence", "gaps", "known_by_key", "last", "listeners", "reads", "shown", "start",
-        "unknown", "watched", "written",
+        "by_key", "deleted", "deletion_watches", "evidence", "gaps", "known_by_key", "last", "listeners",
+        "reads", "shown", "start", "unknown", "watched", "written",
     )  # fmt: skip
 
     def __init__(self, start: int) -> None:
@@ -81,6 +85,28 @@ class Evidence:
         self.known_by_key: dict[str, list[int]] = {}
         self.gaps: list[int] = []
         self.shown: dict[int, list[Kv]] = {}
+        self.deleted: dict[int, set[str]] = {}
+        self.deletion_watches: list[tuple[Watch, range]] = []  # with the revisions that each one covers
+
+    def contradicts_deletions(self, revision: int, keys: set[str]) -> bool:
+        """Return whether the watches rule out that ``revision`` deleted exactly ``keys``.
+
+        A range deletion returns only a count. Which keys it deleted depends on the choices for earlier gaps.
+        """
+        reported = self.deleted.get(revision, set())
+        if not reported <= keys:
+            return True
+        return any(
+            revision in covered and in_range(key, watch.key, watch.range_end)
+            for key in keys - reported
+            for watch, covered in self.deletion_watches
+        )
+
+    def forget_watch_constraints(self) -> bool:
+        """Clear ``shown``, ``deleted`` and ``deletion_watches``. Return whether any had content."""
+        had_any = bool(self.shown or self.deleted or self.deletion_watches)
+        self.shown, self.deleted, self.deletion_watches = {}, {}, []
+        return had_any
 
     def next_fact(self, key: str, revision: int) -> Fact | None:
         """Return the first fact about the key at or after a revision."""
@@ -142,6 +168,17 @@ def revision_of(operation: Operation) -> int:
             f"a completed {operation.f} needs an etcd response with a revision, got {operation.result!r}"
         )
     return operation.result.revision
+
+
+def covered_revision(batch: WatchBatch) -> int:
+    """Return the revision that a batch covers: that of its last event or of its progress notification."""
+    return batch.events[-1].kv.mod_revision if batch.events else batch.revision
+
+
+def covered_revisions(watch: Watch) -> range:
+    """Return the revisions of which a watch must have delivered every matching event."""
+    first = watch.start_revision or watch.created_revision + 1
+    return range(first, max(map(covered_revision, watch.batches), default=0) + 1)
 
 
 def is_write(operation: Operation) -> bool:
@@ -276,6 +313,8 @@ class _Observer:
             self.facts.evidence.setdefault(kv.mod_revision, {})[kv.key] = kv.value
 
     def _watch(self, watch: Watch) -> None:
+        if "delete" not in watch.filters:
+            self.facts.deletion_watches.append((watch, covered_revisions(watch)))
         for batch in watch.batches:
             for event in batch.events:
                 revision = event.kv.mod_revision
@@ -283,6 +322,7 @@ class _Observer:
                     self._record_event(event.kv, revision)
                 else:
                     self.found.setdefault(event.kv.key, set()).add((revision, 0, 0, 0))
+                    self.facts.deleted.setdefault(revision, set()).add(event.kv.key)
                     if revision not in self.facts.written:
                         self.facts.evidence.setdefault(revision, {})[event.kv.key] = None
                 if event.prev is not None:

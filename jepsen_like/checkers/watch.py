@@ -31,6 +31,7 @@ from ..history.etcd_ranges import Store, Version, format_version, in_range
 from ..history.format import History, Kv, Operation, Watch, WatchBatch, WatchEvent
 from .auto_compaction import compactions_of, highest_compacted
 from .etcd import EtcdCheck
+from .etcd_evidence import covered_revision, covered_revisions
 from .verdict import Verdict
 
 __all__ = ["Change", "changes", "check_watches", "without_progress"]
@@ -209,7 +210,7 @@ def _bookmarks(watch: Watch) -> Iterator[_Violation]:
 
 def _progress_regressions(watch: Watch) -> Iterator[_Violation]:
     """Yield the progress notifications after which a client would resume at an earlier revision."""
-    first, reached = _first_revision(watch), 0
+    first, reached = covered_revisions(watch).start, 0
     for batch in watch.batches:
         if not batch.events:
             text = f"progress regressed to revision {batch.revision}, below"
@@ -217,11 +218,7 @@ def _progress_regressions(watch: Watch) -> Iterator[_Violation]:
                 yield "monotonic progress", f"{text} revision {reached}, which it had already reached", None
             elif batch.revision + 1 < first:
                 yield "monotonic progress", f"{text} its start revision {first}", None
-        reached = max(reached, _covered_revision(batch))
-
-
-def _first_revision(watch: Watch) -> int:
-    return watch.start_revision or watch.created_revision + 1
+        reached = max(reached, covered_revision(batch))
 
 
 def _premature_progress(progress: int, key: str, revision: int, then: str) -> str:
@@ -235,8 +232,8 @@ def _premature_progress(progress: int, key: str, revision: int, then: str) -> st
 def _against_the_log(
     watch: Watch, log: list[Change], compactions: list[tuple[int, int]], *, closed: bool
 ) -> Iterator[_Violation]:
-    first = _first_revision(watch)
-    covered = max((_covered_revision(batch) for batch in watch.batches), default=0)
+    revisions = covered_revisions(watch)
+    first, covered = revisions.start, revisions.stop - 1
     expected = [
         change
         for change in log
@@ -290,11 +287,6 @@ def _against_the_log(
                 (f"{key!r} at revision {revision} is missing, but revision {last} was delivered"),
                 change,
             )
-
-
-def _covered_revision(batch: WatchBatch) -> int:
-    """Return the revision that a batch covers: that of its last event or of its progress notification."""
-    return batch.events[-1].kv.mod_revision if batch.events else batch.revision
 
 
 def _version(kv: Kv) -> Version:

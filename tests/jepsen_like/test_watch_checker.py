@@ -1,11 +1,14 @@
 """The watch checker: each guarantee, upheld and violated."""
 
-import msgspec
+import random
+
 import pytest
+from msgspec.structs import replace
 
 from tercet.jepsen_like.checkers.dispatch import check_history
 from tercet.jepsen_like.checkers.kubernetes import normalize_to_etcd
 from tercet.jepsen_like.checkers.watch import without_progress
+from tercet.jepsen_like.history.etcd_ranges import in_range
 from tercet.jepsen_like.history.format import (
     Header,
     History,
@@ -82,7 +85,7 @@ def test_watch_without_start_revision_starts_after_its_creation() -> None:
         ("ordered", batches(EVENTS[1], EVENTS[0])),
         ("reliable", batches(EVENTS[0], *EVENTS[2:])),
         ("bookmarkable", (WatchBatch(90, 3), *batches(*EVENTS[1:]))),
-        ("reliable", batches(WatchEvent("put", msgspec.structs.replace(A2, value="9")))),
+        ("reliable", batches(WatchEvent("put", replace(A2, value="9")))),
         ("reliable", batches(EVENTS[0], WatchEvent("delete", GONE_EARLY, A2))),
         ("is_create", batches(EVENTS[0], WatchEvent("put", A3_ANEW, A2))),
         ("prev_kv", batches(EVENTS[0], WatchEvent("put", A3))),
@@ -171,7 +174,7 @@ def test_revision_split_across_batches_is_invalid() -> None:
 def test_read_older_than_a_delivered_event_is_invalid() -> None:
     recorded = Watch(7, "a", 1, start_revision=2, batches=batches(*EVENTS[:2]))  # delivered at 100 and 101
     old = Operation(2, "get", 15, 16, "ok", key="a", result=Response(2, kvs=(A2,), count=1))
-    stale = msgspec.structs.replace(old, invoke=105, returned=106)
+    stale = replace(old, invoke=105, returned=106)
     lost = (OPERATIONS[0], Operation(1, "put", 20, key="a", value="2"))
     assert check_history(History((*lost, old), (recorded,))).verdict == "valid"
     found = check_history(History((*lost, stale), (recorded,)))
@@ -189,8 +192,8 @@ def test_watch_event_is_evidence_for_an_indeterminate_put() -> None:
     lost = (OPERATIONS[0], Operation(1, "put", 20, key="a", value="2"), *OPERATIONS[2:])
     recorded = Watch(7, "a", 1, start_revision=2, batches=batches(*EVENTS))
     assert check_history(History(lost, (recorded,))).verdict == "valid"
-    wrong = (EVENTS[0], WatchEvent("put", msgspec.structs.replace(A3, value="other")), *EVENTS[2:])
-    found = check_history(History(lost, (msgspec.structs.replace(recorded, batches=batches(*wrong)),)))
+    wrong = (EVENTS[0], WatchEvent("put", replace(A3, value="other")), *EVENTS[2:])
+    found = check_history(History(lost, (replace(recorded, batches=batches(*wrong)),)))
     assert found.verdict == "invalid"
     assert "other" in found.reason
 
@@ -224,7 +227,7 @@ def test_missing_event_counts_against_a_guess_not_the_watch() -> None:
     lost = (Operation(1, "put", 10, key="a", value="1"), Operation(2, "put", 11, key="b", value="1"))
     history = History((*lost, put(50, Kv("c", "1", 3, 3, 1))), (watch(WatchBatch(60, 3)),))
     assert check_history(history).verdict == "valid"
-    known = msgspec.structs.replace(history, operations=(put(10, A2), *history.operations[1:]))
+    known = replace(history, operations=(put(10, A2), *history.operations[1:]))
     assert "'a' at revision 2 was still undelivered" in check_history(known).reason
 
 
@@ -238,7 +241,7 @@ def test_missed_event_is_blamed_on_the_watch_not_the_data() -> None:
     assert found.watch.invoke == history.watches[0].invoke
     assert "'a' at revision 2 is missing" in found.reason
     whole = watch(*batches(WatchEvent("put", A2)), *received, range_end="z", prev_kv=False)
-    assert check_history(msgspec.structs.replace(history, watches=(whole,))).verdict == "valid"
+    assert check_history(replace(history, watches=(whole,))).verdict == "valid"
 
 
 @pytest.mark.parametrize(("created", "verdict"), [(2, "valid"), (3, "valid"), (5, "valid"), (6, "invalid")])
@@ -260,9 +263,58 @@ def test_deletion_prev_kv_constrains_gaps(created: int, verdict: str) -> None:
     assert check_history(history).verdict == verdict
 
 
+def sparsely_observed(seed: int) -> History:
+    """Return a correct history with many indeterminate writes, and watches on parts of it."""
+    rng = random.Random(seed)
+    ranges = [("a", ""), ("b", ""), ("c", ""), ("a", "c"), ("b", "d"), ("a", "d")]
+    store: dict[str, Kv] = {}
+    operations: list[Operation] = []
+    log: dict[int, list[WatchEvent]] = {}
+    for number in range(rng.randrange(4, 12)):
+        f = rng.choice(["put", "put", "delete"])
+        key, end = rng.choice(ranges[:3] if f == "put" else ranges)
+        value = str(number) if f == "put" else None
+        operations.append(Operation(number, f, 10 * number, key=key, value=value, range_end=end))
+        fate = rng.choice(["acknowledged", "applied", "dropped"])
+        if fate == "dropped":
+            continue
+        revision, old = len(log) + 2, store.get(key)
+        if value is not None:
+            created, version = (old.create_revision, old.version + 1) if old else (revision, 1)
+            store[key] = Kv(key, value, created, revision, version)
+            events = [WatchEvent("put", store[key], old)]
+        else:
+            deleted = sorted(one for one in store if in_range(one, key, end))
+            events = [WatchEvent("delete", Kv(one, "", 0, revision, 0), store.pop(one)) for one in deleted]
+        if events:
+            log[revision] = events
+        if fate == "acknowledged":
+            response = Response(len(log) + 1, count=len(events) if f == "delete" else 0)
+            operations[-1] = replace(operations[-1], returned=10 * number + 1, outcome="ok", result=response)
+    watches = []
+    for _ in range(rng.randrange(1, 3) if log else 0):
+        (key, end), prev_kv = rng.choice(ranges), rng.random() < 0.3
+        filters = rng.choice([(), (), ("put",), ("delete",)])
+        first, last = sorted(rng.choices(list(log), k=2))
+        received = []
+        for revision in range(first, last + 1):
+            matching = [e for e in log[revision] if in_range(e.kv.key, key, end) and e.f not in filters]
+            sent = tuple(event if prev_kv else replace(event, prev=None) for event in matching)
+            if sent or rng.random() < 0.5:
+                received.append(WatchBatch(200 + revision, revision, sent))
+        options = {"start_revision": first, "range_end": end, "prev_kv": prev_kv, "filters": filters}
+        watches.append(replace(watch(*received, **options), key=key))
+    return History(tuple(operations), tuple(watches))
+
+
+def test_no_choice_among_indeterminate_writes_is_held_against_a_correct_watch() -> None:
+    reasons = {seed: check_history(sparsely_observed(seed)).reason for seed in range(5000)}
+    assert {seed: reason for seed, reason in reasons.items() if reason} == {}
+
+
 def test_fields_that_kubernetes_does_not_need_are_optional() -> None:
     """Versions may be 0, and deletions may include the create revision."""
-    bare = [msgspec.structs.replace(kv, version=0) for kv in (A2, A3, A6)]
+    bare = [replace(kv, version=0) for kv in (A2, A3, A6)]
     gone = Kv("a", "", 2, 5, 0)
     events = (
         WatchEvent("put", bare[0]), WatchEvent("put", bare[1], bare[0]), WatchEvent("delete", gone, bare[1]),
