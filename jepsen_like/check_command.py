@@ -282,7 +282,8 @@ def _print(path: Path, verdict: Verdict, spent: float, core: bool) -> None:
     if verdict.reason:
         click.echo(f"  {verdict.property}: {verdict.reason}" if verdict.property else f"  {verdict.reason}")
     if verdict.core and core:
-        click.echo(f"  smallest failing core, {len(verdict.core)} operations:")
+        noun = "operation" if len(verdict.core) == 1 else "operations"
+        click.echo(f"  smallest failing core, {len(verdict.core)} {noun}:")
         for line in draw(verdict.core):
             click.echo(f"    {line}")
     if verdict.watch is not None and core:

@@ -91,6 +91,9 @@ properties:
   definite rejection:
     - A rejected call took effect
     - A call that raised Rejected must never take effect, whichever of its attempts were lost.
+  TTL counts from the request:
+    - A client relied on a lease for too long
+    - The server may start a TTL as soon as the request arrives, so the client must count it from before the request.
   mutual exclusion:
     - Mutual exclusion violated
     - A lock or an election may have only one holder at a time, and a semaphore no more than its size.

@@ -302,7 +302,7 @@ def resolve_plan(plan: Plan) -> Plan:
             more = generate_client_faults(plan.seed, plan.clients or clients, plan.seconds)
             schedule = faults_for(workloads, tuple(sorted((*schedule, *more))), plan.seconds)
         if main.endswith(".py") and plan.faults != "none":
-            own = user_faults(main, plan.seed, member_names(plan.nodes))
+            own = user_faults(main, plan.seed, nodes, plan.clients or clients)
             schedule = tuple(sorted((*schedule, *own)))
     knobs = plan.knobs
     if knobs is None:

@@ -26,6 +26,7 @@ from types import MappingProxyType
 import msgspec
 
 from tercet.sim.faults.catalog import describe_schedule
+from tercet.sim.faults.knobs import require_knobs
 from tercet.sim.faults.nemesis import FaultInterval
 from tercet.sim.world.host import LogLine
 
@@ -139,12 +140,14 @@ def unused_path(directory: Path) -> Path:
 
 
 def load_plan(directory: Path) -> Plan:
-    """Return the plan of a stored run. Raise ``ValueError`` if it is missing or unreadable."""
+    """Return the plan of a stored run. Raise ``ValueError`` if it is missing or invalid."""
     path = directory / "plan.json" if directory.is_dir() else directory
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Plan)
+        plan = msgspec.json.decode(path.read_bytes(), type=Plan)
     except (OSError, msgspec.MsgspecError) as error:
-        raise ValueError(f"{path} is not a stored run: {_reason(error)}{file_hint(directory)}") from error
+        raise _unreadable_run(directory, path, error) from error
+    require_knobs(plan.knobs or {})
+    return plan
 
 
 class StoredLogLine(msgspec.Struct, frozen=True, order=True):
@@ -192,9 +195,13 @@ def load_run(directory: Path) -> StoredRun:
             msgspec.json.Decoder(StoredLogLine).decode_lines(logs.read_bytes()) if logs.exists() else [],
         )
     except (OSError, msgspec.MsgspecError) as error:
-        raise ValueError(
-            f"{directory} is not a stored run: {_reason(error)}{file_hint(directory)}"
-        ) from error
+        raise _unreadable_run(directory, directory, error) from error
+
+
+def _unreadable_run(directory: Path, path: Path, error: Exception) -> ValueError:
+    if (directory / "outcome.json").is_file():  # it is a stored run, but it was edited or is incomplete
+        return ValueError(f"cannot read {path}: {error}")
+    return ValueError(f"{path} is not a stored run: {_reason(error)}{file_hint(directory)}")
 
 
 def _reason(error: Exception) -> str:

@@ -7,6 +7,7 @@ hash seed, because ``PYTHONHASHSEED`` is fixed at process start.
 from __future__ import annotations
 
 import gc
+import os
 import sys
 import tempfile
 import traceback
@@ -133,5 +134,9 @@ def main() -> None:
         line = sys.stdin.buffer.readline()
         if not line:
             break
-        responses.write(encoder.encode(run_job(decoder.decode(line))) + b"\n")
-        responses.flush()
+        response = encoder.encode(run_job(decoder.decode(line))) + b"\n"
+        try:
+            responses.write(response)
+            responses.flush()
+        except BrokenPipeError:  # the campaign was killed during this job
+            os._exit(0)  # a normal exit would flush again

@@ -14,7 +14,7 @@ def check_user_workload(history: History) -> Verdict:
     total = len(operations)
     for position, operation in enumerate(operations):
         if operation.outcome == "ok" and operation.error:
-            reason = f"{operation.f} of process {operation.process} found: {operation.error}"
+            reason = f"{operation.f}() on process {operation.process} found: {operation.error}"
             return Verdict(
                 verdict="invalid",
                 checker="user",

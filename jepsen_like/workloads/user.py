@@ -23,8 +23,11 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.net.client.client import Client
 from tercet.net.statemachine.definition import definition_of
+from tercet.sim.cluster import member_names
 from tercet.sim.engine.seeds import stream
-from tercet.sim.faults.catalog import Schedule
+from tercet.sim.faults.catalog import LEADER, Schedule
+from tercet.sim.faults.client_faults import client_names
+from tercet.sim.faults.triggers import TriggeredFault
 
 from ..history.format import Header, History, Operation
 from .recorder import Recorder
@@ -51,7 +54,7 @@ def load_workload(file: str) -> ModuleType:
     module = sys.modules[name] = module_from_spec(spec)
     try:
         spec.loader.exec_module(module)
-    except Exception as error:
+    except (Exception, SystemExit) as error:
         raise ValueError(f"{file} cannot be loaded: {type(error).__name__}: {error}") from error
     for wanted in ("client(db, rng)", "check(db)"):
         if not inspect.iscoroutinefunction(getattr(module, wanted.partition("(")[0], None)):
@@ -62,10 +65,21 @@ def load_workload(file: str) -> ModuleType:
     return module
 
 
-def user_faults(file: str, seed: int, members: tuple[str, ...]) -> Schedule:
-    """Return the file's faults for this seed, or () if it defines no ``faults``."""
+def user_faults(file: str, seed: int, members: tuple[str, ...], clients: int) -> Schedule:
+    """Return the file's faults for this seed, or () if it defines no ``faults``.
+
+    Raises:
+        ValueError: A fault names a host that cannot exist, so it would never fire.
+    """
     make = getattr(load_workload(file), "faults", None)
-    return () if make is None else tuple(sorted(make(stream(seed, "schedule/own"), members)))
+    faults: Schedule = () if make is None else tuple(sorted(make(stream(seed, "schedule/own"), members)))
+    added = sum(fault.kind in ("grow", "replace") for fault in faults)
+    known = (*member_names(len(members) + added), *client_names(clients), LEADER)
+    for fault in faults:
+        unknown = [target for target in fault.targets if target not in known]
+        if unknown and not isinstance(fault, TriggeredFault):  # the event supplies the targets of those
+            raise ValueError(f"{file}: the run has no host {unknown[0]!r}; use one of {', '.join(known)}")
+    return faults
 
 
 class UserWorkload:
@@ -105,7 +119,7 @@ class UserWorkload:
         now = self.recorder.time(0)
         try:
             anomaly = check(found.operations)
-        except Exception as error:
+        except (Exception, SystemExit) as error:
             anomaly = self._describe_error(error)
         if not isinstance(anomaly, str | None):  # False could mean "failed" or "no violation"
             anomaly = f"check_operations returned {anomaly!r}: return a description of the violation, or None"
@@ -153,10 +167,10 @@ class UserWorkload:
 
         try:
             await self.recorder.call(operation, act, context.now)
-        except Exception as error:  # a failed assertion or a bug in the file; both count as anomalies
+        except (Exception, SystemExit) as error:  # a failed assertion or a bug in the file
             self.recorder.report_anomaly(operation, context.now(), self._describe_error(error))
 
-    def _describe_error(self, error: Exception) -> str:
+    def _describe_error(self, error: BaseException) -> str:
         """Format the error with the line of the workload file that raised it."""
         name = Path(self._file).name
         frames = [one for one in traceback.extract_tb(error.__traceback__) if Path(one.filename).name == name]

@@ -107,8 +107,8 @@ class _Caller:
         async with _client(self.context, member) as client:
             with self.context.world.clock.timeout(_CALL_SECONDS):
                 reply = await client.request(_METHODS.get(request.f, "PUT"), request.key, **_fields(request))
-        if reply is None or reply.status >= 500:
-            raise OutcomeUnknown("request timed out" if reply is None else str(reply.body))
+        if reply is None:
+            raise OutcomeUnknown("request timed out")
         if request.f == "get" and reply.status == 404:
             return Response(reply.index)
         if reply.status >= 400:

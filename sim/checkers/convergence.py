@@ -15,7 +15,7 @@ from tercet.net.parts import MemberParts
 from ..cluster import Cluster
 from ..violation import Checker, Violation
 from ..world.probe import SimProbe
-from .restart import RECOVERY_ERRORS, recovered_copy
+from .restart import RECOVERY_ERRORS, chunk_difference, recovered_copy
 from .state_diff import describe_difference, describe_rows
 from .state_dump import dump
 
@@ -59,6 +59,9 @@ class ConvergenceChecker:
             try:
                 with recovered_copy(self._cluster, name, None) as recovered:
                     found = _difference({name: node.machine, "its disk": recovered.committer.machine})
+                    committer = self._cluster.parts[name].committer
+                    if not found and not committer._busy.locked():
+                        found = chunk_difference(name, committer, recovered.committer)
             except RECOVERY_ERRORS as error:
                 found = f"it could not restart: {type(error).__name__}: {error}"
             if found:

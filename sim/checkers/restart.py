@@ -36,8 +36,10 @@ from ..world.inode import Inode
 from ..world.world import SimWorld
 from .durability import DurabilityChecker
 from .replay import Replay
+from .state_diff import describe_difference
+from .state_dump import dump
 
-__all__ = ["RECOVERY_ERRORS", "RestartChecker", "recovered_copy"]
+__all__ = ["RECOVERY_ERRORS", "RestartChecker", "chunk_difference", "recovered_copy"]
 
 #: With these, a member refuses to start.
 RECOVERY_ERRORS: Final = (TercetError, OSError, ValueError)
@@ -102,6 +104,21 @@ def recovered_copy(
         yield recovered
 
 
+def chunk_difference(name: str, live: Committer, recovered: Committer) -> str:
+    """Return how a member's directory of stored chunks differs from the recovered one, or "".
+
+    Each member has its own layout, so the replay cannot check it. No commit may be in progress.
+    """
+    directories = {name: live._chunks._chunks, "its disk": recovered._chunks._chunks}
+    # The disk does not reflect a dirty chunk yet.
+    dirty = {first for chunks in directories.values() for first, info in chunks.items() if info.dirty}
+    dumps = {
+        where: {first: None if first in dirty else dump(info) for first, info in chunks.items()}
+        for where, chunks in directories.items()
+    }
+    return describe_difference(dumps, "chunks")
+
+
 class RestartChecker:
     """A ``cluster.StepListener``. ``replay`` reports differences of the state, and ``violation`` the rest."""
 
@@ -135,13 +152,19 @@ class RestartChecker:
             return
         if self._rng.random() >= (_INSTALLING_RATE if state.installing else RATES[step]):
             return
-        self._recover(name, state, committer.meta.index, f"a power cut during {step}")
+        recovered = self._recover(name, state, committer.meta.index, f"a power cut during {step}")
+        if recovered is not None and step == "a backend commit" and not self.violation:
+            if difference := chunk_difference(name, committer, recovered):
+                self.violation = Violation(Checker.DIVERGENCE, _EQUAL, difference, name, self._sim.now)
         if not self.violation and self._rng.random() < _DAMAGE_RATE:
             damage = self._rng.choice(list(DAMAGE))
             # Without its backend, a member whose log is complete correctly starts from index 0.
             self._recover(name, state, 0, damage, damage)
 
-    def _recover(self, name: str, state: RaftState, saved_index: int, cause: str, damage: str = "") -> None:
+    def _recover(
+        self, name: str, state: RaftState, saved_index: int, cause: str, damage: str = ""
+    ) -> Committer | None:
+        """Check one recovery. Return its closed committer, or None if the member would not start."""
         violation = partial(Violation, host=name, seconds=self._sim.now)
         try:
             with recovered_copy(self._cluster(), name, self._rng, damage) as found:
@@ -151,11 +174,12 @@ class RestartChecker:
             if not damage:
                 detail = f"it could not recover from {cause}: {error}"
                 self.violation = violation(Checker.DURABILITY, "recoverable disk", detail)
-            return
+            return None
         self._durability.check_recovered_copy(name, found.state, cause)
         if difference := self._difference(state, saved_index, found.state):
             detail = f"after {cause}, it would recover {difference}"
             self.violation = violation(Checker.DIVERGENCE, _EQUAL, detail)
+        return found.committer
 
     def _difference(self, live: RaftState, saved_index: int, found: RaftState) -> str:
         """Return what is wrong with a recovered Raft state, or ""."""

@@ -23,6 +23,7 @@ from tercet.core.lease.commands import LeaseCommands
 from tercet.core.lease.lessor import Lessor
 from tercet.core.machine import Machine
 from tercet.core.members import Members
+from tercet.core.mvcc.chunk_map import ChunkInfo
 from tercet.core.mvcc.record import Record
 from tercet.core.mvcc.store import Store
 from tercet.core.v2.store import V2Store
@@ -91,6 +92,7 @@ VIEWS: Final[dict[tuple[type, str], Callable[[Any], object]]] = {
     (Store, "_histories"): _records,
     (Store, "_keys"): _key_index,
     (Store, "_changes"): _changed_keys,
+    (ChunkInfo, "gone"): lambda chunk: sorted(chunk.gone or ()),
     (AuthStore, "_coverage"): _permissions,
     (V2Store, "events"): lambda v2: list(v2.events_from(v2.oldest_watchable_index)),
     (Sessions, "_users"): lambda index: {

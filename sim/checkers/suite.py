@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 from msgspec.structs import replace
 
@@ -19,6 +20,7 @@ from ..world.world import SimWorld
 from .driver_rules import DriverChecker
 from .durability import DurabilityChecker
 from .evaluation import EvaluationChecker
+from .lease_holders import LeaseHolderChecker
 from .lease_timing import LeaseTimingChecker
 from .liveness import LivenessChecker
 from .raft_probes import RuleChecker
@@ -58,8 +60,7 @@ class Checkers:
         self._restart = RestartChecker(sim, cluster, durability, self._replay)
         self._evaluation = EvaluationChecker(sim, self._replay)
         self._rejections = RejectionChecker(sim, self._replay, self._evaluation)
-        #: The run must be inside this context manager.
-        self.observing = self._rejections.observing
+        self._holders = LeaseHolderChecker(sim)
         self._applied = 0  # the highest index that any member has applied
         self._replayed: list[Violation | None] = []  # the results of ``finish``
         self._checkers = (
@@ -85,6 +86,12 @@ class Checkers:
             *self._checkers,
             self._on_step,
         )
+
+    @contextmanager
+    def observing(self) -> Iterator[None]:
+        """Observe all clients. The run must be inside this context manager."""
+        with self._rejections.observing(), self._holders.observing():
+            yield
 
     def attach(self, name: str) -> None:
         """Observe the member that has just started on a host."""
@@ -122,7 +129,7 @@ class Checkers:
         """Whether a checker has found a violation so far."""
         if self._frozen:
             return False
-        checkers = (self._safety, self._evaluation, *self._checkers)
+        checkers = (self._safety, self._evaluation, self._holders, *self._checkers)
         return any(self._replayed) or any(checker.violation for checker in checkers)
 
     def freeze(self) -> bool:
@@ -134,4 +141,5 @@ class Checkers:
     def violations(self) -> list[Violation]:
         """Return the first violation of each checker. Call this after ``finish``."""
         found = [self._safety.finish(), *(one.violation for one in self._checkers if not self._frozen)]
-        return [one for one in (*found, *self._replayed, self._evaluation.violation) if one]
+        found += (*self._replayed, self._evaluation.violation, self._holders.violation)
+        return [one for one in found if one]

@@ -34,6 +34,7 @@ __all__ = [
     "generate_knobs",
     "member_options",
     "override_knobs",
+    "require_knobs",
 ]
 
 #: Non-default knob values, by name.
@@ -232,15 +233,23 @@ def member_options(knobs: Knobs) -> dict[str, Any]:
     return options
 
 
+def require_knobs(knobs: Knobs) -> None:
+    """Raise ``ValueError`` if a knob is unknown, or has a negative value that means nothing."""
+    if unknown := [name for name in knobs if name not in KNOBS and name not in VISIBLE_KNOBS]:
+        raise ValueError(unknown_name_message("knob", unknown[0], KNOBS))
+    for name, value in knobs.items():
+        if value < 0 and value not in KNOBS.get(name, ()):
+            raise ValueError(f"the knob {name} must not be negative, got {value}")
+
+
 @contextmanager
 def override_knobs(knobs: Knobs) -> Iterator[None]:
     """Patch the knobs that are module constants, in this process, for the duration of the body.
 
     Raises:
-        ValueError: A knob is unknown. Nothing was changed.
+        ValueError: A knob is unknown or negative. Nothing was changed.
     """
-    if unknown := [name for name in knobs if name not in KNOBS and name not in VISIBLE_KNOBS]:
-        raise ValueError(unknown_name_message("knob", unknown[0], KNOBS))
+    require_knobs(knobs)
     defaults = _default_constants()
     chosen = {name: value for name, value in knobs.items() if name in defaults}
     _bind(chosen)

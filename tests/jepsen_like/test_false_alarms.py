@@ -6,11 +6,17 @@ import pytest
 import trio
 
 from tercet.core import rpc_errors
+from tercet.core.errors import OutcomeUnknown
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.jepsen_like.workloads.accepted_errors import ERRORS
+from tercet.jepsen_like.workloads.clients.v2 import V2Client
 from tercet.net.request_memory import HOLD_SECONDS, RequestMemory
+from tercet.sim.cluster import Cluster
 from tercet.sim.faults import operator
 from tercet.sim.faults.catalog import Fault
+from tercet.sim.world.world import SimWorld
+
+from ..net.test_membership import in_cluster
 
 PLANS: Final = {
     "startup fsyncs on a slow disk finish long after healing": Plan(
@@ -125,3 +131,16 @@ def test_feature_workload_outlasts_requests_that_hold_admission(monkeypatch: pyt
     )  # fmt: skip
     outcome, _ = run_plan(plan)
     assert outcome.verdict == "valid", outcome.reason
+
+
+def test_v2_read_that_times_out_on_the_member_has_an_unknown_outcome() -> None:
+    """A workload once took such a quorum read as proof that the member had caught up."""
+
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        await sim.sleep(1)
+        sim.kill("n2")
+        async with V2Client(sim.world_for("c1"), "n1") as client:
+            with pytest.raises(OutcomeUnknown, match="Raft Internal Error"):
+                await client.request("GET", "/", quorum="true")
+
+    in_cluster(test, size=2, enable_v2=True)

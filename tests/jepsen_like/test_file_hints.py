@@ -76,3 +76,14 @@ def test_unwritable_trace_path_is_rejected_before_the_run(tmp_path: Path) -> Non
     found = CliRunner().invoke(run, ["--seed", "1", "--trace", os.fspath(tmp_path / "none" / "run.trace")])
     assert found.exit_code == 2
     assert f"no such directory: {tmp_path / 'none'}" in found.output
+
+
+@pytest.mark.parametrize(("field", "message"), [
+    ('"knobs": {"snapshot_count": -5}', "snapshot_count must not be negative"),
+    ('"secnds": 1', "unknown field"),
+])  # fmt: skip
+def test_mistake_in_an_edited_plan_is_named_without_a_hint(folder: Path, field: str, message: str) -> None:
+    (folder / "seed-1" / "plan.json").write_text(f'{{"seed": 1, {field}}}')
+    found = CliRunner().invoke(campaign, ["replay", str(folder / "seed-1")])
+    assert found.exit_code == 2
+    assert message in found.output and "this is a stored run" not in found.output

@@ -68,8 +68,9 @@ async def client(db, rng): await db.call(Wheel.spin)
     ("async def check(db): await db.call('no.such')", "unknown", "unknown state machine"),
     ("def check_operations(calls): assert not calls", "invalid", "AssertionError at wrong.py:"),
     ("async def client(db, rng):\n    while True: pass", "invalid", "while True"),
+    ("async def check(db): raise SystemExit(0)", "invalid", "SystemExit: 0 at wrong.py:"),
     (SPINNING_COMMAND, "invalid", "wheel.spin has not returned"),
-], ids=["result", "error", "assertion", "endless client", "endless command"])  # fmt: skip
+], ids=["result", "error", "assertion", "endless client", "exit", "endless command"])  # fmt: skip
 def test_mistake_in_a_hook_is_named(
     source: str, verdict: str, reason: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -79,3 +80,12 @@ def test_mistake_in_a_hook_is_named(
     file.write_text(f"{BANK.read_text()}\n{source}\n")
     outcome, _ = run_plan(Plan(seed=1, nodes=1, seconds=0.5, clients=3, workloads=(str(file),), schedule=()))
     assert outcome.verdict == verdict and outcome.reason.count(reason) == 1, outcome.reason
+
+
+@pytest.mark.parametrize("target", ["n9", "Leader"])
+def test_fault_on_an_unknown_host_is_rejected(target: str, tmp_path: Path) -> None:
+    file = tmp_path / "typo.py"
+    hook = f"def faults(rng, members): return [Fault(100, 'kill', 100, ({target!r},))]"
+    file.write_text(f"{BANK.read_text()}\nfrom tercet.sim.faults.catalog import Fault\n{hook}\n")
+    with pytest.raises(ValueError, match=f"no host '{target}'"):
+        run_plan(Plan(seed=1, workloads=(str(file),)))

@@ -72,7 +72,7 @@ class V2Client:
         """Send a request for a key with these parameters, and return the response.
 
         Raises:
-            OutcomeUnknown: The connection failed. A write may have taken effect.
+            OutcomeUnknown: The connection failed, or the status is 5xx. A write may have taken effect.
         """
         await self.begin(method, key, **fields)
         reply = await self.next()
@@ -80,6 +80,7 @@ class V2Client:
             raise OutcomeUnknown("the response has no body")
         while await self.next() is not None:
             pass
+        _require_definite(reply.status, reply.body)
         return reply
 
     async def begin(self, method: str, key: str, **fields: str | int) -> None:
@@ -94,7 +95,9 @@ class V2Client:
         reply = await self.next()
         while reply is not None and await self.next() is not None:
             pass
-        return exchange.status, None if reply is None else reply.body
+        found = None if reply is None else reply.body
+        _require_definite(exchange.status, found)
+        return exchange.status, found
 
     async def _begin(self, method: str, target: str, body: str) -> HttpExchange:
         self._lines.clear()
@@ -144,3 +147,8 @@ class V2Client:
         self._exchange, pieces = encode_request(self._rng, self._connection, method, target, headers, body)
         await send_pieces(self._world.clock, self._connection, pieces)
         return self._exchange
+
+
+def _require_definite(status: int, body: object) -> None:
+    if status >= 500:  # for example, the request timed out on the member
+        raise OutcomeUnknown(f"status {status}: {body}")

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from tercet.core import raft
 from tercet.core.mvcc.changelog import ChangeLog
+from tercet.core.mvcc.chunk_map import ChunkMap
 from tercet.sim.checkers import restart
 
 from .. import load
@@ -34,8 +35,19 @@ def _entries_lose_their_data(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(raft, "restart", damaged)
 
 
+def _chunks_load_with_a_stale_record(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The replicated state is intact, until a later compaction deletes a chunk that seems to be empty."""
+    add = ChunkMap.add
+
+    def add_with_stale_row(self: ChunkMap, first: int, sizes: list[int], gone: object = None) -> None:
+        add(self, first, sizes, () if gone is None else [0])
+
+    monkeypatch.setattr(ChunkMap, "add", add_with_stale_row)
+
+
 @pytest.mark.parametrize(("plant", "rule", "words"), [
     (_index_of_changes_is_not_rebuilt, "memory equals disk", "store._changes[2] is () on its disk"),
+    (_chunks_load_with_a_stale_record, "memory equals disk", ".gone"),
     (_vote_is_forgotten, "durable vote", "a vote for 0"),
     (_entries_lose_their_data, "memory equals disk", "a log without its durable entry"),
 ])  # fmt: skip

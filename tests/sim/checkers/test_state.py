@@ -10,9 +10,12 @@ import pytest
 from tercet.core.auth.values import READ, Permission
 from tercet.core.machine import Machine
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.config import MemberConfig
 from tercet.net.node.apply import Applier
+from tercet.net.parts import MemberParts
 from tercet.net.server.services.watch_hub import WatchHub
 from tercet.net.storage.committer import Committer
+from tercet.net.telemetry.metrics import Sample
 from tercet.net.world import Backend
 from tercet.sim.checkers.restart import RestartChecker
 from tercet.sim.checkers.state_diff import describe_difference
@@ -49,6 +52,16 @@ def test_transient_divergence_is_detected(planted: bool, monkeypatch: pytest.Mon
         found = result.violations[0]
         assert found.checker == "divergence"
         assert re.search(r"lessor._leases\[5\] is .*100.* on n\d, but absent on a replay", found.detail)
+
+
+def test_metric_that_differs_between_members_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    def samples(parts: MemberParts, config: MemberConfig) -> list[Sample]:
+        return [Sample("etcd_debugging_mvcc_keys_total", float(config.name == "n2"))]
+
+    monkeypatch.setattr("tercet.net.member.node_samples", samples)
+    result, _ = load.run(1, schedule=(), seconds=0.2)
+    assert [one.cause() for one in result.violations] == [("divergence", "convergence")]
+    assert "etcd_debugging_mvcc_keys_total" in result.violations[0].detail
 
 
 def _new_state_is_not_saved(monkeypatch: pytest.MonkeyPatch) -> None:

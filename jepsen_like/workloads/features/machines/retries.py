@@ -31,6 +31,7 @@ _Failure: Final = rpc.CallFailure
 _UNREACHED: Final = 5000
 _SIZES: Final = (0, 0, 0, 200, 600)
 _DELAYS: Final = (0.0, 0.0005, 0.002)
+_LATE_DELAY: Final = 0.05
 
 
 @dataclass
@@ -94,6 +95,12 @@ async def _check_for_user(feature: FeatureClient, auth: object, holds: bool, tex
 
 def _has_elapsed(feature: FeatureClient, seconds: float, limit: float) -> bool:
     return seconds >= limit - 1e-6 or TIME_WAS_RESET in feature.recorder.shared
+
+
+def _may_forget_key(feature: FeatureClient, used: tuple[int, float], later: tuple[int, float]) -> bool:
+    """Return whether an idempotency key may be dropped between two calls, given as (serial number, time)."""
+    is_evicted = later[0] - used[0] > idempotency.KEYS_MAX
+    return is_evicted or _has_elapsed(feature, later[1] - used[1], idempotency.RETENTION_SECONDS)
 
 
 async def check_session(feature: FeatureClient) -> None:
@@ -172,10 +179,8 @@ async def check_keys(feature: FeatureClient) -> None:
         found, (serial, time), previous, padding = json.loads(response.result)
         feature.check_equal("the result for an idempotency key", (found, len(padding)), (token, size))
         if previous:
-            is_evicted = serial - previous[0] > idempotency.KEYS_MAX
-            is_old = _has_elapsed(feature, time - previous[1], idempotency.RETENTION_SECONDS)
             text = f"a call with an idempotency key ran as {previous} and again as {[serial, time]}"
-            await _check_for_user(feature, auth, is_evicted or is_old, text)
+            await _check_for_user(feature, auth, _may_forget_key(feature, previous, (serial, time)), text)
 
     async def repeat() -> None:
         await feature.concurrently(*(partial(attempt, one) for one in rng.choices(list(sizes), k=3)))
@@ -233,7 +238,8 @@ async def check_fencing(feature: FeatureClient) -> None:
     responses: dict[str, Any] = {}
 
     async def soon(what: str, action: Any, *arguments: Any) -> None:
-        await feature.clock.sleep(feature.rng.choice(_DELAYS))
+        is_late = what == "delete" and feature.rng.random() < 0.5  # the deletion wins most close races
+        await feature.clock.sleep(_LATE_DELAY if is_late else feature.rng.choice(_DELAYS))
         responses[what] = await action(*arguments)
 
     await feature.concurrently(
@@ -250,10 +256,12 @@ async def check_fencing(feature: FeatureClient) -> None:
         applied, (serial, time) = fenced.header.revision, json.loads(fenced.result)[1]
         text = f"a fenced command was applied at revision {applied}, but its lock was lost at {lost}"
         feature.check(applied < lost, text, violates="fencing")
-        if again.failure.cause == _Failure.NOT_HELD and idempotency.KEYS_MAX > _UNREACHED:
-            age = await call(feature, Gate.time) - time
-            is_old = _has_elapsed(feature, age, idempotency.RETENTION_SECONDS)
-            await _check_for_user(feature, auth, is_old, "the retry of an applied fenced call was rejected")
+        if again.failure.cause == _Failure.NOT_HELD:
+            later = await _call_inline(feature, _enter([unique_number(feature)]))
+            feature.check(bool(later.result), f"an unfenced call got {later}")
+            is_forgotten = _may_forget_key(feature, (serial, time), json.loads(later.result)[1])
+            text = "the retry of an applied fenced call was rejected"
+            await _check_for_user(feature, auth, is_forgotten, text)
     else:
         feature.check_equal("the failure of a fenced call", fenced.failure.cause, _Failure.NOT_HELD)
     is_stale = feature.rng.random() < 0.3

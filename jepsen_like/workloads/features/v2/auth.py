@@ -94,10 +94,7 @@ class _Iteration:
         """Send a user or role request as root."""
         body = msgspec.json.encode(fields).decode() if fields else ""
         call = partial(self.root.request_path, method, f"/v2/auth/{path}", body)
-        status, found = await self._call(method.lower(), call, path)
-        if status >= 500:
-            raise Indeterminate(f"{path}: {status} {found}")
-        return status, found
+        return await self._call(method.lower(), call, path)
 
     async def expect(self, expected: int, method: str, path: str, **fields: Any) -> Any:
         """Like ``auth_request``, but check the status and return the body."""

@@ -55,11 +55,5 @@ class AnyMember:
     async def request(self, method: str, path: str, **fields: str | int) -> V2Reply:
         """Send one request to a random member."""
         client = self.rng.choice(self.clients)
-
-        async def call() -> V2Reply:
-            reply = await self.with_timeout(partial(client.request, method, path, **fields))
-            if reply.status >= 500:
-                raise OutcomeUnknown(str(reply.body))
-            return reply
-
+        call = partial(self.with_timeout, partial(client.request, method, path, **fields))
         return await self.feature.expect_ok(method, call, key=path, value=str(fields) if fields else None)

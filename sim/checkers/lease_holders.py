@@ -1,0 +1,73 @@
+"""Check that a client relies on a lease only for as long as the server is certain to keep it.
+
+The server may start the TTL as soon as the request arrives. A holder that counted from any later moment would
+overlap with the next holder, but only after a slow response that is followed by a partition. This checker
+sees the mistake at every grant and renewal.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from math import inf
+from typing import Any
+from unittest.mock import patch
+
+from tercet.net.client.rpc.lease import TRUSTED_FRACTION, KeepAlive, LeaseCalls
+from tercet.net.client.rpc.values import LeaseGrant
+
+from ..violation import Checker, Violation
+from ..world.host import CURRENT_PROCESS
+from ..world.world import SimWorld
+
+__all__ = ["LeaseHolderChecker"]
+
+
+class LeaseHolderChecker:
+    """``violation`` is the first deadline of a client that its requests do not justify, or None."""
+
+    def __init__(self, sim: SimWorld) -> None:
+        self.violation: Violation | None = None
+        self._sim = sim
+        self._limits: dict[tuple[LeaseCalls, int], float] = {}  # by client and lease, on the client's clock
+
+    @contextmanager
+    def observing(self) -> Iterator[None]:
+        """Observe all clients of this process while the body runs."""
+        grant, renew, pause = LeaseCalls.lease_grant, LeaseCalls.lease_keep_alive_once, KeepAlive._pause
+
+        async def observed_grant(client: LeaseCalls, *args: Any, **named: Any) -> LeaseGrant:
+            requested_at = client.world.clock.monotonic()
+            granted = await grant(client, *args, **named)
+            self._extend(client, granted.id, requested_at, granted.ttl)
+            return granted
+
+        async def observed_renewal(client: LeaseCalls, lease_id: int, **named: Any) -> int:
+            requested_at = client.world.clock.monotonic()
+            ttl = await renew(client, lease_id, **named)
+            self._extend(client, lease_id, requested_at, ttl)
+            return ttl
+
+        async def observed_pause(holder: KeepAlive) -> None:
+            if holder._ttl:  # otherwise it knows no deadline yet, and renews immediately
+                self._check(holder)
+            await pause(holder)
+
+        with (
+            patch.object(LeaseCalls, "lease_grant", observed_grant),
+            patch.object(LeaseCalls, "lease_keep_alive_once", observed_renewal),
+            patch.object(KeepAlive, "_pause", observed_pause),
+        ):
+            yield
+
+    def _extend(self, client: LeaseCalls, lease_id: int, requested_at: float, ttl: int) -> None:
+        earlier = self._limits.get((client, lease_id), -inf)
+        self._limits[client, lease_id] = max(earlier, requested_at + ttl * TRUSTED_FRACTION)
+
+    def _check(self, holder: KeepAlive) -> None:
+        excess = holder.alive_until - self._limits.get((holder._client, holder.lease_id), inf)
+        process = CURRENT_PROCESS.get(None)
+        if excess > 0 and process is not None and process.alive and not self.violation:
+            detail = f"it relies on lease {holder.lease_id:x} for {excess:.6f} s too long"
+            rule = "TTL counts from the request"
+            self.violation = Violation(Checker.DRIVER, rule, detail, process.host.name, self._sim.now)
