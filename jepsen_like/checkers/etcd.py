@@ -39,7 +39,7 @@ _by_return = attrgetter("returned")
 class EtcdCheck(msgspec.Struct, frozen=True):
     """A verdict and the operation that created each revision, which the watch checker needs.
 
-    ``doubted`` lists the watches on all keys if at least one of them missed an event.
+    ``doubted`` lists watches of which at least one is wrong, whichever indeterminate writes took effect.
     """
 
     verdict: Verdict
@@ -70,11 +70,13 @@ def examine(history: History, limits: Limits | None = None) -> EtcdCheck:
         return EtcdCheck(_invalid(after, history, budget, facts), facts)
     failed = [o for o in history.operations if o.outcome == "fail"] if facts.gaps else []
     done = replay(facts, after, history.header, budget, failed)
-    # A watch event may be wrong; the watch checker reports that.
-    if (done.contradiction is not None or done.limit is not None) and facts.forget_watch_constraints():
+    doubted: tuple[Watch, ...] = ()
+    if facts.covering and (done.contradiction is not None or done.limit is not None):
+        if done.contradiction is not None and history.header.closed:
+            doubted = history.watches
+        facts.forget_watch_constraints()  # a watch may be wrong; the watch checker reports that
         budget = Budget(limits)
         done = replay(facts, after, history.header, budget, failed)
-    doubted: tuple[Watch, ...] = ()
     if facts.watched and done.contradiction is not None:
         facts.watched.clear()  # or a watch may have missed an event
         budget = Budget(msgspec.structs.replace(limits, steps=min(limits.steps, _UNGUIDED_STEPS)))

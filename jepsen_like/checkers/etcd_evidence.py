@@ -14,6 +14,7 @@ from typing import TypeAlias
 
 import msgspec
 
+from ..history.etcd_model import Effects
 from ..history.etcd_ranges import Version, in_range
 from ..history.format import History, Kv, Operation, Request, Response, Txn, View, Watch, WatchBatch
 
@@ -63,12 +64,12 @@ class Evidence:
         listeners: The watches on all keys.
         by_key: Key -> its facts, sorted.
         shown: Revision of a known write -> its keys as watches reported them. Filled only if there are gaps.
-        deleted: Revision -> the deletions that watches reported. Filled like ``shown``.
-        deletion_watches: The watches that report deletions. Filled like ``shown``.
+        events: Revision -> the (type, key) of each event that watches reported. Filled like ``shown``.
+        covering: Each watch with the revisions that it covers. Filled like ``shown``.
     """
 
     __slots__ = (
-        "by_key", "deleted", "deletion_watches", "evidence", "gaps", "known_by_key", "last", "listeners",
+        "by_key", "covering", "events", "evidence", "gaps", "known_by_key", "last", "listeners",
         "reads", "shown", "start", "unknown", "watched", "written",
     )  # fmt: skip
 
@@ -85,28 +86,28 @@ class Evidence:
         self.known_by_key: dict[str, list[int]] = {}
         self.gaps: list[int] = []
         self.shown: dict[int, list[Kv]] = {}
-        self.deleted: dict[int, set[str]] = {}
-        self.deletion_watches: list[tuple[Watch, range]] = []  # with the revisions that each one covers
+        self.events: dict[int, set[tuple[str, str]]] = {}
+        self.covering: list[tuple[Watch, range]] = []
 
-    def contradicts_deletions(self, revision: int, keys: set[str]) -> bool:
-        """Return whether the watches rule out that ``revision`` deleted exactly ``keys``.
+    def contradicts_watches(self, revision: int, effects: Effects) -> bool:
+        """Return whether a watch reported an event that these effects lack, or omitted one that they have.
 
-        A range deletion returns only a count. Which keys it deleted depends on the choices for earlier gaps.
+        This also applies to an acknowledged range deletion. It returns only a count, so its keys depend on
+        the choices for earlier gaps.
         """
-        reported = self.deleted.get(revision, set())
-        if not reported <= keys:
+        reported = self.events.get(revision, set())
+        changes = {("delete" if version is None else "put", key) for key, version in effects}
+        if not reported <= changes:
             return True
         return any(
-            revision in covered and in_range(key, watch.key, watch.range_end)
-            for key in keys - reported
-            for watch, covered in self.deletion_watches
+            revision in covered and f not in watch.filters and in_range(key, watch.key, watch.range_end)
+            for f, key in changes - reported
+            for watch, covered in self.covering
         )
 
-    def forget_watch_constraints(self) -> bool:
-        """Clear ``shown``, ``deleted`` and ``deletion_watches``. Return whether any had content."""
-        had_any = bool(self.shown or self.deleted or self.deletion_watches)
-        self.shown, self.deleted, self.deletion_watches = {}, {}, []
-        return had_any
+    def forget_watch_constraints(self) -> None:
+        """Clear ``shown``, ``events`` and ``covering``."""
+        self.shown, self.events, self.covering = {}, {}, []
 
     def next_fact(self, key: str, revision: int) -> Fact | None:
         """Return the first fact about the key at or after a revision."""
@@ -246,6 +247,10 @@ def collect(history: History) -> Evidence | Contradiction:
         for batch in watch.batches:
             for event in batch.events:
                 facts.last = max(facts.last, event.kv.mod_revision)
+    if history.header.closed and not history.header.features:  # otherwise other writers explain any progress
+        progress = max((covered_revisions(watch).stop - 1 for watch in history.watches), default=0)
+        unexplainable = facts.last + len(facts.unknown) + 1  # bounds the work for an absurd revision
+        facts.last = max(facts.last, min(progress, unexplainable))
     if len(written) != facts.last - facts.start or any(r <= facts.start for r in written):
         _Observer(history, facts).observe()
     return facts
@@ -313,16 +318,15 @@ class _Observer:
             self.facts.evidence.setdefault(kv.mod_revision, {})[kv.key] = kv.value
 
     def _watch(self, watch: Watch) -> None:
-        if "delete" not in watch.filters:
-            self.facts.deletion_watches.append((watch, covered_revisions(watch)))
+        self.facts.covering.append((watch, covered_revisions(watch)))
         for batch in watch.batches:
             for event in batch.events:
                 revision = event.kv.mod_revision
+                self.facts.events.setdefault(revision, set()).add((event.f, event.kv.key))
                 if event.f == "put":
                     self._record_event(event.kv, revision)
                 else:
                     self.found.setdefault(event.kv.key, set()).add((revision, 0, 0, 0))
-                    self.facts.deleted.setdefault(revision, set()).add(event.kv.key)
                     if revision not in self.facts.written:
                         self.facts.evidence.setdefault(revision, {})[event.kv.key] = None
                 if event.prev is not None:

@@ -118,8 +118,8 @@ class _Replayer:
                 effects, mismatch = execute(operation, store, current - 1, self._store_at)
                 if mismatch:
                     return self._mismatch(operation, current, mismatch)
-                if facts.contradicts_deletions(current, _deleted_keys(effects)):
-                    return self._mismatch(operation, current, "a watch reported other deletions")
+                if facts.covering and facts.contradicts_watches(current, effects):
+                    return self._mismatch(operation, current, "a watch reported other changes")
                 self._apply(current, effects)
             if current in facts.shown and (contradiction := self._check_watch_events(current)) is not None:
                 return contradiction
@@ -202,7 +202,7 @@ class _Replayer:
     def _take(self, choice: _Choice) -> bool:
         for number, effects in choice.candidates:
             self.budget.steps += 1
-            if self.facts.contradicts_deletions(choice.revision, _deleted_keys(effects)):
+            if self.facts.contradicts_watches(choice.revision, effects):
                 continue
             self._apply(choice.revision, effects)
             choice.chosen = number
@@ -262,10 +262,6 @@ class _Replayer:
             if revision in _revisions_shown(o)
         ]
         return tuple(o for o in (*found, *readers[:1]) if o is not None)
-
-
-def _deleted_keys(effects: Effects) -> set[str]:
-    return {key for key, version in effects if version is None}
 
 
 def _may_have_put(operation: Operation, key: str, value: str | None) -> bool:

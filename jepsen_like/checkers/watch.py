@@ -12,7 +12,8 @@ The checker also verifies prev_kv, is_create and filters.
 
 The reference is a replay of the acknowledged writes and of the search's choices for unclaimed revisions.
 Where indeterminate writes are indistinguishable, watch events decide the choice, because they are evidence in
-``etcd_evidence``. Where there was no event, its absence counts against the choice, not against the watch.
+``etcd_evidence``. Where there was no event, its absence counts against the choice, not against the watch,
+unless no other choice remains.
 """
 
 from __future__ import annotations

@@ -263,6 +263,22 @@ def test_deletion_prev_kv_constrains_gaps(created: int, verdict: str) -> None:
     assert check_history(history).verdict == verdict
 
 
+def test_watch_must_deliver_an_indeterminate_write_that_has_no_alternative() -> None:
+    """The watch does not cover "c", but only the put of "a" can have created revision 3."""
+    operations = (put(10, Kv("c", "1", 2, 2, 1)), Operation(2, "put", 20, key="a", value="1"), put(30, B4))
+    received = watch(*batches(WatchEvent("put", B4)), range_end="c")
+    assert "'a' at revision 3 is missing" in check_history(History(operations, (received,))).reason
+
+
+@pytest.mark.parametrize(("key", "progress", "verdict"), [
+    ("b", 3, "valid"), ("a", 3, "invalid"), ("b", 4, "invalid"), ("b", 1 << 60, "invalid"),
+])  # fmt: skip
+def test_progress_needs_writes_that_explain_its_revision(key: str, progress: int, verdict: str) -> None:
+    operations = (put(10, A2), Operation(2, "put", 20, key=key, value="2"))
+    received = watch(WatchBatch(60, progress), start_revision=3)
+    assert check_history(History(operations, (received,))).verdict == verdict
+
+
 def sparsely_observed(seed: int) -> History:
     """Return a correct history with many indeterminate writes, and watches on parts of it."""
     rng = random.Random(seed)
