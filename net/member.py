@@ -291,7 +291,6 @@ class _Member:
         """
         log = self._world.probe.log
         log("warn", "server error", error="the member has been permanently removed from the cluster")
-        log("warn", "data-dir used by this member must be removed", data_dir=self._config.data_dir)
         seconds = REMOVED_STOP_SECONDS
         if self.node.led_when_removed:
             seconds += 2 * self._config.election_timeout_ms / 1000
@@ -299,6 +298,7 @@ class _Member:
         if len(self.node.machine.members.voters()) == 1 and not self.node.removal_confirmed.is_set():
             log("warn", "waiting until the last voter has saved the removal; it may need this member's vote")
             await self.node.removal_confirmed.wait()
+        log("warn", "data-dir used by this member must be removed", data_dir=self._config.data_dir)
 
     def _confirm_removal(self) -> None:
         self.node.removed.set()
