@@ -22,7 +22,7 @@ from .campaign.changed import changed_files, focus_for
 from .campaign.dedupe import group_by_cause
 from .campaign.design import Design
 from .campaign.guided import GuidedSearch
-from .campaign.plan import Plan, RunResult, mutation_named, run_plan
+from .campaign.plan import Plan, RunResult, mutation_named, resolve_plan, run_plan
 from .campaign.pool import NoWorkers
 from .campaign.progress import (
     CampaignProgress,
@@ -120,6 +120,8 @@ class _RunOptions(msgspec.Struct, frozen=True):
                 scenarios_named(self.faults)
             else:
                 parse_kinds(self.faults)
+            if self.workload.endswith(".py"):
+                resolve_plan(self.plan(0))  # calls the file's ``faults``
             return parse_seeds(self.seeds) if self.seeds else _random_seeds()
         except ValueError as error:
             raise click.UsageError(str(error)) from error

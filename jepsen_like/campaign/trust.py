@@ -8,16 +8,15 @@ does not cover a plan that was changed afterward. All other names in a plan must
 
 from __future__ import annotations
 
-import re
 import shlex
 from collections.abc import Collection, Iterable
 from typing import Final
 
 from tercet.core.suggest import unknown_name_message
 from tercet.sim.checkers.coverage_marks import COVERAGE_MARKS
-from tercet.sim.faults.catalog import KINDS, LEADER, Fault
+from tercet.sim.faults.catalog import require_valid_fault
 from tercet.sim.faults.knobs import KNOBS, VISIBLE_KNOBS
-from tercet.sim.faults.triggers import EVENTS, OTHER, SELF, TriggeredFault
+from tercet.sim.faults.triggers import EVENTS
 
 from ..workloads.registry import require_workloads
 from .member_flags import FLAGS
@@ -55,10 +54,9 @@ def require_trusted(plan: Plan, trusted: Collection[str]) -> None:
     """
     _require_known("knob", plan.knobs or (), FLAGS if plan.against else {**KNOBS, **VISIBLE_KNOBS})
     require_workloads(plan.workloads)
-    _require_known("fault", (fault.kind for fault in plan.all_faults), KINDS)
     _require_known("event", (fault.event for fault in plan.triggered), (*EVENTS, *COVERAGE_MARKS))
     for fault in plan.all_faults:
-        _require_valid(fault)
+        require_valid_fault(fault)
     mutation_named(plan.mutation)
     if not 1 <= plan.nodes <= NODES_MAX:
         raise ValueError(f"need 1 to {NODES_MAX} nodes, got {plan.nodes}")
@@ -68,20 +66,6 @@ def require_trusted(plan: Plan, trusted: Collection[str]) -> None:
         options = trust_options(plan)
         advice = f"If you trust its author, add: {shlex.join(options)}" if options else ""
         raise ValueError(f"nothing was run, because this plan\n{listed}{advice}")
-
-
-def _require_valid(fault: Fault) -> None:
-    if fault.at < 0 or fault.duration < 0:
-        raise ValueError(f"the fault {fault.kind} needs at >= 0 and duration >= 0")
-    if not fault.targets and KINDS[fault.kind].targets != "all":
-        raise ValueError(f'the fault {fault.kind} needs a target, such as "n1" or "leader"')
-    observed = (fault.host, fault.peer) if isinstance(fault, TriggeredFault) else ()
-    # With real processes, a member's name is part of a path.
-    for host in (*fault.targets, *filter(None, observed)):
-        if host not in (LEADER, SELF, OTHER) and not re.fullmatch("[nc][1-9][0-9]*", host):
-            raise ValueError(f'the fault {fault.kind} needs a host such as "n1" or "leader", got {host!r}')
-    if isinstance(fault, TriggeredFault) and (fault.count < 1 or fault.lag < 0):
-        raise ValueError(f"a trigger needs count >= 1 and lag >= 0, got {fault.count} and {fault.lag}")
 
 
 def _require_known(what: str, names: Iterable[str], known: Collection[str]) -> None:

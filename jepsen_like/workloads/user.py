@@ -18,6 +18,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
+import msgspec
 import trio
 
 from tercet.core.errors import TercetError
@@ -25,7 +26,7 @@ from tercet.net.client.client import Client
 from tercet.net.statemachine.definition import definition_of
 from tercet.sim.cluster import member_names
 from tercet.sim.engine.seeds import stream
-from tercet.sim.faults.catalog import LEADER, Schedule
+from tercet.sim.faults.catalog import KINDS, LEADER, Fault, Schedule, require_valid_fault
 from tercet.sim.faults.client_faults import client_names
 from tercet.sim.faults.triggers import TriggeredFault
 
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
 __all__ = ["UserWorkload", "load_workload", "user_faults"]
 
 _RETRY_SECONDS = 0.2
+_TARGET_COUNTS = {"one": 1, "leader": 1, "client": 1, "pair": 2}
 
 
 def load_workload(file: str) -> ModuleType:
@@ -69,17 +71,32 @@ def user_faults(file: str, seed: int, members: tuple[str, ...], clients: int) ->
     """Return the file's faults for this seed, or () if it defines no ``faults``.
 
     Raises:
-        ValueError: A fault names a host that cannot exist, so it would never fire.
+        ValueError: The function has raised, or has returned something other than faults that can fire.
     """
     make = getattr(load_workload(file), "faults", None)
-    faults: Schedule = () if make is None else tuple(sorted(make(stream(seed, "schedule/own"), members)))
-    added = sum(fault.kind in ("grow", "replace") for fault in faults)
-    known = (*member_names(len(members) + added), *client_names(clients), LEADER)
-    for fault in faults:
-        unknown = [target for target in fault.targets if target not in known]
-        if unknown and not isinstance(fault, TriggeredFault):  # the event supplies the targets of those
-            raise ValueError(f"{file}: the run has no host {unknown[0]!r}; use one of {', '.join(known)}")
-    return faults
+    if make is None:
+        return ()
+    try:
+        faults = list(make(stream(seed, "schedule/own"), members))
+        for fault in faults:  # constructing a fault does not check the types of its fields
+            msgspec.convert(msgspec.structs.asdict(fault), type(fault))
+            require_valid_fault(fault)
+        added = sum(fault.kind in ("grow", "replace") for fault in faults)
+        for fault in faults:
+            _require_targets(fault, (*member_names(len(members) + added), *client_names(clients), LEADER))
+    except (Exception, SystemExit) as error:
+        text = f"{file}: faults() must return a list of valid faults: {_describe_error(file, error)}"
+        raise ValueError(text) from error
+    return tuple(sorted(faults))
+
+
+def _require_targets(fault: Fault, hosts: tuple[str, ...]) -> None:
+    needed = _TARGET_COUNTS.get(KINDS[fault.kind].targets)
+    if needed not in (None, len(fault.targets)):
+        raise ValueError(f"the number of targets of {fault.kind} must be {needed}, got {fault.targets}")
+    unknown = [target for target in fault.targets if target not in hosts]
+    if unknown and not isinstance(fault, TriggeredFault):  # the event supplies the targets of those
+        raise ValueError(f"the run has no host {unknown[0]!r}; use one of {', '.join(hosts)}")
 
 
 class UserWorkload:
@@ -120,7 +137,7 @@ class UserWorkload:
         try:
             anomaly = check(found.operations)
         except (Exception, SystemExit) as error:
-            anomaly = self._describe_error(error)
+            anomaly = _describe_error(self._file, error)
         if not isinstance(anomaly, str | None):  # False could mean "failed" or "no violation"
             anomaly = f"check_operations returned {anomaly!r}: return a description of the violation, or None"
         self.recorder.note(
@@ -168,11 +185,12 @@ class UserWorkload:
         try:
             await self.recorder.call(operation, act, context.now)
         except (Exception, SystemExit) as error:  # a failed assertion or a bug in the file
-            self.recorder.report_anomaly(operation, context.now(), self._describe_error(error))
+            self.recorder.report_anomaly(operation, context.now(), _describe_error(self._file, error))
 
-    def _describe_error(self, error: BaseException) -> str:
-        """Format the error with the line of the workload file that raised it."""
-        name = Path(self._file).name
-        frames = [one for one in traceback.extract_tb(error.__traceback__) if Path(one.filename).name == name]
-        location = f" at {name}:{frames[-1].lineno}: {frames[-1].line}" if frames else ""
-        return f"{type(error).__name__}{f': {error}' if str(error) else ''}{location}"
+
+def _describe_error(file: str, error: BaseException) -> str:
+    """Format the error with the line of the workload file that raised it."""
+    name = Path(file).name
+    frames = [one for one in traceback.extract_tb(error.__traceback__) if Path(one.filename).name == name]
+    location = f" at {name}:{frames[-1].lineno}: {frames[-1].line}" if frames else ""
+    return f"{type(error).__name__}{f': {error}' if str(error) else ''}{location}"

@@ -11,6 +11,7 @@ was acknowledged as durable. The exceptions are marked ``DESTRUCTIVE`` and are n
 from __future__ import annotations
 
 import random
+import re
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import TypeAlias
@@ -21,7 +22,7 @@ from tercet.net.common.failpoint_names import POINTS
 from ..engine.seeds import stream
 from . import injectors as injectors  # registers the kinds
 from .kind import REGISTERED, Fault, Kind, Trait, failpoint_of
-from .triggers import TriggeredFault
+from .triggers import OTHER, SELF, TriggeredFault
 
 __all__ = [
     "AT_POINTS",
@@ -38,6 +39,7 @@ __all__ = [
     "generate_schedule",
     "has_trait",
     "parse_kinds",
+    "require_valid_fault",
 ]
 
 #: Client hosts that exist in every campaign.
@@ -54,6 +56,23 @@ _NOT_IN_ALL = Trait.DESTRUCTIVE | Trait.TESTBED | Trait.FOR_WORKLOADS
 _NAMED = 0.6  # probability that a generated fault of these kinds names a failpoint
 
 Schedule: TypeAlias = tuple[Fault, ...]
+
+
+def require_valid_fault(fault: Fault) -> None:
+    """Raise ``ValueError`` for a fault of a cluster with an unknown kind, a negative time or a bad target."""
+    if fault.kind not in KINDS:
+        raise ValueError(unknown_name_message("fault", fault.kind, KINDS))
+    if fault.at < 0 or fault.duration < 0:
+        raise ValueError(f"the fault {fault.kind} needs at >= 0 and duration >= 0")
+    if not fault.targets and KINDS[fault.kind].targets != "all":
+        raise ValueError(f'the fault {fault.kind} needs a target, such as "n1" or "leader"')
+    observed = (fault.host, fault.peer) if isinstance(fault, TriggeredFault) else ()
+    # With real processes, a member's name is part of a path.
+    for host in (*fault.targets, *filter(None, observed)):
+        if host not in (LEADER, SELF, OTHER) and not re.fullmatch("[nc][1-9][0-9]*", host):
+            raise ValueError(f'the fault {fault.kind} needs a host such as "n1" or "leader", got {host!r}')
+    if isinstance(fault, TriggeredFault) and (fault.count < 1 or fault.lag < 0):
+        raise ValueError(f"a trigger needs count >= 1 and lag >= 0, got {fault.count} and {fault.lag}")
 
 
 def has_trait(fault: Fault, traits: Trait) -> bool:

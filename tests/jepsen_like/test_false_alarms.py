@@ -19,6 +19,10 @@ from tercet.sim.world.world import SimWorld
 from ..net.test_membership import in_cluster
 
 PLANS: Final = {
+    "a client's clock leaps while it waits for a token to expire": Plan(
+        seed=1, nodes=1, seconds=1.5, clients=1, workloads=("register", "tokens"), knobs={}, pause_ms=2000,
+        schedule=(Fault(0, "auth", 1500), Fault(1000, "clock-leap", 0, ("c1",), 3000)),
+    ),
     "startup fsyncs on a slow disk finish long after healing": Plan(
         seed=19_000_023, nodes=5, seconds=5.0, clients=3, workloads=("watch", "signed-tokens"),
         knobs={}, pause_ms=1000,

@@ -3,8 +3,10 @@
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
+from tercet.jepsen_like.campaign_command import campaign
 
 BANK = Path(__file__).parents[2] / "examples" / "bank.py"
 WITHOUT_TRANSACTION = """
@@ -82,10 +84,20 @@ def test_mistake_in_a_hook_is_named(
     assert outcome.verdict == verdict and outcome.reason.count(reason) == 1, outcome.reason
 
 
-@pytest.mark.parametrize("target", ["n9", "Leader"])
-def test_fault_on_an_unknown_host_is_rejected(target: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("result", "message"), [
+    ("[tercet.Fault(1, 'kill', 1, ('n9',))]", "no host 'n9'"),
+    ("[tercet.Fault(1, 'kill', 1, ('Leader',))]", "got 'Leader'"),
+    ("[tercet.Fault(1, 'kill', 1, 'n1')]", "Expected `array`"),
+    ("[tercet.Fault(1, 'kill', 1)]", "needs a target"),
+    ("[tercet.Fault(1, 'one-way', 1, ('n1',))]", "targets of one-way must be 2"),
+    ("[tercet.Fault(1, 'kil', 1, ('n1',))]", "'kil'"),
+    ("[tercet.Fault(0.5, 'kill', 1, ('n1',))]", "Expected `int`"),
+    ("None", "must return a list"),
+    ("1 / 0", "division by zero at typo.py:"),
+])  # fmt: skip
+def test_mistake_in_the_faults_is_a_usage_error(result: str, message: str, tmp_path: Path) -> None:
     file = tmp_path / "typo.py"
-    hook = f"def faults(rng, members): return [Fault(100, 'kill', 100, ({target!r},))]"
-    file.write_text(f"{BANK.read_text()}\nfrom tercet.sim.faults.catalog import Fault\n{hook}\n")
-    with pytest.raises(ValueError, match=f"no host '{target}'"):
-        run_plan(Plan(seed=1, workloads=(str(file),)))
+    file.write_text(f"{BANK.read_text()}\ndef faults(rng, members): return {result}\n")
+    options = ["--workload", str(file), "--seeds", "1..1", "--folder", str(tmp_path / "runs")]
+    found = CliRunner().invoke(campaign, ["run", *options])
+    assert found.exit_code == 2 and message in found.output

@@ -90,7 +90,9 @@ async def _use_expired_token(feature: FeatureClient, member: int) -> None:
         if not finder.metadata or await error_of(get):
             return
         connection = await finder.connection()
-        await feature.clock.sleep(TOKEN_TTL_SECONDS * _LATE)
+        expired_at = feature.now + TOKEN_TTL_SECONDS * _LATE
+        while (left := expired_at - feature.now) > 0.001:  # a leap of this client's clock ends a sleep early
+            await feature.clock.sleep(left)
         before, late, after = await status(), await error_of(get), await status()
         # A member that has restarted issues the tokens in its log again.
         if (

@@ -208,6 +208,11 @@ def run_program(state: Any, seed: int) -> list[str]:
     state.statement = Statement([seed % 7, 1])
     state.marks ^= {rng.randrange(4)}
     state.note = rng.choice((state.note, _MIXED, *rng.sample(list(NOTES.values()), 2)))
+    # Every program writes or deletes these items, so the commands of one entry collide in every order.
+    for key in (0, 1, 2):
+        observed.append(_observation("shared item", state.numbers.pop(key, None)))
+        if rng.random() < 0.5:
+            state.numbers[key] = rng.randrange(99)
     for name in (rng.choice(("accounts", "numbers")), rng.choice(list(KEYS))):
         for operation in rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()), k=rng.choice((1, 3, 12))):
             try:

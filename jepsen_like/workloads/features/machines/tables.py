@@ -37,14 +37,22 @@ _DELAYS: Final = (0.0, 0.0, 0.0, 0.0, 0.001, 0.004)
         "`Inspect` shows the same items. Includes `exactly-once`."
     ),
     options={"machines": (definition_of(Ledger), definition_of(Meter))},
-    knobs={"core.group.NODE_MAX": (3, 4, 8)},
+    knobs={
+        "core.group.NODE_MAX": (3, 4, 8),
+        # With the usual small values, one program fills an entry, and the writes of two are never merged.
+        "net.statemachine.evaluator.ENTRY_BYTES": (300, 5_000, 256 << 10, 256 << 10),
+    },
 )
 async def run_machines(feature: FeatureClient) -> None:
     """Run concurrent programs, next to an iteration of the ``exactly-once`` workload."""
     model: _Model = feature.recorder.shared.setdefault("g/machines/ledger", _Model())
-    commands = [partial(model.run, feature)] * feature.rng.randrange(2, 8)
+
+    async def run_batches() -> None:
+        for _ in range(2):  # the second batch changes items that are already stored
+            await feature.concurrently(*[partial(model.run, feature)] * feature.rng.randrange(2, 8))
+
     try:
-        await feature.concurrently(partial(run_exactly_once, feature), *commands)
+        await feature.concurrently(partial(run_exactly_once, feature), run_batches)
         if feature.rng.random() < 0.35:
             await model.inspect(feature)
     finally:
