@@ -152,14 +152,17 @@ net/statemachine/codec.py:
 net/statemachine/conversion.py:
   _pairs: No release has a TypedDict next to hidden attributes.
   _complete: This mistake of a conversion is one of many that machine-lifecycle draws.
+  StampedCodec._restore: A release must write a new value that lacks a hidden field with a default, which is rare.
 net/statemachine/errors.py:
   error_of: Simulated clients share a process with the members, so they have every error class.
 net/statemachine/evaluator.py:
   Evaluator._fire_timers: A timer must end two leaders, or lack a thread right after an election, which few runs draw.
   Evaluator._run_retry: A command must end two leaders before the faults heal, which few runs draw.
+  Evaluator._needs_space: A command must clear a table while the database is full, which is rare.
 net/statemachine/idempotency.py:
   IdempotencyKeys._drop_outcome: It needs small ROW_BYTES_MAX and OUTCOME_BYTES_MAX and several large outcomes, which is rare.
   IdempotencyKeys._drop_outcomes: It needs a small OUTCOME_BYTES_MAX and several outcomes, which few runs draw.
+  IdempotencyKeys.record: A large outcome must follow many small ones at the limit, which is rare.
 net/statemachine/inspection.py:
   summarize: Only the offline commands for snapshot files and data directories call it.
 net/statemachine/lifecycle.py:

@@ -284,6 +284,9 @@ class WatchClient:
                     start_revision=watch.next_revision,
                 )  # fmt: skip
                 record = self.last = self.recorder.watch(_to_watch(self.context.number, request, invoked, 0))
+                # A client's first watch may start after the last write, and then receives nothing.
+                self.next = self.next or watch.next_revision
+                self._check_caught_up()
                 await self._lose_stream(watch, _EARLY_LOSS_FRACTION)
                 async for batch in watch:
                     received = tuple(_event(event) for event in batch.events)

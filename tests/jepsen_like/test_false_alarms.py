@@ -10,6 +10,7 @@ from tercet.core.errors import OutcomeUnknown
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.jepsen_like.workloads.accepted_errors import ERRORS
 from tercet.jepsen_like.workloads.clients.v2 import V2Client
+from tercet.jepsen_like.workloads.pacing import Pacing
 from tercet.net.request_memory import HOLD_SECONDS, RequestMemory
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults import operator
@@ -19,6 +20,10 @@ from tercet.sim.world.world import SimWorld
 from ..net.test_membership import in_cluster
 
 PLANS: Final = {
+    "a client's first library watch starts after the last write": Plan(
+        seed=1, nodes=1, seconds=2.0, clients=3, workloads=("kubernetes",), knobs={},
+        schedule=(Fault(0, "isolate", 2000, ("c2",)),), pacing=Pacing(seconds=0.5),
+    ),
     "a client's clock leaps while it waits for a token to expire": Plan(
         seed=1, nodes=1, seconds=1.5, clients=1, workloads=("register", "tokens"), knobs={}, pause_ms=2000,
         schedule=(Fault(0, "auth", 1500), Fault(1000, "clock-leap", 0, ("c1",), 3000)),
