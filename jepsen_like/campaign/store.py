@@ -26,7 +26,6 @@ from types import MappingProxyType
 import msgspec
 
 from tercet.sim.faults.catalog import describe_schedule
-from tercet.sim.faults.knobs import require_knobs
 from tercet.sim.faults.nemesis import FaultInterval
 from tercet.sim.world.host import LogLine
 
@@ -140,14 +139,12 @@ def unused_path(directory: Path) -> Path:
 
 
 def load_plan(directory: Path) -> Plan:
-    """Return the plan of a stored run. Raise ``ValueError`` if it is missing or invalid."""
+    """Return the plan of a stored run. Raise ``ValueError`` if it is missing or unreadable."""
     path = directory / "plan.json" if directory.is_dir() else directory
     try:
-        plan = msgspec.json.decode(path.read_bytes(), type=Plan)
+        return msgspec.json.decode(path.read_bytes(), type=Plan)
     except (OSError, msgspec.MsgspecError) as error:
         raise _unreadable_run(directory, path, error) from error
-    require_knobs(plan.knobs or {})
-    return plan
 
 
 class StoredLogLine(msgspec.Struct, frozen=True, order=True):

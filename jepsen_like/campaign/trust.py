@@ -15,7 +15,7 @@ from typing import Final
 from tercet.core.suggest import unknown_name_message
 from tercet.sim.checkers.coverage_marks import COVERAGE_MARKS
 from tercet.sim.faults.catalog import require_valid_fault
-from tercet.sim.faults.knobs import KNOBS, VISIBLE_KNOBS
+from tercet.sim.faults.knobs import require_knobs
 from tercet.sim.faults.triggers import EVENTS
 
 from ..workloads.registry import require_workloads
@@ -52,7 +52,10 @@ def require_trusted(plan: Plan, trusted: Collection[str]) -> None:
         ValueError: the plan has an external action whose value is not in ``trusted`` (the message lists
             all actions), or a name or number that no campaign generates.
     """
-    _require_known("knob", plan.knobs or (), FLAGS if plan.against else {**KNOBS, **VISIBLE_KNOBS})
+    if plan.against:
+        _require_known("knob", plan.knobs or (), FLAGS)
+    else:
+        require_knobs(plan.knobs or {})
     require_workloads(plan.workloads)
     _require_known("event", (fault.event for fault in plan.triggered), (*EVENTS, *COVERAGE_MARKS))
     for fault in plan.all_faults:
