@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from tercet.core.wire.grpc import frame_message
 from tercet.core.wire.http2.frames import PREFACE, settings_frame
@@ -132,7 +133,9 @@ def test_fuzzing_with_auth_enabled_leaks_and_modifies_nothing() -> None:
     assert fuzz("--auth", "--client-endpoint", "127.0.0.1:1").returncode == 2
 
 
-def test_fuzzer_detects_leaks_and_modifications_given_a_root_token(tmp_path: Path) -> None:
+def test_fuzzer_detects_leaks_and_modifications_given_a_root_token(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """With root's token every request is authorized, so the fuzzer must report findings.
 
     Streams run serially, because one eventually disables authentication and later ones reveal less.
@@ -145,6 +148,10 @@ def test_fuzzer_detects_leaks_and_modifications_given_a_root_token(tmp_path: Pat
                 await client.log_in()
                 self.identity = FuzzIdentity(aim=self.aim, tokens=(client.metadata[0][1],))
 
+    # With any other ending, the sender may close the connection before a busy member has responded.
+    monkeypatch.setattr(
+        "tercet.jepsen_like.fuzz.run.stream_of", lambda *given: replace(stream_of(*given), ending="half")
+    )
     totals = FuzzTotals()
     with Cluster(tmp_path, 1, flags=FLAGS) as cluster:
         member = cluster.members[0]
