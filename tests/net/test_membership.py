@@ -266,6 +266,30 @@ def test_acknowledged_removal_of_the_second_voter_survives_a_power_cut(endpoint:
     in_cluster(test, size=2, **LOOSE)
 
 
+def test_removal_stays_unconfirmed_while_only_a_learner_has_saved_it() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        last = await leader_of(sim, cluster)
+        victim = next(name for name in cluster.names if name != last)
+
+        async def cut_power() -> None:
+            await cluster.nodes[victim].removed.wait()
+            await sim.sleep(0.02)  # the learner applies the removal too
+            sim.crash(last)
+
+        async with cluster.client("c1", urls([victim])) as client, trio.open_nursery() as nursery:
+            await add(client, "n3", learner=True)
+            cluster.join("n3", cluster.names)
+            await sim.sleep(3)
+            nursery.start_soon(cut_power)
+            with pytest.raises(OutcomeUnknown):
+                await remove(client, victim)
+        await sim.sleep(5)
+        assert cluster.nodes["n3"].machine.members.removed
+        assert sim.running(victim)
+
+    in_cluster(test, size=2, limits={"request_timeout": 1}, **LOOSE)
+
+
 def test_member_removed_while_down_stops_after_restart() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = await leader_of(sim, cluster)
