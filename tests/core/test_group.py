@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tracemalloc
 from collections.abc import Iterator
 from unittest.mock import patch
 
@@ -11,6 +10,8 @@ from hypothesis import strategies as st
 
 from tercet.core import group
 from tercet.core.group import Group
+
+from ..allocations import held_bytes
 
 KEYS = st.integers(0, 80).map(lambda number: b"%d" % number)
 BOUNDS = st.none() | KEYS
@@ -51,23 +52,17 @@ def numbered(count: int) -> Iterator[bytes]:
 
 def test_write_to_a_copy_allocates_only_its_path() -> None:
     rows = Group(dict.fromkeys(numbered(50_000), b""))
-    tracemalloc.start()
-    try:
+    with held_bytes(__file__) as measure:
         other = rows.copy()
         other[b"\0"] = b"1"
-        allocated = tracemalloc.get_traced_memory()[1]
-    finally:
-        tracemalloc.stop()
+        allocated = measure()
     assert allocated < 20_000 and len(other) == len(rows) + 1
 
 
 def test_releasing_keys_frees_a_dropped_group_gradually() -> None:
-    tracemalloc.start()
-    try:
+    with held_bytes(__file__) as measure:
         keys = Group(dict.fromkeys(numbered(10_000), b"")).releasing_keys()
-        whole = tracemalloc.get_traced_memory()[0]
+        whole = measure()
         assert next(key for key in keys if int.from_bytes(key) == 5000)
-        half = tracemalloc.get_traced_memory()[0]
-    finally:
-        tracemalloc.stop()
+        half = measure()
     assert 0.4 < half / whole < 0.6

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import tracemalloc
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -25,6 +23,8 @@ from tercet.core.mvcc.watch_index import WatchIndex
 from tercet.core.mvcc.write_txn import WriteTxn
 from tercet.core.wire.proto import kv_pb2
 from tercet.core.wire.varint import encode_varint
+
+from ...allocations import held_bytes
 
 
 def put(store: Store, *keys: bytes, value: bytes = b"v") -> None:
@@ -343,15 +343,11 @@ def test_value_cache_limit_counts_the_memory_of_small_records() -> None:
     cache = ValueCache()
     cache.limit = 200_000
     records = [Record(b"k", n, n, 0, n, 0) for n in range(10_000)]
-    tracemalloc.start()
-    try:
+    with held_bytes(__file__) as measure:
         for record in records:
             restore_data(record, bytes(20))
             cache.mark_persisted([record])
-        own = [tracemalloc.Filter(True, "*/mvcc/*")]  # not those of threads that earlier tests have left
-        used = sum(one.size for one in tracemalloc.take_snapshot().filter_traces(own).traces)
-    finally:
-        tracemalloc.stop()
+        used = measure()
     assert cache.limit / 2 < used < cache.limit * 1.2
 
 

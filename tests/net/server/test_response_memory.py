@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import tracemalloc
 from base64 import b64encode
 from collections.abc import Awaitable, Callable
 
@@ -31,6 +30,8 @@ from tercet.sim.cluster import Cluster
 from tercet.sim.faults.knobs import override_knobs
 from tercet.sim.faults.slow_work import SMALL_RESPONSE_MEMORY, dial, grpc_without_window
 from tercet.sim.world.world import SimWorld
+
+from ...allocations import held_bytes
 
 KEYS, VALUE = 20, 1000
 PREFIX = {"key": b"k/", "range_end": b"k0"}
@@ -237,14 +238,11 @@ def test_calls_that_wait_for_their_client_hold_no_copy_of_their_response(kind: s
             await member.client.put(b"k" * LARGE, b"", lease=lease)
             message = rpc.LeaseTimeToLiveRequest(ID=lease, keys=True).SerializeToString()
             call = ("/etcdserverpb.Lease/LeaseTimeToLive", message)
-        tracemalloc.start()
-        try:
+        with held_bytes(__file__, depth=64) as measure:
             await member.send(grpc_without_window([call] * 100, ()))
             await member.world.clock.sleep(1)
-            peak = tracemalloc.get_traced_memory()[1]
-        finally:
-            tracemalloc.stop()
-        assert peak < 30 * LARGE
+            held = measure()
+        assert held < 30 * LARGE
 
     on_member(test)
 

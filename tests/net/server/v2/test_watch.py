@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import tracemalloc
-
 import msgspec
 import trio
 import trio.testing
@@ -12,6 +10,8 @@ from tercet.core.v2.store import V2Store
 from tercet.core.v2.values import Write
 from tercet.net.server.fanout import BATCH_SIZE
 from tercet.net.server.v2.watch import Watchers
+
+from ....allocations import held_bytes
 
 
 async def test_fanout_is_incremental_and_every_watcher_gets_first_event() -> None:
@@ -60,10 +60,7 @@ def test_streams_hold_no_copy_of_the_history() -> None:
     watchers = Watchers(lambda: store)
     for _ in range(5):
         store.write(msgspec.msgpack.encode(Write(method="PUT", path="/a", value="x" * size, now=1)))
-    tracemalloc.start()
-    try:
+    with held_bytes(__file__) as measure:
         stream = watchers.register("/", lambda: True, recursive=True, from_index=1, once=False)
-        assert tracemalloc.get_traced_memory()[1] < size
-    finally:
-        tracemalloc.stop()
+        assert measure() < size
     assert b'"modifiedIndex":1,' in stream.take()
