@@ -6,9 +6,10 @@ of client histories, and searches over many simulated runs belong in ``jepsen_li
 Layers (``pyproject.toml`` enforces them). A row imports only from the rows below it::
 
     model  testbed  run  commands
+    simulation
     checkers  host_os  trace_recorder
     faults
-    cluster
+    cluster  timeline
     world
     engine  violation  ddmin  output_files  process_pool  progress_bar
 """

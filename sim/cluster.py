@@ -62,7 +62,7 @@ def member_names(size: int) -> tuple[str, ...]:
 
 
 class Cluster:
-    """A cluster of ``size`` members (1 to 9) in ``sim``.
+    """A cluster of ``size`` members (0 to 9) in ``sim``. ``sim.simulation`` creates it, with its checkers.
 
     Args:
         sim: The world, which may already be running.
@@ -82,8 +82,8 @@ class Cluster:
         options: Mapping[str, Any] | None = None,
         upgrade: Mapping[str, Any] | None = None,
     ) -> None:
-        if not 1 <= size <= 9:
-            raise ValueError(f"need 1 <= size <= 9, got {size}")
+        if not 0 <= size <= 9:
+            raise ValueError(f"need 0 <= size <= 9, got {size}")
         self.sim = sim
         self.names = self._founders = member_names(size)
         self.states: dict[str, RaftState] = {}

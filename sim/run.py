@@ -3,18 +3,15 @@
 As in TigerBeetle's VOPR, a run has two phases. In the safety phase, faults are injected and only safety is
 checked. In the liveness phase, all faults are healed, and within a bound of virtual time every member must
 serve requests and converge on the same data. A higher layer supplies the workload and its history checker as
-an ``Experiment``. This module makes the checks that need no history: unexpected exceptions, unavailability
-after healing, and diverged data.
+an ``Experiment``. This module adds the checks after healing to those of ``sim.simulation``: availability and
+convergence.
 """
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import partial
-from math import inf
 from typing import Any, Protocol
 
 import msgspec
@@ -27,21 +24,16 @@ from tercet.net.world import World
 
 from .checkers.change_log import ChangeLog
 from .checkers.convergence import ConvergenceChecker
-from .checkers.coverage_marks import Marks
-from .checkers.suite import Checkers
 from .cluster import Cluster, StepListener
 from .engine.engine import Livelock, SimulationStuck, seconds_to_ns
 from .engine.escape_guard import Escape
 from .engine.stalls import interrupt_stalls
-from .faults.catalog import Schedule, Trait, generate_schedule, has_trait
+from .faults.catalog import Schedule, generate_schedule
 from .faults.client_faults import client_names
-from .faults.cluster_nemesis import ClusterNemesis
 from .faults.divergence import alarm_drill
-from .faults.fault_atlas import SimFaultAtlas
 from .faults.knobs import Knobs, generate_knobs, member_options, override_knobs
 from .faults.nemesis import FaultInterval
-from .faults.operator import Operator
-from .trace_recorder import Recording
+from .simulation import Simulation
 from .violation import Checker, Violation
 from .world.host import LogLine
 from .world.user_code import RunawayCall
@@ -51,13 +43,11 @@ __all__ = ["ClientContext", "Experiment", "Result", "run_simulation"]
 
 #: CPU seconds that a member or a client may use without waiting.
 STEP_CPU_SECONDS = 15.0
-_BOOT_SECONDS = 10.0  # timeout for the first election
 _HEAL_SECONDS = 30.0  # timeout for every member to serve again
 _PAUSE_CLIENTS_SECONDS = 8.0  # clients are paused after this much of it; most clusters recover sooner
 _FINISH_SECONDS = 30.0  # timeout for clients to finish their last operations
 _POLL_SECONDS = 0.25
 _FAILURE_POLL_NS = 50_000_000
-_MEMBER_ID = re.compile(r"\d{12,}")  # longer than any index or term
 _UNUSED_KEY = b"\0probe"
 
 
@@ -229,31 +219,29 @@ def run_simulation(
             anomaly or violation. With None, the faults continue, so that clients can see the consequences.
     """
     knobs = generate_knobs(seed) if knobs is None else knobs
-    sim = SimWorld(seed, full_log=full_log)
-    recording = None if trace is None else Recording(sim, trace)
-    settings = {"bcrypt_cost": 4, **member_options(knobs), **(options or {})}
-    checkers: Checkers = Checkers(sim, lambda: cluster)
-    marks = Marks(lambda name, mark: sim.hosts[name].count(mark))
-    changes = ChangeLog(lambda name: cluster.nodes.get(name))
-    listeners = (*checkers.listeners, marks, changes, *listeners)
-    cluster = Cluster(sim, nodes, listeners=listeners, recorder=recording, options=settings, upgrade=upgrade)
-    plan = generate_schedule(seed, cluster.names, seconds, kinds) if schedule is None else schedule
-    run = _Run(sim, cluster, checkers, experiment, plan, seconds, clients)
-    if recording is not None:
-        recording.begin(cluster)
-        run.nemesis.on_change = recording.note
+    changes = ChangeLog(lambda name: simulation.cluster.nodes.get(name))
+    simulation: Simulation = Simulation(
+        seed,
+        members=nodes,
+        options={**member_options(knobs), **(options or {})},
+        upgrade=upgrade,
+        listeners=(changes, *listeners),
+        trace=trace,
+        full_log=full_log,
+    )
+    plan = generate_schedule(seed, simulation.cluster.names, seconds, kinds) if schedule is None else schedule
+    run = _Run(simulation, experiment, plan, seconds, clients)
     started = time.process_time()
     watchdog = interrupt_stalls(run.progress, STEP_CPU_SECONDS, _Stalled, run.report_stall)
-    with override_knobs(knobs), checkers.observing(), suppress(_Stalled), watchdog:
+    with override_knobs(knobs), suppress(_Stalled), watchdog:
         try:
-            sim.run(partial(run.main, drill, until, has_failed))
+            simulation.run(run.main, drill, until, has_failed)
         except Escape as error:
-            run.violations.append(Violation(Checker.ISOLATION, "no escape", str(error)))
+            simulation.report(Violation(Checker.ISOLATION, "no escape", str(error)))
         except (Livelock, SimulationStuck) as error:
-            run.violations.append(Violation(Checker.LIVENESS, "progress", f"{type(error).__name__}: {error}"))
+            simulation.report(Violation(Checker.LIVENESS, "progress", f"{type(error).__name__}: {error}"))
         except RunawayCall as error:
-            run.violations.append(Violation(Checker.LIVENESS, "bounded step", str(error), "", sim.now))
-        checkers.finish()
+            simulation.report(Violation(Checker.LIVENESS, "bounded step", str(error), "", simulation.sim.now))
     return run.result(seed, nodes, changes, time.process_time() - started)
 
 
@@ -274,38 +262,25 @@ def _points(sim: SimWorld) -> dict[str, int]:
 
 
 class _Run:
-    """The phases of one run, and the violations that they found."""
+    """The phases of one run. They report their violations to the simulation."""
 
     def __init__(
-        self,
-        sim: SimWorld,
-        cluster: Cluster,
-        checkers: Checkers,
-        experiment: Experiment,
-        plan: Schedule,
-        seconds: float,
-        clients: int,
+        self, simulation: Simulation, experiment: Experiment, plan: Schedule, seconds: float, clients: int
     ) -> None:
-        self.sim = sim
-        self.cluster = cluster
-        self.checkers = checkers
+        self.simulation = simulation
+        self.sim = simulation.sim
+        self.cluster = simulation.cluster
+        self.checkers = simulation.checkers
+        self.operator = simulation.operator
+        self.nemesis = simulation.nemesis
         self.experiment = experiment
         self.plan = plan
         self.seconds = seconds
-        self.violations: list[Violation] = []
-        self._began = 0
-        self.operator = Operator(sim, cluster, SimFaultAtlas(sim, cluster))
-        self.nemesis = ClusterNemesis(cluster, self.operator)
-        cluster.on_started = self._attach
-        self._contexts = [_SimClientContext(sim, cluster, number, clients) for number in range(clients)]
-        self._may_lose = any(has_trait(fault, Trait.DESTRUCTIVE) for fault in plan)
+        self._contexts = [_SimClientContext(self.sim, self.cluster, n, clients) for n in range(clients)]
         # when the last fsync started before healing completes; a slow disk lasts until then
         self._disks_done = 0.0
+        self._has_stalled = False  # the watchdog repeats its report until the run ends
         self._logs_before_drill: dict[str, list[LogLine]] = {}
-
-    def _attach(self, name: str) -> None:
-        self.checkers.attach(name)
-        self.nemesis.attach(name)
 
     def progress(self) -> object:
         return self.sim.engine.progress, self.checkers.replayed_index
@@ -313,12 +288,12 @@ class _Run:
     def report_stall(self, _: object, stack: str) -> None:
         """Record an endless loop, and end the run. The watchdog's thread calls this."""
         detail = f"one step has not ended after {STEP_CPU_SECONDS:g} s of CPU time:\n{stack}"
-        if not self.violations:
-            self.violations.append(Violation(Checker.LIVENESS, "bounded step", detail, "", self.sim.now))
+        if not self._has_stalled:
+            self._has_stalled = True
+            self.simulation.report(Violation(Checker.LIVENESS, "bounded step", detail, "", self.sim.now))
         self.sim.engine.at(0, self.sim.engine.fail, _Stalled())
 
     def result(self, seed: int, nodes: int, changes: ChangeLog, cpu_seconds: float) -> Result:
-        violations = map(self._with_names, (*self.checkers.violations(), *self.violations))
         return Result(
             seed=seed,
             nodes=nodes,
@@ -329,8 +304,8 @@ class _Run:
             events=self.sim.engine.events,
             faults_fired=dict(sorted(self.nemesis.fired.items())),
             points=dict(sorted(_points(self.sim).items())),
-            violations=sorted(violations, key=lambda one: inf if one.seconds is None else one.seconds),
-            began=self._began,
+            violations=self.simulation.violations(),
+            began=self.simulation.began,
             schedule=self.plan,
             intervals=self.nemesis.intervals,
             compactions=self.operator.compactions,
@@ -340,16 +315,10 @@ class _Run:
             logs=self._logs_before_drill or _logs(self.cluster),
         )
 
-    def _with_names(self, violation: Violation) -> Violation:
-        """Replace the decimal IDs of current members with their names."""
-        names = {str(member): name for member, name in self.cluster.member_ids().items()}
-        detail = _MEMBER_ID.sub(lambda number: names.get(number[0], number[0]), violation.detail)
-        return msgspec.structs.replace(violation, detail=detail)
-
     async def main(self, drill: bool, until: float | None, has_failed: Callable[[], bool] | None) -> None:
         def stop_if_failed(client_has_failed: Callable[[], bool]) -> bool:
-            self._check_failures()
-            if self.violations or self.checkers.failed or client_has_failed():
+            self.simulation.report_crashes()
+            if self.simulation.has_failed or client_has_failed():
                 scope.cancel()
                 return True
             self.sim.engine.after(_FAILURE_POLL_NS, stop_if_failed, client_has_failed)
@@ -361,36 +330,34 @@ class _Run:
             if until is not None:
                 self.sim.engine.at(seconds_to_ns(until), lambda _: scope.cancel())
             await self._run_phases(drill)
-        self._check_failures()
+        self.simulation.report_crashes()
 
     async def _run_phases(self, drill: bool) -> None:
         sim = self.sim
-        self.cluster.start()
-        await self._wait_for_leader()
-        self._began = sim.engine.now
+        await self.simulation.boot()
         for context in self._contexts:
             sim.start(context.host, self._client_program(context))
         self.nemesis.play(self.plan)
         await sim.sleep(self.seconds)
-        self._check_failures()
+        self.simulation.report_crashes()
         self.nemesis.heal()
         self._disks_done = max(sim.host(name).disk.busy_until for name in self.cluster.names) / 1e9
-        failed = self.violations or self.checkers.failed
+        failed = self.simulation.has_failed
         if not failed and await self._settle() and await self._converge():
             await self._finish_clients()
             await self._compare()
         else:  # the run has already failed; further operations would add no information
             for context in self._contexts:
                 self.sim.kill(context.host)
-        self._check_failures()
-        self.violations += self.operator.atlas.violations
-        if drill and not self.violations and _voters(self.cluster) >= 3 and self.checkers.freeze():
+        self.simulation.report_crashes()
+        has_passed = not self.simulation.has_failed and not self.operator.atlas.violations
+        if drill and has_passed and _voters(self.cluster) >= 3 and self.checkers.freeze():
             await self._drill()
 
     async def _drill(self) -> None:
         self._logs_before_drill = _logs(self.cluster)  # the errors that it provokes would mislead the reader
         if violation := await alarm_drill(self.cluster):
-            self.violations.append(violation)
+            self.simulation.report(violation)
             self._logs_before_drill = {}
 
     def _client_program(self, first: _SimClientContext) -> Program:
@@ -402,25 +369,6 @@ class _Run:
             await self.experiment.client(context)
 
         return program
-
-    async def _wait_for_leader(self) -> None:
-        deadline = self.sim.now + _BOOT_SECONDS
-        while self.cluster.leader() is None:
-            if self.sim.now > deadline or self.sim.failures:
-                self._timed_out("first election", f"no leader within {_BOOT_SECONDS:g} s of starting")
-                return
-            await self.sim.sleep(_POLL_SECONDS / 5)
-
-    def _check_failures(self) -> None:
-        """Report every program that exited with an exception, unless a disk fault explains it."""
-        for when, name, error in self.sim.failures:
-            if not (
-                (self._may_lose and name in self.cluster.names)
-                or self.nemesis.expects(error)
-                or self.operator.atlas.expects(when, name, error)
-            ):
-                self.violations.append(_crash(name, when / 1e9, error))
-        self.sim.failures.clear()
 
     async def _finish_clients(self) -> None:
         for context in self._contexts:
@@ -437,7 +385,7 @@ class _Run:
     # -- liveness and convergence -----------------------------------------------------------------
 
     def _timed_out(self, what: str, detail: str, host: str = "") -> None:
-        self.violations.append(Violation(Checker.LIVENESS, what, detail, host))
+        self.simulation.report(Violation(Checker.LIVENESS, what, detail, host))
 
     async def _converge(self) -> bool:
         """Check that every member serves a linearizable read and a write after healing."""
@@ -487,7 +435,7 @@ class _Run:
             await self.sim.sleep(_POLL_SECONDS)
         if found:
             detail = f"{_HEAL_SECONDS:g} s after healing, {found.detail}"
-            self.violations.append(msgspec.structs.replace(found, detail=detail))
+            self.simulation.report(msgspec.structs.replace(found, detail=detail))
 
 
 class _AvailabilityProbe:
@@ -522,22 +470,3 @@ class _AvailabilityProbe:
                     self.errors[name] = str(error)
                     self._failures += 1
                     await world.clock.sleep(_POLL_SECONDS)
-
-
-def _crash(host: str, seconds: float, error: BaseException) -> Violation:
-    """Describe an uncaught exception. Exceptions of different types count as different bugs."""
-    first = error
-    while isinstance(first, BaseExceptionGroup):
-        first = first.exceptions[0]
-    return Violation(Checker.CRASH, f"uncaught {type(first).__name__}", _describe(error), host, seconds)
-
-
-def _describe(error: BaseException) -> str:
-    """Format the leaf exceptions and their types on one line."""
-    if isinstance(error, BaseExceptionGroup):
-        return "; ".join(_describe(inner) for inner in error.exceptions)
-    frame = error.__traceback__
-    while frame is not None and frame.tb_next is not None:
-        frame = frame.tb_next
-    where = "" if frame is None else f" at {frame.tb_frame.f_globals.get('__name__')}:{frame.tb_lineno}"
-    return f"{type(error).__name__}: {error}{where}"

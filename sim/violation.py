@@ -6,7 +6,7 @@ from enum import StrEnum
 
 import msgspec
 
-__all__ = ["Checker", "Violation"]
+__all__ = ["Checker", "PropertyViolation", "Violation"]
 
 
 class Checker(StrEnum):
@@ -48,3 +48,27 @@ class Violation(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         return f"{self.property}{f' on {self.host}' if self.host else ''}: {self.detail}"
+
+
+class PropertyViolation(AssertionError):
+    """A run violated a correctness property. ``name`` is the property, such as "linearizability".
+
+    Example::
+
+        async def read():
+            return "never written"
+
+        history = tercet.History()
+        await history.record(read)
+        try:
+            history.check("register")
+        except tercet.PropertyViolation as violation:
+            assert violation.name == "linearizability"
+    """
+
+    def __init__(self, name: str, details: str) -> None:
+        super().__init__(name, details)
+        self.name = name
+
+    def __str__(self) -> str:
+        return "Violated property: {}\n{}".format(*self.args)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import groupby
 
-from tercet.sim.testbed.timeline import TimelineEvent
+from tercet.sim.timeline import TimelineEvent
 
 from .runs import SimulationResult
 from .stages import describe_assumption

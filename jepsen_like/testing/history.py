@@ -25,7 +25,8 @@ from tercet.core.suggest import unknown_name_message
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import Method
 from tercet.sim.testbed.client_calls import format_call, format_value, report_call
-from tercet.sim.testbed.timeline import TimelineEvent
+from tercet.sim.timeline import TimelineEvent
+from tercet.sim.violation import PropertyViolation
 from tercet.sim.world.host import CURRENT_PROCESS
 
 from ..checkers.choices import choose, explore
@@ -36,7 +37,7 @@ from ..history.format import Operation, Outcome, Term
 
 __tracebackhide__ = True  # pytest shows only the test's frames
 
-__all__ = ["History", "PropertyViolation", "require_decided"]
+__all__ = ["History", "require_decided"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -46,30 +47,6 @@ _REPEATS = 4
 #: The most runs of one call, over all choices and all states that earlier choices have left possible.
 _CHOICES_MAX = 20_000
 _REGISTER_ARGUMENTS = {"read": 0, "write": 1, "cas": 2}
-
-
-class PropertyViolation(AssertionError):
-    """A run violated a correctness property. ``name`` is the property, such as "linearizability".
-
-    Example::
-
-        async def read():
-            return "never written"
-
-        history = tercet.History()
-        await history.record(read)
-        try:
-            history.check("register")
-        except tercet.PropertyViolation as violation:
-            assert violation.name == "linearizability"
-    """
-
-    def __init__(self, name: str, details: str) -> None:
-        super().__init__(name, details)
-        self.name = name
-
-    def __str__(self) -> str:
-        return "Violated property: {}\n{}".format(*self.args)
 
 
 def require_decided(verdict: Verdict) -> None:

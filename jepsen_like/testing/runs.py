@@ -13,8 +13,8 @@ from tercet.net.statemachine.base import StateMachine
 from tercet.sim.host_os.preemption import Preemption, Preemptor
 from tercet.sim.host_os.watchdog import ProgramHung
 from tercet.sim.testbed.nemesis import HostIo
-from tercet.sim.testbed.timeline import TimelineEvent
 from tercet.sim.testbed.world import SimulatedWorld
+from tercet.sim.timeline import TimelineEvent
 
 from .hypothesis_calls import context_for_thread, is_rejection, observe_calls
 from .plan import TestPlan

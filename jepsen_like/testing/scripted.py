@@ -16,13 +16,14 @@ from msgspec.structs import replace
 from tercet.sim.cluster import member_names
 from tercet.sim.faults.catalog import Fault, Schedule, describe_schedule
 from tercet.sim.faults.knobs import generate_knobs
+from tercet.sim.violation import PropertyViolation
 
 from ..campaign.explanations import explain_verdict
 from ..campaign.failure_timeline import FailureTimeline
 from ..campaign.plan import Plan, Record, RunResult, run_plan, timeline_of
 from ..history.format import Operation
 from ..workloads.scripted import Script, Step
-from .history import PropertyViolation, require_decided
+from .history import require_decided
 from .hypothesis_calls import target_coverage
 
 __tracebackhide__ = True  # pytest shows only the test's frames

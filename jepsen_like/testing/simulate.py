@@ -1,7 +1,7 @@
 """``simulate``: a decorator that runs an async test in simulated worlds until it fails in one.
 
 The decorated test is a synchronous function, so it does not interact with pytest-trio, pytest-asyncio or
-anyio's plugin. The pytest plugin passes the replay option and the trace directory through ``Simulation``.
+anyio's plugin. The pytest plugin passes the replay option and the trace directory through ``DecoratedTest``.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from .summary import Summary
 
 __tracebackhide__ = True  # pytest shows only the test's frames
 
-__all__ = ["Simulation", "register_with_hypothesis", "simulate"]
+__all__ = ["DecoratedTest", "register_with_hypothesis", "simulate"]
 
 _SEEDS_PER_EXAMPLE = range(2)
 _BASELINE_TRIES = 20
@@ -110,12 +110,12 @@ def simulate(
         if not inspect.iscoroutinefunction(test):
             raise TypeError(f"simulate requires an async function, but {test.__qualname__} is synchronous")
         name = f"{test.__module__}.{test.__qualname__}"
-        return _wrapped(test, Simulation(name, setup, kinds, file_system, seeds))
+        return _wrapped(test, DecoratedTest(name, setup, kinds, file_system, seeds))
 
     return decorate
 
 
-class Simulation:
+class DecoratedTest:
     """The configuration of one decorated test. The pytest plugin sets the name and the options."""
 
     def __init__(
@@ -258,7 +258,7 @@ def _copy_containers(value: Any) -> Any:
     return value.copy() if kind in (set, bytearray) else value
 
 
-def _wrapped(test: AsyncTest, simulation: Simulation) -> Callable[..., None]:
+def _wrapped(test: AsyncTest, simulation: DecoratedTest) -> Callable[..., None]:
     @wraps(test)
     def run(*args: Any, **fixtures: Any) -> None:
         __tracebackhide__ = True

@@ -14,9 +14,9 @@ import click
 from hypothesis import Phase, Verbosity, given, seed, settings
 
 from tercet.sim.faults.catalog import Schedule
+from tercet.sim.violation import PropertyViolation
 
 from ..mutations import MUTATIONS
-from ..testing.history import PropertyViolation
 from ..testing.scripted import ClusterConfig, Workload
 from ..testing.search import for_simulations
 from ..testing.strategies import clusters, fault_schedules, workloads

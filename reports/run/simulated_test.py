@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from tercet.jepsen_like.testing.failure_report import count_faults, relevant_events
 from tercet.jepsen_like.testing.runs import SimulationResult
 from tercet.net.common.exception_groups import only_leaf
-from tercet.sim.testbed.timeline import TimelineEvent
+from tercet.sim.timeline import TimelineEvent
 
 from .chart import Bar, Row, Window, draw_chart, shortened
 from .report import fill_template

@@ -21,8 +21,8 @@ import trio
 from tercet.net.client.client import Client
 from tercet.net.statemachine.declare import Method
 
+from ..timeline import TimelineEvent, current_timeline
 from ..world.host import CURRENT_PROCESS, ProcessDied
-from .timeline import TimelineEvent, current_timeline
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 

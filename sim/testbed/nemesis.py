@@ -9,16 +9,17 @@ from typing import Final, NamedTuple
 import trio
 from msgspec.structs import replace
 
+from ..cluster import Cluster
 from ..engine.engine import SECOND
 from ..faults.catalog import KINDS, Fault, Schedule, Trait, has_trait
 from ..faults.kind import grace_period
-from ..faults.nemesis import FaultInterval, Nemesis, OperatorInjector
+from ..faults.nemesis import FaultInterval, OperatorInjector
+from ..faults.sim_nemesis import SimNemesis
 from ..faults.triggers import TriggeredFault
 from ..host_os.kernel import Kernel, current_process
+from ..timeline import Timeline, TimelineEvent
 from ..world.host import CURRENT_PROCESS, Process
-from ..world.world import SimWorld
 from .call_site import call_site, describe_call_site
-from .timeline import Timeline, TimelineEvent
 
 __all__ = ["HostIo", "TestbedNemesis"]
 
@@ -45,28 +46,26 @@ class HostIo(NamedTuple):
     site: tuple[str, int] | None = None
 
 
-class TestbedNemesis(Nemesis):
+class TestbedNemesis(SimNemesis):
     """Executes the schedules of a test, and describes each fault in the timeline. See ``Nemesis``."""
 
     __test__ = False  # keeps pytest from collecting this class
-    sim: SimWorld
 
     def __init__(
         self,
-        sim: SimWorld,
-        nodes: tuple[str, ...],
-        leader: Callable[[], str | None],
-        operator: OperatorInjector | None,
+        cluster: Cluster,
+        operator: OperatorInjector,
         timeline: Timeline,
-        kernel: Kernel,
+        on_thread_error: Callable[[str, BaseException], None],
     ) -> None:
-        super().__init__(sim, nodes, leader, operator)
+        super().__init__(cluster, operator, timeline)
+        #: The operating system of the hosts' programs.
+        self.kernel = Kernel(self.sim, on_thread_error)
         #: The programs' operations since ``play`` was first called.
         self.activity: list[HostIo] = []
         #: When the test first waited for healing, in seconds since it started; None if it has not.
         self.waited_at: float | None = None
-        self._timeline, self._kernel = timeline, kernel
-        kernel.on_file_io = self._on_file_io
+        self.kernel.on_file_io = self._on_file_io
         self._is_recording = False
         self._waits = 0  # the calls of ``wait_until_healed``
         self._busy_until = -1  # when the last scheduled fault ends, in virtual ns
@@ -74,6 +73,9 @@ class TestbedNemesis(Nemesis):
         self._cuts: dict[tuple[str, str], int] = {}  # the links' counters before that fault
         self._delayed: Counter[int] = Counter()  # messages, by the number of the fault
         self._events: dict[int, TimelineEvent] = {}  # by id of the interval
+
+    def attach(self, name: str) -> None:
+        """Do nothing: ``on_io`` already observes every host."""
 
     def play(self, schedule: Schedule) -> None:
         """Schedule the faults, and arm the triggers, relative to the current time."""
@@ -146,7 +148,7 @@ class TestbedNemesis(Nemesis):
                 self._extend(fault, self.sim.engine.now)
                 self._begin_with_cause(fault, f"right after {action}", caller)
 
-        self._kernel.due_faults.setdefault(fault.host, []).append(start)
+        self.kernel.due_faults.setdefault(fault.host, []).append(start)
 
     def _record(self, io: HostIo) -> list[TriggeredFault]:
         """Record an operation that is about to happen, and return the faults that it triggers."""
@@ -184,7 +186,7 @@ class TestbedNemesis(Nemesis):
         # between them, so its next call also starts the fault.
         self.sim.engine.at(when, start)
         if when == self.sim.engine.now and fault.event != "receive":
-            self._kernel.due_faults.setdefault(fault.host, []).append(start)
+            self.kernel.due_faults.setdefault(fault.host, []).append(start)
 
     def _begin_with_cause(self, fault: Fault, cause: str, caller: Process | None = None) -> bool:
         """Start a triggered fault. ``caller`` is the process that made the triggering call, if one did."""

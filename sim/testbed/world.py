@@ -7,11 +7,14 @@ sockets and files as usual and resolve each other by name. Cluster members run t
 
 from __future__ import annotations
 
+import logging
 import random
-from collections.abc import Awaitable, Callable, Sequence
+import re
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
 from functools import partial
-from typing import Any, TypeVar, overload
+from pathlib import PurePath
+from typing import Any, Final, TypeVar, overload
 
 import trio
 
@@ -20,45 +23,39 @@ from tercet.net.common.exception_groups import only_leaf
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.definition import definition_of
 
-from ..checkers.coverage_marks import Marks
-from ..cluster import Cluster
 from ..engine.engine import seconds_to_ns
 from ..engine.escape_guard import Escape
 from ..engine.seeds import stream
 from ..faults.catalog import KINDS, Fault, Schedule
-from ..faults.fault_atlas import SimFaultAtlas
-from ..faults.operator import Operator
 from ..host_os import patches
 from ..host_os.journal import MODELS, Model
-from ..host_os.kernel import Kernel
 from ..host_os.preemption import Preempt, Preemption
-from ..host_os.watchdog import blocked_threads
-from ..trace_recorder import Recording
+from ..host_os.watchdog import ProgramHung, blocked_threads
+from ..simulation import Simulation
+from ..timeline import TimelineEvent
+from ..violation import PropertyViolation
 from ..world.host import CURRENT_PROCESS, Host
-from ..world.world import SimWorld
 from .client_calls import ADDRESS, report_client_calls
 from .fault_handle import FaultHandle
 from .host import Program, SimulatedHost
 from .nemesis import HostIo, TestbedNemesis
 from .scheduler_hook import HostScheduler, Priorities
-from .timeline import Timeline, TimelineEvent
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
-import logging
-import re
-from collections.abc import Iterator
-from pathlib import PurePath
-from typing import Final
 
 __all__ = ["SimTimeout", "SimulatedWorld"]
 
 T = TypeVar("T")
 
-_BOOT_SECONDS = 30.0
 _POLL_SECONDS = 0.05
 _TEST = "test"
 #: Most seeds vary the latency of each message this much, so that the same replica is not always the fastest.
 _JITTER_NS = 2_000_000
+_BUG_IN_TERCET: Final = (
+    "This is a bug in Tercet, not in your test: one of its members or clients broke a rule that it must keep"
+    " under every fault. Please report it with the test and its seed."
+)
+_DESTRUCTIVE: Final = "The test injected the fault {}, under which Tercet does not guarantee this property."
 
 
 class SimTimeout(AssertionError):
@@ -109,21 +106,23 @@ class SimulatedWorld:
             raise ValueError(unknown_name_message("file system", file_system, MODELS))
         scheduler_hook = HostScheduler(Priorities(stream(seed, "priorities")) if pct else None)
         scheduler_hook.on_stop = self._on_paused
-        self._sim = SimWorld(seed, scheduler_hook=scheduler_hook)
-        self._kernel = Kernel(self._sim, self._fail)
+        self._simulation = Simulation(
+            seed,
+            members=members,
+            options={"machines": tuple(map(definition_of, machines))},
+            trace=trace,
+            scheduler_hook=scheduler_hook,
+            make_nemesis=partial(TestbedNemesis, on_thread_error=self._fail),
+        )
+        assert isinstance(self._simulation.nemesis, TestbedNemesis)
+        self._nemesis = self._simulation.nemesis
+        self._sim = self._simulation.sim
+        self._cluster = self._simulation.cluster
+        self._timeline = self._simulation.timeline
+        self._kernel = self._nemesis.kernel
         self._kernel.file_system = file_system
         self._kernel.on_log = self._on_log
         self._sim.engine.describe = blocked_tasks
-        self._recording = Recording(self._sim, trace) if trace and members else None
-        self._machines = tuple(map(definition_of, machines))
-        self._cluster = self._make_cluster(members) if members else None
-        names = () if self._cluster is None else self._cluster.names
-        operator = None
-        if self._cluster is not None:
-            operator = Operator(self._sim, self._cluster, SimFaultAtlas(self._sim, self._cluster))
-        self._timeline = Timeline(lambda: self.now, self._add_to_trace)
-        self._nemesis = TestbedNemesis(self._sim, names, self._leader, operator, self._timeline, self._kernel)
-        self._nemesis.on_change = self._add_to_trace
         if not members and seed % 3:
             self._sim.network.jitter_ns = _JITTER_NS
         self._sim.on_lifecycle = self._timeline.on_lifecycle
@@ -135,7 +134,6 @@ class SimulatedWorld:
         self._kernel.preemptor.on_preempt = self._on_preempt
         self._clients = clients
         self._limit = limit
-        self._begun = 0.0
         self._scope = trio.CancelScope()
         self._error: BaseException | None = None
         #: The hosts that run programs, by name, excluding members.
@@ -145,17 +143,12 @@ class SimulatedWorld:
         #: The timeline of events so far.
         self.timeline: list[TimelineEvent] = self._timeline.events
 
-    def _make_cluster(self, members: int) -> Cluster:
-        options = {"bcrypt_cost": 4, "machines": self._machines}
-        marks = Marks(lambda name, mark: self._sim.hosts[name].count(mark))
-        return Cluster(self._sim, members, listeners=(marks,), recorder=self._recording, options=options)
-
     # -- hosts ------------------------------------------------------------------------------------
 
     @property
     def members(self) -> tuple[str, ...]:
         """The hosts of the cluster's members."""
-        return () if self._cluster is None else self._cluster.names
+        return self._cluster.names
 
     @property
     def clients(self) -> tuple[SimulatedHost, ...]:
@@ -165,12 +158,12 @@ class SimulatedWorld:
     @property
     def leader(self) -> str | None:
         """The current leader, or None."""
-        return self._leader()
+        return self._cluster.leader()
 
     @property
     def now(self) -> float:
         """Virtual seconds since the test started, independent of the hosts' clocks."""
-        return self._sim.now - self._begun
+        return self._timeline.now()
 
     def host(self, name: str, function: Callable[..., object] | None = None, *args: Any) -> SimulatedHost:
         """Return the named host, creating it if necessary. Start ``function`` on it, if one is given."""
@@ -209,7 +202,7 @@ class SimulatedWorld:
         class cannot read the stored state, the member's error fails the test.
         """
         cluster = self._cluster
-        if cluster is None:
+        if not cluster.names:
             raise ValueError("there is no cluster to deploy to: create the world with members=3")
         definitions = tuple(map(definition_of, machines))
         for name in cluster.names:
@@ -314,6 +307,8 @@ class SimulatedWorld:
         """Run ``await test(world)`` and return its result. The simulation stops when the test returns.
 
         Raises:
+            PropertyViolation: A member or Tercet's client broke one of its rules. If the test has also
+                failed, its error is the cause.
             SimTimeout, SimulationStuck, Livelock: The test did not finish.
             Deadlock: Threads wait for each other.
             RunawayCall: A state machine call did not return.
@@ -322,23 +317,51 @@ class SimulatedWorld:
             Exception: Raised by the test, a member, or a program that had no waiter.
         """
         try:
-            with patches.installed(self._kernel), report_client_calls():
-                result: T = self._sim.run(self._main, test)
+            result = self._run_checked(test)
         except Exception as error:
-            if self._recording is not None:
-                leaf = only_leaf(error)
-                self._recording.note("verdict", f"failed with {type(leaf).__name__}: {leaf}")
+            leaf = only_leaf(error)
+            self._simulation.add_to_trace("verdict", f"failed with {type(leaf).__name__}: {leaf}")
             if (cause := _asyncio_error(error)) is not None:
                 raise Escape(_NO_ASYNCIO).with_traceback(cause.__traceback__) from cause
             raise
         return result
 
+    def _run_checked(self, test: Callable[[SimulatedWorld], Awaitable[T]]) -> T:
+        """Run the test. A violation by a member takes precedence, because it may have made the test fail."""
+        try:
+            with patches.installed(self._kernel), report_client_calls():
+                result: T = self._simulation.run(self._main, test)
+        except (KeyboardInterrupt, SystemExit, ProgramHung):
+            raise
+        except BaseException as error:  # pytest.fail raises a BaseException
+            self._check_members(error)
+            raise
+        self._check_members(None)
+        return result
+
+    def _check_members(self, test_error: BaseException | None) -> None:
+        """Raise ``PropertyViolation`` if a checker has found one. ``test_error`` becomes its cause."""
+        violations = self._simulation.violations()
+        if not violations:
+            return
+        lines = [str(violation) for violation in violations]
+        if destructive := self._simulation.destructive_faults():
+            lines.append(_DESTRUCTIVE.format(destructive[0]))
+        else:
+            lines.append(_BUG_IN_TERCET)
+        if test_error is not None:
+            leaf = only_leaf(test_error)
+            lines.append(f"The test also failed, possibly as a consequence: {type(leaf).__name__}: {leaf}")
+        raise PropertyViolation(violations[0].property, "\n".join(lines)) from test_error
+
     async def _main(self, test: Callable[[SimulatedWorld], Awaitable[T]]) -> T:
-        self._sim.on_failure = lambda name, error: self._fail(name, error)
-        if self._cluster is not None:
+        self._sim.on_failure = self._on_member_failure
+        if self._cluster.names:
             self._sim.environment["ETCDCTL_ENDPOINTS"] = ",".join(self._cluster.endpoints)
         self._sim.adopt(_TEST)
-        await self._boot()
+        for number in range(self._clients):
+            self.host(f"c{number + 1}")
+        await self._simulation.boot()
         self._nemesis.play(self._schedule)
         self._sim.engine.after(seconds_to_ns(self._limit), self._time_out)
         result: list[T] = []
@@ -367,20 +390,9 @@ class SimulatedWorld:
         self._error = SimTimeout(f"the test did not finish within {self._limit:g} s of virtual time{stacks}")
         self._scope.cancel()
 
-    async def _boot(self) -> None:
-        for number in range(self._clients):
-            self.host(f"c{number + 1}")
-        if self._cluster is not None:
-            if self._recording is not None:
-                self._recording.begin(self._cluster)
-            self._cluster.start()
-            with trio.fail_after(_BOOT_SECONDS):
-                while self._cluster.leader() is None:
-                    await self._sim.sleep(_POLL_SECONDS)
-        self._begun = self._sim.now
-
-    def _leader(self) -> str | None:
-        return None if self._cluster is None else self._cluster.leader()
+    def _on_member_failure(self, name: str, error: BaseException) -> None:
+        if not self._simulation.explains(self._sim.engine.now, name, error):
+            self._fail(name, error)
 
     def _on_unhandled(self, program: Program[Any], error: BaseException) -> None:
         self._fail(f"{program.name} on {program.host}", error)
@@ -396,10 +408,6 @@ class SimulatedWorld:
             with suppress(TypeError):
                 error.add_note(f"{source} raised this {self.now:.3f} s after the test began")
             self._scope.cancel()
-
-    def _add_to_trace(self, kind: str, text: str) -> None:
-        if self._recording is not None:
-            self._recording.note(kind, text)
 
     def _on_preempt(self, host: str, text: str) -> None:
         self._timeline.add_fault(f"fault: {text}", (host,)).end = self.now

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from tercet.core import __version__
     from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
     from tercet.jepsen_like.history.format import Operation
-    from tercet.jepsen_like.testing.history import History, PropertyViolation
+    from tercet.jepsen_like.testing.history import History
     from tercet.jepsen_like.testing.local_cluster import LocalCluster
     from tercet.jepsen_like.testing.simulate import simulate
     from tercet.net.client.client import Client
@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from tercet.sim.faults.kind import Fault
     from tercet.sim.testbed.host import SimulatedHost
     from tercet.sim.testbed.world import SimulatedWorld
+    from tercet.sim.violation import PropertyViolation
 
 __all__ = [
     "Client",
@@ -116,7 +117,8 @@ _EXPORTS = {
     "net.statemachine.declare": ("command", "convert", "field", "query"),
     "core.errors": ("OutcomeUnknown", "Rejected", "TercetError"),
     "jepsen_like.history.format": ("Operation",),
-    "jepsen_like.testing.history": ("History", "PropertyViolation"),
+    "jepsen_like.testing.history": ("History",),
+    "sim.violation": ("PropertyViolation",),
     "jepsen_like.testing.local_cluster": ("LocalCluster",),
     "jepsen_like.testing.simulate": ("simulate",),
     "net.client.rpc.errors": ("ClusterRestored", "Compacted", "SessionExpired", "Unreachable"),

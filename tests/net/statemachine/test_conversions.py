@@ -423,7 +423,6 @@ def test_only_health_fails_on_each_member_while_no_class_can_serve() -> None:
             await trio.sleep(3)
             await world.deploy(machine)
             await trio.sleep(15)
-            assert world._cluster is not None
             for node in world._cluster.nodes.values():
                 checks, own = HealthChecks(node, None), node._world
                 assert await checks.health(own, serializable=False, exclude=[]) == expected

@@ -82,7 +82,6 @@ def test_guide_tests_pass(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def restart(world: tercet.SimulatedWorld, name: str, *machines: type[tercet.StateMachine]) -> None:
-    assert world._cluster is not None
     world._cluster.reconfigure(name, machines=tuple(map(definition_of, machines)))
     world._sim.kill(name)
     world._cluster.start_one(name)

@@ -270,7 +270,6 @@ def test_generated_calls_change_the_rows_completely_or_not_at_all(found: list[Re
 @given(releases(), st.integers(0, 1000))
 def test_generated_classes_stop_no_member_and_leave_equal_rows(found: list[Release], seed: int) -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
-        assert world._cluster is not None
         async with tercet.connect(timeout=20) as db:
             for release in found:
                 if release is not found[0]:

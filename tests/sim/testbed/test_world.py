@@ -10,6 +10,7 @@ import pytest
 import trio
 
 import tercet
+from tercet.jepsen_like.mutations import MUTATIONS
 from tercet.sim.faults.catalog import Fault
 from tercet.sim.testbed.world import SimTimeout, SimulatedWorld
 
@@ -259,3 +260,27 @@ def test_fault_on_nonexistent_host_is_skipped(kind: str) -> None:
     world = SimulatedWorld(1, clients=1, schedule=(Fault(0, kind, 60_000, ("server",), 50),))
     assert world.run(test) == [b"hello"]
     assert world.timeline == []
+
+
+async def write_and_read(world: SimulatedWorld) -> None:
+    async with tercet.connect(timeout=30) as db:
+        await db.put("key", "value")
+        await db.get("key")
+
+
+def test_violation_by_a_member_fails_a_test_that_does_not_notice_it() -> None:
+    with MUTATIONS["ack-before-fsync"].apply(), pytest.raises(tercet.PropertyViolation) as caught:
+        SimulatedWorld(1, members=3).run(write_and_read)
+    assert "This is a bug in Tercet, not in your test" in str(caught.value)
+    assert caught.value.__cause__ is None
+
+
+def test_violation_by_a_member_is_reported_with_the_error_of_the_test() -> None:
+    async def test(world: SimulatedWorld) -> None:
+        await write_and_read(world)
+        raise KeyError("lost")
+
+    with MUTATIONS["ack-before-fsync"].apply(), pytest.raises(tercet.PropertyViolation) as caught:
+        SimulatedWorld(1, members=3).run(test)
+    assert "The test also failed, possibly as a consequence: KeyError: 'lost'" in str(caught.value)
+    assert isinstance(caught.value.__cause__, KeyError)

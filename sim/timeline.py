@@ -8,8 +8,8 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
-from ..engine.engine import Engine
-from ..world.host import CURRENT_PROCESS
+from .engine.engine import Engine
+from .world.host import CURRENT_PROCESS
 
 __all__ = ["Timeline", "TimelineEvent", "current_timeline"]
 

@@ -7,24 +7,26 @@ from typing import Final
 from msgspec.structs import replace
 
 from ..cluster import Cluster
+from ..timeline import Timeline
 from ..world.world import SimWorld
 from .catalog import Trait, has_trait
 from .nemesis import Nemesis, OperatorInjector
 from .triggers import OTHER, SELF
 
-__all__ = ["ClusterNemesis"]
+__all__ = ["SimNemesis"]
 
 _MS: Final = 1_000_000
 
 
-class ClusterNemesis(Nemesis):
+class SimNemesis(Nemesis):
     """A ``Nemesis`` that observes the I/O and the coverage marks of all current and later members."""
 
     sim: SimWorld
 
-    def __init__(self, cluster: Cluster, operator: OperatorInjector) -> None:
+    def __init__(self, cluster: Cluster, operator: OperatorInjector, timeline: Timeline) -> None:
         super().__init__(cluster.sim, cluster.names, cluster.leader, operator, cluster.needs_snapshot)
         self._cluster = cluster
+        self._timeline = timeline
 
     def attach(self, name: str) -> None:
         """Observe a member's host."""

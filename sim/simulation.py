@@ -1,0 +1,213 @@
+"""The assembly of a simulated run: a world, a cluster with its checkers, a nemesis and a timeline.
+
+Campaigns (``sim.run``), users' tests (``sim.testbed``) and the project's own tests all build their runs here.
+They differ only in the main function that they pass to ``Simulation.run``.
+
+Invariant: every member of the cluster is checked from its first step until the end of the run.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import nullcontext
+from math import inf
+from typing import Any, Final, TypeAlias, TypeVar
+
+from msgspec.structs import replace
+
+from .checkers.coverage_marks import Marks
+from .checkers.suite import Checkers
+from .cluster import Cluster, StepListener
+from .engine.seeds import SchedulerHook
+from .faults.catalog import KINDS, Trait
+from .faults.fault_atlas import SimFaultAtlas
+from .faults.nemesis import OperatorInjector
+from .faults.operator import Operator
+from .faults.sim_nemesis import SimNemesis
+from .timeline import Timeline
+from .trace_recorder import Recording
+from .violation import Checker, Violation
+from .world.world import SimWorld
+
+__tracebackhide__ = True  # hide these frames in pytest tracebacks
+
+__all__ = ["Simulation"]
+
+T = TypeVar("T")
+NemesisFactory: TypeAlias = Callable[[Cluster, OperatorInjector, Timeline], SimNemesis]
+
+_BOOT_SECONDS: Final = 10.0  # timeout for the first election
+_POLL_SECONDS: Final = 0.05
+_MEMBER_ID: Final = re.compile(r"\d{12,}")  # longer than any index or term
+
+
+class Simulation:
+    """One deterministic run. Call ``run`` once, and then read ``violations``.
+
+    Example::
+
+        async def main():
+            await simulation.boot()
+            simulation.nemesis.play(schedule)
+            await simulation.sim.sleep(5.0)
+
+        simulation = Simulation(seed, members=3)
+        simulation.run(main)
+        assert not simulation.violations()
+
+    Args:
+        seed: Determines all random choices.
+        members: The initial size of the cluster, 0 to 9.
+        options: ``MemberConfig`` fields for all members.
+        upgrade: Fields that change in a rolling restart.
+        listeners: Called after every step of every member, after the checkers.
+        trace: Receives the encoded trace of all members (``core.trace``) incrementally. None records none.
+        full_log: Store every record of the engine in ``sim.engine.log``.
+        scheduler_hook: See ``Engine``.
+        make_nemesis: Creates the nemesis.
+    """
+
+    def __init__(
+        self,
+        seed: int,
+        *,
+        members: int,
+        options: Mapping[str, Any] | None = None,
+        upgrade: Mapping[str, Any] | None = None,
+        listeners: tuple[StepListener, ...] = (),
+        trace: Callable[[bytes], None] | None = None,
+        full_log: bool = False,
+        scheduler_hook: SchedulerHook | None = None,
+        make_nemesis: NemesisFactory = SimNemesis,
+    ) -> None:
+        #: The hosts, the network and the virtual clock.
+        self.sim = SimWorld(seed, full_log=full_log, scheduler_hook=scheduler_hook)
+        #: Writes the trace, or is None.
+        self.recording = Recording(self.sim, trace) if trace is not None and members else None
+        #: Observe every step of the members, and the calls of their clients.
+        self.checkers: Checkers = Checkers(self.sim, lambda: self.cluster)
+        marks = Marks(lambda name, mark: self.sim.hosts[name].count(mark))
+        #: The members. It is empty if ``members`` is 0.
+        self.cluster: Cluster = Cluster(
+            self.sim,
+            members,
+            listeners=(*self.checkers.listeners, marks, *listeners),
+            recorder=self.recording,
+            options={"bcrypt_cost": 4, **(options or {})},
+            upgrade=upgrade,
+        )
+        self.cluster.on_started = self._on_started
+        #: Performs the administrative faults, such as membership changes.
+        self.operator = Operator(self.sim, self.cluster, SimFaultAtlas(self.sim, self.cluster))
+        #: The events of the run.
+        self.timeline = Timeline(lambda: self.sim.now - self.began / 1e9, self.add_to_trace)
+        #: Injects faults.
+        self.nemesis = make_nemesis(self.cluster, self.operator, self.timeline)
+        self.nemesis.on_change = self.add_to_trace
+        #: When ``boot`` returned, in virtual ns.
+        self.began = 0
+        #: The violations that the checkers do not find: crashes, and those of ``report``.
+        self._reported: list[Violation] = []
+        if self.recording is not None:
+            self.recording.begin(self.cluster)
+
+    def run(self, main: Callable[..., Awaitable[T]], *args: Any) -> T:
+        """Run ``await main(*args)``, stop all programs, and finish the checks.
+
+        Raises:
+            BaseException: Whatever ``main`` or the engine has raised. ``violations`` is valid after any
+                ``Exception``.
+        """
+        observing = self.checkers.observing() if self.cluster.names else nullcontext()
+        with observing:
+            try:
+                result = self.sim.run(main, *args)
+            except Exception:
+                self.checkers.finish()
+                raise
+            self.checkers.finish()
+        return result
+
+    async def boot(self) -> None:
+        """Start the members, and wait for their first leader. If there is none, report a violation."""
+        self.cluster.start()
+        deadline = self.sim.now + _BOOT_SECONDS
+        while self.cluster.names and self.cluster.leader() is None:
+            if self.sim.now > deadline or self.sim.failures:
+                detail = f"no leader within {_BOOT_SECONDS:g} s of starting"
+                self.report(Violation(Checker.LIVENESS, "first election", detail))
+                break
+            await self.sim.sleep(_POLL_SECONDS)
+        self.began = self.sim.engine.now
+
+    def add_to_trace(self, kind: str, text: str) -> None:
+        """Add a note to the trace, if there is one. See ``Recording.note``."""
+        if self.recording is not None:
+            self.recording.note(kind, text)
+
+    def _on_started(self, name: str) -> None:
+        self.checkers.attach(name)
+        self.nemesis.attach(name)
+
+    # -- results ----------------------------------------------------------------------------------
+
+    def report(self, violation: Violation) -> None:
+        """Add a violation that the main function has found."""
+        self._reported.append(violation)
+
+    def explains(self, when: int, host: str, error: BaseException) -> bool:
+        """Return whether an injected fault explains why a program exited at ``when`` (virtual ns)."""
+        if host in self.cluster.names and self.destructive_faults():
+            return True
+        return self.nemesis.expects(error) or self.operator.atlas.expects(when, host, error)
+
+    def destructive_faults(self) -> list[str]:
+        """Return the kinds of fault that have fired and may have destroyed acknowledged data."""
+        return [kind for kind in self.nemesis.fired if Trait.DESTRUCTIVE in KINDS[kind].traits]
+
+    def report_crashes(self) -> None:
+        """Report each program that has exited with an exception, unless a fault explains it."""
+        for when, host, error in self.sim.failures:
+            if not self.explains(when, host, error):
+                self.report(_crash(host, when / 1e9, error))
+        self.sim.failures.clear()
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether a violation has been found so far."""
+        return bool(self._reported) or self.checkers.failed
+
+    def violations(self) -> list[Violation]:
+        """Return the violations, earliest first, with members' names in place of their IDs.
+
+        Call it after ``run``. Each checker contributes its first violation.
+        """
+        violations = [*self.checkers.violations(), *self._reported, *self.operator.atlas.violations]
+        violations.sort(key=lambda violation: inf if violation.seconds is None else violation.seconds)
+        return [self._with_names(violation) for violation in violations]
+
+    def _with_names(self, violation: Violation) -> Violation:
+        """Replace the decimal IDs of current members with their names."""
+        names = {str(member): name for member, name in self.cluster.member_ids().items()}
+        detail = _MEMBER_ID.sub(lambda number: names.get(number[0], number[0]), violation.detail)
+        return replace(violation, detail=detail)
+
+
+def _crash(host: str, seconds: float, error: BaseException) -> Violation:
+    """Describe an uncaught exception. Exceptions of different types count as different bugs."""
+    first = error
+    while isinstance(first, BaseExceptionGroup):
+        first = first.exceptions[0]
+    return Violation(Checker.CRASH, f"uncaught {type(first).__name__}", _describe(error), host, seconds)
+
+
+def _describe(error: BaseException) -> str:
+    """Format the leaf exceptions and their types on one line."""
+    if isinstance(error, BaseExceptionGroup):
+        return "; ".join(_describe(inner) for inner in error.exceptions)
+    frame = error.__traceback__
+    while frame is not None and frame.tb_next is not None:
+        frame = frame.tb_next
+    where = "" if frame is None else f" at {frame.tb_frame.f_globals.get('__name__')}:{frame.tb_lineno}"
+    return f"{type(error).__name__}: {error}{where}"
