@@ -13,10 +13,10 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def held_bytes(test_file: str, depth: int = 10) -> Iterator[Callable[[], int]]:
+def held_bytes(test_file: str, depth: int = 100) -> Iterator[Callable[[], int]]:
     """Yield a function that returns the bytes that calls from ``test_file`` have allocated and not freed.
 
-    An allocation counts only within ``depth`` frames of ``test_file``. A greater depth makes the body slower.
+    An allocation counts only within ``depth`` frames of ``test_file``. A smaller depth makes the body faster.
     """
 
     def measure() -> int:

@@ -60,7 +60,7 @@ def test_write_to_a_copy_allocates_only_its_path() -> None:
 
 
 def test_releasing_keys_frees_a_dropped_group_gradually() -> None:
-    with held_bytes(__file__) as measure:
+    with held_bytes(__file__, depth=10) as measure:
         keys = Group(dict.fromkeys(numbered(10_000), b"")).releasing_keys()
         whole = measure()
         assert next(key for key in keys if int.from_bytes(key) == 5000)

@@ -343,7 +343,7 @@ def test_value_cache_limit_counts_the_memory_of_small_records() -> None:
     cache = ValueCache()
     cache.limit = 200_000
     records = [Record(b"k", n, n, 0, n, 0) for n in range(10_000)]
-    with held_bytes(__file__) as measure:
+    with held_bytes(__file__, depth=10) as measure:
         for record in records:
             restore_data(record, bytes(20))
             cache.mark_persisted([record])

@@ -238,7 +238,7 @@ def test_calls_that_wait_for_their_client_hold_no_copy_of_their_response(kind: s
             await member.client.put(b"k" * LARGE, b"", lease=lease)
             message = rpc.LeaseTimeToLiveRequest(ID=lease, keys=True).SerializeToString()
             call = ("/etcdserverpb.Lease/LeaseTimeToLive", message)
-        with held_bytes(__file__, depth=64) as measure:
+        with held_bytes(__file__) as measure:
             await member.send(grpc_without_window([call] * 100, ()))
             await member.world.clock.sleep(1)
             held = measure()
