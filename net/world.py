@@ -325,7 +325,10 @@ class Disk(Protocol):
         """Return the sorted names in a directory. Raises ``FileNotFoundError`` if it does not exist."""
 
     def make_dirs(self, path: str) -> None:
-        """Like ``mkdir -p`` with mode 0700."""
+        """Like ``mkdir -p`` with mode 0700, but the directory and those above it are durable afterward.
+
+        That also holds if they existed, so do not skip the call for a directory that exists.
+        """
 
     def read(self, path: str) -> bytes: ...
 

@@ -28,6 +28,7 @@ from .faults.sim_nemesis import SimNemesis
 from .timeline import Timeline
 from .trace_recorder import Recording
 from .violation import Checker, Violation
+from .world.journal import Model
 from .world.world import SimWorld
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
@@ -65,6 +66,7 @@ class Simulation:
         trace: Receives the encoded trace of all members (``core.trace``) incrementally. None records none.
         full_log: Store every record of the engine in ``sim.engine.log``.
         scheduler_hook: See ``Engine``.
+        file_system: The crash model of all disks (``sim.world.journal``). None: the seed chooses.
         make_nemesis: Creates the nemesis.
     """
 
@@ -79,10 +81,11 @@ class Simulation:
         trace: Callable[[bytes], None] | None = None,
         full_log: bool = False,
         scheduler_hook: SchedulerHook | None = None,
+        file_system: Model | None = None,
         make_nemesis: NemesisFactory = SimNemesis,
     ) -> None:
         #: The hosts, the network and the virtual clock.
-        self.sim = SimWorld(seed, full_log=full_log, scheduler_hook=scheduler_hook)
+        self.sim = SimWorld(seed, full_log=full_log, scheduler_hook=scheduler_hook, file_system=file_system)
         #: Writes the trace, or is None.
         self.recording = Recording(self.sim, trace) if trace is not None and members else None
         #: Observe every step of the members, and the calls of their clients.

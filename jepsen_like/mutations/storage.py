@@ -5,6 +5,7 @@ from __future__ import annotations
 import posixpath
 from collections.abc import Iterable
 from contextlib import AbstractContextManager
+from pathlib import PurePath
 from typing import Any
 
 import msgspec
@@ -14,6 +15,7 @@ from tercet.core.machine import Machine
 from tercet.core.raft import RaftState
 from tercet.core.raft.types import Effects, Persisted
 from tercet.core.wal import Tail
+from tercet.net.common import directories
 from tercet.net.node.node import Node
 from tercet.net.node.startup_gate import StartupGate
 from tercet.net.peers.snapshot_receive import SnapshotReceiver
@@ -106,6 +108,14 @@ def _serve_before_replay() -> AbstractContextManager[None]:
     return replaced(StartupGate, "_has_caught_up", lambda _: True)
 
 
+def _only_parent(path: str) -> Iterable[PurePath]:
+    return [PurePath(path).parent]
+
+
+def _data_directory_not_synced() -> AbstractContextManager[None]:
+    return replaced(directories, "_ancestors", _only_parent)
+
+
 MUTATIONS = (
     Mutation(
         "single-node-skips-fsync",
@@ -153,6 +163,14 @@ MUTATIONS = (
         "A restarted member serves clients before it has applied its recovered log.",
         "a restart right after a write, and a serializable read before the member has caught up",
         _serve_before_replay,
+        world="simulated",
+    ),
+    Mutation(
+        "data-directory-not-synced",
+        "Tercet",
+        "A member syncs the directories inside its data directory, but not the one that contains it.",
+        "a first start, and a power loss on a file system that promises only what POSIX requires",
+        _data_directory_not_synced,
         world="simulated",
     ),
 )

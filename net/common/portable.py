@@ -23,6 +23,8 @@ from typing import IO, Any, Final
 
 from tercet.core.errors import TercetError
 
+from .directories import sync_ancestors
+
 __all__ = [
     "ACCEPT_AGAIN",
     "EPOLLIN",
@@ -69,6 +71,7 @@ __all__ = [
     "sync_data",
     "sync_directory",
     "sync_file",
+    "sync_name",
     "thread_cpu_clock",
     "thread_cpu_seconds",
     "track_destinations",
@@ -179,6 +182,11 @@ def sync_directory(path: str) -> None:
             sync_file(descriptor)
         finally:
             os.close(descriptor)
+
+
+def sync_name(path: str) -> None:
+    """Make the name of a file or directory durable, and the names of all directories above it."""
+    sync_ancestors(os.path.realpath(path), sync_directory)
 
 
 def credentials() -> tuple[int, int, set[int]]:

@@ -225,14 +225,11 @@ class RealBackend:
         portable.require_unix("a data directory")
         self._path = path
         self._threads = threads
-        _remove_copy(path)  # of an interrupted defragmentation
-        fresh = not os.path.exists(path)
+        _remove_copy(path)  # of an interrupted defragmentation or creation
+        if not os.path.exists(path):
+            _create(path)
         self._on_damage = on_damage
         self._environment = _Environment(path, on_damage)
-        if fresh:
-            with _translated(path):
-                self._environment.handle.sync(True)
-            portable.sync_directory(os.path.dirname(path))
         self._current = _View(self._environment)
         self._sizes = self._environment.measure()
         self._closed = False
@@ -334,6 +331,22 @@ class RealBackend:
     async def _job(self, work: Callable[[], T]) -> T:
         self._check()
         return await self._threads.run(work)
+
+
+def _create(path: str) -> None:
+    """Create an empty backend durably.
+
+    It gets its name last. Otherwise a power cut could keep the name without LMDB's first pages, and every
+    later start would reject the file as damaged.
+    """
+    copy = f"{path}.defrag"
+    try:
+        with _translated(path), _open(copy) as handle:
+            handle.sync(True)
+        os.replace(copy, path)
+    finally:
+        _remove_copy(path)
+    portable.sync_directory(os.path.dirname(path))
 
 
 def _remove_copy(path: str) -> None:

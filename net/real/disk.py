@@ -169,12 +169,18 @@ class RealDisk:
     def make_dirs(self, path: str) -> None:
         # os.makedirs applies its mode only to the last directory.
         missing: list[str] = []
-        path = self._resolve(path)
-        while path and not os.path.isdir(path):
-            missing.append(path)
-            path = os.path.dirname(path)
+        path = directory = self._resolve(path)
+        while directory and not os.path.isdir(directory):
+            missing.append(directory)
+            directory = os.path.dirname(directory)
         for directory in reversed(missing):
-            os.mkdir(directory, 0o700)
+            try:
+                os.mkdir(directory, 0o700)
+            except FileExistsError:
+                # Another member may have created a shared parent, and "wal/" comes after "wal".
+                if not os.path.isdir(directory):
+                    raise
+        portable.sync_name(path)
 
     def read(self, path: str) -> bytes:
         with open(self._resolve(path), "rb") as file:

@@ -69,6 +69,9 @@ async def adopt_etcd_directory(
     if disk.exists(posixpath.join(member, "backend")):
         # After a rollback, etcd's WAL is back in its directory, and etcd may be using the database.
         if all(posixpath.dirname(path) == _etcd_wal_dir(wal_dir) for path in segments):
+            # The previous process may have stopped before it synced the backend's name. A power cut would
+            # then leave neither the backend nor the database.
+            disk.sync_dir(member)
             _retire_database(world, database)
         return
     if not segments:
@@ -173,10 +176,7 @@ def _store_files(world: World, directory: str) -> Iterator[bytes]:
 def _clear_log(world: World, wal_dir: str) -> None:
     """Move etcd's files out of the WAL directory and delete segments from an earlier attempt."""
     disk, old = world.disk, _etcd_wal_dir(wal_dir)
-    parent = posixpath.dirname(wal_dir) or "."
-    if not disk.exists(old):
-        disk.make_dirs(old)
-        disk.sync_dir(parent)
+    disk.make_dirs(old)
     for name in disk.list(wal_dir):
         path = posixpath.join(wal_dir, name)
         if name.endswith(".wal") and not _is_etcd_segment(world, path):

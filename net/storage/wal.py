@@ -133,11 +133,11 @@ class Storage:
         if segment_bytes < 4096:
             raise ValueError(f"need segment_bytes >= 4096, got {segment_bytes}")
         directory = directory or default_wal_dir(data_dir)
+        directories = (posixpath.join(data_dir, "member"), directory)
         disk = world.disk
         try:
-            for path in (posixpath.join(data_dir, "member"), directory):
-                if not disk.exists(path):
-                    _make_directory(world, path)
+            for path in directories:
+                disk.make_dirs(path)
             lock = disk.lock(posixpath.join(directory, "lock"))
         except BlockingIOError as problem:
             error = DirectoryLocked(f"the data directory {data_dir} is in use by another process")
@@ -149,7 +149,7 @@ class Storage:
         storage = cls(world, directory, lock, identity, segment_bytes)
         try:
             # The previous process may have been killed before it synced these directories.
-            for path in (data_dir or ".", posixpath.join(data_dir, "member"), directory):
+            for path in directories:
                 disk.sync_dir(path)
             return storage, await storage._recover()
         except OSError as problem:
@@ -407,19 +407,6 @@ class Storage:
         except OSError:  # the zeros may not be durable, so make the next start truncate again
             file.write_at(torn.offset, remains)
             raise
-
-
-def _make_directory(world: World, directory: str) -> None:
-    """Create a directory and its missing parents durably."""
-    disk = world.disk
-    missing: list[str] = []
-    path = directory
-    while path and not disk.exists(path):
-        missing.append(path)
-        path = posixpath.dirname(path)
-    disk.make_dirs(directory)
-    for made in reversed(missing):
-        disk.sync_dir(posixpath.dirname(made) or ".")
 
 
 def failure(action: str, path: str, problem: OSError) -> StorageFailed:

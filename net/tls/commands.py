@@ -14,6 +14,7 @@ from typing import Final
 
 import click
 
+from ..common import portable
 from .authority import Authority, Pair, to_pkcs12
 
 __all__ = ["certs"]
@@ -34,7 +35,10 @@ def _write_file(path: Path, data: bytes, mode: int) -> None:
     fresh.unlink(missing_ok=True)
     with open(os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
         file.write(data)
+        file.flush()
+        portable.sync_file(file.fileno())
     fresh.replace(path)
+    portable.sync_name(str(path))
 
 
 def _export(directory: Path, user: str) -> None:

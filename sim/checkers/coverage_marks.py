@@ -58,6 +58,7 @@ RAFT_MARKS: Final[Mapping[str, str]] = MappingProxyType({
 FAULT_MARKS: Final[Mapping[str, str]] = MappingProxyType({
     "disk.error": "a read, write or fsync failed",
     "disk.full": "a write failed with ENOSPC",
+    "disk.lost-name": "a power cut undid the creation, renaming or removal of a file or directory",
     "disk.misread": "a read returned a flipped bit",
     "disk.torn": "a power cut tore the last write",
     "disk.wiped": "a member's disk was wiped and the member was replaced",

@@ -3,7 +3,8 @@
 A member makes a promise in two ways. Its drivers report entries as durable to the core (``Persisted``), which
 then counts them toward commitment, applies them and responds to clients. Or it sends a vote, a vote request
 or an append acknowledgment, which the checker observes by tapping its connections to peer ports. At that
-moment the durable part of the disk must support the promise, and so must the state after any restart.
+moment the durable part of the disk must support the promise, and so must the state after any restart. A file
+counts as durable only if POSIX promises its name and those of all directories above it.
 
 Snapshot installation and WAL segment rotation take several file operations. After each durable change to a
 directory, the disk must therefore still support the member's vote and committed entries, and be recoverable.

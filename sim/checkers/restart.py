@@ -3,7 +3,8 @@
 A real crash costs a run 1-2 s, and few crashes fall between two steps of a change on disk. So at a sample of
 fsyncs, directory changes and backend commits, and more often during a snapshot installation, a copy of the
 disk loses power and ``net.startup.recovery`` runs on it. The recovered vote, log and configuration are
-compared with the member's, and the recovered state machine with a replay of the log.
+compared with the member's, and the recovered state machine with a replay of the log. The copy loses whatever
+POSIX allows, even if the run uses the other crash model.
 
 Some copies are damaged instead. Recovery may reject such a copy, but must not accept it and lose something.
 """
@@ -74,9 +75,9 @@ def recovered_copy(
     Raises:
         TercetError, OSError, ValueError: The member would refuse to start.
     """
-    sim = SimWorld(cluster.sim.seed)
+    sim = SimWorld(cluster.sim.seed, file_system="posix")
     host = sim.host(name)
-    host.disk = _InstantDisk(sim.engine, host)
+    host.disk = _InstantDisk(sim.engine, host, sim.file_system)
     host.disk.copy_from(cluster.sim.hosts[name].disk)
     if rng is not None and damage:
         host.disk.power_cut("keep")

@@ -6,6 +6,7 @@ programs do not see it. The methods here change the tree without checks; the sys
 
 from __future__ import annotations
 
+import operator
 import os
 import stat
 from collections.abc import Callable, Iterable, Iterator
@@ -17,8 +18,8 @@ from tercet.net.common.portable import credentials
 
 from ..engine.engine import SECOND
 from ..engine.seeds import stream
+from ..world.journal import Journal
 from ..world.world import SimMachine
-from .journal import Journal, Model
 from .nodes import Attributes, Directory, Node
 
 __all__ = ["HOME", "FileSystem"]
@@ -48,8 +49,10 @@ class FileSystem:
         open_nodes: Returns the nodes that the host's processes have open.
     """
 
-    def __init__(self, machine: SimMachine, model: Model, open_nodes: Callable[[], Iterable[Node]]) -> None:
-        self.machine, self.disk, self.journal = machine, machine.disk, Journal(model)
+    def __init__(self, machine: SimMachine, open_nodes: Callable[[], Iterable[Node]]) -> None:
+        self.machine = machine
+        self.disk = machine.disk
+        self.journal = Journal[Callable[[], None]](machine.disk.model, operator.call)
         self.uid, self.gid, self.groups = credentials()
         self.rng = stream(machine.engine.seed, "file system", machine.name)
         self._tick = self.rng.choice(_TICKS_NS)
@@ -178,7 +181,11 @@ class FileSystem:
     def begin_sync(self, node: Node | None) -> Callable[[], None]:
         """Return a function that persists what an fsync of ``node`` covers now. None stands for all nodes."""
         nodes = [entry[3] for entry in self.root.walk()] if node is None else [node]
-        marks, stamps = [(one.contents, one.contents.written) for one in nodes], self.journal.needed_by(node)
+        marks = [(synced.contents, synced.contents.written) for synced in nodes]
+        if node is None:
+            stamps = self.journal.up_to(self.journal.stamp)
+        else:
+            stamps = self.journal.needed_by(node, node.logged)
 
         def complete() -> None:
             self.journal.commit(stamps)
@@ -191,27 +198,22 @@ class FileSystem:
         """Make the entries of all directories above ``node`` durable at once."""
         while node.parent is not None:
             node = node.parent
-            self.journal.commit(self.journal.needed_by(node))
+            self.journal.commit(self.journal.needed_by(node, node.logged))
 
     def fail_sync(self, node: Node) -> None:
-        """Handle a failed fsync. Linux marks the pages as clean, so no later fsync writes what this one lost.
-
-        ext4 and XFS keep the lost data in the page cache, and Btrfs reverts it (Rebello et al., "Can
-        Applications Recover from fsync Failures?", ATC 2020).
-        """
+        """Handle a failed fsync. No later fsync writes what this one lost."""
         contents, size = node.contents, node.contents.size
-        self.journal.commit(self.journal.needed_by(node) if self.journal.is_ordered else ())
-        contents.commit(max(node.resized, contents.written - self.rng.choice((1, 2, contents.written))))
-        contents.fail_sync(0, stays_cached=self.journal.is_ordered or self.rng.random() < 0.5)
+        if self.journal.is_ordered:
+            self.journal.commit(self.journal.up_to(node.logged))
+        contents.fail_sync(
+            contents.written, self.rng, may_revert=not self.journal.is_ordered, kept=node.resized
+        )
         self._used += contents.size - size if node.links else 0
 
     def power_cut(self, mode: str) -> list[str]:
         """Lose changes that are not durable, and describe them. ``mode`` is that of ``SimDisk.power_cut``."""
-        # The journal is committed every few seconds, and each file is written back at its own time. So the
-        # most common damage is a file whose name survives without its data.
-        is_partial = mode in ("prefix", "scatter")
-        names_mode = self.rng.choice(("keep", mode)) if is_partial else mode
-        before, first_lost = self._snapshot(), self.journal.power_cut(names_mode, self.rng)
+        before = self._snapshot()
+        first_lost = self.journal.power_cut(mode, self.rng)
         nodes: dict[Node, None] = {}
         self.root.entries, self.root.attributes = dict(self.root.durable), self.root.durable_attributes
         for _, directory, name, node in self.root.walk():
@@ -228,8 +230,7 @@ class FileSystem:
             if node.kind == stat.S_IFREG and node.real is None:
                 if self.journal.is_ordered and first_lost is not None and node.logged >= first_lost:
                     node.contents.roll_back_after(first_lost - 1)  # its size is in a later transaction
-                is_drawn = is_partial and node.contents.dirty
-                file_mode = self.rng.choice(("lose", mode)) if is_drawn else mode
+                file_mode = node.contents.own_cut_mode(mode, self.rng)
                 if node.contents.power_cut(file_mode, self.rng) == "tear":
                     self.machine.count("disk.torn")
             self._used += node.contents.size if node.real is None else 0

@@ -38,7 +38,6 @@ from ..engine.engine import seconds_to_ns
 from ..engine.seeds import current_run_loop, join_run_loop, stream
 from ..world.host import CURRENT_PROCESS, DeferredWakeup, Process, ProcessDied, Waiter
 from ..world.world import SimMachine, SimWorld
-from .journal import Model
 from .nodes import Directory
 from .preemption import Preemptor
 
@@ -176,7 +175,6 @@ class Kernel:
         self.preemptor = Preemptor(sim.engine)
         self.on_thread_killed: Callable[[], object] = lambda: None  # called after the thread has unwound
         self.descriptors: dict[int, Description] = {}  # numbers are unique across hosts, and never reused
-        self.file_system: Model = "posix"  # what a power cut can lose
         self.inheritable: set[int] = set()  # the descriptors without FD_CLOEXEC
         self.io_choices = stream(sim.seed, "io")  # for the outcomes that Linux leaves open
         self.cleanups: list[Callable[[], object]] = []  # called in reverse order after the run

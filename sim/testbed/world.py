@@ -28,13 +28,13 @@ from ..engine.escape_guard import Escape
 from ..engine.seeds import stream
 from ..faults.catalog import KINDS, Fault, Schedule
 from ..host_os import patches
-from ..host_os.journal import MODELS, Model
 from ..host_os.preemption import Preempt, Preemption
 from ..host_os.watchdog import ProgramHung, blocked_threads
 from ..simulation import Simulation
 from ..timeline import TimelineEvent
 from ..violation import PropertyViolation
 from ..world.host import CURRENT_PROCESS, Host
+from ..world.journal import MODELS, Model
 from .client_calls import ADDRESS, report_client_calls
 from .fault_handle import FaultHandle
 from .host import Program, SimulatedHost
@@ -84,8 +84,8 @@ class SimulatedWorld:
         limit: Timeout for the test in virtual seconds, > 0.
         machines: User state machines to run on the members.
         trace: Incrementally receives an encoded trace of all members, including events on other hosts.
-        file_system: What a power cut can take from the files of programs. "common" loses only what ext4 or
-            XFS can lose, and "posix" everything that POSIX does not promise.
+        file_system: What a power cut can take from the files of programs and members. "common" loses only
+            what ext4 or XFS can lose, and "posix" everything that POSIX does not promise.
     """
 
     def __init__(
@@ -112,6 +112,7 @@ class SimulatedWorld:
             options={"machines": tuple(map(definition_of, machines))},
             trace=trace,
             scheduler_hook=scheduler_hook,
+            file_system=file_system,
             make_nemesis=partial(TestbedNemesis, on_thread_error=self._fail),
         )
         assert isinstance(self._simulation.nemesis, TestbedNemesis)
@@ -120,7 +121,6 @@ class SimulatedWorld:
         self._cluster = self._simulation.cluster
         self._timeline = self._simulation.timeline
         self._kernel = self._nemesis.kernel
-        self._kernel.file_system = file_system
         self._kernel.on_log = self._on_log
         self._sim.engine.describe = blocked_tasks
         if not members and seed % 3:

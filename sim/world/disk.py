@@ -1,8 +1,11 @@
 """A simulated disk and file system with data loss, I/O errors and latency.
 
-``SimDisk`` belongs to the host and outlives its processes; ``disk_port`` is one process's view of it. A
-directory entry becomes durable on ``sync_dir`` of its directory, independently of the file's contents.
-``make_dirs`` is durable immediately, because file systems order it before any entry inside.
+``SimDisk`` belongs to the host and outlives its processes; ``disk_port`` is one process's view of it.
+
+Changes of names, including new directories, pass through the journal (``sim.world.journal``), whose crash
+model decides what a power cut keeps. In both models, ``durable_file`` and ``durable_directory`` report only
+what POSIX promises, so the checkers detect a missing sync in every run. The order in which ``common``
+persists further changes takes effect at the power cut.
 
 ``sync`` makes earlier writes durable once its latency has passed. A power cut before then may preserve any
 subset of them. A lying disk acknowledges a sync without persisting anything.
@@ -28,24 +31,34 @@ from ..engine.seeds import stream
 from .backend_inode import BackendInode
 from .host import Host, Process, Waiter
 from .inode import Inode
+from .journal import Journal, Model
 
 __all__ = ["CUT_MODES", "SimDisk"]
 
 _NOTE_WRITE = 0x10
 _NOTE_SYNC = 0x11
 _NOTE_COMMIT = 0x12
+_PAGE_BYTES = 4096
 #: The possible effects of a power cut on each file's unsynced writes.
 CUT_MODES = ("lose", "keep", "prefix", "scatter")
 
 
-class _Change(NamedTuple):
-    """A namespace change: "link" a path to an inode, "unlink" a path, or "rename" old + NUL + new."""
+class _NameChange(NamedTuple):
+    """One atomic change of names."""
 
-    number: int  # starts at 1
     at: int  # virtual ns
-    kind: str
-    path: str
-    inode: Inode | None
+    files: dict[str, Inode | None]  # the new file at each path; None removes the name
+    directory: str = ""  # the path of a new directory, or ""
+
+    def apply(self, files: dict[str, Inode], directories: dict[str, None]) -> None:
+        """Make the change in these tables."""
+        if self.directory:
+            directories[self.directory] = None
+        for path, inode in self.files.items():
+            if inode is None:
+                files.pop(path, None)
+            else:
+                files[path] = inode
 
 
 class _PendingSync:
@@ -75,9 +88,10 @@ class SimDisk:
     ``capacity`` is in bytes; None means unlimited.
     """
 
-    def __init__(self, engine: Engine, host: Host) -> None:
+    def __init__(self, engine: Engine, host: Host, model: Model) -> None:
         self.engine = engine
         self.host = host
+        self.model = model  # what a power cut can lose
         self.rng = stream(engine.seed, "disk", host.name)
         self.sync_latency_ns = 200_000 + self.rng.randrange(800_000)
         self.slow_factor = 1
@@ -99,9 +113,15 @@ class SimDisk:
         self.mounted: Mounted | None = None
         #: Called with a description of each change that a power cut has made to ``mounted``.
         self.on_loss: Callable[[str], None] | None = None
+        #: For each file that a thread is writing and syncing: the write's mark, offset and length in bytes.
+        self.writes_in_flight: dict[Inode, tuple[int, int, int]] = {}
+        # The entries that are durable in their own directory. A power cut may still lose that directory.
         self._durable_files: dict[str, Inode] = {}
-        self._changes: list[_Change] = []
-        self._changed = 0  # total number of namespace changes
+        self._durable_directories: dict[str, None] = {"/": None}
+        self._journal = Journal(model, self._persist_names)  # the other changes of names
+        # By directory path or inode number: the journal's stamp at the last change of its names or size.
+        self._logged: dict[str | int, int] = {}
+        self._synced_stamp = 0  # ext4 and XFS have persisted all changes up to this stamp
         self._pending_syncs: dict[_PendingSync, None] = {}
         self._inodes = 0
         self._power = 0  # number of power cuts; a sync started before one never completes
@@ -114,10 +134,12 @@ class SimDisk:
     def durable_file(self, path: str) -> Inode | None:
         """Return the inode that is durably linked at ``path``, or None. It may have unsynced writes."""
         self._persist_until(self.engine.now)  # the program may resume at this same instant
-        return self._durable_files.get(path)
+        return self._durable_files.get(path) if self._is_reachable(path.rpartition("/")[0]) else None
 
     def durable_directory(self, directory: str, suffix: str) -> list[tuple[str, Inode]]:
         """Return the durably linked files in a directory whose names end in ``suffix``, sorted by name."""
+        if not self._is_reachable(directory):
+            return []
         prefix = f"{directory}/"
         found = [
             (path.removeprefix(prefix), inode)
@@ -126,13 +148,25 @@ class SimDisk:
         ]
         return sorted(entry for entry in found if "/" not in entry[0])
 
+    def _is_reachable(self, directory: str) -> bool:
+        """Return whether a directory and all directories above it are durable. "" stands for the root."""
+        while directory:
+            if directory not in self._durable_directories:
+                return False
+            directory = directory.rpartition("/")[0]
+        return True
+
     def copy_from(self, other: SimDisk) -> None:
-        """Fill this empty disk with copies of another one's files, including what is not durable yet."""
+        """Fill this empty disk with copies of another one's files, including what POSIX does not promise."""
         copy = cache(Inode.copy)  # a file can have several names
-        self.directories, self._inodes, self._changed = dict(other.directories), other._inodes, other._changed
+        self._inodes = other._inodes
+        self.directories = dict(other.directories)
         self.files = {path: copy(inode) for path, inode in other.files.items()}
+        self._durable_directories = dict(other._durable_directories)
         self._durable_files = {path: copy(inode) for path, inode in other._durable_files.items()}
-        self._changes = [one._replace(inode=one.inode and copy(one.inode)) for one in other._changes]
+        for change in other._journal.pending():
+            files = {path: inode and copy(inode) for path, inode in change.files.items()}
+            self._record(change._replace(files=files))
 
     def new_inode(self) -> Inode:
         self._inodes += 1
@@ -146,33 +180,61 @@ class SimDisk:
         """Return the time of the program's next operation: the end of its blocking call, if it is in one."""
         return max(self.engine.now, self.host.stalled_until)
 
-    def change(self, kind: str, path: str, inode: Inode | None = None) -> None:
-        """Change the cached namespace. ``commit_directory`` makes the change durable."""
+    def change_files(self, files: dict[str, Inode | None]) -> None:
+        """Atomically give each path a file or, with None, remove it. ``commit_directory`` persists this."""
+        self._change_names(_NameChange(self.program_now(), files))
+
+    def make_directory(self, path: str) -> None:
+        """Create a directory. ``commit_directory`` of its parent persists it."""
+        self._change_names(_NameChange(self.program_now(), {}, path))
+
+    def _change_names(self, change: _NameChange) -> None:
         self._announce("write")
-        self._changed += 1
-        change = _Change(self._changed, self.program_now(), kind, path, inode)
-        _rename_or_link(self.files, change)
-        self._changes.append(change)
+        change.apply(self.files, self.directories)
+        self._record(change)
+
+    def _record(self, change: _NameChange) -> None:
+        paths = [change.directory] if change.directory else list(change.files)
+        parents = [posixpath.dirname(path) for path in paths]
+        stamp = self._journal.record(change, parents, paths)
+        self._logged.update(dict.fromkeys(parents, stamp))
+        if change.directory:
+            self._logged[change.directory] = stamp
+        for inode in change.files.values():
+            if inode is not None:
+                self._logged[inode.number] = stamp
+
+    def note_resize(self, inode: Inode) -> None:
+        """Record a change of a file's size. On ext4 and XFS, its sync then persists all earlier names."""
+        self._logged[inode.number] = self._journal.stamp
 
     def commit_directory(self, directory: str) -> None:
-        """Make all earlier changes to a directory durable."""
+        """Make all earlier changes to a directory's entries durable, unless the disk is lying."""
+        if self.lying:
+            return
         now = self.program_now()
+        commit = partial(
+            self._commit_names, self._journal.owned_by(directory), self._logged.get(directory, 0)
+        )
         if now == self.engine.now:
-            self._commit_changes(directory, self._changed)
+            commit()
         else:
-            self.schedule_durable(now, now, partial(self._commit_changes, directory, self._changed))
+            self.schedule_durable(now, now, commit)
 
-    def _commit_changes(self, directory: str, mark: int) -> None:
-        """Make the changes to a directory durable, up to the one with the number ``mark``."""
-        left = []
-        for change in self._changes:
-            if change.number <= mark and posixpath.dirname(change.path.rpartition("\0")[2]) == directory:
-                _rename_or_link(self._durable_files, change)
-            else:
-                left.append(change)
-        changed, self._changes = len(left) < len(self._changes), left
-        if changed and self.on_namespace_change is not None:
+    def _commit_names(self, stamps: list[int], logged: int) -> None:
+        self._synced_stamp = max(self._synced_stamp, logged)
+        if self._journal.commit(stamps) and self.on_namespace_change is not None:
             self.on_namespace_change()
+
+    def _persist_names(self, change: _NameChange) -> None:
+        change.apply(self._durable_files, self._durable_directories)
+
+    def _rebuild_names(self) -> None:
+        """Compute the names that programs see from the durable names and the journal."""
+        self.files = dict(self._durable_files)
+        self.directories = dict(self._durable_directories)
+        for change in self._journal.pending():
+            change.apply(self.files, self.directories)
 
     def schedule_durable(self, begun: int, due: int, persist: Callable[[], None]) -> None:
         """Call ``persist`` at ``due``, unless the power is cut first or the program dies before ``begun``."""
@@ -197,13 +259,25 @@ class SimDisk:
         for pending in list(self._pending_syncs):
             if pending.begun > now:
                 del self._pending_syncs[pending]
-        if self._changes and self._changes[-1].at > now:
-            self._changes = [change for change in self._changes if change.at <= now]
-            self.files = dict(self._durable_files)
-            for change in self._changes:
-                _rename_or_link(self.files, change)
+        if self._journal.discard_from(lambda change: change.at > now):
+            self._rebuild_names()
         for path in sorted(self.files):
             self.files[path].roll_back_after(now)
+
+    def interrupt_writes(self) -> None:
+        """Handle a kill, which can end a write that is in flight at a page boundary."""
+        for inode, (mark, offset, length) in self.writes_in_flight.items():
+            part = self.partial_length(offset, length)
+            if part:
+                inode.shorten_write(mark, part)
+        self.writes_in_flight.clear()
+
+    def partial_length(self, offset: int, length: int) -> int:
+        """Return after how many bytes a write is interrupted: at a random page boundary, or 0 for none."""
+        boundaries = range(_PAGE_BYTES - offset % _PAGE_BYTES, length, _PAGE_BYTES)
+        if boundaries and self.rng.getrandbits(1):
+            return self.rng.choice(boundaries)
+        return 0
 
     def power_cut(self, mode: str | None = None) -> str:
         """Lose unsynced data. ``mode`` is lose, keep, prefix, scatter or tear; None picks one of the first
@@ -212,36 +286,51 @@ class SimDisk:
         chosen = "tear" if self.torn else mode or CUT_MODES[self.rng.randrange(4)]
         self._power += 1
         self._pending_syncs.clear()
-        kept = len(self._changes)
-        if chosen == "lose":
-            kept = 0
-        elif chosen not in ("keep", "tear"):
-            kept = self.rng.randrange(kept + 1)
-        for change in self._changes[:kept]:
-            _rename_or_link(self._durable_files, change)
-        self._changes.clear()
-        self.files = dict(self._durable_files)
+        self.writes_in_flight.clear()
+        # A single dirty file needs no mode of its own, which would only halve the number of torn writes.
+        is_mixed = len(self._journal.pending()) + sum(inode.dirty for inode in self.files.values()) > 1
+        self._cut_names(chosen)
         for path in sorted(self.files):
-            if self.files[path].power_cut(chosen, self.rng) == "tear":
+            inode = self.files[path]
+            file_mode = inode.own_cut_mode(chosen, self.rng) if is_mixed else chosen
+            if inode.power_cut(file_mode, self.rng) == "tear":
                 self.host.count("disk.torn")
         for text in () if self.mounted is None else self.mounted.power_cut(chosen):
             if self.on_loss is not None:
                 self.on_loss(text)
         return chosen
 
+    def _cut_names(self, mode: str) -> None:
+        """Lose changes of names, and the contents of each lost directory."""
+        if self._journal.is_ordered:
+            self._journal.commit(self._journal.up_to(self._synced_stamp))
+        if self._journal.power_cut(mode, self.rng) is not None:
+            self.host.count("disk.lost-name")
+            self._durable_files = {
+                path: inode
+                for path, inode in self._durable_files.items()
+                if self._is_reachable(path.rpartition("/")[0])
+            }
+            self._durable_directories = dict.fromkeys(filter(self._is_reachable, self._durable_directories))
+        self._rebuild_names()
+
     def wipe(self) -> None:
         """Replace the disk with an empty one."""
         self.host.count("disk.wiped")
         self._power += 1
         self._pending_syncs.clear()
-        self._changes.clear()
-        self.files.clear()
+        self._journal.clear()
         self._durable_files.clear()
-        self.directories = {"/": None}
+        self._durable_directories = {"/": None}
+        self._rebuild_names()
         self.on_namespace_change = self.on_sync = None  # these observed the old disk
 
+    def has_space(self, growth: int) -> bool:
+        """Return whether the files can grow by ``growth`` bytes."""
+        return self.capacity is None or growth <= 0 or self.used() + growth <= self.capacity
+
     def check_space(self, growth: int) -> None:
-        if self.capacity is not None and growth > 0 and self.used() + growth > self.capacity:
+        if not self.has_space(growth):
             self.host.count("disk.full")
             self.host.crash_at("disk-full")
             raise OSError(errno.ENOSPC, "No space left on device")
@@ -313,15 +402,17 @@ class SimDisk:
         """Perform a blocking sync: the program continues as if the latency had passed."""
         if self.on_sync is not None:
             self.on_sync()
-        self.check_error()
+        problem = self.random_error()
+        if problem is not None:
+            self._fail_sync(inode, inode.written)
+            raise problem
         if self.host.is_due("sync"):
             self.host.crash_at("sync")
             process.check()
-        self.block(partial(self._complete, inode, inode.written))
+        self.block(partial(self._complete, inode, inode.written, self._logged.get(inode.number, 0)))
 
-    def _fail_sync(self, inode: Inode, begun: int) -> None:
-        """Handle the failure of a sync that started at ``begun``."""
-        inode.fail_sync(begun, stays_cached=self.rng.random() < 0.5)
+    def _fail_sync(self, inode: Inode, mark: int) -> None:
+        inode.fail_sync(mark, self.rng, may_revert=self.model == "posix")
 
     def block(self, persist: Callable[[], None]) -> None:
         """Block the program's event loop for one sync, at the end of which ``persist`` persists the data."""
@@ -365,10 +456,11 @@ class SimDisk:
         if power == self._power and self.host.is_armed("sync"):
             self.host.crash_at("sync")
 
-    def _complete(self, inode: Inode, mark: int) -> None:
+    def _complete(self, inode: Inode, mark: int, logged: int) -> None:
         self.syncs += 1
         if not self.lying:
             inode.commit(mark)
+            self._synced_stamp = max(self._synced_stamp, logged)
         self.engine.note(_NOTE_SYNC, self.host.index, mark)
 
 
@@ -385,7 +477,18 @@ class Commit(Protocol):
 
 
 class _Sync:
-    __slots__ = ("begun", "disk", "fails", "finished", "inode", "mark", "power", "process", "waiter")
+    __slots__ = (
+        "begun",
+        "disk",
+        "fails",
+        "finished",
+        "inode",
+        "logged",
+        "mark",
+        "power",
+        "process",
+        "waiter",
+    )
 
     def __init__(self, disk: SimDisk, inode: Inode, process: Process, *, fails: bool) -> None:
         self.disk = disk
@@ -394,6 +497,7 @@ class _Sync:
         self.fails = fails
         self.begun = disk.program_now()
         self.mark = inode.written
+        self.logged = disk._logged.get(inode.number, 0)
         self.power = disk._power
         self.finished = False
         self.waiter = Waiter(process)
@@ -403,20 +507,8 @@ class _Sync:
         if self.power != self.disk._power or (ended is not None and ended < self.begun):
             return False
         if self.fails:
-            self.disk._fail_sync(self.inode, self.begun)
+            self.disk._fail_sync(self.inode, self.mark)
         else:
-            self.disk._complete(self.inode, self.mark)
+            self.disk._complete(self.inode, self.mark, self.logged)
         self.finished = True
         return self.waiter.fire()
-
-
-def _rename_or_link(files: dict[str, Inode], change: _Change) -> None:
-    _, _, kind, path, inode = change
-    if kind == "link" and inode is not None:
-        files[path] = inode
-    elif kind == "unlink":
-        files.pop(path, None)
-    elif kind == "rename" and inode is not None:
-        old, _, new = path.partition("\0")
-        files.pop(old, None)
-        files[new] = inode

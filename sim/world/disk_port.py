@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from tercet.core.errors import Corruption
+from tercet.net.common.directories import sync_ancestors
 
 from .backend import SimBackend
 from .backend_inode import BackendInode
@@ -56,12 +57,23 @@ class _File:
         return self._inode.size
 
     def write_at(self, offset: int, data: bytes) -> None:
-        self._operation()
         disk = self._disk
-        if disk.capacity is not None:
-            disk.check_space(offset + len(data) - self._inode.size)
-        self._inode.write(offset, data, disk.program_now())
-        disk.note_write(offset, data)
+        try:
+            self._operation()
+            if disk.capacity is not None:
+                disk.check_space(offset + len(data) - self._inode.size)
+        except OSError:  # the first pages may have been written
+            part = disk.partial_length(offset, len(data))
+            if part and self._process.alive and disk.has_space(offset + part - self._inode.size):
+                self._write(offset, data[:part])
+            raise
+        self._write(offset, data)
+
+    def _write(self, offset: int, data: bytes) -> None:
+        if offset + len(data) > self._inode.size:
+            self._disk.note_resize(self._inode)
+        self._inode.write(offset, data, self._disk.program_now())
+        self._disk.note_write(offset, data)
 
     def read_at(self, offset: int, length: int) -> bytes:
         self._operation()
@@ -70,14 +82,17 @@ class _File:
 
     def truncate(self, size: int) -> None:
         self._operation("truncate")
-        self._disk.check_space(size - self._inode.size)
-        self._inode.resize(size, self._disk.program_now())
+        self._resize(size)
 
     def allocate(self, size: int) -> None:
         self._operation("allocate")
         if size > self._inode.size:
-            self._disk.check_space(size - self._inode.size)
-            self._inode.resize(size, self._disk.program_now())
+            self._resize(size)
+
+    def _resize(self, size: int) -> None:
+        self._disk.check_space(size - self._inode.size)
+        self._disk.note_resize(self._inode)
+        self._inode.resize(size, self._disk.program_now())
 
     async def sync(self) -> None:
         self._operation()
@@ -86,7 +101,13 @@ class _File:
 
     async def persist(self, offset: int, data: bytes) -> float:
         self.write_at(offset, data)
-        await self.sync()
+        in_flight = self._disk.writes_in_flight
+        in_flight[self._inode] = (self._inode.written, offset, len(data))
+        try:
+            await self.sync()
+        finally:
+            if self._process.alive:  # otherwise the entry may belong to the next process
+                in_flight.pop(self._inode, None)
         return 0.0  # only the sync takes simulated time
 
     def close(self) -> None:
@@ -126,11 +147,15 @@ class DiskPort:
     def make_dirs(self, path: str) -> None:
         self._process.blocking_disk_operation("make_dirs")
         path = _absolute(path)
-        while path not in self._disk.directories:
-            if path in self._disk.files:
-                raise FileExistsError(errno.EEXIST, "File exists", path)
-            self._disk.directories[path] = None
-            path = posixpath.dirname(path)
+        self._make_missing(path)
+        sync_ancestors(path, self.sync_dir)
+
+    def _make_missing(self, path: str) -> None:
+        if path in self._disk.files:
+            raise FileExistsError(errno.EEXIST, "File exists", path)
+        if path not in self._disk.directories:
+            self._make_missing(posixpath.dirname(path))
+            self._disk.make_directory(path)
 
     def read(self, path: str) -> bytes:
         self._process.disk_operation()
@@ -146,13 +171,14 @@ class DiskPort:
         self._disk.check_space(len(data))
         disk = self._disk
         inode = disk.new_inode()
+        temporary = f"{path}.tmp"
+        disk.change_files({temporary: inode})
         inode.write(0, data, disk.program_now())
         disk.note_write(0, data)
         disk.sync_blocking(inode, self._process)
         self._process.disk_operation()  # a crash between the write and the rename leaves the old file
-        disk.change("link", path, inode)
-        if not disk.lying:
-            disk.commit_directory(posixpath.dirname(path))
+        disk.change_files({temporary: None, path: inode})
+        self.sync_dir(posixpath.dirname(path))
 
     def open(self, path: str, *, create: bool = False) -> _File:
         self._process.blocking_disk_operation("open")
@@ -164,7 +190,7 @@ class DiskPort:
             self._require_directory(posixpath.dirname(path))
             self._disk.check_error()
             inode = self._disk.new_inode()
-            self._disk.change("link", path, inode)
+            self._disk.change_files({path: inode})
         return _File(self._process, self._disk, path, inode)
 
     def open_backend(self, path: str) -> SimBackend:
@@ -175,9 +201,8 @@ class DiskPort:
         if inode is None:
             self._require_directory(posixpath.dirname(path))
             inode = self._disk.new_backend()
-            self._disk.change("link", path, inode)
-            if not self._disk.lying:
-                self._disk.commit_directory(posixpath.dirname(path))
+            self._disk.change_files({path: inode})
+            self.sync_dir(posixpath.dirname(path))
         if not isinstance(inode, BackendInode):
             raise Corruption(f"{path} is not a backend")
         return SimBackend(self._process, self._disk, inode)
@@ -187,21 +212,20 @@ class DiskPort:
         self._disk.check_error()
         inode = self._find(old)
         self._require_directory(posixpath.dirname(_absolute(new)))
-        self._disk.change("rename", f"{_absolute(old)}\0{_absolute(new)}", inode)
+        self._disk.change_files({_absolute(old): None, _absolute(new): inode})
 
     def remove(self, path: str) -> None:
         self._process.blocking_disk_operation("remove")
         self._disk.check_error()
         self._find(path)
-        self._disk.change("unlink", _absolute(path))
+        self._disk.change_files({_absolute(path): None})
 
     def sync_dir(self, path: str) -> None:
         self._process.blocking_disk_operation("sync_dir")
         self._disk.check_error()
         path = _absolute(path)
         self._require_directory(path)
-        if not self._disk.lying:
-            self._disk.commit_directory(path)
+        self._disk.commit_directory(path)
 
     def lock(self, path: str) -> _Lock:
         self._process.check()
@@ -210,7 +234,7 @@ class DiskPort:
         if path in self._process.locks:
             raise BlockingIOError(errno.EAGAIN, "Resource temporarily unavailable", path)
         if path not in self._disk.files:
-            self._disk.change("link", path, self._disk.new_inode())
+            self._disk.change_files({path: self._disk.new_inode()})
         lock = _Lock(self._process, path)
         self._process.locks[path] = lock
         return lock

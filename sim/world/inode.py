@@ -18,9 +18,11 @@ from bisect import bisect_right
 from copy import copy
 from typing import Protocol, TypeAlias
 
-__all__ = ["SECTOR", "Inode"]
+__all__ = ["PARTIAL_MODES", "SECTOR", "Inode"]
 
 SECTOR = 512
+#: The modes of a power cut that keep a random part of what is not durable.
+PARTIAL_MODES = ("prefix", "scatter")
 
 #: (offset, data) is a write; (size, None) sets the file's size.
 _Operation: TypeAlias = tuple[int, bytes | None]
@@ -93,6 +95,17 @@ class Inode:
         if happened == len(self._times):
             return
         del self._pending[happened:], self._times[happened:]
+        self._rebuild_cache()
+
+    def shorten_write(self, mark: int, length: int) -> None:
+        """Keep only ``length`` bytes of the last write, if the ``written`` mark is still ``mark``."""
+        if self._pending and mark == self.written:
+            offset, data = self._pending[-1]
+            assert data is not None
+            self._pending[-1] = (offset, data[:length])
+            self._rebuild_cache()
+
+    def _rebuild_cache(self) -> None:
         self.data, self.size = bytearray(self._durable), self._durable_size
         for offset, data in self._pending:
             if data is None:
@@ -102,13 +115,21 @@ class Inode:
                 _put(self.data, offset, data)
                 self.size = max(self.size, offset + len(data))
 
-    def fail_sync(self, begun: int, *, stays_cached: bool) -> None:
-        """Handle a failed sync: no later sync will persist the writes made at or after ``begun``.
+    def fail_sync(self, mark: int, rng: random.Random, *, may_revert: bool, kept: int = 0) -> None:
+        """Handle a failed sync: it loses some or all unsynced writes, and no later sync will persist them.
 
-        If ``stays_cached`` is true, the data stays in the cache, as on most Linux file systems.
+        Linux marks the pages as clean. ext4 and XFS keep the lost data in the page cache, and Btrfs reverts
+        it (Rebello et al., "Can Applications Recover from fsync Failures?", ATC 2020).
+
+        Args:
+            mark: The ``written`` mark when the sync began.
+            may_revert: Whether the cache may lose the data too.
+            kept: The ``written`` mark up to which nothing is lost.
         """
+        self.commit(max(kept, mark - rng.choice((1, 2, mark))))
+        stays_cached = not may_revert or rng.random() < 0.5
         data, size = bytearray(self.data), self.size
-        self.roll_back_after(begun - 1)
+        self.roll_back_after(-1)
         if stays_cached:
             self.data, self.size = data, size
         for mirror in self.mirrors:
@@ -155,6 +176,10 @@ class Inode:
         other.data, other._durable = self.data.copy(), self._durable.copy()
         other._pending, other._times, other.mirrors = self._pending.copy(), self._times.copy(), ()
         return other
+
+    def own_cut_mode(self, mode: str, rng: random.Random) -> str:
+        """Return the mode for this file in a power cut of ``mode``. Each is written back at its own time."""
+        return rng.choice(("lose", mode)) if mode in PARTIAL_MODES and self._pending else mode
 
     def power_cut(self, mode: str, rng: random.Random) -> str:
         """Lose unsynced data and return the mode applied. ``mode`` is lose, keep, prefix, scatter or tear.

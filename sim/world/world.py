@@ -27,6 +27,7 @@ from .clock import HostClock, SimClock
 from .disk import SimDisk
 from .disk_port import DiskPort
 from .host import CURRENT_PROCESS, DISK_FAILURES, Host, Process
+from .journal import MODELS, Model
 from .network import NetworkPort, SimNetwork
 from .probe import SimProbe
 from .user_code import HarmfulCalls, SimUserCode, abort_runaway_calls
@@ -51,6 +52,7 @@ class SimWorld:
         nodes: Names of the initial hosts. ``host`` adds more.
         full_log: Store every engine record in ``engine.log``.
         scheduler_hook: See ``Engine``.
+        file_system: The crash model of all disks (``sim.world.journal``). None: the seed chooses.
     """
 
     def __init__(
@@ -60,8 +62,11 @@ class SimWorld:
         *,
         full_log: bool = False,
         scheduler_hook: SchedulerHook | None = None,
+        file_system: Model | None = None,
     ) -> None:
         self.seed = seed
+        #: What a power cut can lose on any host.
+        self.file_system: Model = file_system or stream(seed, "crash model").choice(MODELS)
         self.engine = Engine(seed, full_log=full_log, scheduler_hook=scheduler_hook)
         self.network = SimNetwork(self.engine)
         self.programs: dict[str, Program] = {}
@@ -95,7 +100,7 @@ class SimWorld:
         """Return the named host, creating it if necessary."""
         found = self.hosts.get(name)
         if found is None:
-            found = SimMachine(self.engine, name, len(self.hosts))
+            found = SimMachine(self.engine, name, len(self.hosts), self.file_system)
             found.on_crash_point = self._crash_point
             found.on_io = self.on_io
             self.hosts[name] = self.network.hosts[name] = found
@@ -300,6 +305,8 @@ class SimWorld:
         if power:
             host.up, host.has_rebooted = False, True
             host.disk.power_cut(mode)
+        else:
+            host.disk.interrupt_writes()
         self.engine.note(_NOTE_LIFECYCLE, host.index, 1 + power)
         host.disarm()
         host.clear_deferred()
@@ -344,9 +351,9 @@ def _is_exit_request(error: BaseException) -> bool:
 class SimMachine(Host):
     """A host on which ``SimWorld`` starts programs. ``index`` numbers the hosts of a world from 0."""
 
-    def __init__(self, engine: Engine, name: str, index: int) -> None:
+    def __init__(self, engine: Engine, name: str, index: int, file_system: Model) -> None:
         super().__init__(engine, name, index)
-        self.disk = SimDisk(engine, self)
+        self.disk = SimDisk(engine, self, file_system)
         self.clock = HostClock(engine, self)
 
 

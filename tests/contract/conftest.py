@@ -47,7 +47,7 @@ def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Machine:
 
 def _run_simulated(program: Callable[[], None]) -> None:
     """Run without the time limit of a ``SimulatedWorld``, to which ``wait_all_tasks_blocked`` would jump."""
-    sim = SimWorld(11)
+    sim = SimWorld(11, file_system="posix")
 
     async def main() -> None:
         sim.adopt("node")

@@ -18,6 +18,7 @@ from ..seeds import Scan
     ("read-released-early", ("driver", "read after apply")),
     ("snapshot-resumes-after-failed-write", ("driver", "stop after a failed write")),
     ("compaction-not-atomic", ("divergence", "memory equals disk")),
+    ("data-directory-not-synced", ("durability", "durable entries")),
     ("failed-expiry-reported", ("leases", "final expiry")),
     ("watch-before-compaction", ("auto-compaction", "compacted start")),
 ])  # fmt: skip

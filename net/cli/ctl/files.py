@@ -71,7 +71,7 @@ class PartFile:
             raise Failure(INTERRUPTED, f"write {self.part}: {reason(problem)}") from None
 
     def finish(self) -> None:
-        """Sync the file and rename it to its final name."""
+        """Sync the file and durably rename it to its final name. Raises ``Failure`` on a disk error."""
         try:
             portable.sync_file(self._descriptor)
             self._close_descriptor()  # Windows cannot rename an open file
@@ -82,6 +82,10 @@ class PartFile:
             raise Failure(
                 INTERRUPTED, f"could not rename {self.part} to {self._path} (rename {both}: {why})"
             ) from None
+        try:
+            portable.sync_name(self._path)
+        except OSError as problem:
+            raise Failure(INTERRUPTED, f"sync the directory of {self._path}: {reason(problem)}") from None
 
     def close(self) -> None:
         """Close the file, and delete it if it is unfinished."""

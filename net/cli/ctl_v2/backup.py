@@ -22,6 +22,7 @@ from tercet.core.etcd.snapshot import HASH_BYTES, Export
 from tercet.core.etcd.wal import read_log
 from tercet.net.common import portable
 
+from ..ctl.connect import world
 from ..ctl.data_dir import check_data_format
 from ..ctl.errors import Failure
 from ..ctl.files import reason
@@ -46,7 +47,7 @@ def backup(context: Context) -> None:
         snapshots = [] if is_ours else _files(source / "snap", "*.snap")[-1:]
         segments = _files(log, "*.wal")
         for directory in (target if is_ours else target / "snap", log_copy):
-            _make_directory(directory)
+            world().disk.make_dirs(str(directory))
             if any(directory.iterdir()):
                 raise plain(f"{directory} is not empty")
         if is_ours:
@@ -64,6 +65,8 @@ def backup(context: Context) -> None:
         else:
             found = read_log((path.name, (log_copy / path.name).read_bytes()) for path in segments)
             _write_database(target / "snap" / "db", found.hard_state.commit_index)
+        _sync_files(target / "snap")
+        _sync_files(log_copy)
     except OSError as problem:
         _log(f"open {problem.filename}: {reason(problem)}")
         raise Failure(BAD_ARGS, "") from None
@@ -73,11 +76,12 @@ def backup(context: Context) -> None:
         raise plain(f"{problem}; if etcd was writing to it, retry") from None
 
 
-def _make_directory(directory: Path) -> None:
-    """Create a directory and its missing parents with mode 0700."""
-    if not directory.exists():
-        _make_directory(directory.parent)
-        directory.mkdir(0o700)
+def _sync_files(directory: Path) -> None:
+    """Make the files in a directory durable, with their names."""
+    for path in directory.iterdir():
+        with open(path, "r+b") as file:
+            portable.sync_file(file.fileno())
+    portable.sync_directory(str(directory))
 
 
 def _files(directory: Path, pattern: str) -> list[Path]:

@@ -133,3 +133,18 @@ async def test_defragment_on_a_full_disk_changes_nothing(
         await backend.defragment()
     assert failed.value.errno == errno.ENOSPC
     await _assert_usable(backend, tmp_path / "backend")
+
+
+def test_interrupted_creation_leaves_no_damaged_backend(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def lose_power(path: str, **options: object) -> None:
+        Path(path).write_bytes(bytes(8192))  # the name and the size are durable, but not the first pages
+        raise InterruptedError
+
+    path = str(tmp_path / "backend")
+    with monkeypatch.context() as patch, pytest.raises(InterruptedError):
+        patch.setattr("lmdb.open", lose_power)
+        RealBackend(path, DiskThreads(1))
+    RealBackend(path, DiskThreads(1)).close()
+    assert sorted(os.listdir(tmp_path)) == ["backend", "backend-lock"]

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 import trio
 
-from tercet.sim.host_os.journal import MODELS, Model
 from tercet.sim.host_os.paths import current_file_system
 from tercet.sim.testbed.world import SimulatedWorld
+from tercet.sim.world.journal import MODELS, Model
 
 from .test_programs import run
 

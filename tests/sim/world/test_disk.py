@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
-from itertools import pairwise
+from itertools import pairwise, product
 
 import pytest
 import trio
 
+from tercet import SimulatedWorld
 from tercet.net.world import Connection, DiskFile, World
+from tercet.sim.world.disk import SimDisk
 from tercet.sim.world.host import ProcessDied
 from tercet.sim.world.inode import SECTOR
+from tercet.sim.world.journal import MODELS, Model
 from tercet.sim.world.world import SimWorld
 
 
@@ -27,8 +31,8 @@ def sync_blocking(sim: SimWorld, path: str = "/d/f") -> None:
     host.disk.sync_blocking(host.disk.files[path], host.process)
 
 
-def in_world(body: Callable[[SimWorld], Awaitable[None]], seed: int = 1) -> None:
-    sim = SimWorld(seed, ("a", "b"))
+def in_world(body: Callable[[SimWorld], Awaitable[None]], seed: int = 1, model: Model = "posix") -> None:
+    sim = SimWorld(seed, ("a", "b"), file_system=model)
 
     async def main() -> None:
         sim.start("a", idle)
@@ -109,6 +113,128 @@ def test_new_file_may_be_lost_without_directory_sync() -> None:
         assert sim.world_for("a").disk.list("/d") == []
 
     in_world(body)
+
+
+def outcomes(
+    model: Model, change: Callable[[SimWorld], Awaitable[None]], look: Callable[[SimDisk], str]
+) -> set[str]:
+    """Return what power cuts leave after ``change``. Each round starts with the durable file /d/f."""
+    results = set()
+
+    async def body(sim: SimWorld) -> None:
+        disk = sim.host("a").disk
+        for _ in range(200):
+            disk.wipe()
+            await durable_file(sim.world_for("a"), b"old")
+            await change(sim)
+            disk.power_cut()
+            results.add(look(disk))
+
+    in_world(body, model=model)
+    return results
+
+
+def new_names(disk: SimDisk) -> str:
+    return " ".join(sorted({*disk.files, *disk.directories} - {"/", "/d", "/d/f"}))
+
+
+async def create_two_files(sim: SimWorld) -> None:
+    sim.world_for("a").disk.open("/d/1", create=True)
+    sim.world_for("a").disk.open("/d/2", create=True)
+
+
+async def sync_second_file(sim: SimWorld) -> None:
+    await create_two_files(sim)
+    await sim.world_for("a").disk.open("/d/2").sync()
+
+
+async def sync_file_that_has_grown(sim: SimWorld) -> None:
+    sim.world_for("a").disk.open("/d/1", create=True)
+    await sim.world_for("a").disk.open("/d/f").persist(0, b"longer")
+
+
+async def sync_file_of_unchanged_size(sim: SimWorld) -> None:
+    sim.world_for("a").disk.open("/d/1", create=True)
+    await sim.world_for("a").disk.open("/d/f").persist(0, b"new")
+
+
+async def create_backend_in_unsynced_directory(sim: SimWorld) -> None:
+    sim.host("a").disk.make_directory("/e")
+    sim.world_for("a").disk.open_backend("/e/b")
+
+
+@pytest.mark.parametrize(("change", "common", "posix"), [
+    (create_two_files, {"", "/d/1", "/d/1 /d/2"}, {"", "/d/1", "/d/2", "/d/1 /d/2"}),
+    (sync_second_file, {"/d/1 /d/2"}, {"", "/d/1", "/d/2", "/d/1 /d/2"}),
+    (sync_file_that_has_grown, {"/d/1"}, {"", "/d/1"}),
+    (sync_file_of_unchanged_size, {"", "/d/1"}, {"", "/d/1"}),
+    (create_backend_in_unsynced_directory, {"/e /e/b"}, {"", "/e /e/b"}),
+])  # fmt: skip
+def test_crash_model_decides_which_names_survive(
+    change: Callable[[SimWorld], Awaitable[None]], common: set[str], posix: set[str]
+) -> None:
+    assert outcomes("common", change, new_names) == common
+    assert outcomes("posix", change, new_names) == posix
+
+
+@pytest.mark.parametrize("model", MODELS)
+def test_file_counts_as_durable_only_if_posix_promises_its_whole_path(model: Model) -> None:
+    async def body(sim: SimWorld) -> None:
+        disk, port = sim.host("a").disk, sim.world_for("a").disk
+        disk.make_directory("/d")
+        disk.make_directory("/d/e")
+        await port.open("/d/e/f", create=True).sync()
+        for directory in ("/d/e", "/d", "/"):
+            assert disk.durable_file("/d/e/f") is None
+            assert disk.durable_directory("/d/e", "") == []
+            port.sync_dir(directory)
+        assert disk.durable_directory("/d/e", "") == [("f", disk.durable_file("/d/e/f"))]
+
+    in_world(body, model=model)
+
+
+def test_seed_chooses_the_crash_model_unless_a_simulated_test_does() -> None:
+    assert {SimWorld(seed).host("a").disk.model for seed in range(10)} == set(MODELS)
+    for seed, model in product(range(4), MODELS):
+        assert SimulatedWorld(seed, members=1, file_system=model)._sim.host("n1").disk.model == model
+
+
+def test_failed_sync_can_lose_earlier_writes_for_good() -> None:
+    async def fail_sync(sim: SimWorld) -> None:
+        file = sim.world_for("a").disk.open("/d/f")
+        file.write_at(0, b"N")
+        await sim.sleep(1)
+        file.write_at(1, b"E")
+        sim.host("a").arm("disk-error", 2)  # the first operation is the call, and the second the sync
+        with pytest.raises(OSError):
+            await file.sync()
+        await file.sync()
+
+    assert outcomes("common", fail_sync, lambda disk: disk.files["/d/f"].data.decode()) == {"old", "Nld"}
+
+
+@pytest.mark.parametrize(("fault", "expected"), [("kill", {4096, 8192, 9000}), ("error", {3, 4096, 8192})])
+def test_interrupted_write_can_end_at_a_page_boundary(fault: str, expected: set[int]) -> None:
+    sizes = set()
+
+    async def write(world: World) -> None:
+        with suppress(OSError):
+            await file.persist(0, bytes(9000))
+
+    async def body(sim: SimWorld) -> None:
+        nonlocal file
+        file = await durable_file(sim.world_for("a"), b"old")
+        if fault == "error":
+            sim.host("a").arm("disk-error", 1)
+        sim.start("b", write)
+        await sim.sleep(0.00001)  # less than the sync latency
+        sim.kill("a")
+        sizes.add(sim.host("a").disk.files["/d/f"].size)
+
+    file: DiskFile
+    for seed in range(20):
+        in_world(body, seed)
+    assert sizes == expected
 
 
 def test_rename_may_be_undone_without_directory_sync() -> None:

@@ -1,0 +1,168 @@
+"""Which changes of names and attributes are durable, and which of the others a power cut keeps.
+
+There are two models, after Pillai et al., "All File Systems Are Not Created Equal" (OSDI 2014). In both, each
+call is atomic, and the data of a file is durable only after its own fsync.
+
+``common`` loses only what ext4 with ``data=ordered`` or XFS can lose. Changes persist in the order of the
+calls. The fsync of a file or directory persists all changes up to the last one that involved it.
+
+``posix`` loses everything that POSIX does not promise. The fsync of a directory persists the changes to its
+entries, and that of a file persists its attributes. A power cut keeps any subset of the other changes, except
+that a change never persists without those that made it possible: the earlier changes of the same names, and
+those that emptied a removed directory. Moves of directories persist in order, or they could form a cycle.
+
+The files of members (``sim.world.disk``) and of programs (``sim.host_os.file_system``) both use this journal.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Hashable, Iterable
+from itertools import takewhile
+from typing import Final, Generic, Literal, NamedTuple, TypeAlias, TypeVar
+
+from .inode import PARTIAL_MODES
+
+__all__ = ["MODELS", "Journal", "Model"]
+
+Model: TypeAlias = Literal["common", "posix"]
+#: The crash models, from the one that loses least.
+MODELS: Final[tuple[Model, ...]] = ("common", "posix")
+
+Change = TypeVar("Change")
+
+
+class _Entry(NamedTuple, Generic[Change]):
+    """A call that is not durable yet. ``Journal.record`` describes the first three fields."""
+
+    change: Change
+    owners: list[Hashable]
+    keys: list[Hashable]
+    after: list[int]  # the stamps of the changes without which it cannot persist
+
+
+class Journal(Generic[Change]):
+    """The changes of one file system that are not durable yet.
+
+    Args:
+        persist: Applies a change to the durable state.
+    """
+
+    def __init__(self, model: Model, persist: Callable[[Change], None]) -> None:
+        self.is_ordered = model == "common"  # changes persist in the order of the calls
+        self.stamp = 0  # numbers the changes and the writes, from 1
+        self._persist = persist
+        self._pending: dict[int, _Entry[Change]] = {}  # by increasing stamp
+        self._by_owner: dict[Hashable, dict[int, None]] = {}  # the stamps of each owner's pending changes
+        self._last: dict[Hashable, int] = {}  # the stamp of the last pending change of each key
+
+    def next_stamp(self) -> int:
+        """Return the stamp for a new change or write."""
+        self.stamp += 1
+        return self.stamp
+
+    def record(
+        self,
+        change: Change,
+        owners: Iterable[Hashable] = (),
+        keys: Iterable[Hashable] = (),
+        emptied: Hashable | None = None,
+    ) -> int:
+        """Add a change, and return its stamp.
+
+        Args:
+            owners: The files or directories whose fsync persists the change.
+            keys: What it changes. Changes that share a key persist in order.
+            emptied: The directory that it removes, or None.
+        """
+        entry = _Entry(change, list(dict.fromkeys(owners)), list(keys), [])
+        entry.after.extend(self._last[key] for key in entry.keys if key in self._last)
+        if emptied is not None:
+            entry.after.extend(self.owned_by(emptied))
+        self._add(self.next_stamp(), entry)
+        return self.stamp
+
+    def _add(self, stamp: int, entry: _Entry[Change]) -> None:
+        self._pending[stamp] = entry
+        self._last.update(dict.fromkeys(entry.keys, stamp))
+        for owner in entry.owners:
+            self._by_owner.setdefault(owner, {})[stamp] = None
+
+    def pending(self) -> list[Change]:
+        """Return the changes that are not durable, oldest first."""
+        return [entry.change for entry in self._pending.values()]
+
+    def owned_by(self, owner: Hashable) -> list[int]:
+        """Return the stamps of the changes that an fsync of ``owner`` persists according to POSIX."""
+        return list(self._by_owner.get(owner, ()))
+
+    def up_to(self, last: int) -> list[int]:
+        """Return the stamps of the pending changes up to and including ``last``."""
+        return list(takewhile(lambda stamp: stamp <= last, self._pending))
+
+    def needed_by(self, owner: Hashable, logged: int) -> list[int]:
+        """Return the stamps of the changes that an fsync of ``owner`` persists in this journal's model.
+
+        ``logged`` is the stamp of the last change of the owner's names, size or attributes.
+        """
+        return self.up_to(logged) if self.is_ordered else self.owned_by(owner)
+
+    def commit(self, stamps: Iterable[int]) -> bool:
+        """Make these changes durable, and those that they need. Return whether any was still pending."""
+        entries: dict[int, _Entry[Change]] = {}
+        wanted = list(stamps)
+        while wanted:
+            stamp = wanted.pop()
+            if stamp in self._pending:
+                entries[stamp] = self._pending.pop(stamp)
+                wanted += entries[stamp].after
+        for stamp, entry in sorted(entries.items()):
+            self._persist(entry.change)
+            for key in entry.keys:
+                if self._last.get(key) == stamp:
+                    del self._last[key]
+            for owner in entry.owners:
+                del self._by_owner[owner][stamp]
+                if not self._by_owner[owner]:
+                    del self._by_owner[owner]
+        return bool(entries)
+
+    def discard_from(self, is_first: Callable[[Change], bool]) -> bool:
+        """Forget the first pending change that matches, and all later ones. Return whether one matched."""
+        entries = list(self._pending.items())
+        self.clear()
+        for stamp, entry in entries:
+            if is_first(entry.change):
+                return True
+            self._add(stamp, entry)
+        return False
+
+    def clear(self) -> None:
+        """Forget all pending changes."""
+        self._pending.clear()
+        self._by_owner.clear()
+        self._last.clear()
+
+    def power_cut(self, mode: str, rng: random.Random) -> int | None:
+        """Persist some changes, forget the others, and return the stamp of the first lost one or None.
+
+        ``mode`` is that of ``SimDisk.power_cut``.
+        """
+        if mode in PARTIAL_MODES:
+            # The journal is committed every few seconds, and each file is written back at its own time. So
+            # the most common damage is a file whose name survives without its data.
+            mode = rng.choice(("keep", mode))
+        stamps = list(self._pending)
+        if mode == "scatter" and not self.is_ordered and stamps:
+            # Most bugs need one lost change among many that persist, which independent choices rarely give.
+            lost = {rng.choice(stamps)} if rng.getrandbits(1) else {n for n in stamps if rng.getrandbits(1)}
+            for stamp, entry in self._pending.items():
+                if not lost.isdisjoint(entry.after):
+                    lost.add(stamp)
+            stamps = [stamp for stamp in stamps if stamp not in lost]
+        elif mode in PARTIAL_MODES:
+            del stamps[rng.randrange(len(stamps) + 1) :]
+        self.commit(() if mode == "lose" else stamps)
+        first_lost = next(iter(self._pending), None)
+        self.clear()
+        return first_lost

@@ -1,0 +1,205 @@
+"""Files and directories that Tercet has created survive a power cut under the POSIX crash model.
+
+The first tests run the real disk and the commands as programs on a simulated host. The others interrupt a
+member's operation at each step and repeat it, because a repetition finds names that are not durable.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import trio
+
+from tercet import SimulatedWorld
+from tercet.core.etcd.convert import state_of
+from tercet.core.etcd.schema import encode_state
+from tercet.core.etcd.snapshot import Export
+from tercet.core.machine import Machine
+from tercet.core.mvcc.incremental import finish
+from tercet.core.raft.types import HardState
+from tercet.core.wal import Identity
+from tercet.net.cli.ctl.files import PartFile
+from tercet.net.cli.ctl_v2.backup import backup
+from tercet.net.real.disk import RealDisk
+from tercet.net.real.world import real_world
+from tercet.net.startup.migrate import adopt_etcd_directory
+from tercet.net.startup.restore import RestoreOptions, restore
+from tercet.net.storage.wal import Storage, StorageFailed
+from tercet.net.tls.commands import certs
+from tercet.net.world import World
+from tercet.sim.host_os.paths import current_file_system
+from tercet.sim.world.world import SimWorld
+
+
+def empty_snapshot() -> bytes:
+    export = Export(encode_state(state_of(Machine()), tuple))
+    finish(export.measure())
+    return b"".join(export.chunks(4096))
+
+
+def on_simulated_host(program: Callable[[], None]) -> None:
+    async def test(world: SimulatedWorld) -> None:
+        await world.host("a").run(program)
+
+    SimulatedWorld(1, file_system="posix").run(test)
+
+
+def save_snapshot() -> None:
+    file = PartFile("/data/snapshot.db")
+    file.write(empty_snapshot())
+    file.finish()
+
+
+def restore_snapshot() -> None:
+    Path("/data/snapshot.db").write_bytes(empty_snapshot())
+    os.sync()
+    options = RestoreOptions(data_dir="/data/new/restored", wal_dir="/data/logs/wal")
+    trio.run(restore, real_world("restore", write_log=lambda line: None), "/data/snapshot.db", options)
+
+
+def back_up_etcd_directory() -> None:
+    restore_snapshot()
+    os.sync()
+    flags = {"data-dir": "/data/new/restored", "wal-dir": "/data/logs/wal", "backup-dir": "/data/copies/1"}
+    context: Any = SimpleNamespace(text=lambda name: flags.get(name, ""), flag=lambda name: True)
+    backup(context)
+
+
+def create_certificates() -> None:
+    certs.main(["--out", "/data/new/certs", "--client", "alice"], standalone_mode=False)
+
+
+def make_directory_with_trailing_slash() -> None:
+    RealDisk().make_dirs("one/two/")
+
+
+def make_directory_that_exists() -> None:
+    os.makedirs("/data/one/two")
+    RealDisk().make_dirs("/data/one/two")
+
+
+def make_directory_through_symbolic_link() -> None:
+    os.symlink("/data/one/two", "/data/link")
+    os.sync()
+    os.makedirs("/data/one/two")
+    RealDisk().make_dirs("/data/link/three")
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        save_snapshot,
+        restore_snapshot,
+        back_up_etcd_directory,
+        create_certificates,
+        make_directory_with_trailing_slash,
+        make_directory_that_exists,
+        make_directory_through_symbolic_link,
+    ],
+)
+def test_power_cut_after_a_completed_operation_loses_nothing(operation: Callable[[], None]) -> None:
+    def program() -> None:
+        operation()
+        assert os.listdir("/data")
+        assert current_file_system().power_cut("lose") == []
+
+    on_simulated_host(program)
+
+
+def test_make_dirs_skips_an_ancestor_that_it_cannot_open_and_syncs_the_others() -> None:
+    def program() -> None:
+        current_file_system().uid = 1000  # root could open every directory
+        os.chdir("/tmp")
+        os.makedirs("tercet-home/closed/data")
+        os.sync()
+        os.chmod("tercet-home/closed", stat.S_IXUSR)
+        with pytest.raises(PermissionError):
+            RealDisk().sync_dir("tercet-home/closed")
+        RealDisk().make_dirs("tercet-home/closed/data/member")
+        current_file_system().power_cut("lose")
+        assert os.path.isdir("tercet-home/closed/data/member")
+
+    on_simulated_host(program)
+
+
+def test_make_dirs_reports_an_io_error_of_a_sync() -> None:
+    def program() -> None:
+        os.mkdir("/data/one")
+        current_file_system().disk.error_rate = 1.0
+        with pytest.raises(OSError, match="Input/output error"):
+            RealDisk().make_dirs("/data/one")
+
+    on_simulated_host(program)
+
+
+Step = Callable[[World], Awaitable[None]]
+
+
+def interrupt_and_repeat(prepare: Step, operation: Step, check: Step) -> int:
+    """For each disk operation: fail it, repeat ``operation``, cut the power and check. Return the count."""
+
+    async def attempt(sim: SimWorld, failing: int) -> bool:
+        host = sim.host("n")
+        await sim.start("n", prepare).done.wait()
+        host.arm("disk-error", failing)
+        await sim.start("n", failing_operation).done.wait()
+        has_failed = not host.is_armed("disk-error")
+        host.disarm()
+        await sim.start("n", operation).done.wait()
+        await sim.sleep(1)
+        sim.crash("n", "lose")
+        await sim.start("n", check).done.wait()
+        assert sim.failures == [], f"after an error in disk operation {failing}"
+        return has_failed
+
+    async def failing_operation(world: World) -> None:
+        with suppress(OSError, StorageFailed):
+            await operation(world)
+
+    for failing in count(1):
+        sim = SimWorld(failing, file_system="posix")
+        if not sim.run(attempt, sim, failing):
+            break
+    return failing - 1
+
+
+def test_vote_survives_a_power_cut_after_an_interrupted_first_start() -> None:
+    async def nothing(world: World) -> None:
+        pass
+
+    async def vote(world: World) -> None:
+        storage, _ = await Storage.open(world, "/var/data", Identity(1, 2), directory="/logs/wal")
+        await storage.append(HardState(7, 2), ())
+
+    async def check(world: World) -> None:
+        assert world.disk.exists("/var/data/member")
+        _, recovered = await Storage.open(world, "/var/data", Identity(1, 2), directory="/logs/wal")
+        assert recovered.hard_state == HardState(7, 2)
+
+    assert interrupt_and_repeat(nothing, vote, check) > 10
+
+
+def test_migration_survives_a_power_cut_after_an_interrupted_attempt() -> None:
+    snapshot = empty_snapshot()
+
+    async def create_etcd_directory(world: World) -> None:
+        world.disk.write_atomic("/snapshot.db", snapshot)
+        await restore(world, "/snapshot.db", RestoreOptions(data_dir="/data"))
+
+    async def migrate(world: World) -> None:
+        await adopt_etcd_directory(world, "/data", "/data/member/wal")
+
+    async def check(world: World) -> None:
+        await migrate(world)
+        assert world.disk.exists("/data/member/backend")
+        assert world.disk.list("/data/member/wal.etcd")
+
+    assert interrupt_and_repeat(create_etcd_directory, migrate, check) > 20
