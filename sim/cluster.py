@@ -95,7 +95,8 @@ class Cluster:
         self.on_started: Callable[[str], None] = lambda name: None
         self.steps = 0
         self.election_times: list[int] = []  # times of leader elections, in virtual ns
-        self._listeners = listeners
+        #: Called after every step. A change applies to the members that start afterward.
+        self.listeners = listeners
         self._recorder = recorder
         self._rng = stream(sim.seed, "cluster")
         self._options = {
@@ -258,7 +259,7 @@ class Cluster:
             return None
         self.states.pop(name, None)
         trace = self._recorder(name) if self._recorder is not None else None
-        states, listeners = self.states, self._listeners
+        states, listeners = self.states, self.listeners
 
         def step(event: object, effects: object, state: object) -> None:
             assert isinstance(state, RaftState)

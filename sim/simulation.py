@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import nullcontext
+from contextlib import ExitStack
 from math import inf
 from typing import Any, Final, TypeAlias, TypeVar
 
@@ -91,11 +91,13 @@ class Simulation:
         #: Observe every step of the members, and the calls of their clients.
         self.checkers: Checkers = Checkers(self.sim, lambda: self.cluster)
         marks = Marks(lambda name, mark: self.sim.hosts[name].count(mark))
+        #: The listeners that follow those of the checkers.
+        self._listeners = (marks, *listeners)
         #: The members. It is empty if ``members`` is 0.
         self.cluster: Cluster = Cluster(
             self.sim,
             members,
-            listeners=(*self.checkers.listeners, marks, *listeners),
+            listeners=(*self.checkers.listeners, *self._listeners),
             recorder=self.recording,
             options={"bcrypt_cost": 4, **(options or {})},
             upgrade=upgrade,
@@ -110,8 +112,10 @@ class Simulation:
         self.nemesis.on_change = self.add_to_trace
         #: When ``boot`` returned, in virtual ns.
         self.began = 0
-        #: The violations that the checkers do not find: crashes, and those of ``report``.
+        #: The violations that ``checkers`` lacks: crashes, and those of ``report`` and of earlier histories.
         self._reported: list[Violation] = []
+        #: Holds ``Checkers.observing`` of the current checkers during the run.
+        self._observing = ExitStack()
         if self.recording is not None:
             self.recording.begin(self.cluster)
 
@@ -122,8 +126,9 @@ class Simulation:
             BaseException: Whatever ``main`` or the engine has raised. ``violations`` is valid after any
                 ``Exception``.
         """
-        observing = self.checkers.observing() if self.cluster.names else nullcontext()
-        with observing:
+        with self._observing:
+            if self.cluster.names:
+                self._observing.enter_context(self.checkers.observing())
             try:
                 result = self.sim.run(main, *args)
             except Exception:
@@ -143,6 +148,27 @@ class Simulation:
                 break
             await self.sim.sleep(_POLL_SECONDS)
         self.began = self.sim.engine.now
+
+    def start_new_history(self) -> None:
+        """Kill all members and wipe their disks, so that they can start empty or from a backup.
+
+        Such a cluster contradicts its past by design. So the checkers finish the history so far, and new
+        ones observe the members that start from now on. ``violations`` has the results of both. A restored
+        log does not begin at its first entry, so the new checkers cannot compare states with a replay.
+        """
+        for name in self.cluster.names:
+            self.sim.kill(name)
+            self.sim.host(name).disk.wipe()
+        self.cluster.nodes.clear()
+        self.cluster.parts.clear()
+        self.cluster.services.clear()
+        self.cluster.servers.clear()
+        self.checkers.finish()
+        self._reported += self.checkers.violations()
+        self._observing.close()
+        self.checkers = Checkers(self.sim, lambda: self.cluster, may_be_restored=True)
+        self._observing.enter_context(self.checkers.observing())
+        self.cluster.listeners = (*self.checkers.listeners, *self._listeners)
 
     def add_to_trace(self, kind: str, text: str) -> None:
         """Add a note to the trace, if there is one. See ``Recording.note``."""

@@ -179,6 +179,23 @@ def test_only_known_modules_use_trio_internals() -> None:
     ]
 
 
+def _calls_simulated_cluster(path: Path) -> bool:
+    """Return whether a module constructs ``sim.cluster.Cluster``, and not another class of that name."""
+    text = path.read_text()
+    if not re.search(r"\bCluster\(", text):
+        return False
+    modules = (
+        r"tercet\.sim\.cluster|\.+cluster" if path.is_relative_to(ROOT / "sim") else r"tercet\.sim\.cluster"
+    )
+    return bool(re.search(rf"from (?:{modules}) import [^\n]*\bCluster\b", text))
+
+
+def test_only_the_simulation_constructs_a_simulated_cluster() -> None:
+    """``Simulation`` attaches the checkers, so any other cluster would run unchecked."""
+    paths = [path for package in (*PACKAGES, "examples", "tests") for path in python_files(package)]
+    assert [path for path in paths if _calls_simulated_cluster(path)] == [ROOT / "sim" / "simulation.py"]
+
+
 def test_no_file_contains_a_host_specific_path() -> None:
     listed = subprocess.run(
         ["git", "ls-files", "-co", "--exclude-standard"], cwd=ROOT, capture_output=True, text=True, check=True

@@ -23,6 +23,7 @@ from tercet.core.errors import TercetError
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import AppendReply, Effects, Message, Persisted, ReadIndex, VoteReply, VoteRequest
 from tercet.core.wire.peer import FRAME_BYTES_MAX, MAGIC, Batch, FrameDecoder, PeerProtocolError
+from tercet.net.config import MemberConfig
 
 from ..cluster import PEER_PORTS
 from ..violation import Checker, Violation
@@ -56,15 +57,18 @@ class _Promise(NamedTuple):
 
 
 class DurabilityChecker:
-    """Checks the members of one cluster, whose data is in ``data_dir``. ``violation`` is the first
-    violation."""
+    """Checks the members of one cluster. ``violation`` is the first violation.
 
-    def __init__(self, sim: SimWorld, data_dir: str = "/data") -> None:
+    Args:
+        config_of: Returns the configuration of the member on a host.
+    """
+
+    def __init__(self, sim: SimWorld, config_of: Callable[[str], MemberConfig]) -> None:
         self.violation: Violation | None = None
         #: Called with the host after each durable change to one of its directories.
         self.on_directory_change: Callable[[str], None] = lambda name: None
         self._sim = sim
-        self._data_dir = data_dir
+        self._config_of = config_of
         self._disks: dict[str, DurableMember] = {}
         self._states: dict[str, RaftState] = {}
         self._votes: dict[str, _Promise] = {}  # the latest vote, by host
@@ -113,7 +117,7 @@ class DurabilityChecker:
     def _check_incarnation(self, name: str, number: int) -> None:
         """Check that the incarnation number is new and durable. A reused one would match stale responses."""
         last, self._incarnations[name] = self._earlier_incarnations[name], number
-        file = self._sim.hosts[name].disk.durable_file(f"{self._data_dir}/member/incarnation")
+        file = self._sim.hosts[name].disk.durable_file(f"{self._config_of(name).data_dir}/member/incarnation")
         kept = 0 if file is None else int(file.durable_bytes() or b"0")
         if self.is_checked(name) and not last < number <= kept:
             self._report(
@@ -150,8 +154,11 @@ class DurabilityChecker:
                 )
 
     def _tap(self, process: Process, port: int) -> Callable[[bytes], None] | None:
-        """Return a tap for a connection to a peer port, or None for other ports."""
-        return _MessageTap(partial(self._on_sent, process.host.name)) if port in PEER_PORTS else None
+        """Return a tap for a member's connection to a peer port, or None for any other connection."""
+        # A test's own programs, such as embedded members, may use the same ports. They report no steps.
+        if port not in PEER_PORTS or process.world.probe.step is None:
+            return None
+        return _MessageTap(partial(self._on_sent, process.host.name))
 
     def _on_sent(self, name: str, message: Message) -> None:
         state = self._states[name]
@@ -198,7 +205,7 @@ class DurabilityChecker:
         disk = self._disks.get(name)
         if disk is None:
             sim_disk = self._sim.hosts[name].disk
-            disk = self._disks[name] = DurableMember(sim_disk, self._data_dir)
+            disk = self._disks[name] = DurableMember(sim_disk, self._config_of(name))
             sim_disk.on_namespace_change = partial(self._recheck, name)
         elif promise.is_kept_by(disk):
             return  # durable data stays durable

@@ -11,7 +11,7 @@ import posixpath
 from tercet.core.backend_schema import META_BUCKET, META_KEY, Meta, decode_meta
 from tercet.core.raft.types import HardState, SnapshotMeta
 from tercet.core.wal import HEADER_BYTES, Position, Recovery, decode_header, read_record
-from tercet.net.config import default_wal_dir
+from tercet.net.config import MemberConfig
 from tercet.net.startup.recovery import is_obsolete
 
 from ..world.backend_inode import BackendInode, State
@@ -26,10 +26,10 @@ _EMPTY = Meta(0, 0, 1, -1, SnapshotMeta(0, 0, ()))
 class DurableMember:
     """The durable part of a member's data directory: its WAL and its backend's applied index."""
 
-    def __init__(self, disk: SimDisk, data_dir: str) -> None:
+    def __init__(self, disk: SimDisk, config: MemberConfig) -> None:
         self._disk = disk
-        self._directory = default_wal_dir(data_dir)
-        self._backend = posixpath.join(data_dir, "member", "backend")
+        self._directory = config.wal_directory
+        self._backend = posixpath.join(config.data_dir, "member", "backend")
         self._rows: State | None = None
         self._meta = _EMPTY
         self._reset()

@@ -30,6 +30,7 @@ from collections.abc import Callable
 from tercet.core.raft import (
     Effects,
     Entry,
+    EntryKind,
     Message,
     Progress,
     RaftState,
@@ -85,6 +86,14 @@ class Invariants:
         self._states: dict[int, RaftState] = {}
         self._reads: dict[int, tuple[int, int]] = {}  # context -> (requester, minimum read index)
         self._configurations: dict[int, SnapshotMeta] = {}  # by the index of their entry
+
+    def restored(self, node_id: int, state: RaftState) -> None:
+        """Accept a node's snapshot, which comes from a backup, as committed. Call it before all else."""
+        term = state.log.base_term
+        for index in range(1, state.log.base_index + 1):
+            self.committed.append(Entry(index=index, term=term, kind=EntryKind.NORMAL, data=b""))
+            self._commit_terms.append(term)
+            self._committers.append(node_id)
 
     def restarted(self, node_id: int, state: RaftState) -> None:
         """Check the state that a node starts with against the rest of the cluster."""

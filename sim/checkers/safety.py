@@ -34,9 +34,13 @@ class SafetyChecker:
 
     A blocked member is simulated ahead of time. Its steps are checked when virtual time reaches them, and
     discarded if it dies first.
+
+    Args:
+        may_be_restored: Whether to accept the snapshot with which the first member starts as committed.
     """
 
-    def __init__(self, sim: SimWorld) -> None:
+    def __init__(self, sim: SimWorld, *, may_be_restored: bool = False) -> None:
+        self._may_be_restored = may_be_restored  # until the first member has started
         self.rounds: list[tuple[int, int]] = []  # confirmed reads: (requested, confirmed) in virtual ns
         self._requested: dict[int, int] = {}  # by read context
         self.violation: Violation | None = None
@@ -86,6 +90,9 @@ class SafetyChecker:
 
     def _observe(self, name: str, event: object, effects: object, state: RaftState) -> None:
         if event is None:
+            if self._may_be_restored:
+                self._may_be_restored = False
+                self._invariants.restored(state.config.node_id, state)
             self._check(name, self._invariants.restarted, state.config.node_id, state)
         else:
             assert isinstance(effects, Effects)

@@ -40,9 +40,12 @@ class Checkers:
 
     Args:
         cluster: Returns the cluster. It is created after its listeners.
+        may_be_restored: Whether the first member may start from a restored backup.
     """
 
-    def __init__(self, sim: SimWorld, cluster: Callable[[], Cluster]) -> None:
+    def __init__(
+        self, sim: SimWorld, cluster: Callable[[], Cluster], *, may_be_restored: bool = False
+    ) -> None:
         def node(name: str) -> Node | None:
             return cluster().nodes.get(name)
 
@@ -53,9 +56,10 @@ class Checkers:
             services = cluster().services.get(name)
             return None if services is None else services.leases
 
-        self._safety = SafetyChecker(sim)
+        self._safety = SafetyChecker(sim, may_be_restored=may_be_restored)
         self._cluster = cluster
-        self._replay, durability = Replay(), DurabilityChecker(sim)
+        self._replay = Replay()
+        durability = DurabilityChecker(sim, lambda name: cluster().config(name))
         self._state = StateChecker(sim, self._replay)
         self._restart = RestartChecker(sim, cluster, durability, self._replay)
         self._evaluation = EvaluationChecker(sim, self._replay)

@@ -17,7 +17,7 @@ from tercet.sim.faults import operator
 from tercet.sim.faults.catalog import Fault
 from tercet.sim.world.world import SimWorld
 
-from ..net.test_membership import in_cluster
+from ..simulated_cluster import in_cluster
 
 PLANS: Final = {
     "a client's first library watch starts after the last write": Plan(
@@ -152,4 +152,4 @@ def test_v2_read_that_times_out_on_the_member_has_an_unknown_outcome() -> None:
             with pytest.raises(OutcomeUnknown, match="Raft Internal Error"):
                 await client.request("GET", "/", quorum="true")
 
-    in_cluster(test, size=2, enable_v2=True)
+    in_cluster(test, members=2, enable_v2=True)

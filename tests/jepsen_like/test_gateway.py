@@ -8,7 +8,7 @@ from tercet.net.client.rpc import ClusterRestored
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-from ..net.test_membership import in_cluster
+from ..simulated_cluster import in_cluster
 
 
 @pytest.mark.parametrize(("gateway", "code"), [(True, Status.NOT_FOUND), (False, Status.UNIMPLEMENTED)])
@@ -21,7 +21,7 @@ def test_missing_lease_is_distinguished_from_missing_gateway(gateway: bool, code
                 await client.put(b"k", b"v", lease=7)
         assert raised.value.code == code
 
-    in_cluster(test, size=1, enable_grpc_gateway=gateway)
+    in_cluster(test, members=1, enable_grpc_gateway=gateway)
 
 
 def test_gateway_watch_delivers_events_and_checks_the_revision() -> None:
@@ -34,4 +34,4 @@ def test_gateway_watch_delivers_events_and_checks_the_revision() -> None:
                 async with client.watch(b"k", start_revision=101, seen_revision=100) as watch:
                     await watch.receive()
 
-    in_cluster(test, size=1)
+    in_cluster(test, members=1)

@@ -18,7 +18,7 @@ from tercet.sim.cluster import Cluster
 from tercet.sim.faults.knobs import override_knobs
 from tercet.sim.world.world import SimWorld
 
-from .test_membership import in_cluster
+from ..simulated_cluster import in_cluster
 
 _SERVICE = "/etcdserverpb.Maintenance/"
 
@@ -46,7 +46,7 @@ def test_abandoned_call_loses_no_write(method: str) -> None:
         await sim.sleep(2)
         assert ConvergenceChecker(cluster).violation() is None
 
-    in_cluster(test, size=1)
+    in_cluster(test, members=1)
 
 
 @pytest.mark.parametrize(("number", "code"), [
@@ -69,7 +69,7 @@ def test_failed_defragmentation_returns_its_cause(number: int, code: Status) -> 
             del backend.defragment
             await (await client.connection()).unary(_SERVICE + "Defragment", b"")
 
-    in_cluster(test, size=1)
+    in_cluster(test, members=1)
 
 
 def test_member_starts_if_its_defragmentation_at_startup_fails(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -90,7 +90,7 @@ def test_member_starts_if_its_defragmentation_at_startup_fails(monkeypatch: pyte
             await client.put(b"key", b"value", timeout=10)
         assert attempts
 
-    in_cluster(test, size=1, bootstrap_defrag_threshold_megabytes=2)
+    in_cluster(test, members=1, bootstrap_defrag_threshold_megabytes=2)
 
 
 def test_metric_sources_run_on_a_simulated_member() -> None:
@@ -102,7 +102,7 @@ def test_metric_sources_run_on_a_simulated_member() -> None:
         assert samples["etcd_server_version"].labels == (("server_version", "3.7.4"),)
         assert samples["etcd_network_client_grpc_received_bytes_total"].value > 0
 
-    in_cluster(test, size=1)
+    in_cluster(test, members=1)
 
 
 def test_restore_on_a_full_disk_removes_its_database() -> None:
@@ -121,7 +121,7 @@ def test_restore_on_a_full_disk_removes_its_database() -> None:
             await restore(world, "/backup.db", RestoreOptions(data_dir="/restored"))
         assert world.disk.list("/restored/member/snap") == []
 
-    in_cluster(test, size=1)
+    in_cluster(test, members=1)
 
 
 def test_slow_snapshot_download_fails_when_its_view_endangers_the_quota() -> None:
@@ -143,7 +143,7 @@ def test_slow_snapshot_download_fails_when_its_view_endangers_the_quota() -> Non
             await client.put(b"key", b"value")
 
     with override_knobs({"net.client.rpc.framing.STREAM_WINDOW": 40_000}):
-        in_cluster(test, size=1, quota_backend_bytes=10_000_000)
+        in_cluster(test, members=1, quota_backend_bytes=10_000_000)
 
 
 @pytest.mark.parametrize("seconds", [0, 0.1, 0.2, 0.3, 0.5, 2])
@@ -163,4 +163,4 @@ def test_snapshot_omits_compacted_records_at_any_stage_of_the_compaction(seconds
         saved = Import(lambda offset, length: file[offset : offset + length], len(file) - HASH_BYTES)
         assert [record.mod_revision for record in saved.records()] == list(range(17, 42))
 
-    in_cluster(test, size=1, compaction_batch_limit=2, compaction_sleep_interval=0.03)
+    in_cluster(test, members=1, compaction_batch_limit=2, compaction_sleep_interval=0.03)

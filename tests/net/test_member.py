@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -22,24 +21,12 @@ from tercet.net.real.world import real_world
 from tercet.net.startup.bootstrap import BootstrapError
 from tercet.net.startup.url_compare import UnknownHost, same_urls
 from tercet.sim.cluster import Cluster
+from tercet.sim.simulation import Simulation
 from tercet.sim.world.world import SimWorld
 
+from ..simulated_cluster import in_cluster, run_checked
+
 TIMEOUT = 60.0  # seconds; guards against hangs
-Test = Callable[[SimWorld, Cluster], Awaitable[None]]
-
-
-def in_cluster(test: Test, size: int = 3, seed: int = 1) -> SimWorld:
-    """Run a test against a started simulated cluster."""
-    sim = SimWorld(seed, ())
-    cluster = Cluster(sim, size)
-
-    async def main() -> None:
-        cluster.start()
-        await test(sim, cluster)
-
-    sim.run(main)
-    assert [failure for failure in sim.failures if failure[1] in cluster.names] == []
-    return sim
 
 
 async def leader_of(sim: SimWorld, cluster: Cluster, among: tuple[str, ...] = ()) -> str:
@@ -157,7 +144,7 @@ def test_restart_keeps_data_and_increments_incarnation() -> None:
         await sim.sleep(0.5)
         assert sim.world_for("n1").disk.read("/data/member/incarnation") == b"4\n"
 
-    in_cluster(test, size=1)
+    in_cluster(test, members=1)
 
 
 def test_simulation_is_deterministic_for_a_seed() -> None:
@@ -200,16 +187,15 @@ def test_member_with_wiped_data_cannot_rejoin_under_old_id() -> None:
 
 
 def test_new_cluster_bootstraps_with_all_disks_empty() -> None:
-    async def test(sim: SimWorld, cluster: Cluster) -> None:
-        for name in cluster.names:
-            sim.kill(name)
-        for name in cluster.names:
-            sim.host(name).disk.wipe()
-            sim.restart(name)
-        async with cluster.client("c1") as client:
+    simulation = Simulation(8, members=3)
+
+    async def test() -> None:
+        simulation.start_new_history()
+        simulation.cluster.start()
+        async with simulation.cluster.client("c1") as client:
             await client.put(b"key", b"value")
 
-    in_cluster(test, seed=8)
+    run_checked(simulation, test)
 
 
 def config(directory: Path, **changes: Any) -> MemberConfig:
@@ -348,7 +334,7 @@ def test_peer_urls_are_compared_by_resolved_address() -> None:
         with pytest.raises(UnknownHost, match="cannot resolve the peer host nobody"):
             await same_urls(world, ("http://nobody:2380",), ("http://n1:2380",))
 
-    in_cluster(test, size=1)
+    in_cluster(test, members=1)
 
 
 async def test_advertised_url_missing_from_initial_cluster_is_rejected(tmp_path: Path) -> None:

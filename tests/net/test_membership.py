@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -24,22 +24,10 @@ from tercet.sim.cluster import Cluster
 from tercet.sim.engine.seeds import stream
 from tercet.sim.world.world import SimWorld
 
-Test = Callable[[SimWorld, Cluster], Awaitable[None]]
+from ..simulated_cluster import in_cluster
+
 LOOSE = {"strict_reconfig_check": False}
 SMALL = {"snapshot_count": 50, "snapshot_catchup_entries": 5}
-
-
-def in_cluster(test: Test, size: int = 3, seed: int = 1, **options: Any) -> None:
-    sim = SimWorld(seed, ())
-    cluster = Cluster(sim, size, options=options)
-
-    async def main() -> None:
-        cluster.start()
-        await leader_of(sim, cluster)
-        await test(sim, cluster)
-
-    sim.run(main)
-    assert [failure for failure in sim.failures if failure[1] in cluster.names] == []
 
 
 async def leader_of(sim: SimWorld, cluster: Cluster, other_than: str = "") -> str:
@@ -154,7 +142,7 @@ def test_cluster_grows_and_shrinks_under_load(seed: int) -> None:
         async with cluster.client(f"first-{name}", (url(name),)) as client:
             await client.get(b"x", timeout=20)
 
-    in_cluster(test, size=1, seed=seed, **LOOSE)
+    in_cluster(test, members=1, seed=seed, **LOOSE)
 
 
 def test_joining_member_waits_for_slow_peer() -> None:
@@ -179,7 +167,7 @@ def test_joining_member_waits_for_slow_peer() -> None:
             await life.done.wait()
             assert [start.identity.member_id for start in found] == [(await ids(client))["n2"]]
 
-    in_cluster(test, size=1)
+    in_cluster(test, members=1)
 
 
 def test_removed_leader_stops_and_cluster_continues() -> None:
@@ -247,7 +235,7 @@ def test_last_voter_that_forgets_the_removal_still_gets_the_vote(
         assert cluster.leader() == last
         assert not sim.running(victim)
 
-    in_cluster(test, size=2, **LOOSE)
+    in_cluster(test, members=2, **LOOSE)
 
 
 @pytest.mark.parametrize("endpoint", ["n1", "n2"])
@@ -263,7 +251,7 @@ def test_acknowledged_removal_of_the_second_voter_survives_a_power_cut(endpoint:
         await sim.sleep(5)
         assert cluster.leader() == "n1"
 
-    in_cluster(test, size=2, **LOOSE)
+    in_cluster(test, members=2, **LOOSE)
 
 
 def test_removal_stays_unconfirmed_while_only_a_learner_has_saved_it() -> None:
@@ -287,7 +275,7 @@ def test_removal_stays_unconfirmed_while_only_a_learner_has_saved_it() -> None:
         assert cluster.nodes["n3"].machine.members.removed
         assert sim.running(victim)
 
-    in_cluster(test, size=2, limits={"request_timeout": 1}, **LOOSE)
+    in_cluster(test, members=2, limits={"request_timeout": 1}, **LOOSE)
 
 
 def test_member_removed_while_down_stops_after_restart() -> None:
@@ -706,7 +694,7 @@ def test_startup_defragments_above_threshold() -> None:
         found = await client.call("/etcdserverpb.Maintenance/Status", rpc.StatusRequest(), response)
         return found.dbSize
 
-    in_cluster(test, size=1, bootstrap_defrag_threshold_megabytes=2)
+    in_cluster(test, members=1, bootstrap_defrag_threshold_megabytes=2)
 
 
 def test_request_of_32_mib_is_forwarded_replicated_and_sent_in_a_snapshot() -> None:
@@ -720,4 +708,6 @@ def test_request_of_32_mib_is_forwarded_replicated_and_sent_in_a_snapshot() -> N
         cluster.join("n3", ("n1", "n2"))
         await wait_converged(sim, cluster, ("n1", "n2", "n3"))
 
-    in_cluster(test, 2, max_request_bytes=32 << 20, snapshot_count=10, snapshot_catchup_entries=2, **LOOSE)
+    in_cluster(
+        test, members=2, max_request_bytes=32 << 20, snapshot_count=10, snapshot_catchup_entries=2, **LOOSE
+    )

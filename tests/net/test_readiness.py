@@ -19,17 +19,11 @@ from tercet.sim.cluster import Cluster
 from tercet.sim.faults.catalog import Fault
 from tercet.sim.world.world import SimWorld
 
+from ..simulated_cluster import in_cluster
 from .test_member import leader_of
 
 KEY = base64.b64encode(b"k").decode()
 SERIALIZABLE = json.dumps({"key": KEY, "serializable": True})
-
-
-def run(test: Callable[[SimWorld, Cluster], Awaitable[None]], size: int = 3) -> None:
-    sim = SimWorld(1, ())
-    cluster = Cluster(sim, size, options={"enable_v2": True})
-    sim.run(lambda: test(sim, cluster))
-    assert [failure for failure in sim.failures if failure[1] in cluster.names] == []
 
 
 async def http(sim: SimWorld, method: str, path: str, body: str = "", headers: str = "") -> tuple[int, bytes]:
@@ -48,8 +42,6 @@ async def http(sim: SimWorld, method: str, path: str, body: str = "", headers: s
 
 async def write_and_restart_alone(sim: SimWorld, cluster: Cluster) -> None:
     """Have n1 acknowledge a write, kill all members, and restart only n1."""
-    cluster.start()
-    await leader_of(sim, cluster)
     async with cluster.client("writer", cluster.endpoints[:1]) as client:
         await client.put(b"k", b"old")
         await sim.sleep(1.0)
@@ -76,7 +68,7 @@ def test_first_serializable_read_after_a_kill_has_the_acknowledged_write(size: i
             read = await client.get(b"k", serializable=True, timeout=20.0)
             assert [kv.value for kv in read.kvs] == [b"new"]
 
-    run(test, size)
+    in_cluster(test, members=size)
 
 
 def test_simulation_finds_a_member_that_serves_before_its_replay() -> None:
@@ -108,7 +100,7 @@ def test_grpc_calls_get_no_response_while_the_log_tail_is_unconfirmed() -> None:
                 with client.world.clock.timeout(10.0), suppress(TercetError):
                     pytest.fail(f"served from an old state: {await call(client)}")
 
-    run(test)
+    in_cluster(test)
 
 
 def test_http_serves_only_diagnostics_while_the_log_tail_is_unconfirmed() -> None:
@@ -135,12 +127,11 @@ def test_http_serves_only_diagnostics_while_the_log_tail_is_unconfirmed() -> Non
         assert status == 200
         assert base64.b64encode(b"new") in response
 
-    run(test)
+    in_cluster(test, enable_v2=True)
 
 
 def test_member_with_a_fully_applied_log_serves_serializable_reads_without_a_quorum() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
-        cluster.start()
         async with cluster.client("client", cluster.endpoints[:1]) as client:
             await client.put(b"k", b"v")
             await sim.sleep(2.0)
@@ -150,12 +141,11 @@ def test_member_with_a_fully_applied_log_serves_serializable_reads_without_a_quo
             cluster.start_one("n1")
             assert [kv.value for kv in (await client.get(b"k", serializable=True)).kvs] == [b"v"]
 
-    run(test)
+    in_cluster(test)
 
 
 def test_member_serves_after_its_uncommitted_tail_is_replaced_by_a_shorter_one() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
-        cluster.start()
         await sim.sleep(4.0)
         old = await leader_of(sim, cluster)
         others = [name for name in cluster.names if name != old]
@@ -174,4 +164,4 @@ def test_member_serves_after_its_uncommitted_tail_is_replaced_by_a_shorter_one()
             assert not (await client.get(b"k", serializable=True)).kvs
             assert cluster.states[old].log.last_index < tail
 
-    run(test)
+    in_cluster(test)

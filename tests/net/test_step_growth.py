@@ -39,7 +39,8 @@ from tercet.sim.faults.knobs import override_knobs
 from tercet.sim.world.backend import SimBackend
 from tercet.sim.world.world import SimWorld
 
-from .test_membership import add, in_cluster
+from ..simulated_cluster import in_cluster
+from .test_membership import add
 
 SMALL, LARGE = 30, 150
 KNOBS = {
@@ -314,7 +315,7 @@ def most_work(scenario: Callable[[Run], Awaitable[None]], size: int) -> Counter[
     with override_knobs(KNOBS), pytest.MonkeyPatch.context() as patch:
         patch.setattr(group, "NODE_MAX", 4)
         patch.setattr(evaluator, "TIMERS_PER_ENTRY", 4)
-        in_cluster(test, size=1, machines=machines, **OPTIONS)
+        in_cluster(test, members=1, machines=machines, **OPTIONS)
     return meter.most
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
@@ -18,23 +17,7 @@ from tercet.net.client.rpc import RpcClient, open_client
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-Test = Callable[[SimWorld, Cluster], Awaitable[None]]
-
-
-def in_cluster(test: Test, seed: int, **options: Any) -> SimWorld:
-    """Run a test against three members in a simulated world."""
-    sim = SimWorld(seed, ())
-    cluster = Cluster(sim, 3, options={"bcrypt_cost": 4, **options})
-
-    async def main() -> None:
-        cluster.start()
-        while cluster.leader() is None:
-            await sim.sleep(0.1)
-        await test(sim, cluster)
-
-    sim.run(main)
-    assert [failure for failure in sim.failures if failure[1] in cluster.names] == []
-    return sim
+from ..simulated_cluster import in_cluster
 
 
 async def call_unary(client: RpcClient, method: str, request: Any) -> Any:
@@ -112,7 +95,7 @@ def test_members_converge_when_auth_is_enabled_while_one_lags(seed: int, snapsho
                 await anonymous.get(b"a/x", serializable=True)
         assert len(set(await hashes(sim, cluster))) == 1
 
-    in_cluster(test, seed, snapshot_count=snapshot_count)
+    in_cluster(test, seed=seed, snapshot_count=snapshot_count)
 
 
 async def random_auth_change(client: RpcClient, rng: random.Random) -> None:
@@ -178,7 +161,7 @@ def test_members_converge_after_crashes_during_user_and_role_changes(seed: int) 
             await call_unary(root, "Auth/AuthEnable", rpc.AuthEnableRequest())
         assert len(set(await hashes(sim, cluster))) == 1
 
-    in_cluster(test, seed, snapshot_count=50)
+    in_cluster(test, seed=seed, snapshot_count=50)
 
 
 def test_token_is_immediately_valid_on_all_members() -> None:
@@ -197,7 +180,7 @@ def test_token_is_immediately_valid_on_all_members() -> None:
                         await other.put(b"a/x", b"v")
                         assert (await other.get(b"a/x", serializable=True)).kvs
 
-    in_cluster(test, 3)
+    in_cluster(test, seed=3)
 
 
 def test_same_seed_gives_same_tokens_and_digest() -> None:
@@ -212,7 +195,7 @@ def test_same_seed_gives_same_tokens_and_digest() -> None:
                 await alice.log_in()
                 tokens.append(alice.metadata[0][1])
 
-        sim = in_cluster(test, 7)
+        sim = in_cluster(test, seed=7)
         return (*tokens, sim.engine.digest)
 
     assert run() == run()

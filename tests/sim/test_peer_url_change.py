@@ -9,22 +9,19 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
+from ..simulated_cluster import in_cluster
+
 UPDATE = "/etcdserverpb.Cluster/MemberUpdate"
 
 
 def test_restarted_member_finds_peers_that_changed_urls() -> None:
     """It receives the leader's messages, but can respond only at the URL that the leader advertises."""
-    sim = SimWorld(4, ())
-    cluster = Cluster(sim, 3)
 
-    async def main() -> bytes:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
         with trio.fail_after(60):
-            return await moved()
+            assert await moved(sim, cluster) == b"after"
 
-    async def moved() -> bytes:
-        cluster.start()
-        while cluster.leader() is None:
-            await sim.sleep(0.1)
+    async def moved(sim: SimWorld, cluster: Cluster) -> bytes:
         async with cluster.client("c1", tuple(map(cluster.client_url, ("n1", "n2")))) as client:
             await client.put(b"k", b"before")
             sim.crash("n3")
@@ -50,4 +47,4 @@ def test_restarted_member_finds_peers_that_changed_urls() -> None:
                 except OutcomeUnknown:
                     continue
 
-    assert sim.run(main) == b"after"
+    in_cluster(test, seed=4)

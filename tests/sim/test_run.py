@@ -18,12 +18,13 @@ from tercet.jepsen_like import sim_commands
 from tercet.jepsen_like.campaign import plan as plans
 from tercet.jepsen_like.workloads.registry import WORKLOADS
 from tercet.net.node.node import Node
-from tercet.sim.cluster import Cluster
 from tercet.sim.commands import parse_seeds
 from tercet.sim.faults.catalog import Fault
 from tercet.sim.run import run_simulation
+from tercet.sim.simulation import Simulation
 from tercet.sim.world.world import SimWorld
 
+from ..simulated_cluster import run_checked
 from . import load
 
 
@@ -220,19 +221,18 @@ def test_seed_ranges_include_both_ends() -> None:
 
 @pytest.mark.parametrize("seed", range(6))
 def test_crashed_leader_records_no_further_step(seed: int) -> None:
-    sim, steps = SimWorld(seed, ()), []
-    cluster = Cluster(sim, 3, listeners=(lambda name, event, *_: steps.append((name, event)),))
+    steps = []
+    simulation = Simulation(seed, members=3, listeners=(lambda name, event, *_: steps.append((name, event)),))
+    sim = simulation.sim
 
     async def main() -> None:
-        cluster.start()
-        await sim.sleep(5)
-        leader = cluster.leader()
+        leader = simulation.cluster.leader()
         assert leader is not None and sim.crash(leader)
         steps.clear()
         await sim.sleep(5)
         assert steps and [event for name, event in steps if name == leader] == []
 
-    sim.run(main)
+    run_checked(simulation, main)
 
 
 def test_check_operations_that_returns_a_boolean_does_not_pass(tmp_path: Path) -> None:

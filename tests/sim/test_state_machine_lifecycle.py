@@ -18,6 +18,8 @@ from tercet.sim.cluster import Cluster
 from tercet.sim.faults.operator import call_unary
 from tercet.sim.world.world import SimWorld
 
+from ..simulated_cluster import in_cluster
+
 #: Compact the log early, so that a new member needs a snapshot.
 SHORT_LOG = {"snapshot_count": 20, "snapshot_catchup_entries": 3}
 
@@ -64,11 +66,7 @@ async def converge(sim: SimWorld, cluster: Cluster) -> None:
 
 
 def test_rolling_upgrade_then_new_member_joins_from_snapshot() -> None:
-    sim = SimWorld(7)
-    cluster = Cluster(sim, 3, options={"machines": (definition_of(Till),), **SHORT_LOG})
-
-    async def main() -> None:
-        cluster.start()
+    async def main(sim: SimWorld, cluster: Cluster) -> None:
         sim.adopt("app")
         async with tercet.connect(*cluster.endpoints) as db:
             for number in range(1, 31):
@@ -91,39 +89,31 @@ def test_rolling_upgrade_then_new_member_joins_from_snapshot() -> None:
             cluster.join("n4", cluster.names)
             assert await db.call("till.sell", "tea 1", 50) == 3202
             await converge(sim, cluster)
+        rows = [list(node.machine.custom.rows()) for node in cluster.nodes.values()]
+        assert len(rows) == 4 and rows.count(rows[0]) == 4
 
-    sim.run(main)
-    assert sim.failures == []
-    rows = [list(node.machine.custom.rows()) for node in cluster.nodes.values()]
-    assert len(rows) == 4 and rows.count(rows[0]) == 4
+    in_cluster(main, seed=7, machines=(definition_of(Till),), **SHORT_LOG)
 
 
 @pytest.mark.parametrize("method", [TillInCents.best, TillInCents.sell])
 def test_first_call_is_retryable_until_a_majority_has_the_class(method: Any) -> None:
-    sim = SimWorld(9)
-    cluster = Cluster(sim, 3, options={"machines": (definition_of(TillInCents),)})
-
-    async def main() -> None:
-        cluster.options_of["n2"] = {"machines": ()}
-        cluster.start()
+    async def main(sim: SimWorld, cluster: Cluster) -> None:
+        sim.kill("n1")
+        start(cluster, "n1", TillInCents)
         sim.kill("n3")
+        await sim.sleep(5)
         sim.adopt("app")
         async with tercet.connect(*cluster.endpoints, timeout=30) as db:
             with pytest.raises(tercet.Unreachable, match="until a majority of the voters has announced it"):
                 await db.call(method, *(() if method.is_query else ("tea", 1)))
-            cluster.start_one("n3")
+            start(cluster, "n3", TillInCents)
             await db.call(TillInCents.sell, "tea", 1)
 
-    sim.run(main)
-    assert sim.failures == []
+    in_cluster(main, seed=9, machines=())
 
 
 def test_member_without_the_class_follows_and_forwards_calls() -> None:
-    sim = SimWorld(8)
-    cluster = Cluster(sim, 3, options={"machines": (definition_of(TillInCents),)})
-
-    async def main() -> None:
-        cluster.start()
+    async def main(sim: SimWorld, cluster: Cluster) -> None:
         sim.adopt("app")
         async with tercet.connect(cluster.client_url("n3")) as db:
             await db.call(TillInCents.sell, "tea", 1)
@@ -134,8 +124,7 @@ def test_member_without_the_class_follows_and_forwards_calls() -> None:
             assert await db.call(TillInCents.best) == "jam"
             await converge(sim, cluster)
 
-    sim.run(main)
-    assert sim.failures == []
+    in_cluster(main, seed=8, machines=(definition_of(TillInCents),))
 
 
 def test_changed_command_needs_no_new_version() -> None:
@@ -144,11 +133,7 @@ def test_changed_command_needs_no_new_version() -> None:
         def sell(self, what: str, price: int) -> int:
             return super().sell(what, price + 10)
 
-    sim = SimWorld(9)
-    cluster = Cluster(sim, 3, options={"machines": (definition_of(Till),)})
-
-    async def main() -> None:
-        cluster.start()
+    async def main(sim: SimWorld, cluster: Cluster) -> None:
         sim.adopt("app")
         async with tercet.connect(*cluster.endpoints) as db:
             total = await db.call(Till.sell, "tea", 1)
@@ -161,8 +146,7 @@ def test_changed_command_needs_no_new_version() -> None:
                 await converge(sim, cluster)
             assert total - before == 11
 
-    sim.run(main)
-    assert sim.failures == []
+    in_cluster(main, seed=9, machines=(definition_of(Till),))
 
 
 class Layaway(Till):
@@ -180,11 +164,7 @@ class Layaway(Till):
 
 
 def test_timer_fires_if_the_next_entry_is_rejected_while_its_own_is_in_flight() -> None:
-    sim = SimWorld(1)
-    cluster = Cluster(sim, 3, options={"machines": (definition_of(Layaway),), "max_uncommitted_bytes": 4000})
-
-    async def main() -> None:
-        cluster.start()
+    async def main(sim: SimWorld, cluster: Cluster) -> None:
         sim.adopt("app")
         await sim.sleep(10)
         async with tercet.connect(*cluster.endpoints) as db, tercet.connect(*cluster.endpoints) as other:
@@ -198,22 +178,18 @@ def test_timer_fires_if_the_next_entry_is_rejected_while_its_own_is_in_flight() 
             await sim.sleep(3)
             assert await db.call(Layaway.read) == 1
 
-    sim.run(main)
-    assert sim.failures == []
+    in_cluster(main, seed=1, machines=(definition_of(Layaway),), max_uncommitted_bytes=4000)
 
 
 def test_leader_pauses_after_a_rejected_proposal(monkeypatch: pytest.MonkeyPatch) -> None:
     """A timer is due while a large entry cannot commit. Without a pause, virtual time would stop."""
-    sim = SimWorld(1)
-    cluster = Cluster(sim, 3, options={"machines": (definition_of(Layaway),), "max_uncommitted_bytes": 4000})
     take_entry, entries = Evaluator.take_entry, count()
 
     def take_counted_entry(*args: Any) -> Any:
         assert next(entries) < 100, "the leader evaluates in a busy loop"
         return take_entry(*args)
 
-    async def main() -> None:
-        cluster.start()
+    async def main(sim: SimWorld, cluster: Cluster) -> None:
         sim.adopt("app")
         await sim.sleep(10)
         leader = next(name for name, node in cluster.nodes.items() if node.is_leader)
@@ -228,5 +204,4 @@ def test_leader_pauses_after_a_rejected_proposal(monkeypatch: pytest.MonkeyPatch
                 await db.put("large", "x" * 5000)
 
     monkeypatch.setattr(Evaluator, "take_entry", take_counted_entry)
-    sim.run(main)
-    assert sim.failures == []
+    in_cluster(main, seed=1, machines=(definition_of(Layaway),), max_uncommitted_bytes=4000)

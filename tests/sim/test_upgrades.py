@@ -18,12 +18,15 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc import RpcClient
 from tercet.sim.checkers.convergence import ConvergenceChecker
-from tercet.sim.cluster import Cluster
+from tercet.sim.checkers.restart import RATES
 from tercet.sim.faults.operator import call_unary
-from tercet.sim.world.world import SimWorld
+from tercet.sim.simulation import Simulation
+
+from ..simulated_cluster import Expected, run_checked
 
 OLD = apply_version.SUPPORTED[-1]
 NEW = OLD + 1
+UNRECOVERABLE = "recoverable disk"
 
 
 class Upgrade:
@@ -32,22 +35,29 @@ class Upgrade:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, **options: object) -> None:
         self._monkeypatch = monkeypatch
         self.use_build(NEW)
-        self.sim = SimWorld(3)
         settings = {"max_apply_version": OLD, "strict_reconfig_check": False, **options}
-        self.cluster = Cluster(self.sim, 3, options=settings)
+        self.simulation = Simulation(3, members=3, options=settings)
+        self.sim = self.simulation.sim
+        self.cluster = self.simulation.cluster
 
     def use_build(self, newest: int) -> None:
         self._monkeypatch.setattr(apply_version, "SUPPORTED", range(apply_version.INITIAL, newest + 1))
 
-    def run(self, body: Callable[[RpcClient], Awaitable[None]]) -> None:
+    async def use_old_build(self, client: RpcClient) -> None:
+        """Go back to the old build. That violates ``UNRECOVERABLE``: no upgraded member could restart now."""
+        self.use_build(OLD)
+        self._monkeypatch.setitem(RATES, "a backend commit", 1.0)
+        await client.put(b"key", b"commit")
+        await self.sim.sleep(1.0)
+
+    def run(self, body: Callable[[RpcClient], Awaitable[None]], expects: Expected = ()) -> None:
         async def main() -> None:
-            self.cluster.start()
             self.sim.adopt("app")
             async with self.cluster.client("app") as client:
                 assert await self.settled_versions() == {OLD}
                 await body(client)
 
-        self.sim.run(main)
+        run_checked(self.simulation, main, expects=expects)
 
     def restart(self, name: str, limit: int = 0) -> None:
         if self.sim.running(name):
@@ -71,7 +81,8 @@ class Upgrade:
         return [dict(fields) for _, _, text, fields in lines if text == message]
 
     def stop_reason(self, name: str) -> str:
-        [(_, stopped, error)] = self.sim.failures
+        """Return the error with which a member has exited, and accept that exit."""
+        _, stopped, error = self.sim.failures.pop()
         assert stopped == name and isinstance(error, CannotApply)
         return str(error)
 
@@ -94,7 +105,6 @@ def test_version_rises_only_after_the_last_member_and_the_learner(monkeypatch: p
         assert ConvergenceChecker(upgrade.cluster).violation() is None
 
     upgrade.run(body)
-    assert upgrade.sim.failures == []
     assert [one["apply_version"] for one in upgrade.logged("apply version is active")].count(NEW) == 4
 
 
@@ -112,7 +122,6 @@ def test_stopped_member_blocks_the_activation_and_can_be_rolled_back(monkeypatch
         assert await upgrade.settled_versions() == {OLD}
 
     upgrade.run(body)
-    assert upgrade.sim.failures == []
 
 
 def test_limit_below_the_oldest_supported_version_blocks_the_activation(
@@ -124,7 +133,6 @@ def test_limit_below_the_oldest_supported_version_blocks_the_activation(
         await client.put(b"key", b"value")
 
     upgrade.run(body)
-    assert upgrade.sim.failures == []
 
 
 def test_gated_command_does_not_reach_the_log_before_the_activation(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -149,16 +157,16 @@ def test_rollback_after_the_activation_stops_at_startup(monkeypatch: pytest.Monk
     async def body(client: RpcClient) -> None:
         await upgrade.upgrade_all()
         serving = upgrade.cluster.nodes["n3"]
-        upgrade.use_build(OLD)
+        await upgrade.use_old_build(client)
         upgrade.restart("n3")
         await upgrade.settled_versions()
         assert upgrade.cluster.nodes["n3"] is serving, "the older build must not get as far as serving"
         upgrade.use_build(NEW)
         upgrade.restart("n3")
         assert await upgrade.settled_versions() == {NEW} and upgrade.sim.running("n3")
+        assert f"the cluster's state requires apply version {NEW}" in upgrade.stop_reason("n3")
 
-    upgrade.run(body)
-    assert f"the cluster's state requires apply version {NEW}" in upgrade.stop_reason("n3")
+    upgrade.run(body, expects=[UNRECOVERABLE])
 
 
 @pytest.mark.parametrize(("snapshot_count", "source"), [(10_000, "log"), (10, "state")])
@@ -172,7 +180,7 @@ def test_older_build_that_joins_stops_at_the_log_entry_or_the_snapshot(
         for number in range(30):
             await client.put(b"key", b"%d" % number)
         await call_unary(client, "Cluster/MemberAdd", rpc.MemberAddRequest(peerURLs=["http://n4:2380"]))
-        upgrade.use_build(OLD)
+        await upgrade.use_old_build(client)
         upgrade.cluster.join("n4", upgrade.cluster.names)
         await upgrade.settled_versions()
         assert upgrade.cluster.nodes["n4"].machine.revision == 1, "no write after the activation is applied"
@@ -180,6 +188,6 @@ def test_older_build_that_joins_stops_at_the_log_entry_or_the_snapshot(
         upgrade.restart("n4")
         assert await upgrade.settled_versions() == {NEW}
         assert ConvergenceChecker(upgrade.cluster).violation() is None
+        assert f"the cluster's {source} requires apply version {NEW}" in upgrade.stop_reason("n4")
 
-    upgrade.run(body)
-    assert f"the cluster's {source} requires apply version {NEW}" in upgrade.stop_reason("n4")
+    upgrade.run(body, expects=[UNRECOVERABLE])

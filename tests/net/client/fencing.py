@@ -6,7 +6,7 @@ Each holder writes to a store every 50 ms with its fencing token. Two invariants
   the instant it resumes. That cannot be prevented, and is the reason for fencing tokens.
 - The store rejects a token lower than one it has seen, so such a write has no effect.
 
-To run many schedules: ``python fencing.py FIRST LAST``.
+To run many schedules: ``python -m tests.net.client.fencing FIRST LAST``.
 """
 
 from __future__ import annotations
@@ -18,10 +18,11 @@ import trio
 
 import tercet
 from tercet.net.world import World
-from tercet.sim.cluster import Cluster
 from tercet.sim.engine.seeds import stream
+from tercet.sim.simulation import Simulation
 from tercet.sim.world.link import Link
-from tercet.sim.world.world import SimWorld
+
+from ...simulated_cluster import run_checked
 
 __all__ = ["Competition", "compete"]
 
@@ -34,8 +35,9 @@ class Competition:
     """One schedule, determined by its seed."""
 
     def __init__(self, seed: int) -> None:
-        self.sim = SimWorld(seed)
-        self.cluster = Cluster(self.sim, 1)
+        self.simulation = Simulation(seed, members=1)
+        self.sim = self.simulation.sim
+        self.cluster = self.simulation.cluster
         self.rng = stream(seed, "competition")
         self.problems: list[str] = []
         self.holders: list[int] = []  # the fencing token of every holder
@@ -44,12 +46,10 @@ class Competition:
 
     def run(self) -> Competition:
         """Run the schedule. ``problems`` then lists the invariant violations."""
-        self.sim.run(self._main)
-        self.problems += [f"{host} ended with {error!r}" for _, host, error in self.sim.failures]
+        run_checked(self.simulation, self._main)
         return self
 
     async def _main(self) -> None:
-        self.cluster.start()
         for name in CLIENTS:
             self.sim.start(name, self._client)
             latency = self.rng.choice((0, 50_000_000, 150_000_000))  # ns; more latency puts more in flight

@@ -88,7 +88,7 @@ def test_call_after_the_loss_of_its_lock_is_a_conflict_unless_its_key_was_applie
             with pytest.raises(tercet.Rejected, match="Expected `int`"):
                 await db.call(Till.add, "1", idempotency_key="c")  # type: ignore[arg-type]
 
-    with_cluster(test, size=3, options=OPTIONS)
+    with_cluster(test, members=3, options=OPTIONS)
 
 
 def test_lock_lost_between_evaluation_and_apply_fails_only_its_command(
@@ -114,7 +114,7 @@ def test_lock_lost_between_evaluation_and_apply_fails_only_its_command(
             assert await db.call(Till.read) == 11
 
     monkeypatch.setattr(Node, "propose_internal", delete_lock_first)
-    with_cluster(test, size=3, options=OPTIONS)
+    with_cluster(test, members=3, options=OPTIONS)
 
 
 def test_invalid_options_are_rejected_and_change_nothing() -> None:
@@ -172,7 +172,7 @@ def test_serializable_reads_need_no_quorum() -> None:
             with pytest.raises(tercet.TercetError):
                 await db.get("a")
 
-    with_cluster(test, size=3, options=OPTIONS)
+    with_cluster(test, members=3, options=OPTIONS)
 
 
 def test_named_subscription_has_one_consumer_and_delivers_unacknowledged_events_again() -> None:
@@ -210,7 +210,7 @@ def test_named_subscription_has_one_consumer_and_delivers_unacknowledged_events_
                     await anext(events)
             assert await subscriptions(db) == [("mail", 4, 0)]
 
-    with_cluster(test, size=3, options=OPTIONS)
+    with_cluster(test, members=3, options=OPTIONS)
 
 
 def test_waiting_consumer_takes_over_when_the_active_one_is_killed() -> None:
@@ -235,7 +235,7 @@ def test_waiting_consumer_takes_over_when_the_active_one_is_killed() -> None:
                 seen.append(("second", (await anext(events))[0]))
         assert seen == [("first", 2), ("second", 2)]
 
-    with_cluster(test, size=3, options=OPTIONS)
+    with_cluster(test, members=3, options=OPTIONS)
 
 
 def test_unacknowledged_events_are_retained_until_commands_are_rejected(
@@ -324,7 +324,7 @@ def test_leader_holds_few_results_for_a_follower_and_every_call_gets_its_result(
             assert await db.call(Till.read) == 40
         assert 20_000 < max(totals) < 31_000
 
-    with_cluster(test, size=3, options=OPTIONS)
+    with_cluster(test, members=3, options=OPTIONS)
 
 
 def test_batches_end_early_when_their_results_exceed_the_leaders_limit(

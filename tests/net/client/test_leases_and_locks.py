@@ -137,7 +137,7 @@ def test_lock_is_released_when_its_holder_dies() -> None:
         async with setting.connect() as db, db.lock("l"):
             assert 1.5 < setting.sim.now - died_at < 5.0
 
-    with_cluster(test, size=3)
+    with_cluster(test, members=3)
 
 
 def test_waiter_gets_a_new_lease_when_its_first_is_revoked(

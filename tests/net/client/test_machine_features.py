@@ -96,7 +96,7 @@ def test_retry_after_a_lost_response_gets_the_original_result(monkeypatch: pytes
             assert sorted(results) == list(range(1, 11)) and await db.call(Counter.divide, 1) == 10
 
     lose_responses(monkeypatch)
-    with_cluster(test, size=3, options=OPTIONS)
+    with_cluster(test, members=3, options=OPTIONS)
 
 
 def test_expired_session_fails_only_a_retry(monkeypatch: pytest.MonkeyPatch) -> None:

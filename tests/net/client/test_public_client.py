@@ -328,7 +328,7 @@ def test_errors_state_the_cause_and_the_next_step() -> None:
             with pytest.raises(TypeError, match="pass either a key or prefix="):
                 await db.range()
 
-    with_cluster(test, size=3)
+    with_cluster(test, members=3)
 
 
 def test_client_used_outside_async_with_raises() -> None:

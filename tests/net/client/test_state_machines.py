@@ -54,7 +54,7 @@ def test_call_accepts_methods_names_and_keyword_arguments() -> None:
             with pytest.raises(tercet.Rejected, match=r"Counter.add\(n: int, .*Expected `int`, got `str`"):
                 await db.call(Counter.add, "1")  # type: ignore[arg-type]
 
-    with_cluster(test, size=3, options=OPTIONS)
+    with_cluster(test, members=3, options=OPTIONS)
 
 
 class Clicks(Counter):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
@@ -14,7 +13,6 @@ import tercet
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.jepsen_like.mutations.client_watches import IGNORES_RESTORE, NO_PROGRESS
 from tercet.net.client.rpc.watch import PROGRESS_SECONDS, orders_requested_progress
-from tercet.net.member import run_member
 from tercet.net.startup.restore import RestoreOptions, restore
 from tercet.net.world import World
 
@@ -48,9 +46,11 @@ async def save_snapshot(db: tercet.Client) -> bytes:
     return snapshot
 
 
-def restore_snapshot(setting: ClusterEnv, snapshot: bytes, token: str = SAME_TOKEN) -> None:
+async def restore_snapshot(setting: ClusterEnv, snapshot: bytes, token: str = SAME_TOKEN) -> None:
     """Replace the only member with one that is restored from ``snapshot``."""
-    config = replace(setting.cluster.config("n1"), data_dir="/restored", initial_cluster_token=token)
+    setting.simulation.start_new_history()
+    setting.cluster.reconfigure("n1", initial_cluster_token=token)
+    config = setting.cluster.config("n1")
     options = RestoreOptions(
         name="n1", data_dir=config.data_dir, initial_cluster=config.initial_cluster,
         initial_cluster_token=token, initial_advertise_peer_urls=config.initial_advertise_peer_urls,
@@ -59,10 +59,9 @@ def restore_snapshot(setting: ClusterEnv, snapshot: bytes, token: str = SAME_TOK
     async def program(world: World) -> None:
         world.disk.write_atomic("/backup.db", snapshot)
         await restore(world, "/backup.db", options)
-        await run_member(world, config)
 
-    setting.sim.kill("n1")
-    setting.sim.start("n1", program)
+    await setting.sim.start("n1", program).done.wait()
+    setting.cluster.start_one("n1")
 
 
 # Compaction.
@@ -145,7 +144,7 @@ def restored_watch(token: str, later_writes: int, evidence: str, *, delivered: b
                 await db.put("a", "undone")
                 assert (await anext(changes)).value == "undone"
             assert await next_within(setting, changes, PROGRESS_SECONDS + 1) is None
-            restore_snapshot(setting, snapshot, token)
+            await restore_snapshot(setting, snapshot, token)
             if missed:
                 await db.delete("a", idempotent=True)
             await write_elsewhere(db, later_writes)
@@ -207,7 +206,7 @@ def restored_views(later_writes: int, *, waiting: bool) -> None:
             if waiting:
                 nursery.start_soon(follow)
                 await setting.sim.sleep(1)
-            restore_snapshot(setting, snapshot)
+            await restore_snapshot(setting, snapshot)
             await write_elsewhere(db, later_writes)
             if not waiting:
                 await follow()
@@ -250,7 +249,7 @@ def test_watch_does_not_mistake_a_lagging_member_for_a_restore() -> None:
             await db.put("a", "2")
             assert (await anext(changes)).value == "2"
 
-    with_cluster(test, size=3)
+    with_cluster(test, members=3)
 
 
 # Cancellation.

@@ -7,8 +7,9 @@ from typing import Any
 
 import tercet
 from tercet.net.world import World
-from tercet.sim.cluster import Cluster
-from tercet.sim.world.world import SimWorld
+from tercet.sim.simulation import Simulation
+
+from ...simulated_cluster import run_checked
 
 __all__ = ["ClusterEnv", "with_cluster"]
 
@@ -16,9 +17,10 @@ __all__ = ["ClusterEnv", "with_cluster"]
 class ClusterEnv:
     """A test's simulated world and cluster, with helpers to run client programs."""
 
-    def __init__(self, sim: SimWorld, cluster: Cluster) -> None:
-        self.sim = sim
-        self.cluster = cluster
+    def __init__(self, simulation: Simulation) -> None:
+        self.simulation = simulation
+        self.sim = simulation.sim
+        self.cluster = simulation.cluster
 
     def connect(self, **options: Any) -> tercet.Client:
         """Return a client for the host that the caller runs on."""
@@ -44,22 +46,17 @@ class ClusterEnv:
 def with_cluster(
     test: Callable[[ClusterEnv], Awaitable[None]],
     *,
-    size: int = 1,
+    members: int = 1,
     seed: int = 3,
     options: Mapping[str, Any] | None = None,
 ) -> None:
-    """Run ``test`` on the host "app" against a running cluster. Re-raise any program's exception."""
-    sim = SimWorld(seed)
-    cluster = Cluster(sim, size, options=options)
+    """Run ``test`` as the program of the host "app". See ``run_checked``."""
+    simulation = Simulation(seed, members=members, options=options)
+
+    async def program(_: World) -> None:
+        await test(ClusterEnv(simulation))
 
     async def main() -> None:
-        cluster.start()
+        await simulation.sim.start("app", program).done.wait()
 
-        async def program(_: World) -> None:
-            await test(ClusterEnv(sim, cluster))
-
-        await sim.start("app", program).done.wait()
-
-    sim.run(main)
-    for _, _, error in sim.failures:
-        raise error
+    run_checked(simulation, main)

@@ -14,26 +14,22 @@ from tercet.net.server.http.health import HealthChecks
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
+from ...simulated_cluster import in_cluster
+
 HUNG_NS = 30_000_000_000  # an fsync takes 15 to 45 s
 Test = Callable[[SimWorld, Cluster, str], Awaitable[None]]
 
 
-def in_cluster(test: Test, size: int = 3) -> None:
-    """Run ``test`` against ``size`` members, passing it the leader's name."""
-    sim = SimWorld(1, ())
-    cluster = Cluster(sim, size)
+def with_leader(test: Test, members: int = 3) -> None:
+    """Run ``test`` against an idle cluster, passing it the leader's name."""
 
-    async def main() -> None:
-        cluster.start()
-        while cluster.leader() is None:
-            await sim.sleep(0.1)
+    async def main(sim: SimWorld, cluster: Cluster) -> None:
         await sim.sleep(3)  # let startup writes (member names, version) finish
         leader = cluster.leader()
         assert leader is not None
         await test(sim, cluster, leader)
 
-    sim.run(main)
-    assert [failure for failure in sim.failures if failure[1] in cluster.names] == []
+    in_cluster(main, members=members)
 
 
 async def write_to_a_hung_disk(sim: SimWorld, cluster: Cluster, leader: str) -> None:
@@ -62,7 +58,7 @@ def test_a_member_with_a_hung_fsync_serves_livez_and_serializable_reads(size: in
                 assert sim.now - began < 0.5
                 await sim.sleep(1)
 
-    in_cluster(test, size)
+    with_leader(test, size)
 
 
 def test_leader_with_stalled_disk_steps_down_and_later_recovers() -> None:
@@ -80,7 +76,7 @@ def test_leader_with_stalled_disk_steps_down_and_later_recovers() -> None:
         async with cluster.client("c3", (f"http://{leader}:2379",)) as client:
             assert (await client.get(b"k")).kvs[0].value == b"w"
 
-    in_cluster(test)
+    with_leader(test)
 
 
 def test_stalled_disk_fails_the_health_check_and_is_logged() -> None:
@@ -97,7 +93,7 @@ def test_stalled_disk_fails_the_health_check_and_is_logged() -> None:
         await sim.sleep(60)
         assert await checks.health(world, serializable=False, exclude=()) == ""
 
-    in_cluster(test)
+    with_leader(test)
 
 
 def test_busy_disk_that_completes_writes_is_not_reported_as_stalled() -> None:
@@ -116,7 +112,7 @@ def test_busy_disk_that_completes_writes_is_not_reported_as_stalled() -> None:
         assert stall_warnings(sim, leader) == []
         assert cluster.leader() == leader
 
-    in_cluster(test)
+    with_leader(test)
 
 
 def test_paused_process_is_not_reported_as_a_stalled_disk() -> None:
@@ -132,4 +128,4 @@ def test_paused_process_is_not_reported_as_a_stalled_disk() -> None:
         await sim.sleep(5)
         assert stall_warnings(sim, leader) == []
 
-    in_cluster(test)
+    with_leader(test)

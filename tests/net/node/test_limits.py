@@ -18,6 +18,8 @@ from tercet.net.node.node import Limits, Node
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
+from ...simulated_cluster import in_cluster
+
 Test = Callable[[SimWorld, Cluster, str, list[str]], Awaitable[None]]
 
 VALUE = bytes(1000)
@@ -26,22 +28,16 @@ NORMAL_NS = 1_000_000
 REJECTED = (Status.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
 
 
-def in_cluster(test: Test, **options: Any) -> None:
+def with_roles(test: Test, **options: Any) -> None:
     """Run ``test`` against 3 members, passing it the leader and the followers."""
-    sim = SimWorld(1, ())
-    cluster = Cluster(sim, 3, options=options)
 
-    async def main() -> None:
-        cluster.start()
-        while cluster.leader() is None:
-            await sim.sleep(0.1)
+    async def main(sim: SimWorld, cluster: Cluster) -> None:
         await sim.sleep(1)  # let every member publish its name
         leader = cluster.leader()
         assert leader is not None
         await test(sim, cluster, leader, [name for name in cluster.names if name != leader])
 
-    sim.run(main)
-    assert [failure for failure in sim.failures if failure[1] in cluster.names] == []
+    in_cluster(main, **options)
 
 
 @contextmanager
@@ -116,7 +112,7 @@ def test_leader_rejects_writes_beyond_the_uncommitted_limit() -> None:
             assert cluster.leader() == leader
             await client.put(b"k", VALUE)
 
-    in_cluster(test, max_uncommitted_bytes=5000)
+    with_roles(test, max_uncommitted_bytes=5000)
 
 
 def test_forwarded_write_beyond_the_limit_times_out_without_effect() -> None:
@@ -134,7 +130,7 @@ def test_forwarded_write_beyond_the_limit_times_out_without_effect() -> None:
             assert (await client.get(b"forwarded")).kvs == ()
             await there.put(b"forwarded", VALUE)
 
-    in_cluster(test, max_uncommitted_bytes=5000)
+    with_roles(test, max_uncommitted_bytes=5000)
 
 
 def test_leader_limits_inflight_bytes_to_a_slow_follower() -> None:
@@ -152,7 +148,7 @@ def test_leader_limits_inflight_bytes_to_a_slow_follower() -> None:
             await puts.check(range(20, 21), 20)
         assert 5000 <= max(most) < 5000 + len(VALUE) + 100
 
-    in_cluster(test, max_inflight_bytes=5000)
+    with_roles(test, max_inflight_bytes=5000)
 
 
 def test_zero_uncommitted_limit_accepts_all_writes() -> None:
@@ -164,7 +160,7 @@ def test_zero_uncommitted_limit_accepts_all_writes() -> None:
                     await puts.run(nursery, range(20))
             assert (sorted(puts.done), puts.rejected) == (list(range(20)), {})
 
-    in_cluster(test, max_uncommitted_bytes=0)
+    with_roles(test, max_uncommitted_bytes=0)
 
 
 def test_member_rejects_writes_when_apply_lags_too_far() -> None:
@@ -181,7 +177,7 @@ def test_member_rejects_writes_when_apply_lags_too_far() -> None:
             await puts.check(range(6, 8), 20)
             assert cluster.leader() == leader
 
-    in_cluster(test)
+    with_roles(test)
 
 
 def test_member_rejects_writes_beyond_the_pending_bytes_limit() -> None:
@@ -199,7 +195,7 @@ def test_member_rejects_writes_beyond_the_pending_bytes_limit() -> None:
                     link.cut -= 1
             await puts.check(range(3, 4), 10)
 
-    in_cluster(test)
+    with_roles(test)
 
 
 def test_full_inbox_drops_only_the_excess_messages() -> None:

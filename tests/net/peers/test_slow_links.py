@@ -10,7 +10,8 @@ from tercet.net.peers.transport import Peer, Peers
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-from ..test_membership import in_cluster, leader_of, log_count, url
+from ...simulated_cluster import in_cluster
+from ..test_membership import leader_of, log_count, url
 
 VALUE = b"x" * 20_000
 PUTS = 60

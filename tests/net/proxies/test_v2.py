@@ -22,6 +22,7 @@ from tercet.net.world import Connection, World
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
+from ...simulated_cluster import in_cluster
 from ...simulated_host import run_in_world
 
 PROXY = "http://localhost:99"
@@ -49,19 +50,13 @@ class Harness:
         return await http_request(Dialer(self.world), PROXY, target, method=method, form=form)
 
 
-def with_cluster(test: Callable[[Harness], Awaitable[None]], size: int = 1) -> None:
-    sim = SimWorld(1, ())
-    cluster = Cluster(sim, size, options={"enable_v2": True})
-
-    async def main() -> None:
-        cluster.start()
-        while cluster.leader() is None:
-            await sim.sleep(0.05)
+def with_harness(test: Callable[[Harness], Awaitable[None]], members: int = 1) -> None:
+    async def main(sim: SimWorld, cluster: Cluster) -> None:
         async with trio.open_nursery() as nursery:
             await test(Harness(cluster, sim.world_for("beside"), nursery))
             nursery.cancel_scope.cancel()
 
-    sim.run(main)
+    in_cluster(main, members=members, enable_v2=True)
 
 
 def test_proxy_forwards_requests_and_responses() -> None:
@@ -76,7 +71,7 @@ def test_proxy_forwards_requests_and_responses() -> None:
         assert (await harness.request("/v2/config/local/proxy", "PUT")).headers[b"allow"] == b"GET"
         assert (await harness.request("/nix")).status == 404
 
-    with_cluster(test)
+    with_harness(test)
 
 
 def test_watch_headers_arrive_immediately_and_events_stream() -> None:
@@ -92,7 +87,7 @@ def test_watch_headers_arrive_immediately_and_events_stream() -> None:
                 assert event is not None
                 assert event.node["value"] == value
 
-    with_cluster(test)
+    with_harness(test)
 
 
 def test_member_crash_aborts_watch_but_not_proxy() -> None:
@@ -110,7 +105,7 @@ def test_member_crash_aborts_watch_but_not_proxy() -> None:
             await sim.sleep(0.05)
         assert (await harness.request("/v2/keys/a", "PUT", "1")).status == 201
 
-    with_cluster(test)
+    with_harness(test)
 
 
 def test_http_1_0_request_needs_no_host_header() -> None:
@@ -120,7 +115,7 @@ def test_http_1_0_request_needs_no_host_header() -> None:
         await connection.send_all(b"GET /version HTTP/1.0\r\n\r\n")
         assert (await connection.receive(4096)).startswith(b"HTTP/1.1 200 ")
 
-    with_cluster(test)
+    with_harness(test)
 
 
 def test_request_that_cannot_be_forwarded_is_rejected() -> None:
@@ -131,7 +126,7 @@ def test_request_that_cannot_be_forwarded_is_rejected() -> None:
         assert (await connection.receive(4096)).startswith(b"HTTP/1.1 400 ")
         assert (await harness.request("/version")).status == 200
 
-    with_cluster(test)
+    with_harness(test)
 
 
 def test_client_limit_reserves_descriptors_for_upstreams() -> None:
@@ -146,7 +141,7 @@ def test_client_limit_reserves_descriptors_for_upstreams() -> None:
                 heads.append(await connection.receive(12))
         assert [head for head in heads if head] == [b"HTTP/1.1 200"] * 2
 
-    with_cluster(test)
+    with_harness(test)
 
 
 def test_readonly_proxy_allows_only_get() -> None:
@@ -156,7 +151,7 @@ def test_readonly_proxy_allows_only_get() -> None:
             assert (await harness.request("/v2/keys/a", method)).status == 501
         assert (await harness.request("/v2/keys/a")).status == 404
 
-    with_cluster(test)
+    with_harness(test)
 
 
 def test_proxy_skips_crashed_members_and_uses_them_after_restart() -> None:
@@ -178,7 +173,7 @@ def test_proxy_skips_crashed_members_and_uses_them_after_restart() -> None:
             await sim.sleep(0.05)
         assert (await harness.request("/v2/keys/a", "PUT", "1")).status == 201
 
-    with_cluster(test, 3)
+    with_harness(test, 3)
 
 
 def test_write_with_unknown_outcome_is_not_retried() -> None:
@@ -229,7 +224,7 @@ def test_proxy_persists_peer_urls() -> None:
         await harness.proxy(replace(CONFIG, initial_cluster={}))
         assert (await harness.request("/version")).status == 200
 
-    with_cluster(test)
+    with_harness(test)
 
 
 def test_data_directory_overrides_proxy_flag() -> None:

@@ -12,7 +12,8 @@ from tercet.reports.player.live import live_view
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-from ..test_membership import in_cluster, leader_of
+from ...simulated_cluster import in_cluster
+from ..test_membership import leader_of
 from .http_harness import Client
 
 CONSOLE_HEADER = "X-Tercet-Console: 1"

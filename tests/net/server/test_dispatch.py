@@ -29,8 +29,8 @@ from tercet.net.world import World
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
+from ...simulated_cluster import in_cluster
 from ...simulated_host import run_in_world
-from ..test_membership import in_cluster
 from .http_harness import Client
 from .service_harness import ServiceHarness
 
@@ -108,7 +108,7 @@ def test_exception_in_a_handler_fails_its_call_on_every_transport(
         assert len(sim.failures) == 2, "a simulation reports what the member has survived"
         sim.failures.clear()
 
-    in_cluster(test, size=1)
+    in_cluster(test, members=1)
 
 
 @pytest.mark.parametrize(("owner", "name", "method", "path"), [
@@ -127,7 +127,7 @@ def test_exception_while_responding_over_http_does_not_stop_the_member(
         assert (await _post(sim, "/health", b"", "GET"))[0] == 200
         sim.failures.clear()
 
-    in_cluster(test, size=1, enable_v2=True)
+    in_cluster(test, members=1, enable_v2=True)
 
 
 @pytest.mark.parametrize("place", _FAULTS)
@@ -143,7 +143,7 @@ def test_corruption_that_a_handler_finds_stops_the_member(
         await sim.sleep(1)
         assert isinstance(sim.failures.pop()[2], Corruption) and cluster.leader() is None
 
-    in_cluster(test, size=1)
+    in_cluster(test, members=1)
 
 
 def test_waiting_calls_are_bounded_in_bytes_and_block_no_small_call(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -191,7 +191,7 @@ def test_every_member_shows_each_acknowledged_command_and_none_responds_without_
             with pytest.raises(TercetError):
                 await total(reader)
 
-    with_cluster(test, size=3, options=OPTIONS)
+    with_cluster(test, members=3, options=OPTIONS)
 
 
 def test_inspect_requires_read_permission_on_the_whole_prefix() -> None:

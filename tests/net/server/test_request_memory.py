@@ -31,6 +31,8 @@ from tercet.sim.faults.knobs import override_knobs
 from tercet.sim.faults.slow_work import dial
 from tercet.sim.world.world import SimWorld
 
+from ...simulated_cluster import in_cluster
+
 WINDOW, VALUE, CONNECTION_BYTES, MEMBER_BYTES = 1000, 5000, 11_000, 21_000
 KNOBS = {
     "net.request_memory.CONNECTION_BYTES": CONNECTION_BYTES,
@@ -83,11 +85,7 @@ def start_of_put(framing: ClientFraming, size: int) -> bytes:
 
 
 def on_member(test: Callable[[Member], Awaitable[None]], members: int = 1) -> None:
-    sim = SimWorld(1)
-    cluster = Cluster(sim, members, options={"limits": {"initial_window": WINDOW}})
-
-    async def main() -> None:
-        cluster.start()
+    async def main(sim: SimWorld, cluster: Cluster) -> None:
         world = sim.adopt("c1")
         await world.clock.sleep(3)
         name, node = max(cluster.nodes.items(), key=lambda item: item[1].leader_id != item[1].member_id)
@@ -99,7 +97,7 @@ def on_member(test: Callable[[Member], Awaitable[None]], members: int = 1) -> No
         assert (memory.total, memory.waiting) == (0, 0)
 
     with override_knobs(KNOBS):
-        sim.run(main)
+        in_cluster(main, members=members, limits={"initial_window": WINDOW})
 
 
 @pytest.mark.parametrize("members", [1, 3])

@@ -32,6 +32,7 @@ from tercet.sim.faults.slow_work import SMALL_RESPONSE_MEMORY, dial, grpc_withou
 from tercet.sim.world.world import SimWorld
 
 from ...allocations import held_bytes
+from ...simulated_cluster import in_cluster
 
 KEYS, VALUE = 20, 1000
 PREFIX = {"key": b"k/", "range_end": b"k0"}
@@ -89,13 +90,10 @@ def on_member(
     has_machine: bool = False,
     knobs: dict[str, int] | None = None,
 ) -> None:
-    sim = SimWorld(1)
     limits = {"max_unread_bytes": 4000, "stream_queue_bytes": 500}
     machines = (definition_of(Text),) if has_machine else ()
-    cluster = Cluster(sim, 1, options={"limits": limits, "enable_v2": True, "machines": machines})
 
-    async def main() -> None:
-        cluster.start()
+    async def main(sim: SimWorld, cluster: Cluster) -> None:
         world = sim.adopt("c1")
         await world.clock.sleep(1)
         async with open_client(world, cluster.endpoints, request_timeout=20) as client:
@@ -109,7 +107,7 @@ def on_member(
         "net.server.gateway.json_stream.PIECE_BYTES": 500,
     }
     with override_knobs({**SMALL_RESPONSE_MEMORY, **more, **(knobs or {})}):
-        sim.run(main)
+        in_cluster(main, members=1, limits=limits, enable_v2=True, machines=machines)
 
 
 @pytest.mark.parametrize("kind", REQUESTS)

@@ -14,22 +14,13 @@ from tercet.net.startup.discovery_srv import DiscoveryFailed
 from tercet.net.startup.discovery_v2 import V2Discovery
 from tercet.net.startup.discovery_v3 import V3Discovery
 from tercet.net.world import Listener, World
-from tercet.sim.cluster import Cluster
-from tercet.sim.world.world import SimWorld
+
+from ...simulated_cluster import in_cluster
 
 
 def with_discovery_service(test: Callable[[World], Awaitable[None]]) -> None:
     """Run a test on a client host next to ``n1``, a member with the v2 API enabled."""
-    sim = SimWorld(1, ())
-    cluster = Cluster(sim, 1, options={"enable_v2": True})
-
-    async def main() -> None:
-        cluster.start()
-        while cluster.leader() is None:
-            await sim.sleep(0.05)
-        await test(sim.world_for("client"))
-
-    sim.run(main)
+    in_cluster(lambda sim, _: test(sim.world_for("client")), members=1, enable_v2=True)
 
 
 def test_v3_wait_returns_after_service_compacts() -> None:

@@ -163,7 +163,7 @@ def test_rename_survives_the_leader_and_the_client_and_no_call_or_timer_sees_a_p
             fields = next(logged(setting, host, "renaming a state machine"))[1]
             assert (fields["machine"], fields["former-name"]) == ("ballots", "votes")
 
-    with_cluster(test, size=3, seed=seed, options=options(Votes, Ballots))
+    with_cluster(test, members=3, seed=seed, options=options(Votes, Ballots))
 
 
 def test_export_is_one_state_while_calls_continue_and_an_interrupted_import_resumes() -> None:
@@ -307,7 +307,7 @@ def test_members_without_any_class_import_warn_and_delete() -> None:
         for host in ("n1", "n2", "n3"):
             assert [one["machine"] for _, one in logged(setting, host, "no class")] == ["votes", "ballots"]
 
-    with_cluster(test, size=3)
+    with_cluster(test, members=3)
 
 
 def test_export_and_manage_require_the_root_role_and_the_log_names_the_user() -> None:

@@ -12,7 +12,8 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-from ..test_membership import add, in_cluster, remove
+from ...simulated_cluster import in_cluster
+from ..test_membership import add, remove
 
 SECRET = "correct horse"
 _RAISE = rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, memberID=0xAB, alarm=rpc.NOSPACE)
@@ -92,7 +93,7 @@ def test_membership_changes_and_defragmentation_are_logged() -> None:
         assert named["removed-remote-peer-id"] == details["added-peer-id"]
         assert "finished defragment" in [line[2] for line in sim.host("n1").lines]
 
-    in_cluster(test, size=1, strict_reconfig_check=False)
+    in_cluster(test, members=1, strict_reconfig_check=False)
 
 
 def test_slow_unary_calls_are_logged_at_most_once_per_second() -> None:
@@ -106,4 +107,4 @@ def test_slow_unary_calls_are_logged_at_most_once_per_second() -> None:
         ]
         assert [fields["method"] for fields in slow] == ["/etcdserverpb.KV/Put"]
 
-    in_cluster(test, size=1, warning_unary_request_duration=1e-9)
+    in_cluster(test, members=1, warning_unary_request_duration=1e-9)

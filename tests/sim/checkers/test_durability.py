@@ -5,11 +5,13 @@ from __future__ import annotations
 import posixpath
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import pytest
 
 from tercet.core.backend_schema import META_BUCKET, META_KEY, decode_meta
+from tercet.core.errors import Corruption, TercetError
 from tercet.core.machine import Machine
 from tercet.core.raft.types import Entry, HardState, Persisted
 from tercet.core.wal import reader
@@ -23,10 +25,12 @@ from tercet.sim.checkers import restart
 from tercet.sim.checkers.durable_state import DurableMember
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.catalog import Fault
+from tercet.sim.faults.fault_atlas import all_errors_are
 from tercet.sim.world.disk import SimDisk
 from tercet.sim.world.disk_port import DiskPort
 from tercet.sim.world.world import SimWorld
 
+from ...simulated_cluster import in_cluster
 from .. import load
 
 
@@ -186,27 +190,25 @@ def test_incarnation_reuse_after_kill_in_blocking_sync_is_allowed(
 
 def test_persisted_index_stays_durable_after_disk_error() -> None:
     """The committer may still be running, and must not persist state that the log lacks."""
-    errors = 0
-    for seed in range(1, 41):
-        sim = SimWorld(seed)
-        cluster, host = Cluster(sim, 1), sim.host("n1")
 
-        async def write(_: World, cluster: Cluster = cluster) -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        async def write(_: World) -> None:
             async with cluster.client("c1") as client:
-                while True:
-                    await client.put(b"key", b"value")
+                with suppress(TercetError):
+                    while True:
+                        await client.put(b"key", b"value")
 
-        async def body(sim: SimWorld = sim, cluster: Cluster = cluster) -> None:
-            cluster.start()
-            sim.start("c1", write)
-            await sim.sleep(0.2)
-            sim.host("n1").disk.error_rate = 0.05
-            while sim.running("n1"):
-                await sim.sleep(0.1)
-
-        sim.run(body)
-        errors += host.points.get("disk.error", 0)
-        state, disk = cluster.nodes["n1"].state, DurableMember(host.disk, "/data")
+        sim.start("c1", write)
+        await sim.sleep(0.2)
+        sim.host("n1").disk.error_rate = 0.05
+        while sim.running("n1"):
+            await sim.sleep(0.1)
+        _, _, error = sim.failures.pop()
+        assert all_errors_are(error, (Corruption, OSError))
+        state = cluster.nodes["n1"].state
+        disk = DurableMember(sim.host("n1").disk, cluster.config("n1"))
         disk.refresh()
         assert disk.holds(state.persisted_index, state.log.term_at(state.persisted_index)), str(disk)
-    assert errors
+
+    for seed in range(1, 41):
+        assert in_cluster(test, members=1, seed=seed).host("n1").points["disk.error"]

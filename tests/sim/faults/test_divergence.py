@@ -22,34 +22,41 @@ from tercet.net.client.state_machines import call_machine
 from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.schema import stored_schemas
 from tercet.net.work_budget import WorkBudget
-from tercet.sim.cluster import Cluster
+from tercet.sim.checkers.restart import RATES
 from tercet.sim.faults.divergence import DIVERGENCES, corrupt_members
-from tercet.sim.world.world import SimWorld
+from tercet.sim.simulation import Simulation
 
 from ...seeds import Scan
+from ...simulated_cluster import run_checked
 
 ROUND = DEFAULT_SECONDS + 1
+#: The properties that a planted divergence violates. Which checkers see it depends on their samples.
+DIVERGED = ("corruption alarm", "same state at an index", "memory equals disk")
 
 
 class Members:
     """Three members with a state machine, a key and a v2 key, and the default corruption check."""
 
     def __init__(self, **options: Any) -> None:
-        self.sim = SimWorld(1, ())
         usual = {"machines": (definition_of(Tally),), "strict_reconfig_check": False, "snapshot_count": 20}
-        self.cluster = Cluster(self.sim, 3, options={**usual, "snapshot_catchup_entries": 3, **options})
+        self.simulation = Simulation(
+            1, members=3, options={**usual, "snapshot_catchup_entries": 3, **options}
+        )
+        self.sim = self.simulation.sim
+        self.cluster = self.simulation.cluster
         self.nodes = self.cluster.nodes
 
     def run(self, body: Callable[[], Awaitable[None]]) -> None:
+        """Run ``body``, which must make a member diverge."""
+
         async def main() -> None:
             with trio.fail_after(300):
-                self.cluster.start()
                 await self.sim.sleep(4)
                 await self.write()
                 await self.sim.sleep(0.5)
                 await body()
 
-        self.sim.run(main)
+        run_checked(self.simulation, main, expects=[DIVERGED])
 
     @property
     def leader(self) -> str:
@@ -143,13 +150,12 @@ def test_periodic_check_is_off_if_disabled_or_without_state_machines(options: di
     members = Members(**options)
 
     async def main() -> None:
-        members.cluster.start()
         await members.sim.sleep(4)
         DIVERGENCES["auth"](members.nodes[members.follower].machine)
         await members.sim.sleep(ROUND)
         assert members.alarms() == []
 
-    members.sim.run(main)
+    run_checked(members.simulation, main)
 
 
 def test_three_different_states_raise_cluster_alarm_and_reject_writes() -> None:
@@ -204,9 +210,12 @@ def test_lagging_restarted_upgraded_and_new_members_raise_no_alarm() -> None:
 
 
 @pytest.mark.parametrize("initial", [False, True])
-def test_restart_with_diverged_backend_is_detected_early(initial: bool) -> None:
+def test_restart_with_diverged_backend_is_detected_early(
+    initial: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """By default the member raises the alarm. With ``--initial-corrupt-check`` it does not start."""
     members = Members(initial_corrupt_check=initial)
+    monkeypatch.setitem(RATES, "a backend commit", 1.0)  # without an alarm, only the restart checker sees it
 
     async def body() -> None:
         name = members.follower

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
@@ -33,22 +33,18 @@ from tercet.net.world import World
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
+from ....simulated_cluster import in_cluster
 from ....simulated_host import run_in_world
 
 Test = Callable[[SimWorld, Cluster, RpcClient], Awaitable[None]]
 
 
-def with_client(test: Test, size: int = 1, seed: int = 3, options: Mapping[str, Any] | None = None) -> None:
-    sim = SimWorld(seed, ())
-    cluster = Cluster(sim, size, options=options)
-
-    async def main() -> None:
-        cluster.start()
+def with_client(test: Test, members: int = 1, **options: Any) -> None:
+    async def main(sim: SimWorld, cluster: Cluster) -> None:
         async with cluster.client("client") as client:
             await test(sim, cluster, client)
 
-    sim.run(main)
-    assert [failure for failure in sim.failures if failure[1] in cluster.names] == []
+    in_cluster(main, members=members, seed=3, **options)
 
 
 def test_put_get_and_delete_return_etcd_records() -> None:
@@ -84,7 +80,7 @@ def test_call_starts_at_the_next_endpoint_after_a_dial_timeout() -> None:
                 await other.get(b"a")
             assert (await other.get(b"a", serializable=True)).count == 1
 
-    with_client(test, size=3)
+    with_client(test, members=3)
 
 
 def test_txn_runs_one_branch_and_returns_each_result() -> None:
@@ -177,7 +173,7 @@ def test_member_crash_makes_a_write_unknown_and_a_read_fail_over() -> None:
         assert outcomes == ["unknown"]
         assert (await client.get(b"a", timeout=10.0)).kvs[0].value == b"1"
 
-    with_client(test, size=3)
+    with_client(test, members=3)
 
 
 def test_watch_delivers_each_event_once_in_order_across_reconnects() -> None:
@@ -209,7 +205,7 @@ def test_watch_delivers_each_event_once_in_order_across_reconnects() -> None:
                         sim.network.reset_between(sim.host("watcher"), sim.host(name))
         assert seen == written
 
-    with_client(test, size=3)
+    with_client(test, members=3)
 
 
 def test_receive_cancelled_during_a_reconnect_loses_no_event() -> None:
@@ -282,7 +278,7 @@ def test_watches_beyond_the_stream_limit_use_another_connection() -> None:
                 await client.put(b"a", b"1")
         assert not scope.cancelled_caught and received == [2] * 10
 
-    with_client(test, options={"max_concurrent_streams": 4})
+    with_client(test, max_concurrent_streams=4)
 
 
 def test_requested_progress_arrives_as_an_empty_batch() -> None:
@@ -437,21 +433,17 @@ def test_client_rejects_missing_or_invalid_endpoints() -> None:
 
 
 def test_silent_endpoint_is_dropped_after_the_keepalive_timeout() -> None:
-    sim = SimWorld(8, ())
-    cluster = Cluster(sim, 1)
-
-    async def swallow(task_status: trio.TaskStatus[None]) -> None:
+    async def swallow(sim: SimWorld, task_status: trio.TaskStatus[None]) -> None:
         listener = await sim.world_for("mute").net.listen("mute", 7)
         task_status.started()
         connection = await listener.accept()
         while await connection.receive(1000):
             pass
 
-    async def main() -> None:
-        cluster.start()
+    async def main(sim: SimWorld, cluster: Cluster) -> None:
         world = sim.world_for("client")
         async with trio.open_nursery() as nursery:
-            await nursery.start(swallow)
+            await nursery.start(swallow, sim)
             endpoints = ("http://mute:7", *cluster.endpoints)
             keepalive = KeepaliveParams(ping_after=2.0, ping_timeout=6.0)
             async with open_client(world, endpoints, request_timeout=60.0, keepalive=keepalive) as client:
@@ -460,7 +452,7 @@ def test_silent_endpoint_is_dropped_after_the_keepalive_timeout() -> None:
                 assert 8.0 <= world.clock.monotonic() - begun < 13.0
             nursery.cancel_scope.cancel()
 
-    sim.run(main)
+    in_cluster(main, members=1, seed=8)
 
 
 def test_slow_call_after_a_long_idle_period_is_not_dropped() -> None:

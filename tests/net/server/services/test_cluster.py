@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-
 import pytest
 import trio
 
@@ -14,22 +12,7 @@ from tercet.net.client.rpc import RpcClient
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-Test = Callable[[SimWorld, Cluster], Awaitable[None]]
-
-
-def in_cluster(test: Test, seed: int) -> None:
-    """Run ``test`` against 3 simulated members."""
-    sim = SimWorld(seed, ())
-    cluster = Cluster(sim, 3)
-
-    async def main() -> None:
-        cluster.start()
-        while cluster.leader() is None:
-            await sim.sleep(0.1)
-        await test(sim, cluster)
-
-    sim.run(main)
-    assert [failure for failure in sim.failures if failure[1] in cluster.names] == []
+from ....simulated_cluster import in_cluster
 
 
 def follower(cluster: Cluster) -> str:
@@ -63,7 +46,7 @@ def test_lease_renewed_through_a_follower_survives_a_leader_crash(seed: int) -> 
             assert 4 <= (await client.lease_time_to_live(lease.id)).ttl + 1 <= 5
             assert 3 <= await gone_within(sim, client, b"k", 8) <= 8
 
-    in_cluster(test, seed)
+    in_cluster(test, seed=seed)
 
 
 def test_lease_expires_after_a_leader_crash() -> None:
@@ -80,7 +63,7 @@ def test_lease_expires_after_a_leader_crash() -> None:
             assert waited > 3  # the new leader restarts the TTL
             assert (await client.leases()) == ()
 
-    in_cluster(test, 4)
+    in_cluster(test, seed=4)
 
 
 def test_watch_on_a_follower_misses_no_event_across_a_leader_crash() -> None:
@@ -100,7 +83,7 @@ def test_watch_on_a_follower_misses_no_event_across_a_leader_crash() -> None:
                 seen += [event.kv.mod_revision for event in (await watch.receive()).events]
             assert seen == written
 
-    in_cluster(test, 5)
+    in_cluster(test, seed=5)
 
 
 async def add_as_owner(sim: SimWorld, client: RpcClient, token: bytes) -> None:
@@ -157,4 +140,4 @@ def test_no_update_under_a_lock_is_lost_when_the_leader_crashes(seed: int) -> No
         assert [token for token in done if token not in tokens] == []
         assert len(tokens) == len(dict.fromkeys(tokens))
 
-    in_cluster(test, seed)
+    in_cluster(test, seed=seed)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from itertools import product
 from typing import TypeVar
 
@@ -17,23 +17,9 @@ from tercet.net.world import Connection, InlineCompute
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
+from ....simulated_cluster import in_cluster
+
 T = TypeVar("T")
-Test = Callable[[SimWorld, Cluster], Awaitable[None]]
-
-
-def in_cluster(test: Test, seed: int = 1, **options: object) -> None:
-    """Run a test against 3 simulated members with the v2 API enabled."""
-    sim = SimWorld(seed, ())
-    cluster = Cluster(sim, 3, options={"enable_v2": True, **options})
-
-    async def main() -> None:
-        cluster.start()
-        while cluster.leader() is None:
-            await sim.sleep(0.05)
-        await test(sim, cluster)
-
-    sim.run(main)
-    assert [failure for failure in sim.failures if failure[1] in cluster.names] == []
 
 
 def client(sim: SimWorld, member: str) -> V2Client:
@@ -49,7 +35,7 @@ def test_write_is_readable_on_other_members() -> None:
             assert read.index == written.index
             assert [node["value"] for node in read.node["nodes"]] == ["1 + 1 = ü"]
 
-    in_cluster(test)
+    in_cluster(test, enable_v2=True)
 
 
 def test_watcher_on_other_member_sees_writes_and_expiry() -> None:
@@ -76,7 +62,7 @@ def test_watcher_on_other_member_sees_writes_and_expiry() -> None:
         ]  # fmt: skip
         assert 3.0 <= (sim.engine.now - before) / 1e9 < 3.5
 
-    in_cluster(test)
+    in_cluster(test, enable_v2=True)
 
 
 def test_offloaded_listing_equals_inline_listing(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -94,7 +80,7 @@ def test_offloaded_listing_equals_inline_listing(monkeypatch: pytest.MonkeyPatch
                 monkeypatch.undo()
                 assert found[0] == found[1]
 
-    in_cluster(test)
+    in_cluster(test, enable_v2=True)
 
 
 def test_concurrent_large_listings_hold_one_tree_copy(
@@ -129,7 +115,7 @@ def test_concurrent_large_listings_hold_one_tree_copy(
     monkeypatch.setattr("tercet.net.server.v2.keys.LONG_NODES", 1)
     monkeypatch.setattr(Tree, "copy", counted)
     monkeypatch.setattr(InlineCompute, "run", slowly)
-    in_cluster(test)
+    in_cluster(test, enable_v2=True)
     assert len(alive) == 9
     assert max(alive) == 1
 
@@ -149,7 +135,7 @@ def test_key_expires_on_time_after_leader_crash(seed: int) -> None:
             await sim.sleep(1)
             assert (await one.request("GET", "/a", quorum="true")).status == 404
 
-    in_cluster(test, seed)
+    in_cluster(test, enable_v2=True, seed=seed)
 
 
 async def put_raw(sim: SimWorld, target: str, head: str, body: str) -> int:
@@ -172,7 +158,7 @@ def test_form_content_type_variants_are_accepted(kind: str) -> None:
         async with client(sim, "n1") as one:
             assert (await one.request("GET", "/a")).node["value"] == "x"
 
-    in_cluster(test)
+    in_cluster(test, enable_v2=True)
 
 
 def test_unescaped_utf8_in_url_is_preserved() -> None:
@@ -183,7 +169,7 @@ def test_unescaped_utf8_in_url_is_preserved() -> None:
             for key in ("/a", "/größe"):
                 assert (await one.request("GET", key)).node["value"] == "ü"
 
-    in_cluster(test)
+    in_cluster(test, enable_v2=True)
 
 
 def test_last_of_concurrent_writes_determines_ttl() -> None:
@@ -204,7 +190,7 @@ def test_last_of_concurrent_writes_determines_ttl() -> None:
             left = [path for path in paths if (await one.request("GET", path)).status == 200]
             assert left == [path for path in paths if ends[path] == 60]
 
-    in_cluster(test)
+    in_cluster(test, enable_v2=True)
 
 
 JSON = "Content-Type: application/json\r\n"
@@ -216,7 +202,7 @@ def test_user_change_without_leader_fails_without_crash() -> None:
             sim.kill(name)
         assert await put_raw(sim, "/v2/auth/users/a", JSON, '{"user":"a","password":"b"}') == 500
 
-    in_cluster(test)
+    in_cluster(test, enable_v2=True)
 
 
 def test_deeply_nested_json_is_rejected_without_crash() -> None:
@@ -225,7 +211,7 @@ def test_deeply_nested_json_is_rejected_without_crash() -> None:
         for path in ("auth/users/a", "auth/roles/a", "members/1"):
             assert await put_raw(sim, f"/v2/{path}", JSON, body) == 400
 
-    in_cluster(test)
+    in_cluster(test, enable_v2=True)
 
 
 def test_non_text_credentials_are_rejected_without_crash() -> None:
@@ -234,7 +220,7 @@ def test_non_text_credentials_are_rejected_without_crash() -> None:
         assert await put_raw(sim, "/v2/auth/enable", "", "") == 200
         assert await put_raw(sim, "/v2/keys/a", "Authorization: Basic \xfc\r\n", "") == 401
 
-    in_cluster(test)
+    in_cluster(test, enable_v2=True)
 
 
 def test_keys_expire_when_their_paths_exceed_request_limit() -> None:
@@ -252,7 +238,7 @@ def test_keys_expire_when_their_paths_exceed_request_limit() -> None:
         async with client(sim, "n1") as one:
             assert "nodes" not in (await one.request("GET", "/", quorum="true")).node
 
-    in_cluster(test, max_request_bytes=2000)
+    in_cluster(test, enable_v2=True, max_request_bytes=2000)
 
 
 async def _exchange(connection: Connection, line: str, headers: str = "", body: str = "") -> str:
@@ -279,7 +265,7 @@ def test_repeated_get_never_returns_stale_cached_response() -> None:
             assert '"ttl":6' in await _exchange(read, "GET /v2/keys/a")
             read.close()
 
-    in_cluster(test)
+    in_cluster(test, enable_v2=True)
 
 
 def test_enabling_auth_rejects_existing_anonymous_connection() -> None:
@@ -300,7 +286,7 @@ def test_enabling_auth_rejects_existing_anonymous_connection() -> None:
             assert (await _exchange(guest, line, headers, body)).startswith("401")
         guest.close()
 
-    in_cluster(test)
+    in_cluster(test, enable_v2=True)
 
 
 def test_writes_stop_below_the_quota_without_an_alarm() -> None:
@@ -313,7 +299,7 @@ def test_writes_stop_below_the_quota_without_an_alarm() -> None:
         async with cluster.client("v3") as other:
             await other.put(b"k", b"v")
 
-    in_cluster(test, quota_backend_bytes=256 << 10)
+    in_cluster(test, enable_v2=True, quota_backend_bytes=256 << 10)
 
 
 @pytest.mark.parametrize("login", [None, ("reader", "p")], ids=["guest", "user"])
@@ -349,4 +335,4 @@ def test_watch_ends_when_its_client_loses_the_permission(
                 assert await watcher.next() is None
             assert not scope.cancelled_caught
 
-    in_cluster(test, bcrypt_cost=4)
+    in_cluster(test, enable_v2=True)

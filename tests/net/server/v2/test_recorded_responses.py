@@ -12,6 +12,7 @@ from tercet.net.world import World
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
+from ....simulated_cluster import in_cluster
 from .record import RECORDED_HEADERS
 
 RECORDING = [
@@ -48,13 +49,10 @@ def comparable(response: dict[str, Any], path: str) -> dict[str, Any]:
 
 
 def test_responses_match_etcd_recording() -> None:
-    sim = SimWorld(1, ())
-    cluster = Cluster(sim, 1, options={"enable_v2": True, "bcrypt_cost": 4})
     different = []
 
-    async def main() -> None:
-        cluster.start()
-        while cluster.leader() is None or not cluster.nodes["n1"].machine.cluster_version:
+    async def main(sim: SimWorld, cluster: Cluster) -> None:
+        while not cluster.nodes["n1"].machine.cluster_version:
             await sim.sleep(0.1)
         await sim.sleep(1)  # until the member has published its name
         for number, line in enumerate(RECORDING, 1):
@@ -65,5 +63,5 @@ def test_responses_match_etcd_recording() -> None:
             if "ttl=0" in request.get("body", ""):
                 await sim.sleep(1.5)
 
-    sim.run(main)
+    in_cluster(main, members=1, enable_v2=True)
     assert different == []
