@@ -31,7 +31,7 @@ from ..history.format import Operation
 from .models import Impossible, Model, State
 from .verdict import Budget, Limits, Status
 
-__all__ = ["Search", "partitions", "search"]
+__all__ = ["Search", "Transitions", "partitions", "search"]
 
 _BASE_BITS = 32  # a window's start and its mask share one integer
 
@@ -59,7 +59,7 @@ def partitions(operations: Iterable[Operation]) -> dict[str, list[Operation]]:
     return found
 
 
-class _Table:
+class Transitions:
     """Transitions between numbered states, by kind of operation."""
 
     __slots__ = ("_kinds", "_model", "_numbers", "_states", "kinds", "looks", "rows")
@@ -109,7 +109,7 @@ def search(operations: Sequence[Operation], model: Model, budget: Budget | None 
         budget: The budget, which the caller may share between partitions. None uses the default limits.
     """
     spent = budget or Budget(Limits())
-    table = _Table(model, operations)
+    table = Transitions(model, operations)
     known = sorted(
         (i for i, o in enumerate(operations) if o.returned is not None), key=lambda i: operations[i].invoke
     )
@@ -137,7 +137,7 @@ class _Searcher:
         operations: Sequence[Operation],
         known: list[int],
         unknown: list[int],
-        table: _Table,
+        table: Transitions,
         budget: Budget,
     ) -> None:
         self.known, self.unknown, self.table, self.budget = known, unknown, table, budget

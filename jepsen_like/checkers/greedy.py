@@ -1,0 +1,413 @@
+"""A linearizability search for a model that does not declare which of its operations are read-only.
+
+If results carry a revision or an offset, at most one write fits each state. ``wgl`` would still try every
+subset of the concurrent reads. This search branches only on operations that change the state.
+
+An operation that fits a state and leaves it unchanged is *absorbed*: it is linearized at once. That alone
+would be wrong for a write of the current value, which may have to take effect later, after another write. So
+the search can revoke an absorption, until it linearizes a state change that was invoked after the absorbed
+operation returned. It then linearizes the operation as a state change, and takes back all operations that
+were invoked after its return; these can only be absorbed ones.
+
+No linearization is lost. Follow the state changes of any linearization. After each of them, the search has
+linearized or absorbed at least the same operations, so the next change is either pending or revocable.
+
+An indeterminate write fits every state, so a depth-first search would try all sequences of them before it
+reconsiders an earlier choice. This search is best-first instead. It prefers the configurations that have
+explained the most operations, and moves back as the attempts there fail. Priorities and hints only change the
+order of the attempts: the verdict is invalid only after all of them.
+
+While the search makes no progress, it shares its steps with ``refutation``, which can prove the same verdict
+without trying every order.
+
+The configurations, their cache and the treatment of equal indeterminate operations are those of ``wgl``.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import Counter, deque
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from heapq import heappop, heappush
+from itertools import zip_longest
+from math import inf
+from typing import Final, NamedTuple, TypeAlias
+
+from ..history.format import Operation
+from .models import Model
+from .refutation import refute
+from .verdict import Budget, Status
+from .wgl import Transitions
+
+__all__ = ["Finding", "search_greedily"]
+
+#: The steps of the budget that one run of the model costs.
+_RUN_STEPS: Final = 5
+#: The steps without progress after which the search tries to refute the history.
+_STALL_STEPS: Final = 100_000
+#: The steps of one turn of a refutation.
+_REFUTATION_STEPS: Final = 200_000
+#: The operations that a refutation tracks exactly.
+_SUSPECTS_MAX: Final = 4
+#: The cost, in explained operations, of one more attempt to linearize an indeterminate operation at a level.
+_ATTEMPT_COST: Final = 4
+#: The cost of a configuration that has a displaced operation.
+_DISPLACED_COST: Final = 200
+#: For this many indeterminate operations in a row, the search compares how much each candidate explains.
+_LOOKAHEAD_GUESSES: Final = 3
+#: The state changes that an explanation shows before the operation that does not fit.
+_CHANGES_SHOWN: Final = 3
+#: The other pending operations that an explanation shows because they fit an earlier state.
+_MISSED_SHOWN: Final = 2
+
+
+@dataclass(frozen=True)
+class Finding:
+    """The result of a search. Unless it is valid, it describes the order that got furthest in real time."""
+
+    verdict: Status
+    reason: str = ""  # the limit that was reached
+    blocked: Operation | None = None  # the first operation to return that this order does not explain
+    context: tuple[Operation, ...] = ()  # at most 15 operations that show why, beginning with ``blocked``
+
+
+class _Position(NamedTuple):
+    """What is left to explain. The numbers of operations are indexes of ``_Searcher.known``."""
+
+    state: int
+    invoked: int  # how many operations were invoked before the first return of a pending one
+    pending: tuple[int, ...]  # those of them that are neither linearized nor absorbed, ascending
+    absorbed: tuple[int, ...]  # those whose absorption can be revoked, ascending
+
+    @property
+    def explained(self) -> int:
+        return self.invoked - len(self.pending)
+
+
+class _Configuration(NamedTuple):
+    position: _Position
+    used: int  # a bit for each linearized indeterminate operation
+    guesses: int  # how many indeterminate operations were linearized since the last known one
+    # Pending operations that fit until an indeterminate one took their place. With revisions, they never fit
+    # again, but the search learns that only when it reaches their return.
+    displaced: tuple[int, ...]
+    parent: _Configuration | None
+    change: Operation | None  # the operation that leads here from ``parent``
+
+
+#: The number of explained operations less any cost, and the ``guesses`` of the successors.
+_Level: TypeAlias = tuple[int, int]
+
+
+class _Agenda:
+    """The attempts that are left, as iterators over the successors of configurations."""
+
+    def __init__(self) -> None:
+        self._levels: dict[_Level, deque[Iterator[_Configuration]]] = {}  # only those that are in the heap
+        self._heap: list[tuple[int, _Level]] = []  # by cost
+        self._attempts: Counter[_Level] = Counter()  # how many successors each level has produced
+
+    def add(self, level: _Level, successors: Iterator[_Configuration]) -> None:
+        if level not in self._levels:
+            self._levels[level] = deque()
+            self._schedule(level)
+        self._levels[level].append(successors)
+
+    def _schedule(self, level: _Level) -> None:
+        explained, guesses = level
+        attempts = self._attempts[level]
+        cost = attempts + _ATTEMPT_COST * guesses * (attempts + 1)
+        heappush(self._heap, (cost - explained, level))
+
+    def take(self) -> _Configuration | None:
+        """Return the next configuration, or None if none is left."""
+        while self._heap:
+            _, level = heappop(self._heap)
+            waiting = self._levels[level]
+            successor = next(waiting[-1], None)
+            if successor is None:
+                waiting.pop()
+            else:
+                self._attempts[level] += 1
+                if successor.guesses:
+                    waiting.rotate()
+            if waiting:
+                self._schedule(level)
+            else:
+                del self._levels[level]
+            if successor is not None:
+                return successor
+        return None
+
+
+def search_greedily(
+    operations: Sequence[Operation], model: Model, budget: Budget, readers: Mapping[int, int] | None = None
+) -> Finding:
+    """Search one partition for a linearization.
+
+    Args:
+        operations: One partition, accepted by ``model.validate``, without failed operations.
+        readers: A hint. It maps the index of an indeterminate operation to that of a successful one that
+            seems to have read its value. A wrong hint only costs time.
+    """
+    return _Searcher(operations, model, budget, readers or {}).run()
+
+
+class _Searcher:
+    """The state of one search."""
+
+    def __init__(
+        self, operations: Sequence[Operation], model: Model, budget: Budget, readers: Mapping[int, int]
+    ) -> None:
+        self.operations = operations
+        self.budget = budget
+        self.readers = readers
+        self.table = Transitions(model, operations)
+        by_invocation = sorted(range(len(operations)), key=lambda index: operations[index].invoke)
+        # The indexes of the successful operations, and of the indeterminate writes.
+        self.known = [index for index in by_invocation if operations[index].returned is not None]
+        self.unknown = [
+            index
+            for index in by_invocation
+            if operations[index].returned is None and not self.table.looks[index]
+        ]
+        # The times and the kinds of the successful operations.
+        self.invokes = [operations[index].invoke for index in self.known]
+        self.returns = [operations[index].returned or 0 for index in self.known]
+        self.kinds = [self.table.kinds[index] for index in self.known]
+        # For each position, the values of ``used`` with which the search has reached it.
+        self.seen: dict[_Position, list[int]] = {}
+        # The position after an operation, by its index. Configurations that differ only in ``used`` share it.
+        self.moves: dict[tuple[_Position, int], _Position] = {}
+        # For each position, the successful operations that change its state.
+        self.changes: dict[_Position, list[int]] = {}
+
+    def run(self) -> Finding:
+        agenda = _Agenda()
+        furthest = _Configuration(self._absorb(0, 0, (), ()), 0, 0, (), None, None)
+        furthest_rank = (-inf, 0, 0)
+        refutation: Iterator[bool] | None = None
+        refute_at = 0  # the step at which the refutation has its next turn
+        current: _Configuration | None = furthest
+        while current is not None:
+            position = current.position
+            if not position.pending:
+                return Finding("valid")
+            explained = position.explained
+            rank = (self._deadline(position.pending), -len(current.displaced), explained - current.guesses)
+            if rank[0] > furthest_rank[0]:
+                refutation = None
+                refute_at = self.budget.steps + _STALL_STEPS
+            if rank > furthest_rank:
+                furthest = current
+                furthest_rank = rank
+            if self.budget.steps >= refute_at:
+                refutation = refutation or self._refutation(furthest)
+                if self._is_refuted(refutation):
+                    break
+                refute_at = self.budget.steps + _STALL_STEPS
+            limit = self.budget.exceeded()
+            if limit is not None:
+                return Finding("unknown", limit, *self._explain(furthest))
+            if current.displaced:
+                explained -= _DISPLACED_COST
+            agenda.add((explained, 0), self._known_successors(current))
+            if self.unknown:
+                agenda.add((explained, current.guesses + 1), self._unknown_successors(current))
+            current = agenda.take()
+        return Finding("invalid", "", *self._explain(furthest))
+
+    def _refutation(self, furthest: _Configuration) -> Iterator[bool]:
+        """Start an attempt to prove that no order gets past the return that blocks ``furthest``."""
+        blocked, context = self._explain(furthest)
+        assert blocked.returned is not None
+        suspects = [operation for operation in context if operation.returned is not None][:_SUSPECTS_MAX]
+
+        def step(index: int, state: int) -> int:
+            return self._step(self.table.kinds[index], state)
+
+        return refute(self.operations, step, suspects, blocked.returned, self.budget)
+
+    def _is_refuted(self, refutation: Iterator[bool]) -> bool:
+        """Give a refutation one turn."""
+        pause_at = self.budget.steps + _REFUTATION_STEPS
+        for is_refuted in refutation:
+            if is_refuted or self.budget.steps > pause_at:
+                return is_refuted
+        return False
+
+    def _step(self, kind: int, state: int) -> int:
+        """Return the state after an operation, or -1 if it does not fit."""
+        after = self.table.rows[kind].get(state)
+        if after is None:
+            self.budget.steps += _RUN_STEPS
+            return self.table.compute(kind, state)
+        self.budget.steps += 1
+        return after
+
+    def _deadline(self, pending: Sequence[int]) -> float:
+        return min(map(self.returns.__getitem__, pending), default=inf)
+
+    def _absorb(self, state: int, invoked: int, pending: Sequence[int], absorbed: Sequence[int]) -> _Position:
+        """Absorb all operations that can be linearized next and leave ``state`` unchanged."""
+        left: list[int] = []
+        revocable = list(absorbed)
+        deadline = inf
+        # In the order of invocation, an operation follows all those that returned before it was invoked.
+        waiting = deque(pending)
+        while waiting or (invoked < len(self.known) and self.invokes[invoked] <= deadline):
+            if waiting:
+                number = waiting.popleft()
+            else:
+                number = invoked
+                invoked += 1
+            if self._step(self.kinds[number], state) != state:
+                left.append(number)
+                deadline = min(deadline, self.returns[number])
+            elif not self.table.looks[self.known[number]]:
+                revocable.append(number)
+        return _Position(state, invoked, tuple(left), tuple(sorted(revocable)))
+
+    def _move(self, position: _Position, index: int) -> _Position:
+        """Return the position after an operation that changes the state."""
+        after = self.moves.get((position, index))
+        if after is not None:
+            return after
+        operation = self.operations[index]
+        invoked = position.invoked
+        if operation.returned is not None:
+            # If the operation was absorbed, this takes back those that were invoked after its return.
+            invoked = min(invoked, bisect_right(self.invokes, operation.returned))
+        pending = [number for number in position.pending if number < invoked and self.known[number] != index]
+        absorbed = [
+            number
+            for number in position.absorbed
+            if number < invoked and self.known[number] != index and self.returns[number] >= operation.invoke
+        ]
+        state = self._step(self.table.kinds[index], position.state)
+        after = self._absorb(state, invoked, pending, absorbed)
+        self.moves[position, index] = after
+        self.budget.states += 1
+        return after
+
+    def _is_new(self, position: _Position, used: int) -> bool:
+        """Cache a configuration and return True, unless a cached one dominates it."""
+        before = self.seen.setdefault(position, [])
+        self.budget.steps += 1 + len(before) // 8
+        for spent in before:
+            if spent & ~used == 0:
+                return False
+        before.append(used)
+        self.budget.states += 1
+        return True
+
+    def _changes(self, position: _Position) -> Iterator[int]:
+        """Yield the indexes of the successful operations that change the state, the most urgent first."""
+        if position in self.changes:
+            yield from self.changes[position]
+            return
+        indexes = []
+        for number in (*sorted(position.pending, key=self.returns.__getitem__), *position.absorbed):
+            if self._step(self.kinds[number], position.state) not in (-1, position.state):
+                indexes.append(self.known[number])
+                yield self.known[number]
+        self.changes[position] = indexes
+
+    def _known_successors(self, current: _Configuration) -> Iterator[_Configuration]:
+        for index in self._changes(current.position):
+            position = self._move(current.position, index)
+            if self._is_new(position, current.used):
+                displaced = tuple(number for number in current.displaced if number in position.pending)
+                yield _Configuration(position, current.used, 0, displaced, current, self.operations[index])
+
+    def _unknown_successors(self, current: _Configuration) -> Iterator[_Configuration]:
+        state = current.position.state
+        deadline = self._deadline(current.position.pending)
+        earliest: dict[int, int] = {}  # by kind: the earliest unused operation represents the equal ones
+        for number, index in enumerate(self.unknown):
+            if self.operations[index].invoke > deadline:
+                break
+            if not current.used >> number & 1:
+                earliest.setdefault(self.table.kinds[index], number)
+        self.budget.steps += len(self.unknown) // 8
+        useful = [number for kind, number in earliest.items() if self._step(kind, state) not in (-1, state)]
+        for number in self._most_likely_first(useful, current):
+            index = self.unknown[number]
+            position = self._move(current.position, index)
+            used = current.used | 1 << number
+            if self._is_new(position, used):
+                displaced = self._displaced(current, position)
+                guesses = current.guesses + 1
+                yield _Configuration(position, used, guesses, displaced, current, self.operations[index])
+
+    def _displaced(self, current: _Configuration, after: _Position) -> tuple[int, ...]:
+        """Return the displaced operations after an indeterminate one."""
+        fitted = set(self._changes(current.position))
+        return tuple(
+            number
+            for number in after.pending
+            if (number in current.displaced or self.known[number] in fitted)
+            and self._step(self.kinds[number], after.state) < 0
+        )
+
+    def _most_likely_first(self, numbers: list[int], current: _Configuration) -> list[int]:
+        """Sort indeterminate operations, given as indexes of ``unknown``, by their chance to come next."""
+        position = current.position
+        confirmed: list[int] = []  # the reader fits right after the operation
+        read: list[int] = []
+        unread: list[int] = []
+        for number in reversed(numbers):
+            index = self.unknown[number]
+            after = self._step(self.table.kinds[index], position.state)
+            if index not in self.readers:
+                unread.append(number)
+            elif self._step(self.table.kinds[self.readers[index]], after) >= 0:
+                confirmed.append(number)
+            else:
+                read.append(number)
+        read.sort(key=lambda number: self.operations[self.readers[self.unknown[number]]].returned or 0)
+        # A store with several keys returns a value long after its write. In a register, a value that cannot
+        # be read now belongs to a later revision. Alternate, so that either needs at most two attempts.
+        alternating = [number for pair in zip_longest(read, unread) for number in pair if number is not None]
+        ordered = confirmed + alternating
+        is_gap = not current.displaced and next(self._changes(position), None) is None
+        if is_gap and current.guesses < _LOOKAHEAD_GUESSES:
+            ordered.sort(key=lambda number: -self._move(position, self.unknown[number]).explained)
+        return ordered
+
+    def _explain(self, furthest: _Configuration) -> tuple[Operation, tuple[Operation, ...]]:
+        """Return the operation that blocks a configuration, and the operations that show why."""
+        path = [furthest]
+        while path[-1].parent is not None:
+            path.append(path[-1].parent)
+        path.reverse()
+        blocked, *others = sorted(furthest.position.pending, key=self.returns.__getitem__)
+        context = [self.operations[self.known[blocked]], *self._conflicts(blocked, path)]
+        # After a duplicate revision, the first operation to return may be a later write.
+        missed = 0
+        for number in others:
+            conflicts = self._conflicts(number, path[-len(others) - 2 :])
+            if conflicts and missed < _MISSED_SHOWN:
+                missed += 1
+                context += [self.operations[self.known[number]], *conflicts[:2]]
+        context += [step.change for step in path[-_CHANGES_SHOWN:] if step.change is not None]
+        return context[0], tuple(dict.fromkeys(context))
+
+    def _conflicts(self, number: int, path: Sequence[_Configuration]) -> list[Operation]:
+        """Return the operations around the last state of ``path`` that a pending operation fits, if any.
+
+        They are the change that ended this state, the one that began it, and the first operation to return
+        among those that need a later state.
+        """
+        for last in reversed(range(len(path) - 1)):
+            if self._step(self.kinds[number], path[last].position.state) >= 0:
+                break
+        else:
+            return []
+        position = path[last].position
+        conflicts = [path[last + 1].change, path[last].change]
+        later = [other for other in position.pending if other not in path[-1].position.pending]
+        if later:
+            conflicts.append(self.operations[self.known[min(later, key=self.returns.__getitem__)]])
+        return [operation for operation in conflicts if operation is not None]

@@ -1,0 +1,174 @@
+"""Prove that a history is not linearizable, in time polynomial in the number of states that it can reach.
+
+A search keeps two orders apart if they have linearized different operations, even if they lead to the same
+state. With indeterminate writes there are exponentially many such orders. This module merges them: for each
+state, it keeps the operations that *some* order has linearized, and the fewest indeterminate operations that
+any order has used. An operation may also take effect more than once. When an operation returns, the states
+that no order has reached through it are dropped.
+
+This allows every linearization, and more. So the history is invalid if no state is left, and nothing follows
+otherwise. Merging hides that two operations exclude each other, such as two writes with the same revision.
+Orders are therefore kept apart if they differ in a few operations that the caller suspects.
+
+Source: the over-approximation and its refinement are those of Mauborgne and Rival, "Trace partitioning in
+abstract interpretation based static analyzers", 2005.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import TypeAlias
+
+from ..history.format import Operation
+from .verdict import Budget
+
+__all__ = ["refute"]
+
+#: A state, and a bit for each suspected operation that has been linearized.
+_Key: TypeAlias = tuple[int, int]
+
+
+@dataclass(slots=True)
+class _Node:
+    """All orders that have the same key. The numbers of operations count their invocations."""
+
+    done: int  # a bit for each successful operation that one of the orders has linearized
+    guesses: int  # the fewest indeterminate operations in one of the orders
+    tried: int = 0  # the operations below this number have been tried in the state
+    edges: list[tuple[int, _Key]] = field(default_factory=list)  # those that lead to another node
+
+
+def refute(
+    operations: Sequence[Operation],
+    step: Callable[[int, int], int],
+    suspects: Collection[Operation],
+    until: int,
+    budget: Budget,
+) -> Iterator[bool]:
+    """Yield False after each small piece of work, and True if the history is proved invalid.
+
+    Args:
+        operations: One partition, without failed operations.
+        step: Receives the index of an operation and the number of a state, which is 0 at first. Returns the
+            next state, or -1 if the operation does not fit.
+        suspects: Successful operations. Each can double the work.
+        until: The time of the last return to consider.
+        budget: Is charged for the work. The caller enforces its limits.
+    """
+    return _Refuter(operations, step, suspects, budget).run(until)
+
+
+class _Refuter:
+    """The states that are possible at one point in real time."""
+
+    def __init__(
+        self,
+        operations: Sequence[Operation],
+        step: Callable[[int, int], int],
+        suspects: Collection[Operation],
+        budget: Budget,
+    ) -> None:
+        self.step = step
+        self.budget = budget
+        # The operations and their indexes, in the order of invocation.
+        self.indexes = sorted(range(len(operations)), key=lambda index: operations[index].invoke)
+        self.operations = [operations[index] for index in self.indexes]
+        # The bit in a key, by the number of a suspected operation.
+        self.bits = {self.operations.index(suspect): 1 << bit for bit, suspect in enumerate(suspects)}
+        self.nodes: dict[_Key, _Node] = {(0, 0): _Node(0, 0)}
+        self.invoked = 0  # how many operations have been invoked
+        self.indeterminate = 0  # how many of them are indeterminate
+        self.open: dict[int, None] = {}  # those that have not returned, ascending
+
+    def run(self, until: int) -> Iterator[bool]:
+        returns = sorted(
+            (operation.returned, number)
+            for number, operation in enumerate(self.operations)
+            if operation.returned is not None and operation.returned <= until
+        )
+        for time, number in returns:
+            if self._invoke_through(time):
+                yield from self._close()
+            del self.open[number]
+            bit = self.bits.get(number, 0)
+            self.nodes = {
+                key: node
+                for key, node in self.nodes.items()
+                if node.done >> number & 1 and key[1] & bit == bit
+            }
+            if not self.nodes:
+                yield True
+                return
+
+    def _invoke_through(self, time: int) -> bool:
+        """Open the operations that were invoked up to ``time``. Return whether there are new ones."""
+        before = self.invoked
+        while self.invoked < len(self.operations) and self.operations[self.invoked].invoke <= time:
+            self.open[self.invoked] = None
+            if self.operations[self.invoked].returned is None:
+                self.indeterminate += 1
+            self.invoked += 1
+        return self.invoked > before
+
+    def _try_new_operations(self, key: _Key, node: _Node) -> bool:
+        """Add the edges of the operations that the node has not tried. Return whether one of them fits."""
+        state, linearized = key
+        fits = False
+        for number in reversed(self.open):
+            if number < node.tried:
+                break
+            is_known = self.operations[number].returned is not None
+            after = self.step(self.indexes[number], state)
+            target = (after, linearized | self.bits.get(number, 0))
+            # Any new indeterminate operation can allow an edge for which none was left.
+            fits = fits or after >= 0 or not is_known
+            if after >= 0 and target != key:
+                node.edges.append((number, target))
+            elif after >= 0 and is_known:
+                node.done |= 1 << number
+        node.tried = self.invoked
+        return fits
+
+    def _close(self) -> Iterator[bool]:
+        """Apply the open operations until no node changes."""
+        waiting: deque[_Key] = deque()
+        for key, node in self.nodes.items():
+            if self._try_new_operations(key, node):
+                waiting.append(key)
+            yield False
+        queued = set(waiting)
+        while waiting:
+            key = waiting.popleft()
+            queued.remove(key)
+            node = self.nodes[key]
+            self._try_new_operations(key, node)
+            self.budget.steps += 1 + len(node.edges) // 4
+            for number, target in node.edges:
+                if number in self.open and self._merge(node, number, target) and target not in queued:
+                    queued.add(target)
+                    waiting.append(target)
+            yield False
+
+    def _merge(self, source: _Node, number: int, key: _Key) -> bool:
+        """Add the orders of ``source``, followed by an operation, to a node. Return whether it changes."""
+        done = source.done
+        guesses = source.guesses
+        if self.operations[number].returned is not None:
+            done |= 1 << number
+        elif guesses < self.indeterminate:
+            guesses += 1
+        else:
+            return False
+        node = self.nodes.get(key)
+        if node is None:
+            self.nodes[key] = _Node(done, guesses)
+            self.budget.states += 1
+            return True
+        done |= node.done
+        if done == node.done and guesses >= node.guesses:
+            return False
+        node.done = done
+        node.guesses = min(node.guesses, guesses)
+        return True
