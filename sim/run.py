@@ -20,6 +20,7 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.core.mvcc.record import Record
 from tercet.net.client.rpc import RpcClient, open_client
+from tercet.net.node.node import Node
 from tercet.net.world import World
 
 from .checkers.change_log import ChangeLog
@@ -80,6 +81,9 @@ class ClientContext(Protocol):
     def is_paused(self, number: int) -> bool:
         """Return whether the host of client ``number`` is paused and so cannot observe anything."""
 
+    def running_node(self, endpoint: str) -> Node | None:
+        """Return the node of the member with this client URL; None unless it runs in this process."""
+
     def should_retry(self) -> bool:
         """Return whether the client should retry a call whose outcome is indeterminate."""
 
@@ -126,6 +130,10 @@ class _SimClientContext:
 
     def is_paused(self, number: int) -> bool:
         return self._sim.host(client_names(self.count)[number % self.count]).paused
+
+    def running_node(self, endpoint: str) -> Node | None:
+        name = Cluster.host_at(endpoint)
+        return self._cluster.nodes.get(name) if self._sim.running(name) else None
 
     def should_retry(self) -> bool:
         if self._sim.clients_retry:

@@ -48,10 +48,10 @@ AREAS: Final[Mapping[str, str]] = {
     "net/response_memory.py": "stalled-readers watch large-range",
     "*v2*": "v2 v2-keys ttls",
     "*statemachine* *state_machine* */machines/* */machine_events.py": (
-        "machines machine-calls machine-failures machine-lifecycle upgrades client-retry rolling-crash"
+        "machines machine-* upgrades client-retry rolling-crash"
     ),
     "*/concurrency.py */key_waiters.py */recipes/* net/client/leadership.py": "lock queues long-pause",
-    "net/client/*": "client-api concurrent-calls append reset client-retry",
+    "net/client/*": "machine-client client-api concurrent-calls append reset client-retry",
     "net/peers/* net/channel.py */wire/peer.py */leader_forwarding.py": (
         "concurrent-calls late-messages reset half-open corrupt tcp-split clog"
     ),

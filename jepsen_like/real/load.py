@@ -46,6 +46,9 @@ class RealClientContext:
         """Return False: real clients are never paused."""
         return False
 
+    def running_node(self, endpoint: str) -> None:
+        """Return None: real members run in other processes."""
+
     def should_retry(self) -> bool:
         """Return False: real clients never retry an operation with an unknown outcome."""
         return False

@@ -8,7 +8,7 @@ writes are visible. Some values are empty or long.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from types import MappingProxyType
 from typing import Final
 
@@ -17,7 +17,7 @@ import msgspec
 from ..history.format import Comparison, Kv, Operation, Request, Response, Txn, View
 from .clients.operations import padded
 
-__all__ = ["GENERATORS", "PREFIX", "PREFIX_END", "ClientView"]
+__all__ = ["GENERATORS", "PREFIX", "PREFIX_END", "ClientView", "open_range_end"]
 
 PREFIX: Final = "k/"
 PREFIX_END: Final = "k0"
@@ -29,6 +29,12 @@ _RELATIONS: Final = ("=", "=", "=", "!=", "<", ">")
 _with = msgspec.structs.replace
 
 
+def open_range_end(features: Collection[str]) -> str:
+    """Return the end of a range that includes all keys from its start, next to these feature workloads."""
+    # The lock of a named subscription is below ``machine/``, and the main workload's model must not see it.
+    return PREFIX_END if "machine-client" in features else "\0"
+
+
 class ClientView:
     """One client's view of the store: the highest revision and the last state of each key that it has seen.
 
@@ -36,13 +42,21 @@ class ClientView:
         name: The prefix of every value that the client writes.
         hot: The number, or the names after ``PREFIX``, of the keys that most operations use.
         plain: Use only the hot keys and short values.
+        open_end: See ``open_range_end``.
     """
 
     def __init__(
-        self, rng: random.Random, name: str, hot: int | tuple[str, ...], *, plain: bool = False
+        self,
+        rng: random.Random,
+        name: str,
+        hot: int | tuple[str, ...],
+        *,
+        plain: bool = False,
+        open_end: str = "\0",
     ) -> None:
         self.rng, self.name, self.plain = rng, name, plain
         self.hot = [f"{PREFIX}{key}" for key in (range(hot) if isinstance(hot, int) else hot)]
+        self.open_end = open_end
         self.serial = 0
         self.revision = 0
         self.seen: dict[str, Kv] = {}
@@ -74,7 +88,7 @@ class ClientView:
         if roll < 0.55:
             return f"{PREFIX}m/", f"{PREFIX}m0"
         if roll < 0.65:
-            return self.key(), "\0"
+            return self.key(), self.open_end
         first, last = sorted((self.key(), self.key()))
         return first, last + ("\0" if self.rng.random() < 0.5 or first == last else "")
 

@@ -22,7 +22,7 @@ from ..history.format import Operation, Response
 from .admin import run_maintenance
 from .clients.gateway import GatewayClient
 from .clients.operations import perform
-from .generator import GENERATORS, PREFIX, PREFIX_END, ClientView
+from .generator import GENERATORS, PREFIX, PREFIX_END, ClientView, open_range_end
 from .leases import hold_leases
 from .pacing import Pacer
 from .quota_recovery import recover_from_quota
@@ -121,7 +121,8 @@ class Requests(msgspec.Struct, frozen=True):
     ) -> None:
         """Issue bursts of concurrent operations, each after the previous burst has completed."""
         rng = context.world.rng.stream("calls")
-        view = ClientView(rng, str(context.number), self.keys, plain=self.plain)
+        open_end = open_range_end(recorder.header.features)
+        view = ClientView(rng, str(context.number), self.keys, plain=self.plain, open_end=open_end)
         kinds, weights = list(self.weights), list(self.weights.values())
 
         async def call() -> None:

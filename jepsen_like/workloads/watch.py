@@ -27,6 +27,7 @@ from tercet.net.client.rpc.values import event_of
 
 from ..history.format import Watch, WatchBatch, WatchEvent
 from .clients.operations import kv_of
+from .generator import open_range_end
 from .recorder import Recorder, WatchRecord
 
 if TYPE_CHECKING:
@@ -157,8 +158,9 @@ class WatchClient:
 
     def _span(self) -> tuple[str, str]:
         first = f"{self.key}{self.rng.randrange(4)}"
+        open_end = open_range_end(self.recorder.header.features)
         return self.rng.choice(
-            ((first, ""), (first, self.range_end), (self.key, self.range_end), (first, "\0"))
+            ((first, ""), (first, self.range_end), (self.key, self.range_end), (first, open_end))
         )
 
     def _first(self) -> int:

@@ -95,6 +95,8 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "core.wire.http2.send._BURST_BYTES": (100, 2_000),
     "core.wire.peer.BATCH_BYTES": (100, 2_000),
     "net.world.RECEIVE_BYTES": (200, 1_500),
+    "net.client.rpc.batcher.BYTES_MAX": (500,),
+    "net.client.rpc.batcher.CALLS_MAX": (3, 5),
     "net.client.rpc.framing.CONNECTION_WINDOW": (70_000,),
     "net.client.rpc.framing.STREAM_WINDOW": (400, 2_000),
     "net.work_budget.STEPS_MAX": (1, 3, 20),

@@ -40,7 +40,7 @@ from tercet.net.background.lease_expiry import LeaseExpirer
 from tercet.net.background.v2_expiry import V2Expiry
 from tercet.net.client import lease
 from tercet.net.client.recipes.mutex import LockHandle, WaitQueue
-from tercet.net.client.rpc import Compare, RpcClient, watch
+from tercet.net.client.rpc import Compare, RpcClient, batcher, watch
 from tercet.net.client.rpc.values import GetResult
 from tercet.net.client.transaction import Transaction
 from tercet.net.client.txn_builder import Key
@@ -159,6 +159,7 @@ BUGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "machines": _keep_deleted_rows,
     "exactly-once": lambda patch: patch.setattr(transaction.Transaction, "run", _keep_effects),
     "machine-calls": lambda patch: patch.setattr(IdempotencyKeys, "find", lambda *_: None),
+    "machine-client": lambda patch: patch.setattr(batcher._Batch, "leave", lambda *_: None),
     "machine-failures": lambda patch: patch.setattr(Activation, "_check_not_renamed", lambda *_: None),
     "unusual-requests": lambda patch: patch.setattr(
         validate._KeyRanges, "add", lambda known, start, _: known._bounds.append(start)

@@ -22,6 +22,7 @@ from tercet.core import rpc_errors
 from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.jepsen_like.history.format import Operation, Value
+from tercet.net.client.client import Client
 from tercet.net.request_memory import HOLD_SECONDS
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.operator import LOGIN, with_login
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
     from tercet.net.client.rpc import RpcClient
     from tercet.sim.run import ClientContext
 
-__all__ = ["Anomaly", "FeatureClient", "Indeterminate", "Iteration", "run_feature"]
+__all__ = ["Anomaly", "FeatureClient", "Indeterminate", "Iteration", "OpenClient", "run_feature"]
 
 T = TypeVar("T")
 
@@ -67,6 +68,14 @@ class Anomaly(Exception):
         self.calls, self.violates = calls, violates
 
 
+class OpenClient(Client):
+    """The public client on an ``RpcClient`` that the caller enters. It logs in when a call needs it."""
+
+    @property
+    def _client(self) -> RpcClient:
+        return self._rpc
+
+
 class FeatureClient:
     """One feature workload on one client host.
 
@@ -79,7 +88,9 @@ class FeatureClient:
         self.kind, self.recorder, self.context, self.client = kind, recorder, context, client
         self.rng = context.world.rng.stream(f"features/{kind}")
         self.clock = context.world.clock
+        self.db: Client = OpenClient(client)  # shares the connection and the session of ``client``
         self.checked = 0
+        self.iterations = 0  # the number of iterations that have ended
         self.last_call = 0  # the invocation time of the call that ``request`` has just completed
         self.timeout_scale = context.timeout_factor
         self.known_until = inf  # true time in seconds; later responses are inconclusive
@@ -110,6 +121,10 @@ class FeatureClient:
         return self.recorder.header.fast_clocks
 
     # -- calls ------------------------------------------------------------------------------------
+
+    def count_call(self) -> None:
+        """Count a call that does not use ``request`` toward the workload's rate."""
+        self._pacer.count_call()
 
     async def expect_ok(
         self, f: str, call: Callable[[], Awaitable[T]], *, key: str = "", value: str | int | None = None
@@ -280,6 +295,8 @@ class FeatureClient:
             if self.clocks_jump and cause_of(error) is ErrorCause.LEASE_EXPIRED:
                 return False
             raise Anomaly(str(error), violates=_JUSTIFIED) from error
+        finally:
+            self.iterations += 1
         return True
 
     async def _run_deferred_check(self) -> None:

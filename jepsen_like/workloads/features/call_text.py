@@ -11,7 +11,7 @@ from google.protobuf.message import Message
 from google.protobuf.text_format import MessageToString
 
 from tercet.core.rpc_errors import RpcError
-from tercet.net.client.state_machines import call_machine
+from tercet.net.client.client import Client
 from tercet.sim.testbed.client_calls import format_call, format_value
 
 __all__ = ["describe_call", "describe_response"]
@@ -25,9 +25,8 @@ def describe_call(name: str, call: object, *known: object) -> str:
 
     The arguments of a ``partial`` are visible. Any other callable is shown with the ``known`` arguments.
     """
-    if isinstance(call, partial) and call.func is call_machine:
-        _, method, args, kwargs = call.args
-        return format_call("call", (method, *args), kwargs)
+    if isinstance(call, partial) and getattr(call.func, "__func__", None) is Client.call:
+        return format_call("call", call.args, call.keywords)
     if isinstance(call, partial) and (values := [one for one in call.args if not callable(one)]):
         named = (f"{key}={describe_response(value)}" for key, value in call.keywords.items())
         return f"{name}({', '.join([*map(describe_response, values), *named])})"

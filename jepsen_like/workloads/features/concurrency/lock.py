@@ -10,6 +10,7 @@ from __future__ import annotations
 from bisect import bisect
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -34,6 +35,7 @@ from ...workload import feature_workload
 from ..base import Anomaly, FeatureClient, Indeterminate
 from .lock_cancel import run_lock_cancel
 from .lock_eviction import run_eviction, run_waiter_eviction
+from .lock_waiters import check_waiters
 
 __all__ = ["run_lock"]
 
@@ -68,7 +70,7 @@ class _LockState(msgspec.Struct):
         "Locks, semaphores and elections of the client and of etcd's services. Holders never overlap,"
         " fencing tokens increase, and observers see leaders in order. An evicted holder gets "
         "`LeaseLost`, an evicted waiter does not acquire, and a cancelled waiter neither delays nor "
-        "promotes another."
+        "promotes another. Waiters and observers recover from lost connections and compactions."
     ),
     hosts=3,
     explanation=(
@@ -79,6 +81,10 @@ class _LockState(msgspec.Struct):
 async def run_lock(feature: FeatureClient) -> None:
     """Run one iteration: hold a lock, a semaphore or leadership, count, or observe an election."""
     rng = feature.rng
+    sizes: list[int] = feature.recorder.shared.setdefault("g/lock/sizes", [1, rng.choice((2, 2, 3))])
+    if sizes and feature.context.number % feature.context.count == 0 and not feature.is_final:
+        await feature.concurrently(*(partial(_check_waiters_once, feature, sizes, size) for size in sizes))
+        return
     if feature.is_final or rng.random() < _EVICTIONS:
         await run_eviction(feature)
     if feature.is_final and not feature.clocks_jump:
@@ -108,6 +114,12 @@ async def run_lock(feature: FeatureClient) -> None:
         if waiting.cancelled_caught:
             feature.check(not feature.is_final, f"{name} could not be acquired within {_LAST_SECONDS:g} s")
             raise Indeterminate("another client held the lock")
+
+
+async def _check_waiters_once(feature: FeatureClient, sizes: list[int], size: int) -> None:
+    """Check a wait queue with ``size`` slots. If that completes, the run does not repeat it."""
+    await check_waiters(feature, size)
+    sizes.remove(size)
 
 
 def _slot(feature: FeatureClient) -> int:

@@ -11,7 +11,7 @@ from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from typing import Final
 
-from tercet.core.rpc_errors import LEASE_NOT_FOUND, MUTEX_SESSION_EXPIRED, RpcError
+from tercet.core.rpc_errors import MUTEX_SESSION_EXPIRED, RpcError
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.net.client.client import Client
 from tercet.net.client.lease import LeaseLost
@@ -20,6 +20,7 @@ from tercet.net.client.rpc import RpcClient
 from tercet.sim.faults.operator import LOGIN
 
 from ..base import FeatureClient
+from .holders import revoke
 
 __all__ = ["run_eviction", "run_waiter_eviction"]
 
@@ -111,6 +112,4 @@ async def _evict(feature: FeatureClient, held: LockHandle) -> None:
     if feature.rng.random() < 0.5:
         await feature.expect_ok("delete", partial(operator.delete, held.key), key=key)
         return
-    response = await feature.request("revoke", partial(operator.lease_revoke, held.lease.id), key=key)
-    if isinstance(response, RpcError) and response != LEASE_NOT_FOUND:
-        raise response
+    await revoke(feature, held.lease.id)

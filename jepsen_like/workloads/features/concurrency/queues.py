@@ -1,160 +1,157 @@
-"""Queues, barriers and registries.
+"""Queues, barriers and registries of the public client. Each iteration checks one of them.
 
-Every enqueued job is processed, a barrier releases the right number of parties, and a registered instance is
-listed. A clock jump can expire leases at any time; jobs may then be redelivered and instances may be missing.
+In a queue, workers finish jobs, fail, or are evicted, while they lose responses and connections. Every job
+must be finished in the end, by one worker at a time, and must never be delivered after that.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final
 
-import msgspec
+import trio
 
-from tercet.net.client.client import Client
-from tercet.sim.faults.operator import LOGIN
+from tercet.core.errors import OutcomeUnknown
+from tercet.net.client.recipes.queue import Job
 
 from ...workload import feature_workload
-from ..base import FeatureClient, Indeterminate
+from ..base import FeatureClient
+from ..client_group import ClientGroup, Participant, open_group
+from .barriers import check_barrier
+from .holders import Holder
+from .leadership import following_leadership
+from .registries import check_registry
 
 __all__ = ["run_queues"]
 
-_TTL: Final = 2
-_PARTIES: Final = 2
-_LAST_SECONDS: Final = 6.0
+_TTL: Final = 4
+_WORKERS: Final = 2
+_WORK_SECONDS: Final = (0.0, 0.01, 0.1, 0.4)
 
 
-class _QueueState(msgspec.Struct):
-    """The ground truth, shared between clients outside the cluster."""
-
-    attempted: set[str] = set()  # jobs that a client tried to enqueue
-    put: set[str] = set()  # jobs whose put was acknowledged
-    taken: set[str] = set()
-    done: set[str] = set()
-    waiting: int = 0  # clients at or past the barrier
-    rounds: dict[int, int] = {}  # revision -> number of parties released
+class _JobFailedError(Exception):
+    """Raised in a worker's body."""
 
 
 @feature_workload(
     "queues",
     checks="queue, barrier or registry guarantee",
+    gateway=False,
     pause_ms=800,
-    needs_final=True,
     summary=(
-        "A job runs once unless its lease was lost, barrier parties start together, and registered "
-        "services are found."
+        "Each job is finished, by one worker at a time. Barrier parties enter and leave together. A registry "
+        "and its observers follow the instances and their health checks, and a lost entry is written again."
     ),
-    hosts=2,
+    hosts=3,
     explanation=(
         "Every job must be delivered, a barrier must release the right number of parties, and a "
         "registry must list exactly its live instances."
     ),
 )
 async def run_queues(feature: FeatureClient) -> None:
-    """Run one random queue, barrier or registry step."""
-    state: _QueueState = feature.recorder.shared.setdefault("g/queues", _QueueState())
-    async with Client(feature.context.client(request_timeout=2.0, login=LOGIN)) as db:
-        if feature.is_final:
-            await _finish(feature, db, state)
-            return
-        match feature.rng.randrange(7):
-            case 0 | 1:
-                await _put(feature, db, state)
-            case 2 | 3:
-                with feature.clock.timeout(1):
-                    await _work(feature, db, state)
-            case 4:
-                await _enter_barrier(feature, db, state)
-            case 5:
-                await _check_fifo(feature, db)
-            case _:
-                await _register(feature, db)
+    """Check one recipe. The hosts begin with different ones, so that a short run covers all."""
+    checks = (_check_queue, check_barrier, check_registry)
+    await checks[(feature.context.number + feature.iterations) % len(checks)](feature)
 
 
-async def _put(feature: FeatureClient, db: Client, state: _QueueState) -> None:
-    job = feature.name()
-    state.attempted.add(job)
-    await db.queue("g/queues/jobs").put(job)
-    state.put.add(job)
-    feature.record("put", key=job)
+async def _check_queue(feature: FeatureClient) -> None:
+    async with open_group(feature, _WORKERS + 1) as group, following_leadership(group):
+        await _QueueModel(group).run()
 
 
-async def _work(feature: FeatureClient, db: Client, state: _QueueState) -> None:
-    """Take a job and check that it was enqueued and is not already done."""
-    async with db.queue("g/queues/jobs").take(ttl=_TTL) as job:
-        value = job.value
-        feature.record("take", key=value, value=job.revision)
-        feature.check(value in state.attempted, f"the job {value!r} was never enqueued")
-        feature.check(
-            feature.clocks_jump or value not in state.done,
-            f"the job {value!r} was redelivered after it was done",
+class _QueueModel:
+    def __init__(self, group: ClientGroup) -> None:
+        self.group = group
+        self.feature = group.feature
+        self.rng = group.feature.rng
+        self.name = self.feature.name()
+        self.producer, *self.workers = group.participants
+        self.queue = self.producer.db.queue(self.name)
+        self.attempted: list[str] = []  # the jobs that the producer has tried to add
+        self.added: list[str] = []  # those that were acknowledged, in order
+        self.first_tokens: dict[str, int] = {}  # of each job's first delivery
+        self.finished: set[str] = set()  # the jobs whose body has ended normally
+        self.removed: set[str] = set()  # the jobs whose scope has ended normally
+        self.holders: list[Holder[Job[str]]] = []  # one for each call of ``take``
+        self.mishaps_left = 2  # the number of deliveries that may still fail on purpose
+
+    async def run(self) -> None:
+        group = self.group
+        for _ in range(self.rng.choice((0, 2, 3))):
+            await self._put()
+        await self._check_size()
+        for worker in self.workers:
+            group.start(self._work, worker)
+        for _ in range(2):
+            await self._wait_for_jobs()
+            await group.pause()
+            async with group.disturbing(*self.workers):
+                await self._put()
+        await self._check_size()
+        await self._wait_for_jobs()
+        await group.read_until(f"the queue {self.name} to become empty", self._is_empty)
+        # After a failed call or an early expiry, the first claim of a job may have had no body.
+        if not (self.feature.clocks_jump or any(worker.client.failed_calls for worker in self.workers)):
+            claimed = sorted(self.added, key=self.first_tokens.__getitem__)
+            self.feature.check_equal("the order in which the jobs were first claimed", claimed, self.added)
+
+    async def _put(self) -> None:
+        value = f"job {len(self.attempted)}"
+        self.attempted.append(value)
+        with suppress(OutcomeUnknown):
+            await self.queue.put(self.rng.choice((value, value.encode())))
+            self.added.append(value)
+            self.feature.record("put", key=self.name, value=value)
+
+    async def _wait_for_jobs(self) -> None:
+        await self.group.until(f"the jobs of {self.name}", lambda: self.finished.issuperset(self.added))
+
+    async def _is_empty(self) -> bool:
+        return await self.queue.size() == 0
+
+    async def _check_size(self) -> None:
+        is_stale = self.rng.random() < 0.2
+        most = len(self.attempted) - (0 if is_stale else len(self.removed))
+        size = await self.queue.size(serializable=is_stale)
+        least = 0 if is_stale else len(set(self.added) - self.finished)
+        self.feature.check(
+            least <= size <= most, f"{self.name} has {size} jobs, should have {least} to {most}"
         )
-        state.taken.add(value)
-        await feature.clock.sleep(feature.rng.randrange(1, 100) / 1000)
-    state.done.add(value)
-    feature.record("done", key=value)
 
+    async def _work(self, worker: Participant) -> None:
+        queue = worker.db.queue(self.name)
+        while True:
+            holder: Holder[Job[str]] = Holder(self.feature)
+            self.holders.append(holder)
+            with suppress(_JobFailedError):
+                async with holder.hold(queue.take(ttl=_TTL)) as job:
+                    self._check_delivery(holder, job)
+                    await self._process(holder)
+                    self.finished.add(job.value)
+                if not holder.was_lost:
+                    self.removed.add(job.value)
+                    self.feature.record("done", key=self.name, value=job.value)
 
-async def _enter_barrier(feature: FeatureClient, db: Client, state: _QueueState) -> None:
-    """Wait at the barrier and check the number of parties that it releases."""
-    with feature.clock.timeout(3) as scope:
-        state.waiting += 1
-        try:
-            async with db.barrier("g/queues/barrier", _PARTIES, ttl=_TTL) as revision:
-                feature.record("begin", value=revision)
-                state.rounds[revision] = state.rounds.get(revision, 0) + 1
-                feature.check(
-                    state.rounds[revision] <= _PARTIES,
-                    f"the barrier released too many parties in round {revision}",
-                )
-        finally:
-            state.waiting -= 1
-    if scope.cancelled_caught:
-        raise Indeterminate("no other party arrived")
+    def _check_delivery(self, holder: Holder[Job[str]], job: Job[str]) -> None:
+        check = self.feature.check
+        self.feature.record("take", key=self.name, value=job.value)
+        check(job.value in self.attempted, f"{job.value!r} was never added to {self.name}")
+        self.first_tokens[job.value] = min(job.revision, self.first_tokens.get(job.value, job.revision))
+        if holder.is_owner:
+            check(job.value not in self.removed, f"{job.value!r} was delivered again after it was done")
+            owners = [other.handle for other in self.holders if other.is_owner]
+            count = sum(other is not None and other.value == job.value for other in owners)
+            check(count == 1, f"{count} workers hold {job.value!r}", violates="mutual exclusion")
 
-
-async def _check_fifo(feature: FeatureClient, db: Client) -> None:
-    """Check that a private queue is FIFO."""
-    queue = db.queue(feature.name())
-    jobs = [str(number) for number in range(feature.rng.randint(2, 4))]
-    for job in jobs:
-        await queue.put(job)
-    taken: list[str] = []
-    with feature.clock.timeout(_TTL) as scope:
-        while len(taken) < len(jobs):
-            async with queue.take(ttl=_TTL) as next_one:
-                taken.append(next_one.value)
-    if not (scope.cancelled_caught or feature.clocks_jump):
-        feature.check_equal("the order of jobs", taken, jobs)
-        feature.check_equal("the final queue size", await queue.size(), 0)
-
-
-async def _register(feature: FeatureClient, db: Client) -> None:
-    """Check that an instance is registered during its scope and, in a healthy cluster, removed on exit."""
-    registry, me = db.registry("g/queues/registry"), feature.name()
-    ended = False
-    with feature.clock.timeout(_TTL - 0.5):  # the lease cannot expire within this time
-        async with registry.register(me, "here", ttl=_TTL):
-            seen = (await registry.instances()).get(me)
-            feature.check_equal(
-                "the registered value", seen, None if feature.clocks_jump and seen is None else "here"
-            )
-        ended = True
-    if ended and feature.is_final:
-        found = await registry.instances()
-        feature.check(me not in found, f"{me!r} is still registered after it left")
-
-
-async def _finish(feature: FeatureClient, db: Client, state: _QueueState) -> None:
-    """Drain the queue, and check that every enqueued job was taken."""
-    queue = db.queue("g/queues/jobs")
-    await _register(feature, db)
-    await _put(feature, db, state)
-    with feature.clock.timeout(_LAST_SECONDS * feature.timeout_scale) as scope:
-        put = set(state.put)  # other clients may enqueue while the size request is in flight
-        while await queue.size():
-            with feature.clock.timeout(_TTL):
-                await _work(feature, db, state)
-            put = set(state.put)
-    feature.check(not scope.cancelled_caught, f"the queue was not drained within {_LAST_SECONDS:g} s")
-    lost = put - state.taken
-    feature.check(not lost, f"these jobs were enqueued but never delivered: {sorted(lost)}")
+    async def _process(self, holder: Holder[Job[str]]) -> None:
+        await self.feature.clock.sleep(self.rng.choice(_WORK_SECONDS))
+        if not self.mishaps_left or self.rng.random() < 0.6:
+            return
+        self.mishaps_left -= 1
+        if self.rng.random() < 0.4:
+            raise _JobFailedError
+        # The eviction cancels this body, and must not be cancelled with it while its outcome is unknown.
+        with trio.CancelScope(shield=True):
+            await holder.evict()
+        if self.rng.random() < 0.5:
+            await trio.sleep_forever()

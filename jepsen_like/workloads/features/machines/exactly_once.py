@@ -25,7 +25,7 @@ from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.client.rpc.batcher import CALL
 from tercet.net.client.rpc.commands import OPEN_SESSION
-from tercet.net.client.state_machines import EVENTS, EventsLost, Subscription, call_machine
+from tercet.net.client.state_machines import EVENTS, EventsLost
 from tercet.net.statemachine import layout
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, query
@@ -146,7 +146,7 @@ class _Model:
         self.added: dict[int, tuple[int, int]] = {}  # the count and ticket in each call's event, by token
         self.timers: dict[tuple[int, int], float] = {}  # the due times of the timers that are set
         self.number, self.time = last_event, 0.0  # of the last event
-        self.events = Subscription(feature.client, Meter, [Change], last_event)
+        self.events = feature.db.subscribe(Meter, Change, since=last_event)
 
     async def call_repeatedly(self, count: int) -> None:
         """Make calls, whatever their outcomes."""
@@ -162,7 +162,7 @@ class _Model:
                         await self.feature.request("cancel", self._cancel(token), value=token)
                     case 1 | 2:
                         moved = self.client, token, self.rng.choice(_DELAYS)
-                        move = partial(call_machine, self.feature.client, Meter.move, moved, {})
+                        move = partial(self.feature.db.call, Meter.move, *moved)
                         await self.feature.request("move", move, value=token)
                     case 3:
                         await self._read()
@@ -180,7 +180,7 @@ class _Model:
     async def _read(self) -> tuple[int, int]:
         """Return the counter and the number of the last event, while other calls may be in flight."""
         feature, least = self.feature, max((count for count, _ in self.results.values()), default=0)
-        read = partial(call_machine, feature.client, Meter.read, (self.client,), {})
+        read = partial(feature.db.call, Meter.read, self.client)
         count, last = await feature.expect_ok("read", read)
         feature.check(
             count >= least, f"a query read {count} after a call had returned {least}", violates="fresh read"
@@ -194,7 +194,7 @@ class _Model:
         return count, last
 
     def _cancel(self, token: int) -> Callable[[], Awaitable[None]]:
-        return partial(call_machine, self.feature.client, Meter.cancel, (self.client, token), {})
+        return partial(self.feature.db.call, Meter.cancel, self.client, token)
 
     async def _add(self, client: int, token: int, delay: float, undo: bool) -> tuple[int, int] | Undone:
         arguments = client, token, delay, undo
@@ -202,7 +202,7 @@ class _Model:
             if not undo and self.rng.random() < 0.25:
                 self.results[token] = await self._add_twice(token, json.dumps(arguments))
             else:
-                self.results[token] = await call_machine(self.feature.client, Meter.add, arguments, {})
+                self.results[token] = await self.feature.db.call(Meter.add, *arguments)
         except Undone as undone:
             self.feature.check_equal(f"the error of call {token}", undone.args, (token,))
             return undone
@@ -240,7 +240,7 @@ class _Model:
         calls = f"{least} calls that succeeded and {len(self.unknown)} with an unknown outcome"
         check(least <= count <= most, f"the counter is {count} after {calls}", violates="exactly-once")
         if self.rng.random() < 0.3:  # resume as a restarted program would
-            self.events = Subscription(self.feature.client, Meter, [Change], self.events.position)
+            self.events = self.feature.db.subscribe(Meter, Change, since=self.events.position)
         while self.number < last:
             await self._receive()
         check(self.number > last or count == len(self.added), f"{count} calls have {len(self.added)} events")

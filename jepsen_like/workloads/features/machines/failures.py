@@ -19,7 +19,6 @@ from typing import Any, Final
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.client.rpc.batcher import CALL
-from tercet.net.client.state_machines import call_machine
 from tercet.net.config import MemberConfig
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, convert, query
@@ -30,7 +29,7 @@ from tercet.sim.faults.slow_work import SMALL_RESPONSE_MEMORY, dial, grpc_withou
 from tercet.sim.world.user_code import HARMS, simulate_harm
 
 from ...workload import feature_workload
-from ..base import FeatureClient
+from ..base import FeatureClient, OpenClient
 from .operations import finish, import_request
 from .requests import Step, call, expect, export, poll, run_steps, send
 
@@ -217,7 +216,7 @@ class _Check:
         elif not self._has_called:
             self._has_called = True
             async with feature.context.client(request_timeout=_CALL_SECONDS, login=LOGIN) as client:
-                attempt = partial(call_machine, client, FragileA.run, (Job(self.number, self.mistake),), {})
+                attempt = partial(OpenClient(client).call, FragileA.run, Job(self.number, self.mistake))
                 found = await feature.request("run", attempt, key=self.mistake, client=client)
             self._runs = (0,) if isinstance(found, RpcError) else (1,)
 

@@ -8,17 +8,21 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import make_dataclass
 from functools import partial
 from random import Random
 from typing import Any, Final
 
+from tercet.core.errors import Rejected
 from tercet.core.rpc_errors import Status
 from tercet.core.wire.proto import machines_pb2 as rpc
+from tercet.net.client.state_machines import Subscription
 from tercet.net.config import MemberConfig
 from tercet.net.statemachine.definition import definition_of
 
 from ...workload import feature_workload
-from ..base import FeatureClient
+from ..base import Anomaly, FeatureClient
 from .operations import Manage, check_operations, finish, import_request
 from .releases import BROKEN, SUCCESSORS, ItemModel, Review, Shelf, StockA
 from .requests import TIME_WAS_RESET, Step, call, expect, export, inspect_all, poll, run_steps
@@ -173,6 +177,19 @@ class _Model:
             return len(response.events) == len(self.prices)
 
         await poll(feature, "the converted events", are_converted)
+        broken = [number for number, price in enumerate(self.prices, request.after + 1) if price in BROKEN]
+        if broken:
+            await self._check_subscription_stops(feature, broken[0])
+
+    async def _check_subscription_stops(self, feature: FeatureClient, number: int) -> None:
+        """Check that a subscription neither delivers nor skips an event that cannot be converted."""
+        response = await expect(feature, "Events", rpc.EventsRequest(machine=self.name, after=number - 1))
+        classes = [make_dataclass(event.type, []) for event in response.events[:1]]
+        for event_class in classes:  # none if a short retention has dropped the event
+            events: Subscription[Any] = feature.db.subscribe(self.name, event_class, since=number - 1)
+            with feature.clock.timeout(feature.client.request_timeout), suppress(Rejected):
+                raise Anomaly(f"a subscription delivered {await anext(events)}, but event {number} is broken")
+            feature.check_equal("the position before a broken event", events.position, number - 1)
 
     async def _compare_stored(self, feature: FeatureClient) -> None:
         """Wait for the rewrite, and compare the rows, which ``Inspect`` does not convert."""

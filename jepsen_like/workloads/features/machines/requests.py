@@ -13,7 +13,6 @@ from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.core.wire.proto.rpc_pb2 import AuthStatusRequest
 from tercet.net.client.rpc import RpcClient
-from tercet.net.client.state_machines import call_machine
 from tercet.net.statemachine.declare import Method
 from tercet.net.statemachine.errors import NOT_ANNOUNCED
 from tercet.sim.faults.operator import call_unary
@@ -50,7 +49,7 @@ async def auth_status(feature: FeatureClient) -> tuple[bool, int]:
 
 async def call(feature: FeatureClient, method: Method[..., T], *arguments: Any) -> T:
     """Call a command or a query that must succeed."""
-    attempt = partial(call_machine, feature.client, method, arguments, {})
+    attempt = partial(feature.db.call, method, *arguments)
     result: T = await feature.expect_ok(method.name, attempt)
     return result
 

@@ -1,5 +1,6 @@
-"""Check sessions, idempotency keys and fenced calls with raw requests, up to and beyond their limits.
+"""Check sessions, idempotency keys and fenced calls, up to and beyond their limits.
 
+Unlike the public client, raw requests choose their sequence numbers and show the revision of a command.
 The result of ``Gate.enter`` names the previous run of the same call, so a second run shows in one response.
 """
 
@@ -15,7 +16,7 @@ from msgspec import msgpack
 from tercet.core.errors import Rejected
 from tercet.core.rpc_errors import Status
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.net.client.state_machines import call_machine
+from tercet.net.client.rpc.errors import SessionExpired
 from tercet.net.statemachine import idempotency, sessions
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, query
@@ -24,11 +25,19 @@ from tercet.net.statemachine.table import Table
 from ..base import FeatureClient, Indeterminate
 from .requests import TIME_WAS_RESET, auth_status, call, expect, export, retry, unique_number
 
-__all__ = ["Gate", "check_fencing", "check_keys", "check_session"]
+__all__ = [
+    "UNREACHED",
+    "Gate",
+    "check_fencing",
+    "check_for_user",
+    "check_keys",
+    "check_session",
+    "has_elapsed",
+]
 
 _Failure: Final = rpc.CallFailure
 #: A run reaches no limit on a number of items or bytes above this.
-_UNREACHED: Final = 5000
+UNREACHED: Final = 5000
 _SIZES: Final = (0, 0, 0, 200, 600)
 _DELAYS: Final = (0.0, 0.0005, 0.002)
 _LATE_DELAY: Final = 0.05
@@ -83,7 +92,7 @@ def _enter(arguments: object, **fields: Any) -> rpc.CallRequest:
     return rpc.CallRequest(machine="gate", method="enter", arguments=text, inline_failure=True, **fields)
 
 
-async def _check_for_user(feature: FeatureClient, auth: object, holds: bool, text: str) -> None:
+async def check_for_user(feature: FeatureClient, auth: object, holds: bool, text: str) -> None:
     """Check a condition that fails if enabling or disabling authentication has changed the user."""
     if not holds:
         is_enabled, revision = await auth_status(feature)
@@ -93,14 +102,15 @@ async def _check_for_user(feature: FeatureClient, auth: object, holds: bool, tex
     feature.check(holds, text, violates="exactly-once")
 
 
-def _has_elapsed(feature: FeatureClient, seconds: float, limit: float) -> bool:
+def has_elapsed(feature: FeatureClient, seconds: float, limit: float) -> bool:
+    """Return whether a limit may have passed while the replicated time has advanced by ``seconds``."""
     return seconds >= limit - 1e-6 or TIME_WAS_RESET in feature.recorder.shared
 
 
 def _may_forget_key(feature: FeatureClient, used: tuple[int, float], later: tuple[int, float]) -> bool:
     """Return whether an idempotency key may be dropped between two calls, given as (serial number, time)."""
     is_evicted = later[0] - used[0] > idempotency.KEYS_MAX
-    return is_evicted or _has_elapsed(feature, later[1] - used[1], idempotency.RETENTION_SECONDS)
+    return is_evicted or has_elapsed(feature, later[1] - used[1], idempotency.RETENTION_SECONDS)
 
 
 async def check_session(feature: FeatureClient) -> None:
@@ -131,7 +141,7 @@ async def check_session(feature: FeatureClient) -> None:
                 if failure.cause == _Failure.SESSION_EXPIRED:
                     has_expired |= sequence >= floor
                 elif failure.cause == _Failure.RESULT_DROPPED:
-                    is_limited = min(sessions.ROW_BYTES_MAX, sessions.RESULT_BYTES_MAX) < _UNREACHED
+                    is_limited = min(sessions.ROW_BYTES_MAX, sessions.RESULT_BYTES_MAX) < UNREACHED
                     feature.check(is_limited, "a session has dropped a result below its limits")
                 elif failure.code != Status.RESOURCE_EXHAUSTED:
                     outcome, what = result or failure.message, f"call {sequence} of a session"
@@ -142,10 +152,10 @@ async def check_session(feature: FeatureClient) -> None:
                         feature.check(not previous, f"{what} ran twice", violates="exactly-once")
                         feature.check_equal(what, (token, len(padding)), calls[sequence])
                         used = max(used, time)
-        if has_expired and min(sessions.SESSIONS_MAX, sessions.COMMANDS_PER_SESSION_MAX) > _UNREACHED:
+        if has_expired and min(sessions.SESSIONS_MAX, sessions.COMMANDS_PER_SESSION_MAX) > UNREACHED:
             idle = await call(feature, Gate.time) - used_before
-            is_idle = _has_elapsed(feature, idle, sessions.IDLE_SECONDS)
-            await _check_for_user(feature, auth, is_idle, f"a session expired after {idle:.3f} s")
+            is_idle = has_elapsed(feature, idle, sessions.IDLE_SECONDS)
+            await check_for_user(feature, auth, is_idle, f"a session expired after {idle:.3f} s")
 
     floors = sorted(rng.choices(range(5), k=2))
     for floor in floors:
@@ -168,19 +178,29 @@ async def check_keys(feature: FeatureClient) -> None:
 
     async def attempt(token: int) -> None:
         size = sizes[token]
-        arguments = rng.choice(([token, size, [[1, 2]]], {"tags": [[2, 1]], "size": size, "token": token}))
-        request = _enter(arguments, idempotency_key=str(token), is_retry=rng.random() < 0.2)
-        response = await retry(partial(_call_inline, feature, request))
-        if response.failure.cause == _Failure.RESULT_DROPPED:
-            is_limited = size > sessions.ROW_BYTES_MAX or idempotency.OUTCOME_BYTES_MAX < _UNREACHED
+        send = rng.choice((
+            partial(feature.db.call, Gate.enter, token, size, ({1, 2},)),
+            partial(feature.db.call, "gate.enter", tags=[[2, 1]], size=size, token=token),
+        ))  # fmt: skip
+
+        async def enter() -> Any:
+            try:
+                return await send(idempotency_key=str(token))
+            except SessionExpired as error:
+                if error.__cause__ is not None:  # the client has retried, so its session may be the cause
+                    raise
+                return None
+
+        result = await retry(partial(feature.expect_ok, "enter", enter, value=token))
+        if result is None:
+            is_limited = size > sessions.ROW_BYTES_MAX or idempotency.OUTCOME_BYTES_MAX < UNREACHED
             feature.check(is_limited, "an idempotency key has lost its outcome below its limits")
             return
-        feature.check(bool(response.result), f"a call with an idempotency key failed: {response.failure}")
-        found, (serial, time), previous, padding = json.loads(response.result)
+        found, (serial, time), previous, padding = result
         feature.check_equal("the result for an idempotency key", (found, len(padding)), (token, size))
         if previous:
             text = f"a call with an idempotency key ran as {previous} and again as {[serial, time]}"
-            await _check_for_user(feature, auth, _may_forget_key(feature, previous, (serial, time)), text)
+            await check_for_user(feature, auth, _may_forget_key(feature, previous, (serial, time)), text)
 
     async def repeat() -> None:
         await feature.concurrently(*(partial(attempt, one) for one in rng.choices(list(sizes), k=3)))
@@ -188,7 +208,7 @@ async def check_keys(feature: FeatureClient) -> None:
 
     feature.deferred_check = repeat
     await feature.concurrently(*(partial(attempt, one) for one in rng.choices(list(sizes), k=4)))
-    if idempotency.KEYS_MAX > _UNREACHED:  # a rejection uses up a key, but gets no serial number
+    if idempotency.KEYS_MAX > UNREACHED:  # a rejection uses up a key, but gets no serial number
         await _check_failed_keys(feature, auth)
 
 
@@ -207,8 +227,8 @@ async def _check_failed_keys(feature: FeatureClient, auth: object) -> None:
     other = await _call_inline(feature, _enter([token], idempotency_key=str(token)))
     text = f"after a failure of the kind {size}, other arguments for its idempotency key returned {other}"
     if other.result and size == -1:
-        is_old = _has_elapsed(feature, json.loads(other.result)[1][1] - began, idempotency.RETENTION_SECONDS)
-        await _check_for_user(feature, auth, is_old, text)
+        is_old = has_elapsed(feature, json.loads(other.result)[1][1] - began, idempotency.RETENTION_SECONDS)
+        await check_for_user(feature, auth, is_old, text)
     else:
         feature.check(other.failure.code == (Status.INVALID_ARGUMENT if size == -1 else Status.OK), text)
 
@@ -261,11 +281,11 @@ async def check_fencing(feature: FeatureClient) -> None:
             feature.check(bool(later.result), f"an unfenced call got {later}")
             is_forgotten = _may_forget_key(feature, (serial, time), json.loads(later.result)[1])
             text = "the retry of an applied fenced call was rejected"
-            await _check_for_user(feature, auth, is_forgotten, text)
+            await check_for_user(feature, auth, is_forgotten, text)
     else:
         feature.check_equal("the failure of a fenced call", fenced.failure.cause, _Failure.NOT_HELD)
     is_stale = feature.rng.random() < 0.3
-    read = partial(call_machine, client, Gate.serials, ([token],), {}, serializable=is_stale)
+    read = partial(feature.db.call, Gate.serials, [token], serializable=is_stale)
     (found,) = await feature.expect_ok("serials", read)
     text = f"a fenced call has the serial number {found}, but its response says {serial}"
     feature.check(found == serial or (is_stale and not found), text, violates="fencing")

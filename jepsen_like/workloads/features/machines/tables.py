@@ -13,7 +13,6 @@ from typing import Any, Final
 from msgspec import json
 
 from tercet.core.rpc_errors import RpcError
-from tercet.net.client.state_machines import call_machine
 from tercet.net.statemachine.definition import definition_of
 
 from ...workload import feature_workload
@@ -78,7 +77,7 @@ class _Model:
 
         async def run() -> Any:
             try:
-                return await call_machine(feature.client, Ledger.run, (seed, since, ending), {})
+                return await feature.db.call(Ledger.run, seed, since, ending)
             except RolledBack as error:
                 return error.report
 

@@ -14,7 +14,6 @@ from typing import Final
 import msgspec
 
 from tercet.core.rpc_errors import RpcError
-from tercet.net.client.state_machines import call_machine
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, query
 from tercet.net.statemachine.definition import definition_of
@@ -92,9 +91,7 @@ async def run_upgrades(feature: FeatureClient) -> None:
         await _add(feature, known)
         await feature.clock.sleep(feature.rng.randrange(_APART_MS) / 1000)
     highest, lowest = known.highest, known.lowest
-    old, new, kept = await feature.expect_ok(
-        "counted", partial(call_machine, feature.client, Tally.counted, (), {})
-    )
+    old, new, kept = await feature.expect_ok("counted", partial(feature.db.call, Tally.counted))
     feature.check(
         kept in (-1, old), f"version 1 counted {old} calls, but its count was {kept} at the upgrade"
     )
@@ -108,7 +105,7 @@ async def run_upgrades(feature: FeatureClient) -> None:
 
 async def _add(feature: FeatureClient, known: _Known) -> None:
     highest, lowest = known.highest, known.lowest
-    result = await feature.request("add", partial(call_machine, feature.client, Tally.add, (), {}))
+    result = await feature.request("add", partial(feature.db.call, Tally.add))
     if isinstance(result, RpcError):
         feature.check(not feature.is_final, f"a call was rejected: {result}")
         raise Indeterminate(str(result))  # no leader has the active version yet

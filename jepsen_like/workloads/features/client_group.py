@@ -1,0 +1,257 @@
+"""Run several public clients of one host together, and require that they finish after healing.
+
+An iteration starts tasks that use the clients, and then alternates between disturbing them and waiting for a
+condition. While faults are active, it waits without a limit. After healing, each step has a deadline. So a
+task that has missed its wake-up during a fault is reported, however long that fault lasted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
+from functools import partial
+from typing import Final, Generic, TypeVar
+
+import trio
+
+from tercet.core.errors import TercetError
+from tercet.net.client.client import Client
+from tercet.net.client.observe import is_transient
+from tercet.net.client.rpc import Compacted
+from tercet.sim.faults.operator import LOGIN
+
+from ..clients.lossy import LossyClient
+from .base import Anomaly, FeatureClient, Indeterminate, OpenClient
+
+__all__ = [
+    "ClientGroup", "Follower", "Participant", "expect_usage_error", "next_despite_cancellations",
+    "open_group",
+]  # fmt: skip
+
+T = TypeVar("T")
+
+#: After healing, a step may take the sum of these seconds. That is enough to detect a dead connection and
+#: for an abandoned lease to expire, and less than a waiter's ``RECHECK_SECONDS``.
+_STALL_SECONDS: Final = (3.0, 9.0, 3.0)
+_POLL_SECONDS: Final = 0.04
+_READ_SECONDS: Final = 0.3  # between two reads of a condition in the cluster
+#: The timeouts after which an iteration of an observer or a subscription is cancelled and repeated.
+_CANCEL_SECONDS: Final = (0.0005, 0.002, 0.01, 0.3)
+
+
+class Participant:
+    """One client of a group.
+
+    Attributes:
+        client: Injects faults into the connections of ``db``.
+        db: The public client.
+    """
+
+    def __init__(self, client: LossyClient) -> None:
+        self.client = client
+        self.db: Client = OpenClient(client)
+
+
+class ClientGroup:
+    """The clients and tasks of one iteration; see ``open_group``."""
+
+    def __init__(
+        self, feature: FeatureClient, participants: list[Participant], nursery: trio.Nursery
+    ) -> None:
+        self.feature = feature
+        self.participants = participants
+        #: The exceptions of the tasks and of the body. The first one cancels all others.
+        self.errors: list[Exception] = []
+        self._nursery = nursery
+        self._step = "its first step"  # what the body waits for
+        self._steps = 0  # the number of steps that have begun
+
+    def start(self, task: Callable[..., Awaitable[object]], *arguments: object) -> None:
+        """Run a task until it returns or the group closes."""
+        self._nursery.start_soon(self._run, partial(task, *arguments))
+
+    async def _run(self, task: Callable[[], Awaitable[object]]) -> None:
+        with self.collecting_errors():
+            await task()
+
+    @contextmanager
+    def collecting_errors(self) -> Iterator[None]:
+        """Close the group if the body fails."""
+        try:
+            yield
+        except (Anomaly, Indeterminate, TercetError) as error:
+            self.errors.append(error)
+            self._nursery.cancel_scope.cancel()
+
+    def begin_step(self, what: str) -> None:
+        """Restart the deadline. ``what`` completes the sentence "A client still waits for ..."."""
+        self._step = what
+        self._steps += 1
+
+    async def until(self, what: str, condition: Callable[[], object]) -> None:
+        """Wait until a condition on this host's memory holds."""
+        self.begin_step(what)
+        while not condition():
+            await self.feature.clock.sleep(_POLL_SECONDS)
+        self.feature.checked += 1
+
+    async def read_until(self, what: str, read: Callable[[], Awaitable[T | None]]) -> T:
+        """Repeat a read until it returns a true value, and return that. Inconclusive reads are repeated."""
+        self.begin_step(what)
+        while True:
+            try:
+                result = await read()
+            except Indeterminate:
+                result = None
+            except TercetError as error:
+                if not is_transient(error):
+                    raise
+                result = None
+            if result:
+                self.feature.checked += 1
+                return result
+            await self.feature.clock.sleep(_READ_SECONDS)
+
+    async def pause(self) -> None:
+        """Sleep for a random time, so that the steps of an iteration meet different faults."""
+        await self.feature.clock.sleep(self.feature.rng.choice((0.0, 0.005, 0.05, 0.3)))
+
+    @asynccontextmanager
+    async def disturbing(self, *participants: Participant, compacts: bool = True) -> AsyncIterator[None]:
+        """Often keep some participants offline during the body, and compact the revisions that they miss."""
+        rng = self.feature.rng
+        with ExitStack() as outages:
+            is_disturbed = rng.random() < 0.7
+            for participant in participants:
+                if is_disturbed and rng.random() < 0.6:
+                    outages.enter_context(participant.client.offline())
+            yield
+            if compacts and is_disturbed and rng.random() < 0.6:
+                await self._compact()
+
+    async def _compact(self) -> None:
+        feature = self.feature
+        # After healing, other workloads need the history to finish. An automatic compaction is only
+        # checked if it is the one that removes a revision.
+        if feature.context.stop.is_set() or feature.recorder.header.retention:
+            return
+        try:
+            revision = await self._write()
+            feature.recorder.add_compactions([(feature.recorder.time(feature.context.now()), revision)])
+            await feature.request("compact", partial(feature.client.compact, revision), value=revision)
+        except Indeterminate:
+            pass  # no check depends on the compaction
+
+    async def _write(self) -> int:
+        """Write an unrelated key and return the revision. Raises ``Indeterminate`` in a full database."""
+        key = f"g/{self.feature.kind}/filler"
+        return await self.feature.expect_ok("put", partial(self.feature.db.put, key, ""), key=key)
+
+    async def enforce_deadline(self) -> None:
+        """After healing, raise ``Anomaly`` if a step takes too long although the cluster accepts writes."""
+        feature = self.feature
+        await feature.context.stop.wait()
+        while True:
+            steps = self._steps
+            for seconds in _STALL_SECONDS:
+                await feature.clock.sleep(seconds * feature.timeout_scale)
+                if steps != self._steps:
+                    break
+                await self._write()
+            if steps == self._steps:
+                text = f"{sum(_STALL_SECONDS):g} s after healing, a client still waits for {self._step}"
+                raise Anomaly(text, violates="progress")
+
+
+@asynccontextmanager
+async def open_group(
+    feature: FeatureClient, size: int, *, request_timeout: float = 2.0
+) -> AsyncIterator[ClientGroup]:
+    """Open ``size`` clients. At the exit, cancel the tasks that still run.
+
+    Raises:
+        Anomaly: A check has failed, or a step has missed its deadline. It takes precedence.
+        Indeterminate, TercetError: The body or a task has raised it.
+    """
+    async with AsyncExitStack() as clients:
+        participants = []
+        for _ in range(size):
+            like = feature.context.client(request_timeout=request_timeout)
+            endpoints = list(like.endpoints)
+            feature.rng.shuffle(endpoints)
+            like.endpoints = endpoints
+            client = LossyClient(like, LOGIN, feature.rng, feature.count_call)
+            await clients.enter_async_context(client)
+            participants.append(Participant(client))
+        async with trio.open_nursery() as nursery:
+            group = ClientGroup(feature, participants, nursery)
+            group.start(group.enforce_deadline)
+            with group.collecting_errors():
+                yield group
+            nursery.cancel_scope.cancel()
+    for error in group.errors:
+        if isinstance(error, Anomaly):
+            raise error
+        if isinstance(error, Compacted):
+            raise Anomaly(f"a recipe has not recovered from a compaction: {error}")
+    if group.errors:
+        raise group.errors[0]
+
+
+async def next_despite_cancellations(feature: FeatureClient, iterator: AsyncIterator[T]) -> T:
+    """Return the next item of an iterator that must lose nothing if an iteration is cancelled."""
+    if feature.rng.random() < 0.3:
+        with feature.clock.timeout(feature.rng.choice(_CANCEL_SECONDS)):
+            return await anext(iterator)
+    return await anext(iterator)
+
+
+class Follower(Generic[T]):
+    """Consumes an ``Observer`` in a task of a group.
+
+    Args:
+        check: Called with each state.
+    """
+
+    def __init__(self, group: ClientGroup, observer: AsyncIterator[T], check: Callable[[T], None]) -> None:
+        #: The states that the observer has yielded.
+        self.states: list[T] = []
+        self._group = group
+        group.start(self._follow, observer, check)
+
+    async def _follow(self, observer: AsyncIterator[T], check: Callable[[T], None]) -> None:
+        feature = self._group.feature
+        while True:
+            try:
+                state = await next_despite_cancellations(feature, observer)
+            except TercetError as error:
+                gave_up = bool(self.states) and is_transient(error)
+                feature.check(not gave_up, f"an observer raised {error!r} instead of waiting")
+                raise
+            feature.check(self.states[-1:] != [state], f"an observer yielded {state} twice in a row")
+            check(state)
+            self.states.append(state)
+            await self._group.pause()  # a compaction can overtake a slow reader
+
+    async def until(self, what: str, condition: Callable[[T], object]) -> None:
+        """Wait until the latest state satisfies the condition."""
+        await self._group.until(f"an observer to show {what}", lambda: any(map(condition, self.states[-1:])))
+
+
+async def expect_usage_error(
+    feature: FeatureClient, expected: type[Exception], what: str, use: Callable[[], object]
+) -> None:
+    """Check that a misuse raises ``expected``. The result of ``use`` is awaited or entered, if possible."""
+    try:
+        result = use()
+        if isinstance(result, Awaitable):
+            await result
+        elif hasattr(result, "__aenter__"):
+            async with result:  # type: ignore[attr-defined]
+                pass
+    except expected:
+        feature.checked += 1
+    except TercetError as error:
+        raise Anomaly(f"{what} should raise {expected.__name__}, but raised {error!r}") from error
+    else:
+        raise Anomaly(f"{what} should raise {expected.__name__}")

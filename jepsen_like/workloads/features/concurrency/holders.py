@@ -1,0 +1,95 @@
+"""The model of one scope that holds a lock, a semaphore slot, a leadership or a job."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
+from typing import Generic, TypeVar
+
+from tercet.core.rpc_errors import LEASE_NOT_FOUND, RpcError
+from tercet.net.client.lease import LeaseLost
+from tercet.net.client.recipes.mutex import LockHandle
+from tercet.net.client.rpc.values import Delete, Put
+
+from ..base import FeatureClient
+
+__all__ = ["Holder", "revoke"]
+
+Handle = TypeVar("Handle", bound=LockHandle)
+
+
+async def revoke(feature: FeatureClient, lease_id: int) -> None:
+    """Return once a lease is gone. Raises ``Indeterminate`` if the outcome is unknown."""
+    response = await feature.request("revoke", partial(feature.client.lease_revoke, lease_id), value=lease_id)
+    if isinstance(response, RpcError) and response != LEASE_NOT_FOUND:
+        raise response
+
+
+class Holder(Generic[Handle]):
+    """Checks that a scope raises ``LeaseLost`` if it was evicted, and never while it owns its key."""
+
+    def __init__(self, feature: FeatureClient) -> None:
+        self._feature = feature
+        #: The handle, from the start of the body.
+        self.handle: Handle | None = None
+        self.is_inside = False  # the body runs
+        self.has_ended = False  # the scope has exited
+        self.was_lost = False  # the scope has raised ``LeaseLost``
+        self.may_be_evicted = False  # an eviction has begun
+        self._must_fail = False  # an eviction has completed while the body ran
+        self._valid_until = 0.0  # when the lease can expire after the body, on the monotonic clock
+
+    @property
+    def is_owner(self) -> bool:
+        """Whether the body runs and its key certainly exists."""
+        if self.handle is None or self.may_be_evicted or self._feature.clocks_jump:
+            return False
+        return self.is_inside and not self.handle.lost
+
+    @asynccontextmanager
+    async def hold(self, scope: AbstractAsyncContextManager[Handle]) -> AsyncIterator[Handle]:
+        """Run the body in a scope. ``LeaseLost`` is checked, and suppressed once the body has begun."""
+        feature = self._feature
+        try:
+            async with scope as handle:
+                self.handle = handle
+                self.is_inside = True
+                try:
+                    yield handle
+                finally:
+                    self.is_inside = False
+                    self._valid_until = feature.clock.monotonic() + handle.lease.remaining
+            text = f"the holder of {handle.key!r} was evicted, but its scope ended without an error"
+            feature.check(not self._must_fail, text)
+        except LeaseLost as error:
+            if self.handle is None:
+                raise
+            self.was_lost = True
+            self._check_loss(error)
+        finally:
+            self.has_ended = True
+        assert self.handle is not None
+        feature.check(self.handle.lost, f"{self.handle!r} is not lost after its scope has ended")
+
+    def _check_loss(self, error: LeaseLost) -> None:
+        feature = self._feature
+        is_unconfirmed = error.__cause__ is not None  # the read at the exit has failed
+        may_have_expired = feature.clocks_jump or feature.clock.monotonic() >= self._valid_until
+        is_justified = self.may_be_evicted or is_unconfirmed or may_have_expired
+        feature.check(is_justified, f"a holder with a valid lease and key got LeaseLost: {error}")
+
+    async def evict(self) -> None:
+        """Delete the key, overwrite it without its lease, or revoke the lease. Raises ``Indeterminate``."""
+        feature = self._feature
+        assert self.handle is not None
+        key = self.handle.key
+        self.may_be_evicted = True
+        if feature.rng.random() < 0.35:
+            await revoke(feature, self.handle.lease.id)
+        else:
+            # If the lease of a job's claim has just expired, the same key can belong to another worker.
+            change = feature.rng.choice((Delete(key), Put(key, b"")))
+            evict = partial(feature.client.txn, self.handle.conditions(), [change])
+            await feature.expect_ok("evict", evict, key=key.decode())
+        self._must_fail = self.is_inside

@@ -1,0 +1,221 @@
+"""Pass a lock, a leadership or a semaphore along its waiters, while they lose responses and connections.
+
+Each holder is released or evicted in turn, often while the waiters are offline and the revision of that
+change is compacted. The next waiter must acquire, and an observer of the election must show it.
+"""
+
+from __future__ import annotations
+
+from contextlib import AbstractAsyncContextManager, suppress
+from functools import partial
+from typing import Final
+
+import trio
+
+from tercet.net.client.conflict import Conflict
+from tercet.net.client.lease import LeaseLost
+from tercet.net.client.recipes.election import LeaderHandle
+from tercet.net.client.recipes.mutex import LockHandle, NotAcquired
+from tercet.net.client.values import KeyValue
+
+from ..base import Anomaly, FeatureClient
+from ..client_group import ClientGroup, Follower, Participant, expect_usage_error, open_group
+from .holders import Holder, revoke
+
+__all__ = ["check_waiters"]
+
+_TTL: Final = 4
+_WAITERS: Final = 2
+_LONG_WAIT_SECONDS: Final = 1e6  # it never passes, even if clocks jump
+
+
+class _Contender(Holder[LockHandle]):
+    def __init__(self, feature: FeatureClient, participant: Participant, value: str) -> None:
+        super().__init__(feature)
+        self.participant = participant
+        self.value = value  # what it publishes; "" unless it campaigns
+        self.release = trio.Event()  # ends the body
+
+
+async def check_waiters(feature: FeatureClient, size: int) -> None:
+    """Run the contenders of a semaphore with ``size`` slots. With 1, they mix locks and campaigns."""
+    async with open_group(feature, size + _WAITERS + 1) as group:
+        await _WaitQueueModel(group, size).run()
+
+
+class _WaitQueueModel:
+    def __init__(self, group: ClientGroup, size: int) -> None:
+        self.group = group
+        self.feature = group.feature
+        self.rng = group.feature.rng
+        self.size = size
+        self.name = self.feature.name()
+        self.contenders: list[_Contender] = []  # in the order of their starts
+        self.highest_token = 0  # of the holders that certainly were owners
+        self.evicted_tokens: set[int] = set()  # of waiters whose keys were deleted before their turn
+        self.observed_token = 0  # of the last leader that the observer has shown
+        self.observer = group.participants[-1]
+        self.follower: Follower[KeyValue[str] | None] | None = None  # only of an election
+
+    async def run(self) -> None:
+        group = self.group
+        db = self.observer.db
+        await expect_usage_error(self.feature, ValueError, "size=0", partial(db.semaphore, self.name, 0))
+        if self.size == 1:
+            self.follower = Follower(group, db.election(self.name).leaders(), self._check_leader)
+        for position, participant in enumerate(group.participants[:-1]):
+            if self.rng.random() < 0.2:  # applications may keep other keys below the prefix
+                key = f"{self.name}/setting-{position}"
+                await self.feature.expect_ok("put", partial(self.feature.db.put, key, "x"), key=key)
+            if position < self.size:
+                first = self._start(participant, wait=0)
+                await group.until("a free lock", partial(_has_acquired, first))
+            else:
+                self._start(participant, wait=self.rng.choice((None, None, _LONG_WAIT_SECONDS)))
+                await group.pause()
+        impatient = self._start(self.observer, wait=self.rng.choice((0, 0.01, 0.2)))
+        impatient.release.set()
+        await group.until("the timeout of a waiter", lambda: impatient.has_ended)
+        if self.rng.random() < 0.4:
+            await self._evict_waiter()
+        while not all(contender.has_ended for contender in self.contenders):
+            await self._pass_on()
+        if self.follower is not None:
+            await self.follower.until("that there is no leader", lambda leader: leader is None)
+
+    def _start(self, participant: Participant, wait: float | None) -> _Contender:
+        db = participant.db
+        name = self.rng.choice((self.name, self.name.encode()))
+        value = ""
+        scope: AbstractAsyncContextManager[LockHandle]
+        if self.size > 1:
+            scope = db.semaphore(name, self.size, ttl=_TTL, wait=wait)
+        elif self.rng.random() < 0.4:
+            scope = db.lock(name, ttl=_TTL, wait=wait)
+        else:
+            value = f"candidate {len(self.contenders)}"
+            scope = db.election(self.name).campaign(value, ttl=_TTL, wait=wait)
+        contender = _Contender(self.feature, participant, value)
+        may_time_out = len(self.contenders) >= self.size and wait not in (None, _LONG_WAIT_SECONDS)
+        self.contenders.append(contender)
+        self.group.start(self._contend, contender, scope, may_time_out)
+        return contender
+
+    async def _contend(
+        self, contender: _Contender, scope: AbstractAsyncContextManager[LockHandle], may_time_out: bool
+    ) -> None:
+        try:
+            async with contender.hold(scope) as held:
+                self._check_acquisition(contender, held.revision)
+                await contender.release.wait()
+        except NotAcquired as error:
+            self.feature.check(may_time_out, f"a contender for {self.name} gave up without a reason: {error}")
+
+    def _check_acquisition(self, contender: _Contender, token: int) -> None:
+        check = self.feature.check
+        self.feature.record("acquire", key=self.name, value=token)
+        owners = [other.handle for other in self.contenders if other.is_owner]
+        text = f"{owners} hold {self.name}, which has {self.size} slots"
+        check(len(owners) <= self.size, text, violates="mutual exclusion")
+        check(token not in self.evicted_tokens, f"a waiter acquired {self.name} although it was evicted")
+        if self.size == 1 and contender.is_owner:
+            check(token > self.highest_token, f"token {token} of {self.name} follows {self.highest_token}")
+            self.highest_token = token
+
+    def _check_leader(self, leader: KeyValue[str] | None) -> None:
+        if leader is not None:
+            text = f"leader {leader.create_revision} was observed after leader {self.observed_token}"
+            self.feature.check(leader.create_revision >= self.observed_token, text)
+            self.observed_token = leader.create_revision
+
+    async def _evict_waiter(self) -> None:
+        """Remove the last key of the queue. Its waiter must queue again with a new key."""
+        feature = self.feature
+        rows = await feature.expect_ok("range", partial(feature.db.range, prefix=f"{self.name}/"))
+        last = max((row for row in rows if row.lease), key=lambda row: row.create_revision, default=None)
+        if last is None:
+            return
+        tokens = [other.handle.revision for other in self.contenders if other.handle and other.is_owner]
+        if len(tokens) < self.size or last.create_revision <= max(tokens):
+            return
+        ahead = [other for other in self.contenders if other.is_owner]
+        waiters = [other for other in self.contenders if other.handle is None]
+        for waiter in waiters:  # if a holder loses its lease now, the waiter can acquire before its eviction
+            waiter.may_be_evicted = True
+        if self.rng.random() < 0.5:
+            await feature.expect_ok("delete", partial(feature.db.delete, last.key), key=last.key)
+        else:
+            await revoke(feature, last.lease)
+        if all(other.is_owner for other in ahead):
+            self.evicted_tokens.add(last.create_revision)
+            for waiter in waiters:
+                waiter.may_be_evicted = False
+
+    def _holders(self) -> list[_Contender]:
+        return [contender for contender in self.contenders if contender.is_inside]
+
+    def _is_settled(self) -> bool:
+        remaining = sum(not contender.has_ended for contender in self.contenders)
+        return len(self._holders()) >= min(self.size, remaining)
+
+    async def _pass_on(self) -> None:
+        """Wait until no slot is free while a contender waits, and then end one holder's scope."""
+        group = self.group
+        await group.until(f"a free slot of {self.name}", self._is_settled)
+        if not self._holders():
+            return
+        holder = self.rng.choice(self._holders())
+        await self._check_election(holder)
+        await group.pause()
+        others = [participant for participant in group.participants if participant is not holder.participant]
+        if self.rng.random() < 0.35:
+            async with group.disturbing(*group.participants):
+                await holder.evict()
+            if self.rng.random() < 0.3:  # the exit races with the detection of the loss
+                holder.release.set()
+            await self._check_fencing(holder)
+            await group.until(
+                f"the cancellation of an evicted holder of {self.name}", lambda: holder.has_ended
+            )
+        else:
+            async with group.disturbing(*others):
+                holder.release.set()
+                await group.until(f"the release of {self.name}", lambda: holder.has_ended)
+
+    async def _check_election(self, holder: _Contender) -> None:
+        """Let a leader proclaim a value, and check that readers and the observer get it."""
+        handle = holder.handle
+        if self.follower is None or handle is None:
+            return
+        if isinstance(handle, LeaderHandle) and self.rng.random() < 0.6:
+            holder.value += ", elected"
+            try:
+                await handle.proclaim(holder.value)
+            except Conflict as error:
+                self.feature.check(not holder.is_owner, f"the leader could not proclaim a value: {error}")
+        expected = handle.key.decode(), holder.value
+
+        def is_current(leader: KeyValue[str] | None) -> bool:
+            return not holder.is_owner or (leader is not None and (leader.key, leader.value) == expected)
+
+        is_stale = self.rng.random() < 0.2
+        leader = await self.observer.db.election(self.name).leader(serializable=is_stale)
+        self.feature.check(is_stale or is_current(leader), f"the leader is {leader}, should be {expected}")
+        await self.follower.until(f"the leader {expected}", is_current)
+
+    async def _check_fencing(self, evicted: _Contender) -> None:
+        """Check that the handle of an evicted holder permits no write."""
+        handle = evicted.handle
+        assert handle is not None
+        with suppress(Conflict):
+            if isinstance(handle, LeaderHandle):
+                await handle.proclaim("deposed")
+            else:
+                await self.observer.db.put(f"{self.name}.last", "", held=handle, idempotent=True)
+            raise Anomaly(f"the evicted holder {handle!r} has made a fenced write", violates="fencing")
+        if evicted.has_ended:
+            await expect_usage_error(self.feature, LeaseLost, "check() after the scope", handle.check)
+
+
+def _has_acquired(contender: _Contender) -> bool:
+    return contender.handle is not None

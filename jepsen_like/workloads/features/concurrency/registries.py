@@ -1,0 +1,201 @@
+"""Register instances, remove their entries, and change their health. An observer must follow every change."""
+
+from __future__ import annotations
+
+import json
+from functools import partial
+from typing import Any, Final
+
+import trio
+
+from tercet.core.errors import TercetError
+from tercet.net.client.observe import is_transient
+from tercet.net.client.recipes.registry import WEIGHT_MAX, Registration
+
+from ..base import FeatureClient
+from ..client_group import ClientGroup, Follower, Participant, expect_usage_error, open_group
+from .health_checks import INVALID_CHECKS, check_targets, check_thresholds
+from .holders import revoke
+
+__all__ = ["check_registry"]
+
+_TTL: Final = 3
+_INVALID_OPTIONS: Final[tuple[dict[str, Any], ...]] = (
+    {"ttl": 0},
+    {"weight": 0},
+    {"weight": WEIGHT_MAX + 1},
+    {"tags": "blue"},
+    {"tags": [""]},
+    {"value": "blue", "weight": 2},
+    {"check": "tcp://host:1", "interval": 0},
+    {"check": "tcp://host:1", "fall": 0},
+    *({"check": check} for check in INVALID_CHECKS),
+)
+
+
+class _Instance:
+    def __init__(self, name: str, participant: Participant) -> None:
+        self.name = name
+        self.participant = participant
+        self.value = ""  # what it must publish
+        self.is_healthy = False  # the result of its health check, if it has one
+        self.has_started = False  # the body has begun
+        self.release = trio.Event()  # ends the body
+        self.has_left = False  # the scope has ended
+
+    async def check_health(self) -> bool:
+        return self.is_healthy
+
+
+async def check_registry(feature: FeatureClient) -> None:
+    """Run one iteration."""
+    async with open_group(feature, 3) as group:
+        await check_thresholds(feature)
+        await check_targets(group)
+        await _RegistryModel(group).run()
+
+
+class _RegistryModel:
+    def __init__(self, group: ClientGroup) -> None:
+        self.group = group
+        self.feature = group.feature
+        self.rng = group.feature.rng
+        self.name = self.feature.name()
+        self.observer = group.participants[0]
+        self.plain = _Instance("10.0.0.1:80", group.participants[1])  # without a health check
+        self.checked = _Instance("zone/é", group.participants[2])  # with one
+        self.registry = self.observer.db.registry(self.name)
+        self.allowed: dict[str, str] = {}  # the entries that may have been written so far
+        self.expected: dict[str, str] = {}  # the entries that must exist eventually
+        self.follower = Follower(group, self.registry.changes(), self._check_entries)
+
+    async def run(self) -> None:
+        for options in _INVALID_OPTIONS:
+            misuse = partial(self.registry.register, "instance", **options)
+            await expect_usage_error(self.feature, ValueError, f"register with {options}", misuse)
+        self.group.start(self._serve, self.checked)
+        await self.group.until("the body of an unhealthy instance", lambda: self.checked.has_started)
+        await self._join()
+        await self._set_health(True)
+        await self._evict(self.rng.choice((self.plain, self.checked)))
+        await self._set_health(False)
+        if self.rng.random() < 0.5:
+            await self._set_health(True)
+            await self._leave(self.checked)
+        await self._leave(self.plain)
+        if self.rng.random() < 0.3:
+            await self._check_draining()
+
+    def _check_entries(self, entries: dict[str, str]) -> None:
+        text = f"{self.name} lists {entries}, but only {self.allowed} were registered and healthy"
+        self.feature.check(entries.items() <= self.allowed.items(), text)
+
+    async def _wait_for_observer(self) -> None:
+        await self.follower.until(f"the instances {self.expected}", self.expected.__eq__)
+        await self.group.pause()
+
+    def _draw_options(self, instance: _Instance) -> dict[str, Any]:
+        """Return arguments of ``register``, and set the value that they must publish."""
+        options: dict[str, Any] = {}
+        if self.rng.random() < 0.5:
+            instance.value = self.rng.choice(("", "blue"))
+            options["value"] = instance.value
+        else:
+            weight, tags = self.rng.choice(((1, ["a"]), (WEIGHT_MAX, []), (7, ["b", "a"])))
+            instance.value = json.dumps({"weight": weight, "tags": tags})
+            options.update(weight=weight, tags=tags)
+        if instance is self.checked:
+            rise, fall = self.rng.choices((1, 2), k=2)
+            options.update(check=instance.check_health, interval=0.1, rise=rise, fall=fall)
+        return options
+
+    async def _serve(self, instance: _Instance) -> None:
+        options = self._draw_options(instance)
+        if instance is self.plain:
+            self._expect(instance)
+        try:
+            async with instance.participant.db.registry(self.name).register(
+                instance.name, ttl=_TTL, **options
+            ):
+                instance.has_started = True
+                await instance.release.wait()
+        except TercetError as error:
+            if instance is self.plain:
+                self.feature.check(not instance.has_started, f"a registered instance got {error!r}")
+            else:
+                self.feature.check(not is_transient(error), f"an instance with a health check got {error!r}")
+            raise
+        instance.has_left = True
+
+    def _expect(self, instance: _Instance) -> None:
+        self.allowed[instance.name] = instance.value
+        self.expected[instance.name] = instance.value
+
+    async def _join(self) -> None:
+        feature = self.feature
+        began = feature.now
+        async with self.group.disturbing(self.observer):
+            self.group.start(self._serve, self.plain)
+            await self.group.until("the registration of an instance", lambda: self.plain.has_started)
+        is_stale = self.rng.random() < 0.2
+        entries = await self.registry.instances(serializable=is_stale)
+        self._check_entries(entries)
+        if not (is_stale or feature.clocks_jump) and feature.now < began + _TTL / 2:
+            feature.check_equal("the instances after a registration", entries, self.expected)
+        await self._wait_for_observer()
+
+    async def _set_health(self, is_healthy: bool) -> None:
+        if is_healthy:
+            self._expect(self.checked)
+        else:
+            del self.expected[self.checked.name]
+        async with self.group.disturbing(self.observer, self.checked.participant):
+            self.checked.is_healthy = is_healthy
+            await self.feature.clock.sleep(0.25)
+        await self._wait_for_observer()
+
+    async def _evict(self, instance: _Instance) -> None:
+        """Delete an entry or revoke its lease. The instance must write it again."""
+        feature = self.feature
+        key = f"{self.name}/{instance.name}"
+        read = partial(feature.db.entry, key)
+        entry = await self.group.read_until(f"the entry {key}", read)
+        async with self.group.disturbing(self.observer, instance.participant):
+            if self.rng.random() < 0.5:
+                await feature.expect_ok("delete", partial(feature.db.delete, key), key=key)
+            else:
+                await revoke(feature, entry.lease)
+        await feature.clock.sleep(0.4)
+        entry = await self.group.read_until(f"the lost entry {key} to be written again", read)
+        feature.check(entry.lease != 0, f"{key} was written again without a lease")
+        await self._wait_for_observer()
+
+    async def _leave(self, instance: _Instance) -> None:
+        del self.expected[instance.name]
+        async with self.group.disturbing(self.observer):
+            instance.release.set()
+            await self.group.until("the exit of an instance", lambda: instance.has_left)
+        await self._wait_for_observer()
+
+    async def _check_draining(self) -> None:
+        """Check ``wait_removed``, with which ``tercet ctl register`` delays the shutdown of a service."""
+        feature = self.feature
+        client = self.plain.participant.client
+        key = self.feature.name().encode()
+        reports: list[str] = []
+        registration = Registration(client, key, b"", _TTL, None, reports.append)
+        self.group.begin_step("the removal of an entry")
+        feature.check(not await registration.wait_removed(), "an entry was removed before it was written")
+        async with registration.hold():
+            pass
+        reports.clear()
+
+        async def interrupt() -> None:
+            with client.offline():
+                await feature.clock.sleep(self.rng.choice((0.0, 1.2, _TTL + 0.1)))
+
+        self.group.start(interrupt)
+        await feature.clock.sleep(0.001)
+        feature.check(await registration.wait_removed(), "an entry that was written has never existed")
+        if not reports:  # otherwise the cluster has not confirmed the removal
+            feature.check_equal("the entry after its removal", await feature.db.get(key), None)

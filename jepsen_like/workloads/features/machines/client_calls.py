@@ -1,0 +1,213 @@
+"""The ``machine-client`` workload: concurrent calls of the public client, next to its subscriptions.
+
+The calls share batches. Some are cancelled, fail, or make the cluster reject their batch, and some responses
+are lost or never arrive. Each caller must get its own outcome, and the count of its runs must agree with it.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
+from tercet.core.rpc_errors import RpcError, Status
+from tercet.net.client.conflict import Conflict
+from tercet.net.client.recipes.mutex import LockHandle
+from tercet.net.client.rpc.errors import SessionExpired
+from tercet.net.statemachine import sessions
+from tercet.net.statemachine.definition import definition_of
+
+from ...accepted_errors import is_inconclusive
+from ...workload import feature_workload
+from ..base import Anomaly, FeatureClient
+from ..client_group import ClientGroup, expect_usage_error, open_group
+from .client_subscriptions import check_named_subscription, check_subscription
+from .journal import Journal, OutdatedJournal, Receipt, Refused
+from .requests import auth_status, call, unique_number
+from .retries import UNREACHED, check_for_user, has_elapsed
+
+__all__ = ["run_machine_client"]
+
+_TIMEOUT_SECONDS: Final = 1.0
+_BURSTS: Final = 5
+#: Calls without a delay share a batch. The others wait for a request that is in flight.
+_DELAYS: Final = (0.0, 0.0, 0.0, 0.0005, 0.002)
+_CANCEL_SECONDS: Final = (0.0, 0.0002, 0.001, 0.003, 0.008, 0.1)
+#: The ways to make a call, with their weights.
+_WAYS: Final = {
+    "credit": 10, "debit": 5, "refuse": 2, "removed": 0.7, "by name": 1, "with a key": 1, "fenced": 1,
+}  # fmt: skip
+
+
+@feature_workload(
+    "machine-client",
+    checks="state machine client guarantee",
+    gateway=False,
+    pause_ms=600,
+    summary=(
+        "While the client loses responses and connections, each batched, cancelled or retried call has its "
+        "own outcome and runs at most once. Subscriptions resume without a gap, and named ones redeliver "
+        "exactly the unacknowledged events."
+    ),
+    hosts=2,
+    options={"machines": (definition_of(Journal),)},
+    knobs={
+        "net.client.rpc.batcher.BYTES_MAX": (500, 64 << 10, 64 << 10),
+        "net.client.rpc.batcher.CALLS_MAX": (3, 5, 256),
+        "net.server.machines.leader.PARTIAL_BYTES_MAX": (500,),
+        "net.statemachine.evaluator.ENTRY_BYTES": (300, 256 << 10),
+        "net.statemachine.layout.EVENTS_MAX": (24,),
+        "net.statemachine.sessions.ROW_BYTES_MAX": (500, sessions.ROW_BYTES_MAX, sessions.ROW_BYTES_MAX),
+        "net.statemachine.sessions.SESSIONS_MAX": (2, sessions.SESSIONS_MAX, sessions.SESSIONS_MAX),
+    },
+)
+async def run_machine_client(feature: FeatureClient) -> None:
+    """Check calls on one host, and subscriptions on another."""
+    host = feature.context.number % feature.context.count
+    if feature.recorder.shared.setdefault("g/machine-client/subscriber", host) == host:
+        await check_named_subscription(feature)
+        await check_subscription(feature)
+    else:
+        async with open_group(feature, 1, request_timeout=_TIMEOUT_SECONDS) as group:
+            await _CallModel(group).run()
+
+
+class _CallModel:
+    def __init__(self, group: ClientGroup) -> None:
+        self.group = group
+        self.feature = group.feature
+        self.rng = group.feature.rng
+        self.client = group.participants[0].client
+        self.db = group.participants[0].db
+        self.runs: dict[int, tuple[int, ...]] = {}  # the possible numbers of runs, by token
+        self.has_expired = False  # a call has raised ``SessionExpired``
+        self.released: LockHandle  # of a lock that is certainly no longer held
+
+    async def run(self) -> None:
+        feature = self.feature
+        await self._check_usage_errors()
+        auth = await auth_status(feature)
+        began = await call(feature, Journal.time)
+        async with feature.db.lock(feature.name()) as self.released:
+            pass
+        await feature.expect_ok("delete", partial(feature.db.delete, self.released.key))
+        feature.deferred_check = self._check_runs
+        for _ in range(_BURSTS):
+            self.group.begin_step("the outcome of a state machine call")
+            self.client.losses_left = self.rng.choice((0, 2, 4))
+            self.client.ignores_next_response = self.rng.random() < 0.3
+            await feature.concurrently(*[self._call_twice] * self.rng.choice((2, 3, 5, 8)))
+            await self.group.pause()
+        self.client.ignores_next_response = self.rng.random() < 0.2
+        await self._check_runs(by_name=True)
+        await self._check_outdated_class()
+        if self.has_expired and min(sessions.SESSIONS_MAX, sessions.COMMANDS_PER_SESSION_MAX) > UNREACHED:
+            if min(sessions.ROW_BYTES_MAX, sessions.RESULT_BYTES_MAX) > UNREACHED:
+                elapsed = await call(feature, Journal.time) - began
+                is_idle = has_elapsed(feature, elapsed, sessions.IDLE_SECONDS)
+                await check_for_user(feature, auth, is_idle, "a call got SessionExpired below all limits")
+
+    async def _call_twice(self) -> None:
+        """Make two calls. A caller that calls again immediately joins the next batch."""
+        await self.feature.clock.sleep(self.rng.choice(_DELAYS))
+        for _ in range(2):
+            token = unique_number(self.feature)
+            self.runs[token] = (0, 1)
+            if self.rng.random() < 0.75:
+                await self._call(token)
+                continue
+            with self.feature.clock.timeout(self.rng.choice(_CANCEL_SECONDS)) as scope:
+                await self._call(token)
+            if scope.cancelled_caught and not any(b"%d" % token in message for message in self.client.sent):
+                self.runs[token] = (0,)  # a cancelled call must not be sent later
+
+    async def _call(self, token: int) -> None:
+        way = self.rng.choices(list(_WAYS), list(_WAYS.values()))[0]
+        padding = "x" * self.rng.choice((0, 0, 0, 0, 150, 600))
+        what = f"call {token} ({way})"
+        try:
+            receipt = await self._send(way, token, padding)
+        except OutcomeUnknown as error:
+            self.has_expired |= isinstance(error, SessionExpired)
+            if way in ("refuse", "removed", "fenced"):
+                self.runs[token] = (0,)
+            self.feature.record("unknown", key=way, value=token)
+        except Rejected as error:
+            self.runs[token] = (0,)
+            self.feature.record("rejected", key=way, value=token)
+            self.feature.check(_is_justified(way, token, error), f"{what} raised {error!r}")
+        else:
+            self.runs[token] = (1,)
+            self.feature.record("applied", key=way, value=token)
+            self.feature.check(way not in ("refuse", "removed", "fenced"), f"{what} returned {receipt}")
+            self.feature.check(receipt.runs == 1, f"{what} ran {receipt.runs} times", violates="exactly-once")
+            expected = Receipt("debit" if way == "debit" else "credit", token, 1, padding)
+            self.feature.check_equal(f"the result of {what}", receipt, expected)
+
+    async def _send(self, way: str, token: int, padding: str) -> Receipt:
+        db = self.db
+        match way:
+            case "by name" if self.rng.random() < 0.5:
+                return Receipt(**await db.call("journal.credit", token, padding))
+            case "by name":
+                return Receipt(**await db.call("journal.credit", padding=padding, token=token))
+            case "with a key":
+                return await db.call(Journal.credit, token, padding, idempotency_key=str(token))
+            case "fenced":
+                return await db.call(Journal.credit, token, padding, held=self.released)
+            case "removed":
+                return await db.call(OutdatedJournal.removed, token, padding)
+            case _:
+                receipt: Receipt = await db.call(getattr(Journal, way), token, padding=padding)
+                return receipt
+
+    async def _check_runs(self, *, by_name: bool = False) -> None:
+        tokens = list(self.runs)
+        is_stale = by_name and self.rng.random() < 0.3
+        if by_name:
+            method: Any = self.rng.choice((Journal.count, "journal.count"))
+            counts = await self.db.call(method, tokens, serializable=is_stale)
+        else:
+            counts = await call(self.feature, Journal.count, tokens)
+        for token, count in zip(tokens, counts, strict=True):
+            text = f"call {token} ran {count} times, but its outcome allows only {self.runs[token]}"
+            self.feature.check(
+                count in self.runs[token] or (is_stale and not count), text, violates="exactly-once"
+            )
+
+    async def _check_outdated_class(self) -> None:
+        """Check that a result of another type is an error, which is definite only for a query."""
+        with suppress(Rejected, OutcomeUnknown):
+            result = await self.db.call(OutdatedJournal.count, [0])
+            raise Anomaly(f"a query returned {result!r} instead of a str")
+        try:
+            result = await self.db.call(OutdatedJournal.time)
+        except TercetError as error:  # the rejections of a member or a connection have subclasses
+            self.feature.check(type(error) is not Rejected, f"an applied command raised {error!r}")
+        else:
+            raise Anomaly(f"a command returned {result!r} instead of a str")
+
+    async def _check_usage_errors(self) -> None:
+        db: Any = self.db
+        misuses: dict[str, tuple[type[Exception], Any]] = {
+            "a name without a method": (TypeError, partial(db.call, "journal")),
+            "mixed arguments by name": (TypeError, partial(db.call, "journal.credit", 1, padding="")),
+            "a key that is no str": (TypeError, partial(db.call, Journal.time, idempotency_key=1)),
+            "an empty key": (ValueError, partial(db.call, Journal.time, idempotency_key="")),
+            "held without a handle": (TypeError, partial(db.call, Journal.time, held="lock")),
+            "leadership() without a member": (RuntimeError, db.leadership),
+        }
+        for what, (expected, misuse) in misuses.items():
+            await expect_usage_error(self.feature, expected, what, misuse)
+
+
+def _is_justified(way: str, token: int, error: TercetError) -> bool:
+    """Return whether this call may get the rejection."""
+    if isinstance(error, Refused):
+        return way == "refuse" and error.args == (token,)
+    if isinstance(error, Conflict):
+        return way == "fenced"
+    if isinstance(error, RpcError) and error.code == Status.NOT_FOUND:
+        return way == "removed"
+    return is_inconclusive(error)
