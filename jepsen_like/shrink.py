@@ -67,6 +67,8 @@ class Shrinker(Generic[P, R]):
             raise ValueError("need a plan with a resolved schedule")
         self.plan, self.reproduction, self._unknown = plan, unknown, unknown
         self.progress: Callable[[int, R], None] = lambda runs, smallest: None
+        #: Repairs each candidate, for example by removing the faults of a host that it no longer has.
+        self.normalize: Callable[[P], P] = lambda candidate: candidate
         self._fails, self._runs, self._limit = fails, 0, runs
         self._deadline = time.monotonic() + seconds
         self._rejected: set[bytes] = set()
@@ -83,6 +85,7 @@ class Shrinker(Generic[P, R]):
 
     def attempt(self, candidate: P, accept: Callable[[R], bool] = lambda reproduction: True) -> bool:
         """Adopt the candidate if it fails and ``accept`` agrees, and return whether it was adopted."""
+        candidate = self.normalize(candidate)
         key = msgspec.json.encode(candidate)
         if key in self._rejected or candidate == self.plan:
             return False
@@ -104,14 +107,14 @@ class Shrinker(Generic[P, R]):
             while any(map(self.attempt, candidates(self.plan))):
                 pass
 
-    def remove_faults(self, field: str = "schedule") -> None:
-        """Remove all faults in a field of the plan, or else groups of them, starting with halves."""
+    def remove_faults(self) -> None:
+        """Remove all faults, or else groups of them, starting with halves."""
 
         def attempt(rest: list[Fault], _: list[Fault]) -> list[Fault] | None:
-            return rest if self.attempt(replaced(self.plan, **{field: tuple(rest)})) else None
+            return rest if self.attempt(replaced(self.plan, schedule=tuple(rest))) else None
 
         attempt([], [])
-        ddmin(getattr(self.plan, field), attempt)
+        ddmin(faults_of(self.plan), attempt)
 
 
 def shrink_schedule(plan: P, fails: Callable[[P], bool], *, runs: int = 200) -> Shrunk[P, None]:

@@ -9,9 +9,8 @@ from random import SystemRandom
 import click
 import msgspec
 
-from tercet.core.suggest import unknown_name_message
 from tercet.sim.commands import list_faults_callback, parse_seeds
-from tercet.sim.faults.catalog import KINDS, Schedule, describe_schedule
+from tercet.sim.faults.catalog import Schedule, describe_schedule
 from tercet.sim.model.commands import explore_command
 from tercet.sim.output_files import OutputFile
 from tercet.sim.progress_bar import ProgressBar
@@ -113,13 +112,9 @@ def _read_schedule(path: Path | None) -> Schedule | None:
     if path is None:
         return None
     try:
-        schedule = msgspec.json.decode(path.read_bytes(), type=Schedule)
+        return msgspec.json.decode(path.read_bytes(), type=Schedule)
     except msgspec.DecodeError as error:
         raise click.UsageError(f"{path} is not a schedule: {error}") from error
-    for fault in schedule:
-        if fault.kind not in KINDS:
-            raise click.UsageError(f"{path}: {unknown_name_message('fault', fault.kind, KINDS)}")
-    return schedule
 
 
 def _describe(outcome: RunResult) -> str:

@@ -6,7 +6,7 @@ of client histories, and searches over many simulated runs belong in ``jepsen_li
 Layers (``pyproject.toml`` enforces them). A row imports only from the rows below it::
 
     model  testbed  run  commands
-    simulation
+    schedules  simulation
     checkers  host_os  trace_recorder
     faults
     cluster  timeline

@@ -19,8 +19,8 @@ def list_faults_callback(context: click.Context, _: click.Parameter, value: str)
             if kind.family == family and Trait.TESTBED not in kind.traits:
                 click.echo(f"  {name:<20} {kind.summary}")
     click.echo(
-        "\nSeparate names with commas. A family selects all its kinds; all selects every "
-        "non-destructive kind."
+        "\nSeparate names with commas. A family selects all its kinds; all selects every kind "
+        "that applies to the run, except those that can lose acknowledged data or need one workload."
     )
     context.exit()
 

@@ -26,12 +26,11 @@ from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import AT_POINTS, KINDS, Fault, Trait, generate_fault, parse_kinds
 from tercet.sim.faults.client_faults import generate_client_faults, hits_members
 from tercet.sim.faults.knobs import KNOBS, generate_knobs
-from tercet.sim.faults.triggers import TriggeredFault
 
 from ..workloads.pacing import Pacing
 from ..workloads.registry import WORKLOADS, faults_for, knobs_for
 from .event_faults import EVENTS, faults_at, lost_response
-from .plan import Plan
+from .plan import Plan, without_impossible_faults
 from .scenarios import FAILPOINTS, SCENARIOS, knobs_for_faults, needs_snapshot, reach_failpoint
 
 __all__ = ["COVERING_RUNS", "OPENING_RUNS", "Design"]
@@ -156,15 +155,16 @@ class Design:
         else:
             faults, total = self._event_faults(plan, rng)
             knobs["election_timeout_ms"] = KNOBS["election_timeout_ms"][0]
-        triggered = tuple(one for one in faults if isinstance(one, TriggeredFault))
-        timed = tuple(one for one in faults if one not in triggered and one.at < total)
+        triggered = tuple(fault for fault in faults if fault.event)
+        timed = tuple(fault for fault in faults if not fault.event and fault.at < total)
         schedule = faults_for(plan.workloads, timed, total / 1000)
         knobs |= {name: rng.choice(KNOBS[name]) for name in [pick("knob", KNOBS) for _ in range(4)]}
         knobs |= knobs_for_faults((*schedule, *triggered), self._coverage.row)
         knobs = knobs_for(plan.workloads, knobs, seed)
         if not self._template.features:  # a workload that the user has requested runs in full
             plan = replace(plan, pacing=_pacing(features, total / 1000, rng))
-        return replace(plan, seconds=total / 1000, schedule=schedule, triggered=triggered, knobs=knobs)
+        schedule = tuple(sorted((*schedule, *triggered), key=lambda fault: fault.at))
+        return without_impossible_faults(replace(plan, seconds=total / 1000, schedule=schedule, knobs=knobs))
 
     def _features(self) -> tuple[str, ...]:
         pick, weights = self._coverage.pick, _WEIGHTS if self._runs > OPENING_RUNS else {}

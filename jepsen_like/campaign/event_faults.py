@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from tercet.sim.faults.catalog import LEADER, SOME_CLIENTS, Fault
-from tercet.sim.faults.triggers import OTHER, SELF, TriggeredFault
+from tercet.sim.faults.triggers import OTHER, SELF
 
 __all__ = ["EVENTS", "REACTIONS", "faults_at", "lost_response"]
 
@@ -156,7 +156,7 @@ def faults_at(rng: random.Random, event: str, at: int) -> list[Fault]:
 def _triggered(rng: random.Random, steps: Sequence[_Step], event: str, at: int, count: int) -> list[Fault]:
     delay = rng.choice((0, 0, 0, 1, 3))  # lets a message or an fsync that has just begun complete
     return [
-        TriggeredFault(
+        Fault(
             at, step.kind, round(step.duration * rng.uniform(0.7, 1.0)),
             (step.target,) if step.target else (), step.amount, event, count=count, lag=step.lag + delay,
         )
@@ -167,4 +167,4 @@ def _triggered(rng: random.Random, steps: Sequence[_Step], event: str, at: int, 
 def lost_response(rng: random.Random, at: int) -> Fault:
     """Return a fault that breaks one connection of a client, as a member sends to it after ``at`` ms."""
     client = rng.choice(SOME_CLIENTS)
-    return TriggeredFault(at, "drop-message", 0, (SELF, client), peer=client, count=rng.randint(1, 30))
+    return Fault(at, "drop-message", 0, (SELF, client), event="send", peer=client, count=rng.randint(1, 30))

@@ -24,7 +24,7 @@ from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import AT_POINTS, Fault, generate_schedule
 
 from ..workloads.registry import faults_for
-from .plan import Plan, RunResult
+from .plan import Plan, RunResult, without_impossible_faults
 from .scenarios import FAILPOINTS, reach_failpoint
 
 __all__ = ["GENERATION", "GuidedSearch"]
@@ -88,9 +88,10 @@ class GuidedSearch:
             schedule += reach_failpoint(
                 rng, kind, nodes, rng.choice(nodes), rng.randint(0, int(plan.seconds * 500))
             )
-        return msgspec.structs.replace(
-            plan, seed=seed, schedule=faults_for(plan.workloads, tuple(schedule), plan.seconds)
-        )
+        timed = faults_for(plan.workloads, tuple(schedule), plan.seconds)
+        triggered = (fault for fault in plan.all_faults if fault.event)
+        faults = tuple(sorted((*timed, *triggered), key=lambda fault: fault.at))
+        return without_impossible_faults(msgspec.structs.replace(plan, seed=seed, schedule=faults))
 
 
 def _pick_rare(counts: dict[str, int], rng: random.Random) -> str:
@@ -100,9 +101,11 @@ def _pick_rare(counts: dict[str, int], rng: random.Random) -> str:
 
 
 def _shifted(plan: Plan, rng: random.Random) -> Iterator[Fault]:
-    """Yield most of the faults, shifted in time."""
+    """Yield most of the faults without a trigger, shifted in time."""
     end = int(plan.seconds * 1000) - 1
-    for fault in plan.schedule or ():
+    for fault in plan.all_faults:
+        if fault.event:
+            continue
         at = min(max(0, fault.at + rng.randint(-_SHIFT_MS, _SHIFT_MS)), end)
         if rng.random() < 0.85:
             yield msgspec.structs.replace(fault, at=at, duration=min(fault.duration, end + 1 - at))

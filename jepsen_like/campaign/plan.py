@@ -16,11 +16,19 @@ import msgspec
 
 from tercet.sim.cluster import member_names
 from tercet.sim.engine.seeds import stream
-from tercet.sim.faults.catalog import Schedule, Trait, generate_schedule, has_trait, parse_kinds
-from tercet.sim.faults.client_faults import generate_client_faults, hits_members
+from tercet.sim.faults.catalog import (
+    KINDS,
+    LEADER,
+    Schedule,
+    Trait,
+    generate_schedule,
+    has_trait,
+    parse_kinds,
+)
+from tercet.sim.faults.client_faults import client_names, generate_client_faults, hits_members
 from tercet.sim.faults.knobs import generate_knobs
-from tercet.sim.faults.triggers import TriggeredFault
 from tercet.sim.run import Result, run_simulation
+from tercet.sim.schedules import fault_problem, format_fault, require_valid_schedule
 from tercet.sim.violation import Violation
 
 from ..checkers.applied_order import with_applied_changes
@@ -62,6 +70,7 @@ __all__ = [
     "resolve_plan",
     "run_plan",
     "timeline_of",
+    "without_impossible_faults",
     "workload_for",
 ]  # fmt: skip
 
@@ -97,7 +106,6 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     pause_ms: int = 0  # a client's maximum pause between two operations
     faults: str = "all"
     schedule: Schedule | None = None
-    triggered: tuple[TriggeredFault, ...] = ()  # further faults, which start at events
     knobs: dict[str, int] | None = None  # overrides (``sim.faults.knobs``); None: random
     mutation: str = ""
     against: str = ""  # command that accepts etcd's flags, to test real processes; see ``real.runner``
@@ -110,8 +118,14 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
     @property
     def all_faults(self) -> Schedule:
-        """The scheduled and the triggered faults, in the order of their times."""
-        return tuple(sorted((*(self.schedule or ()), *self.triggered), key=lambda fault: fault.at))
+        """The schedule, which is empty if the seed has yet to generate it."""
+        return self.schedule or ()
+
+    @property
+    def hosts(self) -> tuple[str, ...]:
+        """The names that a fault can have as its targets. ``clients`` must be resolved."""
+        added = sum(fault.kind == "grow" for fault in self.all_faults)
+        return (*member_names(self.nodes + added), *client_names(self.clients), LEADER)
 
     @property
     def main_workload(self) -> str:
@@ -276,8 +290,37 @@ def workload_for(plan: Plan) -> Clients:
 
 
 def resolve_plan(plan: Plan) -> Plan:
-    """Return the plan with all random choices resolved, so that each part can be changed independently."""
+    """Return the plan with all random choices resolved, so that each part can be changed independently.
+
+    Raises:
+        ValueError: A workload is unknown, or a fault of the plan or of its workload file cannot fire.
+    """
     require_workloads(plan.workloads)
+    resolved = _resolve_choices(plan)
+    require_valid_schedule(resolved.all_faults, resolved.hosts, resolved.seconds)
+    for fault in resolved.all_faults:
+        if fault.is_before or (fault.event and plan.is_real):
+            needed = "a simulated test" if fault.is_before else "the simulator"
+            raise ValueError(f"the fault {format_fault(fault)} is invalid: its trigger needs {needed}")
+    return resolved
+
+
+def without_impossible_faults(plan: Plan) -> Plan:
+    """Return a generated plan without the faults that need another host or a longer run."""
+    while True:  # without a "grow", the host that it adds is missing too
+        hosts = plan.hosts
+        schedule = tuple(
+            fault
+            for fault in plan.all_faults
+            # A misspelled kind in a generator stays, so that ``resolve_plan`` reports it.
+            if fault.kind not in KINDS or not fault_problem(fault, hosts, plan.seconds)
+        )
+        if schedule == plan.all_faults:
+            return plan
+        plan = msgspec.structs.replace(plan, schedule=schedule)
+
+
+def _resolve_choices(plan: Plan) -> Plan:
     if plan.script is not None:
         clients = len(plan.script.steps) + 1
         return msgspec.structs.replace(
@@ -301,8 +344,10 @@ def resolve_plan(plan: Plan) -> Plan:
         if plan.faults == "all":
             more = generate_client_faults(plan.seed, plan.clients or clients, plan.seconds)
             schedule = faults_for(workloads, tuple(sorted((*schedule, *more))), plan.seconds)
+        generated = msgspec.structs.replace(plan, clients=plan.clients or clients, schedule=schedule)
+        schedule = without_impossible_faults(generated).all_faults
         if main.endswith(".py") and plan.faults != "none":
-            own = user_faults(main, plan.seed, nodes, plan.clients or clients)
+            own = user_faults(main, plan.seed, nodes)
             schedule = tuple(sorted((*schedule, *own)))
     knobs = plan.knobs
     if knobs is None:

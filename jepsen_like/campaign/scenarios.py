@@ -18,7 +18,6 @@ from tercet.net.common.failpoint_names import POINTS
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import LEADER, Fault, Schedule, Trait, failpoint_of, generate_fault, has_trait
 from tercet.sim.faults.slow_work import SMALL_RESPONSE_MEMORY
-from tercet.sim.faults.triggers import TriggeredFault
 
 __all__ = [
     "FAILPOINTS",
@@ -436,7 +435,7 @@ def knobs_for_faults(schedule: Iterable[Fault], scenarios: Sequence[str] = ()) -
     if "two-snapshots" in scenarios:  # one chunk, so that the transfer completes on a slow disk
         knobs["net.peers.snapshot_send.CHUNK_BYTES"] = 1 << 20
     for fault in schedule:
-        point = fault.event if isinstance(fault, TriggeredFault) else failpoint_of(fault.kind)
+        point = fault.event or failpoint_of(fault.kind)
         if has_trait(fault, Trait.SHORT_LOG) or ".rotate." in point or ".release." in point:
             knobs |= _SHORT_LOG
         if point.startswith("snapshot."):

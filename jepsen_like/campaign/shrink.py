@@ -17,7 +17,7 @@ import msgspec
 
 from ..shrink import Shrinker, Shrunk, replaced, simpler_faults
 from ..workloads.recorder import Activity, Idle
-from .plan import Plan, RunResult
+from .plan import Plan, RunResult, without_impossible_faults
 
 __all__ = ["Reproduction", "shrink_plan"]
 
@@ -61,6 +61,7 @@ def shrink_plan(
         progress: Called before each run with the number of earlier runs and the smallest failure.
     """
     shrinker = Shrinker[Plan, Reproduction](plan, fails, Reproduction(), runs, seconds)
+    shrinker.normalize = without_impossible_faults
     shrinker.reproduction = reproduction or Reproduction()
     shrinker.progress = progress or shrinker.progress
 
@@ -74,7 +75,6 @@ def shrink_plan(
         _remove_operations(shrinker, _WHOLE_RUN_MS)  # early, because it makes all later runs cheaper
         shrinker.apply(_no_knobs, stop_early)
         shrinker.remove_faults()
-        shrinker.remove_faults("triggered")
         shrinker.apply(stop_early)
         _remove_operations(shrinker, *_IDLE_MS[:2])
         shrinker.apply(_fewer_hosts, _shorter, stop_early)

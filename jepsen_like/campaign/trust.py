@@ -13,14 +13,11 @@ from collections.abc import Collection, Iterable
 from typing import Final
 
 from tercet.core.suggest import unknown_name_message
-from tercet.sim.checkers.coverage_marks import COVERAGE_MARKS
-from tercet.sim.faults.catalog import require_valid_fault
 from tercet.sim.faults.knobs import require_knobs
-from tercet.sim.faults.triggers import EVENTS
 
 from ..workloads.registry import require_workloads
 from .member_flags import FLAGS
-from .plan import Plan, mutation_named
+from .plan import Plan, mutation_named, resolve_plan
 
 __all__ = ["NODES_MAX", "require_trusted", "trust_options"]
 
@@ -57,12 +54,11 @@ def require_trusted(plan: Plan, trusted: Collection[str]) -> None:
     else:
         require_knobs(plan.knobs or {})
     require_workloads(plan.workloads)
-    _require_known("event", (fault.event for fault in plan.triggered), (*EVENTS, *COVERAGE_MARKS))
-    for fault in plan.all_faults:
-        require_valid_fault(fault)
     mutation_named(plan.mutation)
     if not 1 <= plan.nodes <= NODES_MAX:
         raise ValueError(f"need 1 to {NODES_MAX} nodes, got {plan.nodes}")
+    if plan.schedule is not None:
+        resolve_plan(plan)  # only a plan without a schedule loads its workload file here
     actions = _external_actions(plan)
     if any(value not in trusted for _, value in actions):
         listed = "".join(f"  {action} {value!r}\n" for action, value in actions)

@@ -20,7 +20,16 @@ import trio
 
 from tercet.sim.cluster import member_names
 from tercet.sim.engine.seeds import stream
-from tercet.sim.faults.catalog import KINDS, LEADER, Fault, Schedule, Trait, generate_schedule, parse_kinds
+from tercet.sim.faults.catalog import (
+    KINDS,
+    LEADER,
+    Environment,
+    Fault,
+    Schedule,
+    Trait,
+    generate_schedule,
+    parse_kinds,
+)
 from tercet.sim.faults.nemesis import Nemesis
 from tercet.sim.faults.operator import Operator
 from tercet.sim.run import Result
@@ -118,7 +127,8 @@ def run_against(
 
 
 def _kinds(plan: Plan) -> tuple[str, ...]:
-    return tuple(kind for kind in parse_kinds(plan.faults) if kind in SUPPORTED_FAULTS)
+    kinds = parse_kinds(plan.faults, Environment.REAL_CAMPAIGN)
+    return tuple(kind for kind in kinds if kind in SUPPORTED_FAULTS)  # a family may have other kinds too
 
 
 def _supported_plan(plan: Plan) -> Plan:

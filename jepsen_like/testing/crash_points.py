@@ -2,7 +2,7 @@
 
 A crash point is the moment before or after a write or a sync, or the moment after a send. Between two such
 moments, nothing that outlives the process changes. The points come from a run's recorded operations, and a
-``TriggeredFault`` finds each one again by its number.
+``Fault`` finds each one again by its number.
 
 Sources: Pillai et al., "All File Systems Are Not Created Equal" (ALICE), OSDI 2014; Mohan et al., "Finding
 Crash-Consistency Bugs with Bounded Black-Box Crash Testing" (CrashMonkey), OSDI 2018.
@@ -16,7 +16,7 @@ from itertools import chain, zip_longest
 from typing import Final, NamedTuple
 
 from tercet.sim.engine.seeds import stream
-from tercet.sim.faults.triggers import TriggeredFault
+from tercet.sim.faults.catalog import Fault
 from tercet.sim.testbed.nemesis import HostIo
 
 from .runs import SimulationResult
@@ -40,12 +40,10 @@ class CrashPoint(NamedTuple):
         """A value that is equal for the points of one place in the code."""
         return self.io.host, self.io.event, self.io.peer, self.io.site, self.is_before
 
-    def fault(self, kind: str, lag: int = 0) -> TriggeredFault:
+    def fault(self, kind: str, lag: int = 0) -> Fault:
         """Return a fault of this kind that starts at this point, or ``lag`` ms later."""
         host = self.io.host
-        return TriggeredFault(
-            0, kind, _DOWN_MS, (host,), 0, self.io.event, host, "", self.number, lag, self.is_before
-        )
+        return Fault(0, kind, _DOWN_MS, (host,), 0, self.io.event, host, "", self.number, lag, self.is_before)
 
 
 def _numbered(result: SimulationResult, hosts: Collection[str]) -> Iterator[tuple[HostIo, int]]:

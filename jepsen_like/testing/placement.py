@@ -19,16 +19,15 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
-from tercet.sim.faults.catalog import KINDS, Fault, Schedule, Trait, generate_fault, parse_kinds
-from tercet.sim.faults.triggers import TriggeredFault
+from tercet.sim.faults.catalog import KINDS, Fault, Schedule, Trait, generate_fault
 from tercet.sim.testbed.nemesis import HostIo
 
 from .plan import in_order
 from .runs import SimulationResult
 
-__all__ = ["DrawnRandom", "FaultPlacer", "faults_for", "weighted_kinds"]
+__all__ = ["DrawnRandom", "FaultPlacer", "weighted_kinds"]
 
 #: Each theme lists kinds of fault with their places (see ``_places``) and their weights.
 _THEMES: Final = {
@@ -90,14 +89,6 @@ class DrawnRandom(random.Random):
 
     def random(self) -> float:
         return self._randbelow(20) / 20
-
-
-def faults_for(faults: str, members: int) -> tuple[str, ...]:
-    """Return the fault kinds that ``faults`` selects. "all" means the spontaneous host and network faults."""
-    if faults != "all":
-        return parse_kinds(faults)
-    excluded = Trait.DESTRUCTIVE | Trait.ON_REQUEST | (Trait.NONE if members else Trait.MEMBER_ONLY)
-    return tuple(name for name, kind in KINDS.items() if not kind.traits & excluded)
 
 
 def weighted_kinds(names: Sequence[str]) -> list[str]:
@@ -196,7 +187,11 @@ class FaultPlacer:
         if not members and len(self._hosts) < 2 and "send" not in self._sites:
             useless += [name for name in kinds if KINDS[name].family in _NETWORK_FAMILIES]
         allowed = [name for name in kinds if name not in useless] or list(kinds)
-        self._anywhere = weighted_kinds(allowed) if self._hosts else []
+        if len(self._hosts) < 2:
+            anywhere = [name for name in allowed if KINDS[name].targets != "pair"]
+        else:
+            anywhere = allowed
+        self._anywhere = weighted_kinds(anywhere) if self._hosts else []
         self._themes: list[list[_Choice]] = []
         self._required: list[_Choice] = []
         for theme, entries in _THEMES.items():
@@ -286,8 +281,8 @@ class FaultPlacer:
         else:
             count = _logarithmic(rng, 1, _COUNT_MAX)
         is_before = io.site is not None and not lag and rng.random() < 0.5
-        triggered = TriggeredFault(
-            **asdict(fault),
+        triggered = replace(
+            fault,
             event=io.event,
             host=io.host,
             peer=peer,

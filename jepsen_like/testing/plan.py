@@ -1,9 +1,7 @@
 """The plan of a simulated test (its seed and faults), and a compact text form for the command line.
 
-``7`` is a seed without faults. ``7,pause@120+400:c1,latency@0+900:n1=50`` pauses c1 at 120 ms for 400 ms, and
-adds 50 ms of latency to n1. Several hosts are joined with ``/``. ``7,pct`` schedules tasks by priority
-(probabilistic concurrency testing, PCT). ``kill@0+400:a~send3:a/b`` kills a after its third send to b,
-and with ``~send3+5`` it does so 5 ms later. ``kill@0+400:a^write3:a`` kills a right before its third write.
+``7`` is a seed without faults. ``7,pause@120+400:c1,kill@0+400:a~send3:a`` adds faults in the text form of
+``sim.schedules``. ``7,pct`` schedules tasks by priority (probabilistic concurrency testing, PCT).
 
 ``preempt:a/2=50~jobs.py:31:acquire*3`` stalls the second thread of a for 50 µs, when it acquires a lock in
 that line for the third time. ``7,preempt=calls+code+stalls`` lets the seed choose the preemptions.
@@ -21,20 +19,15 @@ from typing import Literal, TypeAlias
 import msgspec
 
 from tercet.core.suggest import unknown_name_message
-from tercet.sim.faults.catalog import KINDS, Fault, Schedule
-from tercet.sim.faults.triggers import EVENTS, TriggeredFault
+from tercet.sim.faults.catalog import Fault, Schedule
 from tercet.sim.host_os.preemption import Preempt, Preemption
+from tercet.sim.schedules import format_fault, read_fault
 
 __all__ = ["FileSystem", "TestPlan", "choose_preemption", "in_order", "read_plan"]
 
 #: What a power cut may lose: as much as on ext4 or XFS, or everything that POSIX allows.
 FileSystem: TypeAlias = Literal["common", "posix"]
 
-_FAULT = re.compile(
-    r"(?P<kind>[\w-]+)@(?P<at>\d+)(\+(?P<duration>\d+))?(:(?P<targets>[^=~^]+))?(=(?P<amount>-?\d+))?"
-    rf"((?P<when>[~^])(?P<event>{'|'.join(EVENTS)})(?P<count>[1-9]\d*)(\+(?P<lag>\d+))?"
-    r":(?P<host>[^/]+)(/(?P<peer>.+))?)?"
-)
 _PREEMPTION = re.compile(
     r"preempt:(?P<host>[^/]+)/(?P<thread>[1-9]\d*)(\+(?P<rounds>\d+))?"
     r"(=(?P<stall>\d+))?~(?P<site>[\w.:-]+)(\*(?P<count>[1-9]\d*))?"
@@ -77,15 +70,7 @@ def _format_fault(fault: Fault) -> str:
         stall, count = f"={fault.amount}" * bool(fault.amount), f"*{fault.count}" * (fault.count > 1)
         rounds = f"+{fault.duration}" * bool(fault.duration)
         return f"preempt:{fault.targets[0]}/{fault.thread}{rounds}{stall}~{fault.site}{count}"
-    duration = f"+{fault.duration}" if fault.duration else ""
-    targets = f":{'/'.join(fault.targets)}" if fault.targets else ""
-    amount = f"={fault.amount}" if fault.amount else ""
-    trigger = ""
-    if isinstance(fault, TriggeredFault):
-        lag = f"+{fault.lag}" if fault.lag else ""
-        when = "^" if fault.is_before else "~"
-        trigger = f"{when}{fault.event}{fault.count}{lag}:{fault.host}{'/' * bool(fault.peer)}{fault.peer}"
-    return f"{fault.kind}@{fault.at}{duration}{targets}{amount}{trigger}"
+    return format_fault(fault)
 
 
 def in_order(faults: Iterable[Fault]) -> Schedule:
@@ -120,31 +105,11 @@ def _parse_preemption(text: str) -> Preemption:
             f"expected preempt:HOST/THREAD+ROUNDS=MICROSECONDS~FILE:LINE:CALL*VISIT, got {text!r}"
         )
     stall, thread, count = int(found["stall"] or 0), int(found["thread"]), int(found["count"] or 1)
+    rounds = int(found["rounds"] or 0)
     return Preemption(
-        0, "preempt", int(found["rounds"] or 0), (found["host"],), stall, thread, found["site"], count
+        0, "preempt", rounds, (found["host"],), stall, count=count, thread=thread, site=found["site"]
     )
 
 
 def _parse_fault(text: str) -> Fault:
-    if text.startswith("preempt:"):
-        return _parse_preemption(text)
-    found = _FAULT.fullmatch(text)
-    if found is None:
-        raise ValueError(
-            "expected KIND@BEGIN+DURATION:HOSTS=AMOUNT with times in ms, and optionally a trigger such as "
-            f"~send3:HOST/PEER, got {text!r}"
-        )
-    if found["kind"] not in KINDS:
-        raise ValueError(unknown_name_message("fault", found["kind"], KINDS))
-    targets = tuple(found["targets"].split("/")) if found["targets"] else ()
-    duration, amount = int(found["duration"] or 0), int(found["amount"] or 0)
-    fields = (int(found["at"]), found["kind"], duration, targets, amount)
-    if found["event"]:
-        count, lag = int(found["count"]), int(found["lag"] or 0)
-        is_before = found["when"] == "^"
-        if is_before and (lag or found["event"] not in ("write", "sync")):
-            raise ValueError(f"a fault can start only right before a write or a sync, got {text!r}")
-        return TriggeredFault(
-            *fields, found["event"], found["host"], found["peer"] or "", count, lag, is_before
-        )
-    return Fault(*fields)
+    return _parse_preemption(text) if text.startswith("preempt:") else read_fault(text)

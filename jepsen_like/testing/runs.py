@@ -46,6 +46,7 @@ class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float  # the test's duration in virtual time
     hosts: tuple[str, ...]  # the possible targets of faults
     timeline: list[TimelineEvent]
+    names: tuple[str, ...] = ()  # all that a fault could name, including "leader" and "test"
     shared_hosts: tuple[str, ...] = ()  # those that ran several programs at once
     active_seconds: float = 0.0  # until the test first waited for healing, or ended
     activity: Sequence[HostIo] = ()  # the programs' network and disk operations
@@ -96,6 +97,7 @@ def run_test(
         machines=setup.machines,
         trace=trace,
     )
+    world._is_generated = True
     error: BaseException | None = None
     with observe_calls() as calls, warnings.catch_warnings(record=True) as caught:
         warnings.filterwarnings("always", message=_NEVER_AWAITED, category=RuntimeWarning)
@@ -123,6 +125,7 @@ def run_test(
         seconds=world.now,
         hosts=(*world.members, *world.hosts),
         timeline=world.timeline,
+        names=world._names(),
         shared_hosts=tuple(name for name, host in world.hosts.items() if host.is_shared),
         active_seconds=active_seconds,
         activity=activity,

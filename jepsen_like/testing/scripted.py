@@ -6,15 +6,17 @@ function of the configuration, the workload and the schedule, which are plain va
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import cycle
 from types import MappingProxyType
 from typing import Final, TypeAlias
 
 from msgspec.structs import replace
 
 from tercet.sim.cluster import member_names
-from tercet.sim.faults.catalog import Fault, Schedule, describe_schedule
+from tercet.sim.faults.catalog import KINDS, Fault, Schedule, describe_schedule
+from tercet.sim.faults.client_faults import client_names
 from tercet.sim.faults.knobs import generate_knobs
 from tercet.sim.violation import PropertyViolation
 
@@ -31,6 +33,7 @@ __tracebackhide__ = True  # pytest shows only the test's frames
 __all__ = ["ClusterConfig", "Run", "Step", "Workload"]
 
 _BASE_KNOBS: Final = MappingProxyType({"wal_segment_bytes": 65_536})  # the durability checker reads segments
+_HOSTS_MAX: Final = 9
 _TAIL_MS: Final = 200  # time for the last steps before all faults are healed
 
 
@@ -60,13 +63,11 @@ class ClusterConfig:
 
         Members that a fault names wrap around in a smaller cluster: n4 is n1 in a cluster of 3. Under
         Hypothesis, the run's coverage guides the search. Call ``check`` on the result.
+
+        Raises:
+            ValueError: A fault is malformed, or names a host other than n1 to n9, c1 to c9 and "leader".
         """
-        names = member_names(self.members)
-        wrapped = {name: names[number % len(names)] for number, name in enumerate(member_names(9))}
-        schedule = tuple(
-            replace(fault, targets=tuple(dict.fromkeys(wrapped.get(name, name) for name in fault.targets)))
-            for fault in faults
-        )
+        schedule = tuple(_wrap_targets(faults, self.members, len(workload) + 1))
         ends = [fault.at + fault.duration for fault in schedule]
         ends += [step.at for steps in workload for step in steps]
         plan = Plan(
@@ -80,6 +81,17 @@ class ClusterConfig:
         outcome, record = run_plan(plan)
         target_coverage(outcome.points)
         return Run(outcome, record)
+
+
+def _wrap_targets(faults: Iterable[Fault], members: int, clients: int) -> Iterator[Fault]:
+    """Map the targets into a smaller run. Omit the fault of a link whose ends become one host."""
+    wrapped = dict(zip(member_names(_HOSTS_MAX), cycle(member_names(members))))
+    wrapped |= dict(zip(client_names(_HOSTS_MAX), cycle(client_names(clients))))
+    for fault in faults:
+        targets = tuple(dict.fromkeys(wrapped.get(name, name) for name in fault.targets))
+        has_collapsed = len(targets) < len(fault.targets)
+        if not (has_collapsed and fault.kind in KINDS and KINDS[fault.kind].targets == "pair"):
+            yield replace(fault, targets=targets)
 
 
 class Run:

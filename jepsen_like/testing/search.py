@@ -37,7 +37,6 @@ from msgspec.structs import replace
 from tercet.net.common.exception_groups import only_leaf
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import Schedule
-from tercet.sim.faults.triggers import TriggeredFault
 from tercet.sim.host_os.preemption import Preempt
 
 from ..shrink import shrink_schedule
@@ -403,7 +402,7 @@ def _with_weaker_assumption(plan: TestPlan) -> Iterator[TestPlan]:
 def _with_simpler_triggers(plan: TestPlan) -> Iterator[TestPlan]:
     """Yield plans in which one triggered fault starts earlier, or affects only the triggering host."""
     for fault in plan.schedule:
-        if isinstance(fault, TriggeredFault):
+        if fault.event:
             others = [other for other in plan.schedule if other is not fault]
             simpler = [
                 replace(fault, lag=0),
@@ -426,9 +425,7 @@ def _with_fewer_faults(plan: TestPlan) -> Iterator[TestPlan]:
         for rest in combinations(plan.schedule, size - 1):
             if attempt % 2 and rest:
                 moved = (
-                    replace(fault, count=max(1, fault.count + rng.randint(-3, 3)))
-                    if isinstance(fault, TriggeredFault)
-                    else fault
+                    replace(fault, count=max(1, fault.count + rng.randint(-3, 3))) if fault.event else fault
                     for fault in rest
                 )
                 yield replace(plan, seed=rng.choice((plan.seed, attempt)), schedule=in_order(moved))

@@ -23,11 +23,11 @@ from hypothesis import is_hypothesis_test
 from tercet.core.errors import TercetError
 from tercet.core.suggest import unknown_name_message
 from tercet.net.statemachine.base import StateMachine
-from tercet.sim.faults.catalog import LEADER
-from tercet.sim.faults.triggers import TriggeredFault
+from tercet.sim.faults.catalog import Environment, parse_kinds
+from tercet.sim.host_os.preemption import Preemption
+from tercet.sim.schedules import require_valid_schedule
 
 from .failure_report import format_failure
-from .placement import faults_for
 from .plan import FileSystem, TestPlan, read_plan
 from .runs import Setup, SimulationResult, run_test
 from .search import Search, Shard, for_simulations
@@ -103,7 +103,10 @@ def simulate(
         )
     if file_system not in ("common", "posix"):
         raise ValueError(unknown_name_message("file system", file_system, ("common", "posix")))
-    kinds = faults_for(faults, members)
+    environment = Environment.SIMULATOR | Environment.PROGRAMS
+    if members:
+        environment |= Environment.MEMBERS
+    kinds = parse_kinds(faults, environment)
     setup = Setup(members=members, clients=clients, limit=limit, machines=tuple(machines))
 
     def decorate(test: AsyncTest) -> Callable[..., None]:
@@ -189,7 +192,7 @@ class DecoratedTest:
             result = play(read_plan(self.replay))
             if result.error is not None:
                 return result
-            _check_fault_targets(result)
+            _require_faults_can_fire(result)
             summary.add_run(result)
             return None
         baseline = play(TestPlan())
@@ -219,13 +222,13 @@ def _hash_seeds() -> str:
     return seed if seed.isdigit() else "1-10"
 
 
-def _check_fault_targets(result: SimulationResult) -> None:
-    """Reject a plan with an unknown host. Its fault would do nothing, and the test would appear fixed."""
-    known = {LEADER, "test", "", *result.hosts}
+def _require_faults_can_fire(result: SimulationResult) -> None:
+    """Reject a plan with an unknown host or a fault after the end. The test would only appear to be fixed."""
     for fault in result.plan.schedule:
-        trigger = (fault.host, fault.peer) if isinstance(fault, TriggeredFault) else ()
-        if unknown := [name for name in (*fault.targets, *trigger) if name not in known]:
-            raise ValueError(f"{fault.kind}: {unknown_name_message('host', unknown[0], result.hosts)}")
+        if not isinstance(fault, Preemption):
+            require_valid_schedule([fault], result.names, result.seconds)
+        elif fault.targets[0] not in result.names:
+            raise ValueError(f"preempt: {unknown_name_message('host', fault.targets[0], result.names)}")
 
 
 def _trim_traceback(error: BaseException) -> TracebackType | None:

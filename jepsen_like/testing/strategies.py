@@ -16,10 +16,10 @@ from hypothesis import strategies as st
 
 from tercet.core.suggest import unknown_name_message
 from tercet.sim.cluster import member_names
-from tercet.sim.faults.catalog import KINDS, Fault, Schedule, Trait, generate_fault
+from tercet.sim.faults.catalog import KINDS, Environment, Fault, Schedule, generate_fault, parse_kinds
 
 from ..workloads.generator import GENERATORS
-from .placement import DrawnRandom, faults_for, weighted_kinds
+from .placement import DrawnRandom, weighted_kinds
 from .scripted import ClusterConfig, Step, Workload
 
 __all__ = ["clusters", "fault_schedules", "faults", "workloads"]
@@ -66,10 +66,11 @@ def faults(
     """
     if not hosts:
         raise ValueError("expected at least one host")
+    environment = Environment.SIMULATOR
+    if leader:
+        environment |= Environment.MEMBERS
     names = [
-        name
-        for name in faults_for(kinds, members=leader)
-        if kinds != "all" or Trait.TESTBED not in KINDS[name].traits
+        name for name in parse_kinds(kinds, environment) if len(hosts) > 1 or KINDS[name].targets != "pair"
     ]
     menu = weighted_kinds(names)
 

@@ -24,11 +24,9 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.net.client.client import Client
 from tercet.net.statemachine.definition import definition_of
-from tercet.sim.cluster import member_names
 from tercet.sim.engine.seeds import stream
-from tercet.sim.faults.catalog import KINDS, LEADER, Fault, Schedule, require_valid_fault
-from tercet.sim.faults.client_faults import client_names
-from tercet.sim.faults.triggers import TriggeredFault
+from tercet.sim.faults.catalog import Schedule
+from tercet.sim.schedules import require_valid_schedule
 
 from ..history.format import Header, History, Operation
 from .recorder import Recorder
@@ -39,7 +37,6 @@ if TYPE_CHECKING:
 __all__ = ["UserWorkload", "load_workload", "user_faults"]
 
 _RETRY_SECONDS = 0.2
-_TARGET_COUNTS = {"one": 1, "leader": 1, "client": 1, "pair": 2}
 
 
 def load_workload(file: str) -> ModuleType:
@@ -67,11 +64,11 @@ def load_workload(file: str) -> ModuleType:
     return module
 
 
-def user_faults(file: str, seed: int, members: tuple[str, ...], clients: int) -> Schedule:
+def user_faults(file: str, seed: int, members: tuple[str, ...]) -> Schedule:
     """Return the file's faults for this seed, or () if it defines no ``faults``.
 
     Raises:
-        ValueError: The function has raised, or has returned something other than faults that can fire.
+        ValueError: The function has raised, or has returned something other than valid faults.
     """
     make = getattr(load_workload(file), "faults", None)
     if make is None:
@@ -80,23 +77,11 @@ def user_faults(file: str, seed: int, members: tuple[str, ...], clients: int) ->
         faults = list(make(stream(seed, "schedule/own"), members))
         for fault in faults:  # constructing a fault does not check the types of its fields
             msgspec.convert(msgspec.structs.asdict(fault), type(fault))
-            require_valid_fault(fault)
-        added = sum(fault.kind in ("grow", "replace") for fault in faults)
-        for fault in faults:
-            _require_targets(fault, (*member_names(len(members) + added), *client_names(clients), LEADER))
+        require_valid_schedule(faults)
     except (Exception, SystemExit) as error:
         text = f"{file}: faults() must return a list of valid faults: {_describe_error(file, error)}"
         raise ValueError(text) from error
     return tuple(sorted(faults))
-
-
-def _require_targets(fault: Fault, hosts: tuple[str, ...]) -> None:
-    needed = _TARGET_COUNTS.get(KINDS[fault.kind].targets)
-    if needed not in (None, len(fault.targets)):
-        raise ValueError(f"the number of targets of {fault.kind} must be {needed}, got {fault.targets}")
-    unknown = [target for target in fault.targets if target not in hosts]
-    if unknown and not isinstance(fault, TriggeredFault):  # the event supplies the targets of those
-        raise ValueError(f"the run has no host {unknown[0]!r}; use one of {', '.join(hosts)}")
 
 
 class UserWorkload:

@@ -11,8 +11,8 @@ was acknowledged as durable. The exceptions are marked ``DESTRUCTIVE`` and are n
 from __future__ import annotations
 
 import random
-import re
 from collections.abc import Mapping
+from enum import Flag, auto
 from types import MappingProxyType
 from typing import TypeAlias
 
@@ -22,13 +22,13 @@ from tercet.net.common.failpoint_names import POINTS
 from ..engine.seeds import stream
 from . import injectors as injectors  # registers the kinds
 from .kind import REGISTERED, Fault, Kind, Trait, failpoint_of
-from .triggers import OTHER, SELF, TriggeredFault
 
 __all__ = [
     "AT_POINTS",
     "KINDS",
     "LEADER",
     "SOME_CLIENTS",
+    "Environment",
     "Fault",
     "Kind",
     "Schedule",
@@ -38,8 +38,8 @@ __all__ = [
     "generate_fault",
     "generate_schedule",
     "has_trait",
+    "needs_of",
     "parse_kinds",
-    "require_valid_fault",
 ]
 
 #: Client hosts that exist in every campaign.
@@ -52,27 +52,38 @@ LEADER = "leader"
 KINDS: Mapping[str, Kind] = MappingProxyType(REGISTERED)
 #: The kinds that accept a failpoint name as a suffix.
 AT_POINTS = tuple(name for name, kind in KINDS.items() if kind.at_points)
-_NOT_IN_ALL = Trait.DESTRUCTIVE | Trait.TESTBED | Trait.FOR_WORKLOADS
 _NAMED = 0.6  # probability that a generated fault of these kinds names a failpoint
 
 Schedule: TypeAlias = tuple[Fault, ...]
 
 
-def require_valid_fault(fault: Fault) -> None:
-    """Raise ``ValueError`` for a fault of a cluster with an unknown kind, a negative time or a bad target."""
-    if fault.kind not in KINDS:
-        raise ValueError(unknown_name_message("fault", fault.kind, KINDS))
-    if fault.at < 0 or fault.duration < 0:
-        raise ValueError(f"the fault {fault.kind} needs at >= 0 and duration >= 0")
-    if not fault.targets and KINDS[fault.kind].targets != "all":
-        raise ValueError(f'the fault {fault.kind} needs a target, such as "n1" or "leader"')
-    observed = (fault.host, fault.peer) if isinstance(fault, TriggeredFault) else ()
-    # With real processes, a member's name is part of a path.
-    for host in (*fault.targets, *filter(None, observed)):
-        if host not in (LEADER, SELF, OTHER) and not re.fullmatch("[nc][1-9][0-9]*", host):
-            raise ValueError(f'the fault {fault.kind} needs a host such as "n1" or "leader", got {host!r}')
-    if isinstance(fault, TriggeredFault) and (fault.count < 1 or fault.lag < 0):
-        raise ValueError(f"a trigger needs count >= 1 and lag >= 0, got {fault.count} and {fault.lag}")
+class Environment(Flag):
+    """What a run has. "all" selects every kind of fault whose needs it meets."""
+
+    SIMULATOR = auto()  # otherwise the hosts are real processes
+    MEMBERS = auto()
+    PROGRAMS = auto()  # of a test
+    WORKLOADS = auto()  # the built-in ones, which tolerate administrative faults and know their own faults
+    CAMPAIGN = SIMULATOR | MEMBERS | WORKLOADS
+    REAL_CAMPAIGN = MEMBERS | WORKLOADS
+
+
+def needs_of(kind: Kind) -> Environment | None:
+    """Return what a run must have for "all" to select a kind, or None if only its name selects it."""
+    if kind.traits & (Trait.DESTRUCTIVE | Trait.FOR_WORKLOADS):
+        return None
+    needs = Environment(0)
+    if Trait.REAL not in kind.traits:
+        needs |= Environment.SIMULATOR
+    if Trait.MEMBER_ONLY in kind.traits:
+        needs |= Environment.MEMBERS
+    if Trait.TESTBED in kind.traits:
+        needs |= Environment.PROGRAMS
+    if Trait.ON_REQUEST in kind.traits:
+        needs |= Environment.WORKLOADS
+    if Environment.PROGRAMS | Environment.WORKLOADS in needs:
+        return None  # no run has both
+    return needs
 
 
 def has_trait(fault: Fault, traits: Trait) -> bool:
@@ -80,8 +91,10 @@ def has_trait(fault: Fault, traits: Trait) -> bool:
     return fault.kind in KINDS and bool(KINDS[fault.kind].traits & traits)
 
 
-def parse_kinds(text: str) -> tuple[str, ...]:
+def parse_kinds(text: str, environment: Environment = Environment.CAMPAIGN) -> tuple[str, ...]:
     """Parse ``all``, ``none``, or a comma-separated list of kinds and families into a tuple of kinds.
+
+    Only the result for ``all`` depends on the environment.
 
     Raises:
         ValueError: A name is unknown. The message lists the valid names.
@@ -89,7 +102,8 @@ def parse_kinds(text: str) -> tuple[str, ...]:
     if text == "none":
         return ()
     if text == "all":
-        return tuple(name for name, kind in KINDS.items() if not kind.traits & _NOT_IN_ALL)
+        needs = {name: needs_of(kind) for name, kind in KINDS.items()}
+        return tuple(name for name, needed in needs.items() if needed is not None and needed in environment)
     chosen: dict[str, None] = {}
     for part in (word.strip() for word in text.split(",")):
         found = [name for name, kind in KINDS.items() if part in (name, kind.family)]
@@ -179,5 +193,12 @@ def _describe_fault(fault: Fault) -> str:
     name, amount = (fault.kind + amount, "") if kind.unit == "k" else (fault.kind, amount)
     span = f" for {fault.duration / 1000:.3f} s" if fault.duration else ""
     on = f" on {', '.join(fault.targets)}" if fault.targets else ""
-    trigger = f", {fault.describe_trigger()}" if isinstance(fault, TriggeredFault) else ""
+    trigger = f", {_describe_trigger(fault)}" if fault.event else ""
     return f"{fault.at / 1000:8.3f} s  {name}{on}{amount}{span}{trigger}"
+
+
+def _describe_trigger(fault: Fault) -> str:
+    """Return text such as '5 ms after "send" no. 3 of n1 with c2'."""
+    when = f"{fault.lag} ms after" if fault.lag else "at"
+    peer = f" with {fault.peer}" if fault.peer else ""
+    return f'{when} "{fault.event}" no. {fault.count} of {fault.host or "any member"}{peer}'

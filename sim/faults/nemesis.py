@@ -21,7 +21,7 @@ from .context import Heal
 from .fault_atlas import all_errors_are
 from .hosts import Hosts
 from .operator import Job
-from .triggers import TriggeredFault, Triggers
+from .triggers import Triggers
 
 __all__ = ["FaultInterval", "Nemesis"]
 
@@ -85,7 +85,7 @@ class Nemesis:
         """Schedule the faults relative to the current time."""
         start = self.sim.engine.now
         for fault in schedule:
-            if isinstance(fault, TriggeredFault):
+            if fault.event:
                 self._triggers.add(fault, start)
             else:
                 self.sim.engine.at(start + fault.at * _MS, self._begin, fault)

@@ -11,44 +11,18 @@ from typing import Final
 
 from .kind import Fault
 
-__all__ = ["EVENTS", "OTHER", "SELF", "TriggeredFault", "Triggers"]
+__all__ = ["IO_EVENTS", "OTHER", "SELF", "Triggers"]
 
 #: The operations of any host that can trigger a fault. A "write" is any change to a file or a directory.
-EVENTS: Final = ("send", "receive", "write", "sync")
-#: In a campaign, these targets stand for the member on which the event has occurred, and for the next member.
+IO_EVENTS: Final = ("send", "receive", "write", "sync")
+#: These targets stand for the host on which the event has occurred, and for the next member.
 SELF: Final = "self"
 OTHER: Final = "other"
 _MS: Final = 1_000_000
 
 
-class TriggeredFault(Fault, frozen=True, order=True):
-    """A fault that starts at the ``count``-th (from 1) ``event`` of ``host`` after the time ``at``.
-
-    If ``peer`` is not "", only messages to or from that host count. The fault starts ``lag`` ms later. With a
-    lag of 0, a fault that acts on messages applies to the triggering send. Any other fault starts when a
-    file call returns, at the host's next call, or when the program next waits after the triggering call.
-    With ``is_before``, it starts before a program's write or sync takes effect.
-
-    In a campaign, the event can also be a coverage mark (``sim.checkers.coverage_marks``), such as "log
-    truncated". The host "" counts the events of all members.
-    """
-
-    event: str = "send"
-    host: str = ""
-    peer: str = ""
-    count: int = 1
-    lag: int = 0
-    is_before: bool = False
-
-    def describe_trigger(self) -> str:
-        """Return text such as '5 ms after "send" no. 3 of n1 with c2'."""
-        when = f"{self.lag} ms after" if self.lag else "at"
-        peer = f" with {self.peer}" if self.peer else ""
-        return f'{when} "{self.event}" no. {self.count} of {self.host or "any member"}{peer}'
-
-
 class _Trigger:
-    def __init__(self, fault: TriggeredFault, armed_at: int) -> None:
+    def __init__(self, fault: Fault, armed_at: int) -> None:
         self.fault, self.armed_at, self.left = fault, armed_at, fault.count
 
 
@@ -58,7 +32,7 @@ class Triggers:
     def __init__(self) -> None:
         self._waiting: dict[str, list[_Trigger]] = {}  # by event
 
-    def add(self, fault: TriggeredFault, start: int) -> None:
+    def add(self, fault: Fault, start: int) -> None:
         """Count the events of a fault from ``fault.at`` ms after ``start``."""
         self._waiting.setdefault(fault.event, []).append(_Trigger(fault, start + fault.at * _MS))
 
@@ -66,7 +40,7 @@ class Triggers:
         """Discard all faults."""
         self._waiting.clear()
 
-    def take_due(self, host: str, event: str, peer: str, now: int) -> list[TriggeredFault]:
+    def take_due(self, host: str, event: str, peer: str, now: int) -> list[Fault]:
         """Count an event. Remove and return the faults that it triggers."""
         due = []
         for trigger in tuple(self._waiting.get(event, ())):

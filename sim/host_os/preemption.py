@@ -82,7 +82,6 @@ class Preemption(Fault, frozen=True, order=True):
 
     thread: int = 1
     site: str = ""
-    count: int = 1
 
 
 class Preemptible(Protocol):
@@ -293,7 +292,7 @@ class Preemptor:
         (host, number), chance = thread.key, self._uniform(f"length/{site.name}/{site.visits}")
         stall = int(_STALL_MICROSECONDS * 1000**-chance) if Preempt.STALLS in self._mode else 0
         rounds = 0 if stall else int(chance * _ROUNDS)
-        return Preemption(0, "preempt", rounds, (host,), stall, number, site.name, count)
+        return Preemption(0, "preempt", rounds, (host,), stall, count=count, thread=number, site=site.name)
 
     def _add_site(self, key: tuple[str, int, str]) -> _Site:
         name = re.sub(r"[^\w.:-]", "", f"{basename(key[0])}:{key[1]}:{key[2]}")

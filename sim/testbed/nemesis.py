@@ -15,7 +15,6 @@ from ..faults.catalog import KINDS, Fault, Schedule, Trait, has_trait
 from ..faults.kind import grace_period
 from ..faults.nemesis import FaultInterval, OperatorInjector
 from ..faults.sim_nemesis import SimNemesis
-from ..faults.triggers import TriggeredFault
 from ..host_os.kernel import Kernel, current_process
 from ..timeline import Timeline, TimelineEvent
 from ..world.host import CURRENT_PROCESS, Process
@@ -82,7 +81,7 @@ class TestbedNemesis(SimNemesis):
         now = self.sim.engine.now
         self._is_recording = True
         for fault in schedule:
-            if not isinstance(fault, TriggeredFault):
+            if not fault.event:
                 self._extend(fault, now + fault.at * _MS)
         super().play(schedule)
 
@@ -134,7 +133,7 @@ class TestbedNemesis(SimNemesis):
             else:
                 self._fire(fault, "", action)
 
-    def _fire_after_sync(self, fault: TriggeredFault, action: str) -> None:
+    def _fire_after_sync(self, fault: Fault, action: str) -> None:
         """Start a fault when the sync returns, or when another thread of the host makes a call.
 
         An event of the engine would run while the thread waits for the disk. No crash could then follow a
@@ -150,7 +149,7 @@ class TestbedNemesis(SimNemesis):
 
         self.kernel.due_faults.setdefault(fault.host, []).append(start)
 
-    def _record(self, io: HostIo) -> list[TriggeredFault]:
+    def _record(self, io: HostIo) -> list[Fault]:
         """Record an operation that is about to happen, and return the faults that it triggers."""
         if self._is_recording and len(self.activity) < _ACTIVITY_MAX:
             self.activity.append(io)
@@ -166,7 +165,7 @@ class TestbedNemesis(SimNemesis):
                         host, f"sends to {peer}, which will receive it {interval.amount} ms late"
                     )
 
-    def _fire(self, fault: TriggeredFault, peer: str, action: str) -> None:
+    def _fire(self, fault: Fault, peer: str, action: str) -> None:
         when = self.sim.host(fault.host).disk.program_now()  # ahead of the engine after a blocking sync
         when += fault.lag * _MS
         self._extend(fault, when)

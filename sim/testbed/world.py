@@ -26,10 +26,11 @@ from tercet.net.statemachine.definition import definition_of
 from ..engine.engine import seconds_to_ns
 from ..engine.escape_guard import Escape
 from ..engine.seeds import stream
-from ..faults.catalog import KINDS, Fault, Schedule
+from ..faults.catalog import KINDS, LEADER, Fault, Schedule
 from ..host_os import patches
 from ..host_os.preemption import Preempt, Preemption
 from ..host_os.watchdog import ProgramHung, blocked_threads
+from ..schedules import require_valid_schedule
 from ..simulation import Simulation
 from ..timeline import TimelineEvent
 from ..violation import PropertyViolation
@@ -129,7 +130,11 @@ class SimulatedWorld:
         self._sim.on_io = self._nemesis.on_io
         for member in self._sim.hosts.values():
             member.on_io = self._nemesis.on_io
-        self._schedule = tuple(one for one in schedule if not isinstance(one, Preemption))
+        self._schedule = tuple(fault for fault in schedule if not isinstance(fault, Preemption))
+        #: A search has chosen the schedule, so it may name a host that this run does not create.
+        self._is_generated = False
+        #: The faults that the test has passed to ``play``.
+        self._played: list[Fault] = []
         self._kernel.preemptor.plan(preempt, (one for one in schedule if isinstance(one, Preemption)))
         self._kernel.preemptor.on_preempt = self._on_preempt
         self._clients = clients
@@ -247,8 +252,14 @@ class SimulatedWorld:
     def play(self, schedule: Schedule) -> None:
         """Schedule faults relative to now, such as those of ``tercet.strategies.fault_schedules``.
 
-        Each fault ends after its duration. A fault on a host that does not exist is skipped.
+        Each fault ends after its duration. It is skipped if its host does not exist yet when it is due. If
+        the test never creates that host, ``run`` raises ``ValueError``.
+
+        Raises:
+            ValueError: A fault is malformed. None has been scheduled.
         """
+        require_valid_schedule(schedule)
+        self._played += schedule
         self._nemesis.play(schedule)
 
     async def wait_until_healed(self) -> None:
@@ -291,6 +302,11 @@ class SimulatedWorld:
         waited_at = self._nemesis.waited_at
         return self.now if waited_at is None else waited_at, self._nemesis.activity
 
+    def _names(self) -> tuple[str, ...]:
+        """Return the names that a fault can have as its targets."""
+        members = (*self._cluster.nodes, LEADER) if self._cluster.names else ()
+        return (*members, *self.hosts, _TEST)
+
     def _fired(self) -> frozenset[str]:
         """Return the kinds of fault that have taken effect."""
         return frozenset(self._nemesis.fired)
@@ -310,12 +326,16 @@ class SimulatedWorld:
             PropertyViolation: A member or Tercet's client broke one of its rules. If the test has also
                 failed, its error is the cause.
             SimTimeout, SimulationStuck, Livelock: The test did not finish.
+            ValueError: A fault is malformed or starts after ``limit``. Or the test has passed, but a fault
+                names a host that it never had.
             Deadlock: Threads wait for each other.
             RunawayCall: A state machine call did not return.
             ProgramHung: A program blocked outside the simulator, or computed without end.
             Escape: Code made a call that cannot be simulated.
             Exception: Raised by the test, a member, or a program that had no waiter.
         """
+        if not self._is_generated:
+            require_valid_schedule(self._schedule, seconds=self._limit)
         try:
             result = self._run_checked(test)
         except Exception as error:
@@ -337,6 +357,9 @@ class SimulatedWorld:
             self._check_members(error)
             raise
         self._check_members(None)
+        require_valid_schedule(self._played, self._names())
+        if not self._is_generated:
+            require_valid_schedule(self._schedule, self._names())
         return result
 
     def _check_members(self, test_error: BaseException | None) -> None:

@@ -51,7 +51,7 @@ def test_covering_runs_use_every_size_workload_fault_and_knob(first: int) -> Non
     kinds = set().union(*(kinds_of(plan) for plan in plans if plan.nodes >= 3))
     assert kinds >= {f"{kind}:{point}" for kind in AT_POINTS for point in FAILPOINTS}
     assert {kind.partition(":")[0] for kind in kinds} >= {*parse_kinds("all"), *WORKLOADS["leases"].bursts}
-    assert {fault.event for plan in plans for fault in plan.triggered} == {*EVENTS, "send"}
+    assert {fault.event for plan in plans for fault in plan.all_faults if fault.event} == {*EVENTS, "send"}
 
 
 @FIRST_SEEDS

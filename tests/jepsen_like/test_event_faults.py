@@ -19,7 +19,7 @@ from tercet.jepsen_like.campaign_command import campaign
 from tercet.jepsen_like.workloads.pacing import Pacing
 from tercet.sim.checkers.coverage_marks import COVERAGE_MARKS
 from tercet.sim.faults.catalog import KINDS, Fault, describe_schedule
-from tercet.sim.faults.triggers import OTHER, SELF, TriggeredFault
+from tercet.sim.faults.triggers import OTHER, SELF
 
 pytestmark = pytest.mark.sim
 
@@ -39,7 +39,7 @@ def test_cause_leads_to_the_event_and_its_reaction(
     for seed in scan(range(5)):
         faults = faults_at(Random(seed), event, 100)
         knobs = {**knobs_for_faults(faults), "election_timeout_ms": 500}
-        outcome, _ = run_plan(replace(QUIET, seed=seed, seconds=3.0, triggered=tuple(faults), knobs=knobs))
+        outcome, _ = run_plan(replace(QUIET, seed=seed, seconds=3.0, schedule=tuple(faults), knobs=knobs))
         assert outcome.verdict == "valid", outcome.reason
         if event in outcome.points and faults[-1].kind in outcome.faults_fired:
             return
@@ -49,11 +49,11 @@ def test_cause_leads_to_the_event_and_its_reaction(
 def test_fault_hits_the_member_of_the_event_after_its_lag() -> None:
     moves = tuple(Fault(at, "move-leader", 0, (name,)) for at, name in ((100, "n1"), (600, "n2")))
     triggered = (
-        TriggeredFault(500, "kill", 50, (SELF,), event="leader elected", lag=7),
-        TriggeredFault(500, "pause", 50, (OTHER,), event="leader elected"),
-        TriggeredFault(500, "power-cut", 50, (SELF,), event="leader elected", count=9),
+        Fault(500, "kill", 50, (SELF,), event="leader elected", lag=7),
+        Fault(500, "pause", 50, (OTHER,), event="leader elected"),
+        Fault(500, "power-cut", 50, (SELF,), event="leader elected", count=9),
     )
-    _, record = run_plan(replace(QUIET, schedule=moves, triggered=triggered))
+    _, record = run_plan(replace(QUIET, schedule=(*moves, *triggered)))
     pause, kill = (one for one in record.result.intervals if one.kind != "move-leader")
     assert (pause.kind, pause.targets, kill.kind, kill.targets) == ("pause", ("n3",), "kill", ("n2",))
     assert kill.begin - pause.begin == pytest.approx(0.007)
@@ -61,23 +61,25 @@ def test_fault_hits_the_member_of_the_event_after_its_lag() -> None:
 
 
 def test_lost_responses_make_outcomes_unknown() -> None:
-    lost = (TriggeredFault(at, "drop-message", 0, (SELF, "c1"), peer="c1") for at in range(100, 2000, 300))
-    outcome, record = run_plan(replace(QUIET, triggered=tuple(lost)))
+    lost = (
+        Fault(at, "drop-message", 0, (SELF, "c1"), event="send", peer="c1") for at in range(100, 2000, 300)
+    )
+    outcome, record = run_plan(replace(QUIET, schedule=tuple(lost)))
     assert outcome.verdict == "valid", outcome.reason
     assert {one.process for one in record.history.operations if one.outcome == "info"} == {0}
 
 
 def test_triggers_are_stored_described_checked_and_shrunk() -> None:
-    needed = TriggeredFault(0, "kill", 50, (SELF,), event="vote granted", count=2, lag=5)
-    plan = replace(QUIET, triggered=(replace(needed, event="learner"), needed))
+    needed = Fault(0, "kill", 50, (SELF,), event="vote granted", count=2, lag=5)
+    plan = replace(QUIET, schedule=(replace(needed, event="learner"), needed))
     assert msgspec.json.decode(msgspec.json.encode(plan), type=Plan) == plan
     assert describe_schedule((needed,))[0].endswith('5 ms after "vote granted" no. 2 of any member')
-    assert shrink_plan(plan, lambda one: needed in one.triggered).plan.triggered == (needed,)
+    assert shrink_plan(plan, lambda one: needed in one.all_faults).plan.schedule == (needed,)
     with pytest.raises(ValueError, match="vote granted"):
-        require_trusted(replace(plan, triggered=(replace(needed, event="vote grantd"),)), ())
+        require_trusted(replace(plan, schedule=(replace(needed, event="vote grantd"),)), ())
     for invalid in ({"count": 0}, {"lag": -1}, {"duration": -1}, {"targets": ()}):
         with pytest.raises(ValueError, match=" needs "):
-            require_trusted(replace(plan, triggered=(replace(needed, **invalid),)), ())
+            require_trusted(replace(plan, schedule=(replace(needed, **invalid),)), ())
 
 
 def test_every_plan_of_a_default_campaign_can_be_replayed() -> None:
@@ -86,7 +88,7 @@ def test_every_plan_of_a_default_campaign_can_be_replayed() -> None:
 
 
 def test_replay_names_a_fault_that_did_not_fire(tmp_path: Path) -> None:
-    plan = replace(QUIET, seconds=0.5, triggered=(TriggeredFault(0, "kill", 50, (SELF,), host="n9"),))
+    plan = replace(QUIET, seconds=0.5, schedule=(Fault(0, "kill", 50, (SELF,), event="learner"),))
     (tmp_path / "plan.json").write_bytes(msgspec.json.encode(plan))
     assert "not fired kill" in CliRunner().invoke(campaign, ["replay", str(tmp_path)]).output
 

@@ -30,11 +30,12 @@ def test_shrinking_keeps_the_two_faults_that_matter(schedule: Schedule, pick: in
         runs += 1
         return kinds <= {fault.kind for fault in plan.schedule or ()}
 
-    plan = Plan(seed=1, schedule=schedule, clients=5)
+    plan = Plan(seed=1, nodes=len(NODES), seconds=15, schedule=schedule, clients=5)
     shrunk = shrink_plan(plan, fails, runs=500)
     assert fails(shrunk.plan)
     assert len(shrunk.plan.schedule or ()) == len(kinds)
-    assert shrunk.plan.clients == 1
+    targets = {target for fault in shrunk.plan.all_faults for target in fault.targets}
+    assert f"c{shrunk.plan.clients}" == max(targets & {"c2", "c3"}, default="c1")
     assert shrunk.plan.seconds <= plan.seconds
     assert shrunk.runs <= 500
 

@@ -85,11 +85,11 @@ def test_mistake_in_a_hook_is_named(
 
 
 @pytest.mark.parametrize(("result", "message"), [
-    ("[tercet.Fault(1, 'kill', 1, ('n9',))]", "no host 'n9'"),
-    ("[tercet.Fault(1, 'kill', 1, ('Leader',))]", "got 'Leader'"),
+    ("[tercet.Fault(1, 'kill', 1, ('n9',))]", "unknown host 'n9'"),
+    ("[tercet.Fault(1, 'kill', 1, ('Leader',))]", "did you mean leader"),
     ("[tercet.Fault(1, 'kill', 1, 'n1')]", "Expected `array`"),
-    ("[tercet.Fault(1, 'kill', 1)]", "needs a target"),
-    ("[tercet.Fault(1, 'one-way', 1, ('n1',))]", "targets of one-way must be 2"),
+    ("[tercet.Fault(1, 'kill', 1)]", "needs 1 target"),
+    ("[tercet.Fault(1, 'one-way', 1, ('n1',))]", "it needs 2 targets"),
     ("[tercet.Fault(1, 'kil', 1, ('n1',))]", "'kil'"),
     ("[tercet.Fault(0.5, 'kill', 1, ('n1',))]", "Expected `int`"),
     ("None", "must return a list"),

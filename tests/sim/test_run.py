@@ -123,7 +123,7 @@ def test_written_schedule_replays_with_same_digest(tmp_path: Path) -> None:
     first, second = (msgspec.json.decode(found.stdout) for found in (drawn, again))
     assert first["digest"] == second["digest"]
     assert sum(first["faults_fired"].values()) > 0
-    assert {"at", "kind", "duration", "targets", "amount"} == set(msgspec.json.decode(file.read_bytes())[0])
+    assert {"at", "kind"} <= set(msgspec.json.decode(file.read_bytes())[0])
     assert _invoke("--seeds", "1..2", "--write-schedule", str(file)).exit_code == 2
 
 

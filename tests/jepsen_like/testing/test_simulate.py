@@ -19,7 +19,6 @@ from tercet.jepsen_like.testing.runs import SimulationResult
 from tercet.jepsen_like.testing.search import shrink
 from tercet.jepsen_like.testing.simulate import register_with_hypothesis
 from tercet.sim.faults.catalog import Fault
-from tercet.sim.faults.triggers import TriggeredFault
 
 
 @settings(max_examples=5)
@@ -102,7 +101,7 @@ def test_plan_round_trips_through_text() -> None:
     assert read_plan(str(plan)) == plan
     text = "7,pct,kill@0+400:a~receive3+5:a/b,kill@0+900:a,delay-message@2:a/b=9~send1:a"
     assert str(read_plan(text)) == text
-    assert read_plan(text).schedule[0] == TriggeredFault(0, "kill", 400, ("a",), 0, "receive", "a", "b", 3, 5)
+    assert read_plan(text).schedule[0] == Fault(0, "kill", 400, ("a",), 0, "receive", "a", "b", 3, 5)
 
 
 @pytest.mark.parametrize(
@@ -216,7 +215,7 @@ def test_replay_rejects_a_fault_on_an_unknown_host() -> None:
         test.tercet_simulation.replay = plan  # type: ignore[attr-defined]
         test()
     test.tercet_simulation.replay = "0,pause@1+1:web"  # type: ignore[attr-defined]
-    with pytest.raises(ValueError, match="pause: unknown host 'web'; choices: c1"):
+    with pytest.raises(ValueError, match="is invalid: unknown host 'web'; choices: c1"):
         test()
 
 

@@ -21,7 +21,7 @@ import trio
 
 import tercet
 from tercet.sim.engine.escape_guard import Escape
-from tercet.sim.faults.triggers import TriggeredFault
+from tercet.sim.faults.catalog import Fault
 from tercet.sim.testbed.world import SimulatedWorld
 
 from .test_programs import leaves_nothing_behind, run
@@ -155,7 +155,7 @@ def test_triggered_kill_process_hits_the_process_that_made_the_call() -> None:
         await trio.sleep(2)
         return [program.starts for program in programs]
 
-    fault = TriggeredFault(0, "kill-process", 10, ("a",), event="write", host="a")
+    fault = Fault(0, "kill-process", 10, ("a",), event="write", host="a")
     assert SimulatedWorld(1, schedule=(fault,)).run(test) == [1, 2, 1]
 
 

@@ -1,0 +1,162 @@
+"""Fault schedules that people write: their text form, and their validation.
+
+``pause@120+400:c1`` pauses c1 at 120 ms for 400 ms. ``latency@0+900:n1=50`` has the amount 50. Several
+hosts are joined with ``/``. A trigger follows ``~``:
+
+- ``kill@0+400:a~send3:a/b`` kills a after its third send to b, and ``~send3+5:a/b`` does so 5 ms later.
+- ``kill@0+400:a^write3:a`` kills a right before its third write.
+- ``power-cut@500+60:self~log-truncated1+1`` names a coverage mark, with hyphens for spaces. Without a host, a
+  trigger counts the events of all members.
+
+A fault that cannot fire would make a run pass without testing anything, so it is an error.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable
+from math import inf
+from typing import Final
+
+from tercet.core.suggest import unknown_name_message
+
+from .checkers.coverage_marks import COVERAGE_MARKS
+from .faults.catalog import KINDS, LEADER, Fault, Schedule
+from .faults.triggers import IO_EVENTS, OTHER, SELF
+
+__all__ = ["fault_problem", "format_fault", "read_fault", "read_faults", "require_valid_schedule"]
+
+#: The events that can trigger a fault, by their names in the text form.
+_EVENTS: Final = {event.replace(" ", "-"): event for event in (*IO_EVENTS, *COVERAGE_MARKS)}
+_FAULT: Final = re.compile(
+    r"(?P<kind>[\w.:-]+)@(?P<at>\d+)(\+(?P<duration>\d+))?(:(?P<targets>[^=~^]+))?(=(?P<amount>-?\d+))?"
+    r"((?P<when>[~^])(?P<event>[\w./-]+?)(?P<count>[1-9]\d*)(\+(?P<lag>\d+))?"
+    r"(:(?P<host>[^/]*)(/(?P<peer>.+))?)?)?"
+)
+_TARGET_COUNTS: Final = {"one": 1, "leader": 1, "client": 1, "pair": 2}
+
+
+def format_fault(fault: Fault) -> str:
+    """Return the text form of a fault."""
+    text = f"{fault.kind}@{fault.at}"
+    if fault.duration:
+        text += f"+{fault.duration}"
+    if fault.targets:
+        text += f":{'/'.join(fault.targets)}"
+    if fault.amount:
+        text += f"={fault.amount}"
+    if not fault.event:
+        return text
+    text += "^" if fault.is_before else "~"
+    text += f"{fault.event.replace(' ', '-')}{fault.count}"
+    if fault.lag:
+        text += f"+{fault.lag}"
+    if fault.host or fault.peer:
+        text += f":{fault.host}"
+    if fault.peer:
+        text += f"/{fault.peer}"
+    return text
+
+
+def read_faults(text: str) -> Schedule:
+    """Parse faults in the text form, separated by commas. Raises like ``read_fault``."""
+    return tuple(map(read_fault, text.split(",")))
+
+
+def read_fault(text: str) -> Fault:
+    """Parse the text form of a fault.
+
+    Raises:
+        ValueError: The text is malformed, or the fault could not fire in any run.
+    """
+    parts = _FAULT.fullmatch(text)
+    if parts is None:
+        raise ValueError(
+            "expected KIND@BEGIN+DURATION:HOSTS=AMOUNT with times in ms, and optionally a trigger such as "
+            f"~send3:HOST/PEER, got {text!r}"
+        )
+    event = parts["event"] or ""
+    if event and event not in _EVENTS:
+        raise ValueError(unknown_name_message("event", event, _EVENTS))
+    fault = Fault(
+        at=int(parts["at"]),
+        kind=parts["kind"],
+        duration=int(parts["duration"] or 0),
+        targets=tuple(parts["targets"].split("/")) if parts["targets"] else (),
+        amount=int(parts["amount"] or 0),
+        event=_EVENTS.get(event, ""),
+        host=parts["host"] or "",
+        peer=parts["peer"] or "",
+        count=int(parts["count"] or 1),
+        lag=int(parts["lag"] or 0),
+        is_before=parts["when"] == "^",
+    )
+    require_valid_schedule([fault])
+    return fault
+
+
+def require_valid_schedule(
+    schedule: Iterable[Fault], hosts: Collection[str] | None = None, seconds: float = inf
+) -> None:
+    """Raise ``ValueError`` for the first fault that cannot fire. See ``fault_problem`` for the arguments."""
+    for fault in schedule:
+        problem = fault_problem(fault, hosts, seconds)
+        if problem:
+            raise ValueError(f"the fault {format_fault(fault)} is invalid: {problem}")
+
+
+def fault_problem(fault: Fault, hosts: Collection[str] | None, seconds: float) -> str:
+    """Return why a fault cannot fire, or "" if it can.
+
+    Args:
+        hosts: All hosts that the run can have, with ``LEADER`` if it has members. None accepts any name.
+        seconds: The length of the fault phase.
+    """
+    if fault.kind not in KINDS:
+        return unknown_name_message("fault", fault.kind, KINDS)
+    if fault.at < 0 or fault.duration < 0:
+        return "it needs at >= 0 and duration >= 0"
+    if fault.at > round(seconds * 1000, 3):
+        return f"it starts at {fault.at / 1000:g} s, but the run ends at {seconds:g} s"
+    return _trigger_problem(fault) or _target_problem(fault) or _host_problem(fault, hosts)
+
+
+def _trigger_problem(fault: Fault) -> str:
+    if not fault.event:
+        timed = Fault(fault.at, fault.kind, fault.duration, fault.targets, fault.amount)
+        if fault != timed or SELF in fault.targets or OTHER in fault.targets:
+            return f'it needs an event for host, peer, count, lag, is_before, "{SELF}" or "{OTHER}"'
+        return ""
+    if fault.event not in _EVENTS.values():
+        return unknown_name_message("event", fault.event, _EVENTS.values())
+    if fault.count < 1 or fault.lag < 0:
+        return f"a trigger needs count >= 1 and lag >= 0, got {fault.count} and {fault.lag}"
+    if fault.peer and fault.event not in ("send", "receive"):
+        return "only a send or a receive has a peer"
+    if fault.is_before and (fault.lag or fault.event not in ("write", "sync")):
+        return "a fault can start only right before a write or a sync, without a lag"
+    return ""
+
+
+def _target_problem(fault: Fault) -> str:
+    targets = KINDS[fault.kind].targets
+    needed = _TARGET_COUNTS.get(targets)
+    if needed is not None and len(fault.targets) != needed:
+        return f"it needs {needed} target{'s' if needed > 1 else ''}, got {len(fault.targets)}"
+    if targets == "some" and not fault.targets:
+        return "it needs at least 1 target"
+    return ""
+
+
+def _host_problem(fault: Fault, hosts: Collection[str] | None) -> str:
+    if hosts is None:
+        return ""
+    if fault.event and not fault.host and LEADER not in hosts:
+        return "its trigger needs a host, because the run has no members"
+    if LEADER in (fault.host, fault.peer):
+        return f'a trigger cannot count the events of "{LEADER}"; omit the host to count those of all members'
+    targets = [name for name in fault.targets if name not in (SELF, OTHER)]
+    for name in (*targets, *filter(None, (fault.host, fault.peer))):
+        if name not in hosts:
+            return unknown_name_message("host", name, hosts)
+    return ""
