@@ -3,7 +3,7 @@
 If results carry a revision or an offset, at most one write fits each state. ``wgl`` would still try every
 subset of the concurrent reads. This search branches only on operations that change the state.
 
-An operation that fits a state and leaves it unchanged is *absorbed*: it is linearized at once. That alone
+An operation that fits a state and leaves it unchanged is *absorbed*: it is linearized immediately. That
 would be wrong for a write of the current value, which may have to take effect later, after another write. So
 the search can revoke an absorption, until it linearizes a state change that was invoked after the absorbed
 operation returned. It then linearizes the operation as a state change, and takes back all operations that
@@ -73,7 +73,7 @@ class Finding:
 
 
 class _Position(NamedTuple):
-    """What is left to explain. The numbers of operations are indexes of ``_Searcher.known``."""
+    """A state and the open operations. Their numbers are indexes of ``_Searcher.known``."""
 
     state: int
     invoked: int  # how many operations were invoked before the first return of a pending one
@@ -352,7 +352,7 @@ class _Searcher:
         )
 
     def _most_likely_first(self, numbers: list[int], current: _Configuration) -> list[int]:
-        """Sort indeterminate operations, given as indexes of ``unknown``, by their chance to come next."""
+        """Sort indeterminate operations, given as indexes of ``unknown``, the most likely first."""
         position = current.position
         confirmed: list[int] = []  # the reader fits right after the operation
         read: list[int] = []

@@ -101,7 +101,7 @@ class _Fingerprinter(pickle.Pickler):
 
     def __init__(self, file: io.BytesIO) -> None:
         super().__init__(file)
-        self.fast = True  # no memo, which would tell equal strings apart by their identity
+        self.fast = True  # no memo, which would distinguish equal strings by their identity
         self.named: list[object] = []  # the classes and functions, in order of appearance
 
     def reducer_override(self, value: Any) -> Any:

@@ -316,7 +316,7 @@ class _Hashed:
 
 
 class _Instance:
-    """An instance of a model that nobody changes. Instances with the same key behave alike."""
+    """An instance of a model that no call changes. Instances with the same key behave alike."""
 
     __slots__ = ("_hash", "key", "value")
 
