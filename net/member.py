@@ -249,6 +249,7 @@ class _Member:
             world.probe.add_source(partial(expiry_samples, world, client_tls, peer_tls))
         node.on_soft_state.append(partial(log_soft_state, world))
         node.on_members.append(self._update_peers)
+        node.on_applied.append(lambda: self._snapshots.on_applied(node.applied_index))
         peers.on_removed = self._confirm_removal
         peers.on_lost = lambda member_id: node.post_event(Unreachable(member_id))
 

@@ -3,7 +3,8 @@
 The live state does not change during the transfer. Rows are written as they arrive, so only a few chunks are
 in memory, and a sender that reconnects resumes from the acknowledged chunk. A new snapshot replaces an
 incomplete one unless its term is older; a new connection for the same snapshot replaces the old connection.
-Once a snapshot is complete, no other is accepted until Raft installs or discards it (``forget``).
+Once a snapshot is complete, no other is accepted until Raft installs or discards it (``forget``). An
+incomplete one is deleted when no sender is connected and the member has caught up from the log.
 """
 
 from __future__ import annotations
@@ -104,6 +105,7 @@ class SnapshotReceiver:
         self._partial: _Partial | None = None
         self._last_completed: SnapshotOffer | None = None  # offer of the last completed snapshot
         self._busy = trio.Lock()  # held while committing or replacing a snapshot
+        self._applied_index = 0  # as last reported by ``on_applied``
 
     async def serve(self, sender: int, connection: Connection, decoder: FrameDecoder) -> None:
         """Serve an incoming snapshot connection until it ends.
@@ -118,8 +120,23 @@ class SnapshotReceiver:
             except (OSError, trio.ClosedResourceError, PeerProtocolError) as error:
                 failure = error  # re-raised below, to avoid an ExceptionGroup
             nursery.cancel_scope.cancel()
+        self._drop_if_obsolete()
         if failure is not None:
             raise failure
+
+    def on_applied(self, index: int) -> None:
+        """Record that the member has applied the log up to ``index``."""
+        self._applied_index = index
+        self._drop_if_obsolete()
+
+    def _drop_if_obsolete(self) -> None:
+        # The leader crashes during a transfer, and its successor still has the entries that this member
+        # lacks. No further snapshot would replace the incomplete one, whose file can be as large as the data.
+        partial = self._partial
+        if partial is None or partial.complete or partial.connection is not None or self._busy.locked():
+            return
+        if partial.offer.request.meta.index <= self._applied_index:
+            self._drop(partial)
 
     async def _keep_alive(self, connection: Connection) -> None:
         """Acknowledge periodically so that the sender does not time out and reconnect."""

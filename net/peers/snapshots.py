@@ -77,6 +77,10 @@ class SnapshotDriver:
         self._probe.log("info", "applied snapshot", index=meta.index, term=meta.term)
         return machine
 
+    def on_applied(self, index: int) -> None:
+        """Delete an abandoned transfer if the member has applied the log up to its index."""
+        self._receiver.on_applied(index)
+
     def forget(self) -> None:
         """Discard the received snapshot."""
         self._receiver.forget()

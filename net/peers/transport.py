@@ -235,9 +235,11 @@ class Peers:
         if not peer.channel.send(encode(Call(number, method, payload))):
             del peer.calls[number]
             raise rpc_errors.NO_LEADER.with_traceback(None)
-        with self._world.clock.timeout(timeout):
-            await pending.finished.wait()
-        peer.calls.pop(number, None)
+        try:
+            with self._world.clock.timeout(timeout):
+                await pending.finished.wait()
+        finally:
+            peer.calls.pop(number, None)
         response = pending.response
         if response is None:
             raise rpc_errors.TIMEOUT.with_traceback(None)

@@ -190,6 +190,10 @@ async def test_pending_call_fails_on_timeout_or_disconnect() -> None:
             await peers.call(2, "never", b"", 0.01)
         assert error.value == rpc_errors.TIMEOUT
         assert not peers.peers[2].calls
+        with trio.CancelScope() as scope:
+            scope.cancel()
+            await peers.call(2, "never", b"", 60)
+        assert not peers.peers[2].calls, "a cancelled call is forgotten"
 
         async def cut() -> None:
             while not peers.peers[2].calls:
