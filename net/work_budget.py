@@ -50,7 +50,7 @@ class WorkBudget:
         self.is_spent = False
         self._renewals = 0
         self.step_started = 0.0  # the time of the last renewal or ``end_step``
-        self._competitors = trio.Semaphore(_COMPETITORS_MAX)
+        self._competitors = trio.Semaphore(_COMPETITORS_MAX, max_value=_COMPETITORS_MAX)
         self._turn_owner: trio.lowlevel.Task | None = None
         self._turn_end = 0.0  # a value of ``used``
 

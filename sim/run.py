@@ -2,9 +2,9 @@
 
 As in TigerBeetle's VOPR, a run has two phases. In the safety phase, faults are injected and only safety is
 checked. In the liveness phase, all faults are healed, and within a bound of virtual time every member must
-serve requests and converge on the same data. A higher layer supplies the workload and its history checker as
-an ``Experiment``. This module adds the checks after healing to those of ``sim.simulation``: availability and
-convergence.
+serve requests, finish all its work and converge on the same data. A higher layer supplies the workload and
+its history checker as an ``Experiment``. This module adds the checks after healing to those of
+``sim.simulation``: availability, quiescence and convergence.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from tercet.net.world import World
 
 from .checkers.change_log import ChangeLog
 from .checkers.convergence import ConvergenceChecker
+from .checkers.quiescence import QuiescenceChecker
 from .cluster import Cluster, StepListener
 from .engine.engine import Livelock, SimulationStuck, seconds_to_ns
 from .engine.escape_guard import Escape
@@ -47,6 +48,7 @@ STEP_CPU_SECONDS = 15.0
 _HEAL_SECONDS = 30.0  # timeout for every member to serve again
 _PAUSE_CLIENTS_SECONDS = 8.0  # clients are paused after this much of it; most clusters recover sooner
 _FINISH_SECONDS = 30.0  # timeout for clients to finish their last operations
+_HALF_OPEN_SECONDS = 0.5  # for the FINs of the stopped clients to arrive
 _POLL_SECONDS = 0.25
 _FAILURE_POLL_NS = 50_000_000
 _UNUSED_KEY = b"\0probe"
@@ -353,7 +355,8 @@ class _Run:
         failed = self.simulation.has_failed
         if not failed and await self._settle() and await self._converge():
             await self._finish_clients()
-            await self._compare()
+            if await self._quiesce():
+                await self._compare()
         else:  # the run has already failed; further operations would add no information
             for context in self._contexts:
                 self.sim.kill(context.host)
@@ -434,6 +437,20 @@ class _Run:
             self._timed_out("operator completion", f"not finished {_HEAL_SECONDS:g} s after healing", busy[0])
             self.operator.stop()
         return settled
+
+    async def _quiesce(self) -> bool:
+        """Check that the members finish all their work without further requests, and return if they do."""
+        quiescence = QuiescenceChecker(self.cluster)
+        began = self.sim.now
+        while not quiescence.poll() and self.sim.now < began + _HEAL_SECONDS:
+            await self.sim.sleep(_POLL_SECONDS)
+            if self.sim.now >= began + _HALF_OPEN_SECONDS:
+                quiescence.end_half_open_connections()
+        violation = quiescence.violation(_HEAL_SECONDS / 2)
+        if violation is not None:
+            detail = f"{_HEAL_SECONDS:g} s after the last request, {violation.detail}"
+            self.simulation.report(msgspec.structs.replace(violation, detail=detail))
+        return violation is None
 
     async def _compare(self) -> None:
         """Check that all members converge on the same state, in memory and on disk."""

@@ -14,6 +14,7 @@ from . import (
     deferred_work,
     drivers,
     lease_auth,
+    liveness,
     locks,
     raft_logs,
     raft_members,
@@ -35,7 +36,7 @@ MUTATIONS: dict[str, Mutation] = {
     for module in (
         raft_votes, raft_logs, raft_members, raft_reads, raft_stability, storage, lease_auth, watches,
         clients, tokens, auto_compaction, v2, corruption_check, locks, state_machines, drivers,
-        deferred_work,
+        deferred_work, liveness,
     )
     for mutation in module.MUTATIONS
 }  # fmt: skip

@@ -40,7 +40,7 @@ class Passwords:
 
     def __init__(self, world: World, cost: int) -> None:
         self._compute = world.compute
-        self._slots = trio.Semaphore(_CONCURRENT_HASHES)
+        self._slots = trio.Semaphore(_CONCURRENT_HASHES, max_value=_CONCURRENT_HASHES)
         self._salts = world.rng.stream("secret/auth-salts")
         self._cost = cost if COST_MIN <= cost <= COST_MAX else COST_DEFAULT
 

@@ -12,6 +12,7 @@ from math import inf
 from typing import Any, Final
 
 import msgspec
+import trio
 
 from tercet.core.lease.lessor import Lease
 from tercet.core.raft.state import RaftState
@@ -36,7 +37,7 @@ class _Bounds(msgspec.Struct):
     reason: str = "its TTL had not passed"
     renewing: int = 0
     is_extended: bool = False  # by a pause, since the last renewal
-    is_proposed: bool = False
+    expiry: trio.Event | None = None  # is set when the latest proposal of its expiry completes
 
 
 class _Leader:
@@ -91,7 +92,9 @@ class _Leader:
             if bounds is None or bounds.lease is not lease:
                 bounds = _Bounds(lease, self._scanned + (lease.remaining or lease.ttl), now)
             self._leases[lease.id] = bounds
-            if bounds.is_proposed:  # the expiries in flight are limited, so the others may have to wait
+            # The expiries in flight are limited, so the others may have to wait. A proposal ends by its
+            # deadline (``pending_work``), and one that has failed must be repeated at the next sweep.
+            if bounds.expiry is not None and not bounds.expiry.is_set():
                 self._expiring = now
         self._scanned = now
         for bounds in self._leases.values():
@@ -126,14 +129,16 @@ class _Leader:
             for bounds in renewed:
                 bounds.renewing, bounds.restarted = bounds.renewing - 1, self._now()
 
-    def _propose_expiry(self, propose: Callable[[int], object], lease_id: int) -> object:
+    def _propose_expiry(self, propose: Callable[[int], trio.Event], lease_id: int) -> trio.Event:
         self.observe(scan=True)
+        expiry = propose(lease_id)
         if (bounds := self._leases.get(lease_id)) is not None:
-            bounds.is_proposed, self._expiring = True, self._now()
+            bounds.expiry = expiry
+            self._expiring = self._now()
             if (early := bounds.earliest - self._now()) > 1e-6:
                 detail = f"it expired lease {lease_id} {early:.3f} s early: {bounds.reason}"
                 self._report("timely renewals keep a lease", detail)
-        return propose(lease_id)
+        return expiry
 
 
 class LeaseTimingChecker:

@@ -2,50 +2,94 @@
 
 Healing would hide a member that had been waiting forever, so four bounds are checked during the run:
 
-1. A leadership transfer, which blocks proposals, is aborted after an election timeout.
-2. A voter that receives no messages starts an election within two timeouts, or reports why it cannot.
-3. A leader that loses contact with a quorum steps down within three timeouts.
-4. A leader that is not streaming entries to a responsive follower probes it again within three timeouts,
-   unless a snapshot is in flight.
+1. A leadership transfer, which blocks proposals, is aborted within two election timeouts.
+2. A voter that receives no message from a leader and grants no vote campaigns within two timeouts.
+3. A leader that gets no responses from a quorum steps down within three timeouts.
+4. A leader sends entries or a probe to a responsive member that is behind within three timeouts.
+
+The second bound does not apply while the voter installs a snapshot or has yet to apply a configuration
+change, and the fourth not while a snapshot is in flight. These depend on the drivers, so ``pending_work`` has
+their deadlines.
 """
 
 from __future__ import annotations
 
+from typing import Final
+
 from tercet.core.raft.progress import ProgressState
-from tercet.core.raft.quorum import reached
-from tercet.core.raft.state import RaftState
+from tercet.core.raft.state import Leadership, RaftState
 from tercet.core.raft.types import (
+    AppendReply,
     AppendRequest,
     Effects,
     HeartbeatReply,
+    HeartbeatRequest,
+    Message,
     Receive,
-    Role,
     SnapshotRequest,
     SnapshotSent,
     Tick,
+    TimeoutNow,
+    VoteReply,
+    VoteRequest,
 )
 
 from ..violation import Checker, Violation
+from .raft_progress import is_quorum
 
 __all__ = ["LivenessChecker"]
 
-_FOLLOWER = int(Role.FOLLOWER)
-_LEADER = int(Role.LEADER)
+_FROM_LEADER: Final = (AppendRequest, HeartbeatRequest, SnapshotRequest, TimeoutNow)
 
 
 class _Clock:
     """Tick counters for a member's current incarnation."""
 
-    __slots__ = ("began", "last_received", "responded", "snapshots", "stalled", "ticks", "transfer")
-
     def __init__(self) -> None:
+        #: The ticks since the start.
         self.ticks = 0
-        self.began = 0  # tick of the last role change or justified wait
-        self.transfer = 0  # duration of the current leadership transfer
-        self.last_received: dict[int, int] = {}  # tick of the last message from each peer
-        self.responded: set[int] = set()  # the peers that responded to a heartbeat since the last tick
-        self.snapshots: set[int] = set()  # the peers to which a snapshot is in flight
-        self.stalled: dict[int, int] = {}  # ticks in which a peer responded since its last probe
+        #: The last tick at which the election timer had a reason to restart.
+        self.timer_restarted = 0
+        #: The number of campaigns at the last tick.
+        self.campaigns = 0
+        #: The term and the configuration of the leader at the last tick, or None if it was not the leader.
+        self.led: tuple[int, object] | None = None
+        #: The target of the current leadership transfer or 0, and the tick before the transfer began.
+        self.transfer_target = 0
+        self.transfer_began = 0
+        #: By peer: the tick of its last response to this leader.
+        self.last_response: dict[int, int] = {}
+        #: The peers that have responded to a heartbeat since the last tick.
+        self.responded: set[int] = set()
+        #: The peers for which the driver has yet to report the end of a snapshot transfer.
+        self.snapshots: set[int] = set()
+        #: By peer: the ticks in which it has responded since the last AppendEntries or its response.
+        self.stalled: dict[int, int] = {}
+
+    def on_receive(self, message: Message) -> None:
+        """Record a message of the current term."""
+        kind = type(message)
+        if kind is HeartbeatReply:
+            self.last_response[message.sender] = self.ticks
+            self.responded.add(message.sender)
+        elif kind is AppendReply:
+            self.last_response[message.sender] = self.ticks
+            self.stalled[message.sender] = 0
+        elif kind in _FROM_LEADER:
+            self.timer_restarted = self.ticks
+
+    def on_effects(self, effects: Effects) -> None:
+        """Record the messages that a step has sent."""
+        for message in effects.send:
+            if type(message) is AppendRequest:
+                self.stalled[message.to] = 0
+            elif type(message) is SnapshotRequest:
+                self.stalled[message.to] = 0
+                self.snapshots.add(message.to)
+        for message in effects.send_after_persist:
+            # A candidate restarts its timer when it wins the PreVote phase and requests votes.
+            if type(message) is VoteRequest or (type(message) is VoteReply and message.vote_granted):
+                self.timer_restarted = self.ticks
 
 
 class LivenessChecker:
@@ -53,80 +97,82 @@ class LivenessChecker:
 
     def __init__(self) -> None:
         self.violation: Violation | None = None
+        # The counters of each member, by host.
         self._clocks: dict[str, _Clock] = {}
-        self._roles: dict[str, tuple[int, int]] = {}
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
         if event is None:
             self._clocks[name] = _Clock()
         clock = self._clocks[name]
         if type(event) is Receive:
-            clock.last_received[event.message.sender] = clock.ticks
-            if type(event.message) is HeartbeatReply and event.message.term == state.current_term:
-                clock.responded.add(event.message.sender)
+            if event.message.term == state.current_term:
+                clock.on_receive(event.message)
         elif type(event) is SnapshotSent:
             clock.snapshots.discard(event.member)
-        for message in effects.send if isinstance(effects, Effects) else ():
-            if type(message) is AppendRequest:
-                clock.stalled[message.to] = 0
-            elif type(message) is SnapshotRequest:
-                clock.stalled[message.to] = 0
-                clock.snapshots.add(message.to)
-        role = (int(state.role), state.current_term)
-        if self._roles.get(name) != role or (isinstance(effects, Effects) and effects.rejections):
-            self._roles[name], clock.began = role, clock.ticks
+        assert isinstance(effects, Effects)
+        clock.on_effects(effects)
+        target = 0 if state.leadership is None else state.leadership.transfer_target
+        if target != clock.transfer_target:  # a transfer that replaces another restarts the timeout
+            clock.transfer_target = target
+            clock.transfer_began = clock.ticks
+        if state.leadership is not None:
+            clock.timer_restarted = clock.ticks
         if type(event) is Tick:
             clock.ticks += 1
-            self._check(name, clock, state)
-            self._check_replication(name, clock, state)
+            if state.leadership is None:
+                self._check_election(name, clock, state)
+            else:
+                self._check_leader(name, clock, state, state.leadership)
 
-    def _check(self, name: str, clock: _Clock, state: RaftState) -> None:
-        timeout, node_id = state.config.election_ticks, state.config.node_id
-        leadership = state.leadership
-        clock.transfer = clock.transfer + 1 if leadership is not None and leadership.transfer_target else 0
-        waited = clock.ticks - clock.began
-        if clock.transfer > 2 * timeout:  # a transfer that replaces another restarts the timeout
-            self._report(
-                name,
-                "transfer timeout",
-                f"leadership transfer has blocked proposals for {clock.transfer} ticks",
-            )
-        if state.role == _FOLLOWER and waited > 2 * timeout + 1 and node_id in state.configuration.voters:
-            if all(
-                clock.ticks - last_received > 2 * timeout + 1
-                for last_received in clock.last_received.values()
-            ):
+    def _check_election(self, name: str, clock: _Clock, state: RaftState) -> None:
+        clock.led = None
+        if state.campaigns != clock.campaigns or not _may_campaign(state):
+            clock.campaigns = state.campaigns
+            clock.timer_restarted = clock.ticks
+        waited = clock.ticks - clock.timer_restarted
+        if waited > 2 * state.config.election_ticks + 1:
+            detail = f"voter received no message from a leader for {waited} ticks and did not campaign"
+            self._report(name, "election timeout", detail)
+
+    def _check_leader(self, name: str, clock: _Clock, state: RaftState, leadership: Leadership) -> None:
+        timeout = state.config.election_ticks
+        led = (state.current_term, state.configuration)
+        if led != clock.led:  # each member of a new quorum gets the full timeout to respond
+            clock.led = led
+            clock.last_response = dict.fromkeys(state.configuration.members, clock.ticks)
+            clock.stalled.clear()
+        blocked = clock.ticks - clock.transfer_began
+        if clock.transfer_target and blocked > 2 * timeout:
+            detail = f"leadership transfer has blocked proposals for {blocked} ticks"
+            self._report(name, "transfer timeout", detail)
+        active = [peer for peer, tick in clock.last_response.items() if clock.ticks - tick <= 3 * timeout]
+        if state.config.check_quorum and not is_quorum(state.configuration, (state.config.node_id, *active)):
+            detail = f"leader of term {state.current_term} had no quorum contact for {3 * timeout} ticks"
+            self._report(name, "check quorum", detail)
+        self._check_replication(name, clock, state, leadership)
+
+    def _check_replication(self, name: str, clock: _Clock, state: RaftState, leadership: Leadership) -> None:
+        for peer in leadership.progress:
+            is_current = peer.state == ProgressState.REPLICATE and peer.match_index == state.log.last_index
+            is_receiving = peer.state == ProgressState.SNAPSHOT and peer.node_id in clock.snapshots
+            if is_current or is_receiving or peer.node_id not in clock.responded:
+                continue
+            ticks = clock.stalled[peer.node_id] = clock.stalled.get(peer.node_id, 0) + 1
+            if ticks > 3 * state.config.election_ticks:
                 self._report(
                     name,
-                    "election timeout",
-                    f"follower received no message for {2 * timeout + 2} ticks and did not campaign",
+                    "replication progress",
+                    f"leader sent neither entries nor a snapshot to {peer.node_id} for {ticks} ticks, "
+                    f"although it responds and is in the state {ProgressState(peer.state).name}",
                 )
-        if state.role == _LEADER and state.config.check_quorum:
-            active = [
-                # A newly added member gets the full timeout to respond.
-                member == node_id
-                or clock.ticks - clock.last_received.setdefault(member, clock.ticks) <= 3 * timeout
-                for member in state.configuration.members
-            ]
-            if waited > 3 * timeout and not reached(state.configuration, active):
-                self._report(
-                    name,
-                    "check quorum",
-                    f"leader of term {state.current_term} had no quorum contact for {3 * timeout} ticks",
-                )
-
-    def _check_replication(self, name: str, clock: _Clock, state: RaftState) -> None:
-        responded, clock.responded = clock.responded - clock.snapshots, set()
-        for peer in state.leadership.progress if state.leadership is not None else ():
-            if peer.node_id in responded and peer.state != ProgressState.REPLICATE:
-                ticks = clock.stalled[peer.node_id] = clock.stalled.get(peer.node_id, 0) + 1
-                if ticks > 3 * state.config.election_ticks:
-                    self._report(
-                        name,
-                        "replication progress",
-                        f"leader sent neither entries nor a snapshot to {peer.node_id} for {ticks} ticks, "
-                        f"although it responds and is in the state {ProgressState(peer.state).name}",
-                    )
+        clock.responded.clear()
 
     def _report(self, name: str, bound: str, detail: str) -> None:
         self.violation = self.violation or Violation(Checker.INVARIANTS, bound, detail, name)
+
+
+def _may_campaign(state: RaftState) -> bool:
+    configuration = state.configuration
+    if state.config.node_id not in (*configuration.voters, *configuration.outgoing) or state.installing:
+        return False
+    return not state.log.changes(state.applied_index + 1, state.commit_index)

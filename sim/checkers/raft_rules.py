@@ -10,14 +10,12 @@ Source: Ongaro and Ousterhout 2014, figure 2; Ongaro's thesis. Each rule names i
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from itertools import dropwhile
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from tercet.core.raft.membership import meta_of
-from tercet.core.raft.quorum import Configuration
 from tercet.core.raft.state import Leadership, RaftState
 from tercet.core.raft.types import (
     AppendReply,
@@ -43,6 +41,7 @@ from tercet.core.raft.types import (
 )
 
 from .invariants import RuleViolation, voted_for
+from .raft_progress import check_progress, is_quorum
 
 __all__ = ["check_step"]
 
@@ -85,16 +84,12 @@ def check_step(before: RaftState, event: object, effects: Effects, after: RaftSt
             "membership (thesis 4.1)",
             "a node uses the configuration of its last change or snapshot",
         )
+    check_progress(before, event, effects, after)
 
 
 def _require(holds: object, rule: str, text: str) -> None:
     if not holds:
         raise RuleViolation(rule, text)
-
-
-def _is_quorum(configuration: Configuration, nodes: Collection[int]) -> bool:
-    groups = (configuration.voters, configuration.outgoing)
-    return all(2 * sum(voter in nodes for voter in group) > len(group) for group in groups if group)
 
 
 def _has_committed_own_term(state: RaftState) -> bool:
@@ -254,9 +249,9 @@ def _check_election(step: _Step) -> None:
     )
     if after.current_term > before.current_term and before.config.pre_vote and not forced:
         text = "a node increments its term only after a quorum of pre-votes"
-        _require(_is_quorum(configuration, votes), "pre-vote (thesis 9.6)", text)
+        _require(is_quorum(configuration, votes), "pre-vote (thesis 9.6)", text)
     if after.leadership is not None:
-        won = _is_quorum(configuration, votes if before.role == Role.CANDIDATE else (node_id,))
+        won = is_quorum(configuration, votes if before.role == Role.CANDIDATE else (node_id,))
         _require(won, "election (5.2)", "a leader needs the votes of a majority of each voter set")
         fresh = not any(peer.match_index for peer in after.leadership.progress if peer.node_id != node_id)
         _require(fresh, "match index (5.3)", "a new leader assumes nothing about other logs")
@@ -269,9 +264,7 @@ def _check_replication(step: _Step, old: Leadership, new: Leadership) -> None:
         rule = "commit (5.4.2)"
         _require(_has_committed_own_term(after), rule, "a leader counts replicas only for its own term")
         holders = [peer.node_id for peer in new.progress if peer.match_index >= after.commit_index]
-        _require(
-            _is_quorum(after.configuration, holders), rule, "a commit needs a majority of each voter set"
-        )
+        _require(is_quorum(after.configuration, holders), rule, "a commit needs a majority of each voter set")
     if new.progress is old.progress:
         return
     known = {peer.node_id: (peer.match_index, peer.acked_round) for peer in old.progress}
@@ -335,7 +328,7 @@ def _check_lease(step: _Step, old: Leadership, new: Leadership) -> None:
         _require(new.lease.start < 0, rule, "a configuration change ends the lease")
     elif new.lease.start > old.lease.start:
         rounds = [number for number, sent_at in old.lease.rounds if sent_at >= new.lease.start]
-        backed = rounds and _is_quorum(after.configuration, _confirmers(after, new, rounds[0]))
+        backed = rounds and is_quorum(after.configuration, _confirmers(after, new, rounds[0]))
         _require(backed, rule, "the lease starts when a round was sent that a quorum has confirmed")
 
 
@@ -370,5 +363,5 @@ def _check_reads(step: _Step) -> None:
         )
         current = _has_committed_own_term(after) and index >= floor
         _require(current, rule, "a read waits for the leader's commit index, and for a commit in its term")
-        backed = _has_lease(after, new) or _is_quorum(after.configuration, _confirmers(after, new, number))
+        backed = _has_lease(after, new) or is_quorum(after.configuration, _confirmers(after, new, number))
         _require(backed, rule, "a read needs a valid lease, or a quorum round that began after its request")

@@ -23,6 +23,7 @@ from .evaluation import EvaluationChecker
 from .lease_holders import LeaseHolderChecker
 from .lease_timing import LeaseTimingChecker
 from .liveness import LivenessChecker
+from .pending_work import PendingWorkChecker
 from .raft_probes import RuleChecker
 from .rejections import RejectionChecker
 from .replay import Replay
@@ -65,6 +66,7 @@ class Checkers:
         self._evaluation = EvaluationChecker(sim, self._replay)
         self._rejections = RejectionChecker(sim, self._replay, self._evaluation)
         self._holders = LeaseHolderChecker(sim)
+        self._pending_work = PendingWorkChecker(sim)
         self._applied = 0  # the highest index that any member has applied
         self._replayed: list[Violation | None] = []  # the results of ``finish``
         self._checkers = (
@@ -72,6 +74,7 @@ class Checkers:
             self._state,
             self._restart,
             LivenessChecker(),
+            self._pending_work,
             FalseAlarmChecker(node),
             ServingChecker(parts),
             RuleChecker(sim.seed),
@@ -108,6 +111,8 @@ class Checkers:
         self._state.attach(name, parts.node, services, is_alive)
         self._evaluation.attach(name, parts.node, services, is_alive)
         self._restart.attach(name, parts.committer, is_alive)
+        if process is not None:
+            self._pending_work.attach(name, process)
 
     def finish(self) -> None:
         """Replay the log, and compare it with what was observed. Only the first call has an effect."""

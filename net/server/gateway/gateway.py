@@ -127,7 +127,7 @@ class Gateway:
     ) -> None:
         self.errors = ErrorFormat() if behavior.gateway_v2 else LegacyErrorFormat()
         self._parse = parse_protojson if behavior.gateway_v2 else parse_jsonpb
-        self._slots = trio.Semaphore(max_calls) if max_calls is not None else None
+        self._slots = trio.Semaphore(max_calls, max_value=max_calls) if max_calls is not None else None
         self._parsing = trio.Lock()  # one large body at a time, so that logins and metrics get a thread too
         self._durations = durations
         self._unary: dict[str, tuple[Method, UnaryHandler | UnaryTask | None]] = {}

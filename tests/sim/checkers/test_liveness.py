@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 from msgspec.structs import replace
 
@@ -18,7 +20,8 @@ def violation_after_ticks(state: RaftState, *, receives: bool) -> str:
     """Tick a member that never changes state, optionally with messages from node 2. Return the violation."""
     checker = LivenessChecker()
     checker("a", None, raft.NO_EFFECTS, state)
-    message = raft.Receive(raft.HeartbeatReply(sender=2, to=1, term=state.current_term))
+    kind = raft.HeartbeatReply if state.leadership else partial(raft.HeartbeatRequest, leader_commit=0)
+    message = raft.Receive(kind(sender=2, to=1, term=state.current_term))
     for _ in range(10 * state.config.election_ticks):
         checker("a", raft.Tick(), raft.NO_EFFECTS, state)
         if receives:
@@ -28,12 +31,25 @@ def violation_after_ticks(state: RaftState, *, receives: bool) -> str:
 
 def test_stuck_follower_and_leader_without_quorum_are_reported() -> None:
     state = raft.restart(raft.Config(node_id=1, voters=(1, 2, 3), election_ticks=3, seed=1), raft.HardState())
-    leader = replace(state, role=raft.Role.LEADER)
-    assert "received no message for 8 ticks and did not campaign" in violation_after_ticks(
+    leader = replace(state, role=raft.Role.LEADER, leadership=Leadership(()))
+    assert "no message from a leader for 8 ticks and did not campaign" in violation_after_ticks(
         state, receives=False
     )
     assert "had no quorum contact for 9 ticks" in violation_after_ticks(leader, receives=False)
     assert violation_after_ticks(state, receives=True) == violation_after_ticks(leader, receives=True) == ""
+
+
+def test_neither_a_candidate_nor_a_member_that_rejects_requests_is_exempt() -> None:
+    state = raft.restart(raft.Config(node_id=1, voters=(1, 2, 3), election_ticks=3, seed=1), raft.HardState())
+    assert "did not campaign" in violation_after_ticks(
+        replace(state, role=raft.Role.CANDIDATE), receives=False
+    )
+    checker = LivenessChecker()
+    checker("a", None, raft.NO_EFFECTS, state)
+    for context in range(10):
+        checker("a", raft.ReadIndex(context), raft.step(state, raft.ReadIndex(context)).effects, state)
+        checker("a", raft.Tick(), raft.NO_EFFECTS, state)
+    assert "did not campaign" in str(checker.violation)
 
 
 def test_new_member_gets_full_timeout_to_respond() -> None:
@@ -41,7 +57,9 @@ def test_new_member_gets_full_timeout_to_respond() -> None:
 
     def leader(*voters: int) -> RaftState:
         config = raft.Config(node_id=1, voters=voters, election_ticks=3, seed=1)
-        return replace(raft.restart(config, raft.HardState()), role=raft.Role.LEADER)
+        return replace(
+            raft.restart(config, raft.HardState()), role=raft.Role.LEADER, leadership=Leadership(())
+        )
 
     checker = LivenessChecker()
     checker("a", None, raft.NO_EFFECTS, leader(1))
@@ -88,4 +106,6 @@ def test_leader_that_never_retries_a_failed_snapshot_is_reported(monkeypatch: py
     monkeypatch.setattr(
         progress, "snapshot_ended", lambda peer, index, ok: ended(peer, index, ok=True) if ok else peer
     )
-    assert "sent neither entries nor a snapshot to n1 for 31 ticks" in problems()[0]
+    first, second = problems()
+    assert "n1 waits for a snapshot that is not being sent" in first
+    assert "sent neither entries nor a snapshot to n1 for 31 ticks" in second

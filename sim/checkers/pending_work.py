@@ -1,0 +1,455 @@
+"""Check a member's pending work while faults are active, because a restart would hide a leak or a stall.
+
+- **Counters.** A counter of admitted work equals the sum of its live holders.
+- **Wake-ups.** No task sleeps while it has work. Otherwise only an unrelated event would resume that work.
+- **Deadlines.** Work that needs no other member ends within seconds. Time counts only while the member ticks
+  and, where it matters, while its disk is idle. So no pause, partition or slow disk can exceed a deadline.
+- **Tasks.** No background task ends.
+
+The checker looks at a member only while its tasks are suspended: when its core ticks, which begins an
+iteration of its loop, and in the steps of other members. ``quiescence`` checks the end of a run.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from itertools import chain
+from math import inf
+from typing import Final, NamedTuple
+
+import trio
+from trio.lowlevel import Task
+
+from tercet.core.raft.progress import ProgressState
+from tercet.core.raft.state import RaftState
+from tercet.core.raft.types import Tick
+from tercet.core.wire.http2.connection import ServerConnection
+from tercet.core.wire.http2.streams import Outgoing, PartialRequest, Stream
+from tercet.net.background.lease_expiry import LeaseExpirer
+from tercet.net.connection_limits import ConnectionLimiter
+from tercet.net.node.node import Node
+from tercet.net.peers import snapshot_send, transport
+from tercet.net.peers.server import PeerServer, _Calls
+from tercet.net.peers.snapshot_receive import SnapshotReceiver
+from tercet.net.request_memory import RequestMemory
+from tercet.net.response_memory import ResponseMemory
+from tercet.net.server.fanout import Fanout
+from tercet.net.server.machines.leader import Leader
+from tercet.net.server.machines.queries import Queries
+from tercet.net.server.machines.router import Router
+from tercet.net.server.mux import ClientServer
+from tercet.net.server.read_scheduler import ReadScheduler
+from tercet.net.server.services import renewals
+from tercet.net.server.services.leader_forwarding import LeaderCalls
+from tercet.net.server.services.maintenance import MaintenanceService
+from tercet.net.server.services.watch import WatchService
+from tercet.net.server.v2.watch import Watchers
+from tercet.net.storage.committer import Committer
+
+from ..violation import Checker, Violation
+from ..world.host import Process
+from ..world.world import SimWorld
+from .components import Components, local_variables, name_of, owner_of
+
+__all__ = ["BACKGROUND_TASKS", "PendingWorkChecker", "peer_calls_of"]
+
+#: The tasks that run for as long as their member does.
+BACKGROUND_TASKS: Final = frozenset({
+    "Authenticator.run", "ClientServer._close_idle_connections", "ClientServer._sweep", "ClientServer.run",
+    "Committer.run", "ConnectionLimiter.accept_loop", "CorruptionCheck._expire_captures",
+    "CorruptionCheck.run", "Fanout.run", "Flusher.run", "Leader.run", "LeaderCalls.run", "LeaseExpirer.run",
+    "LeaseService.run", "MachineService.run", "MaintenanceService.run", "Node._ticks", "Node.run",
+    "Peers.run", "Persister.run", "Queries.run", "ReadScheduler.run", "RequestMemory.run",
+    "ResponseMemory._close_stalled", "ResponseMemory.run", "Rollout.run", "Router.run", "Services.run",
+    "SnapshotDriver.run", "SnapshotInstaller.run", "V2Router.run", "VersionMonitor.run",
+    "WatchService._monitor_leader", "WatchService._monitor_permissions", "WatchService.run",
+    "_Member._run_tasks",
+})  # fmt: skip
+
+_STEPS_PER_SAMPLE: Final = 16  # of all members, between two searches for lost wake-ups
+_TICKS_PER_AUDIT: Final = 10  # of one member, between two comparisons of its counters
+_DEADLINE_SECONDS: Final = 3.0  # several times the longest interval at which a member polls
+_DEADLINE_TICKS: Final = 3  # the lowest deadline, for members whose ticks are long
+
+
+class _Wait(NamedTuple):
+    """Work that is not finished. The wait begins again when ``position`` changes."""
+
+    what: str
+    position: object
+    seconds: float = _DEADLINE_SECONDS
+    needs_disk: bool = False
+
+
+class PendingWorkChecker:
+    """A ``cluster.StepListener``; ``violation`` is the first violation, or None."""
+
+    def __init__(self, sim: SimWorld) -> None:
+        self.violation: Violation | None = None
+        self._sim = sim
+        # The members that have not ticked since they started: the process, and the virtual time in ns.
+        self._starting: dict[str, tuple[Process, int]] = {}
+        # The running members, by host.
+        self._members: dict[str, _Member] = {}
+        # The number of steps of all members.
+        self._steps = 0
+
+    def attach(self, name: str, process: Process) -> None:
+        """Observe a member that has just started in ``process``."""
+        self._starting[name] = (process, self._sim.engine.now)
+
+    def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
+        self._steps += 1
+        if type(event) is Tick:
+            self._on_tick(name)
+        elif event is None:
+            self._members.pop(name, None)
+        elif not self._steps % _STEPS_PER_SAMPLE:
+            for other, member in self._members.items():
+                if other != name and member.is_running:
+                    self._check_wakeups(other, member)
+
+    def _on_tick(self, name: str) -> None:
+        if self.violation or trio.current_effective_deadline() == -inf:  # its tasks are being cancelled
+            self._members.pop(name, None)
+            return
+        # Virtual time advances only after all background tasks have started.
+        if name in self._starting and self._starting[name][1] < self._sim.engine.now:
+            process, _ = self._starting.pop(name)
+            if process.alive:
+                self._members[name] = _Member(Components(process), self._sim.engine.now)
+        member = self._members.get(name)
+        # Only the first of several ticks in one iteration finds the effects of earlier steps executed.
+        if member is None or not member.is_running or member.ticked_at == self._sim.engine.now:
+            return
+        member.ticked_at = self._sim.engine.now
+        member.ticks += 1
+        self._check_wakeups(name, member)
+        host = self._sim.hosts[name]
+        is_disk_idle = host.disk.busy_until < self._sim.engine.now and not host.stalls
+        for wait in member.overdue(is_disk_idle=is_disk_idle):
+            self._report(name, "bounded wait", f"no progress for {wait.seconds:g} s: {wait.what}")
+        if not member.ticks % _TICKS_PER_AUDIT:
+            self._audit(name, member)
+
+    def _check_wakeups(self, name: str, member: _Member) -> None:
+        for what in member.lost_wakeups():
+            self._report(name, "no lost wake-up", what)
+
+    def _audit(self, name: str, member: _Member) -> None:
+        for task_name in member.ended_tasks():
+            self._report(name, "background tasks run", f"the task {task_name} has ended")
+        counters = chain(member.queue_counters(), member.connection_counters(), member.task_counters())
+        for counter, value, held in counters:
+            if value != held:
+                self._report(name, "exact counters", f"{counter} is {value}, but its holders have {held}")
+        for what in member.lost_watch_wakeups():
+            self._report(name, "no lost wake-up", what)
+
+    def _report(self, name: str, rule: str, detail: str) -> None:
+        self.violation = self.violation or Violation(Checker.LIVENESS, rule, detail, name)
+
+
+def peer_calls_of(task: Task) -> list[_Calls]:
+    """Return the call slots of the inbound peer connection to which a task of ``PeerServer`` belongs."""
+    assert task.parent_nursery is not None
+    return [value for value in local_variables(task.parent_nursery.parent_task) if type(value) is _Calls]
+
+
+class _Member:
+    """The components of one process of a member, and how long its work has been waiting."""
+
+    def __init__(self, components: Components, now: int) -> None:
+        #: The virtual time of the last tick in ns, and the number of ticks.
+        self.ticked_at = now
+        self.ticks = 0
+        self._components = components
+        # The components that are inspected most often.
+        self._node = components[Node]
+        self._committer = components[Committer]
+        self._server = components[ClientServer]
+        self._reads = components[ReadScheduler]
+        self._renewals = components[renewals.Renewals]
+        self._router = components[Router]
+        self._leader = components[Leader]
+        self._maintenance = components[MaintenanceService]
+        self._expirer = components[LeaseExpirer]
+        self._requests = components[RequestMemory]
+        self._responses = components[ResponseMemory]
+        # When the node had last checked its requests for timeouts, as of the last tick.
+        self._swept_at = -inf
+        # The background tasks.
+        self._background = {task for task in components.tasks() if name_of(task) in BACKGROUND_TASKS}
+        # The object whose method each other task runs, as of the last audit.
+        self._owners: dict[Task, object] = {}
+        # The call slots of the inbound peer connections, by a task that ends with the connection.
+        self._peer_calls: dict[Task, list[_Calls]] = {}
+        # By ``_Wait.what``: the position of each wait, and the ticks that it has lasted.
+        self._waited: dict[str, tuple[object, int]] = {}
+
+    @property
+    def is_running(self) -> bool:
+        return self._components.process.alive and not self._node._stopped
+
+    # -- wake-ups
+
+    def lost_wakeups(self) -> Iterator[str]:
+        """Describe the tasks that sleep although they have work."""
+        node = self._node
+        if node._waker.task is not None:
+            has_input = (
+                node._inbox or node._durable or node._events or node._tick_due or node._commit_notifier
+            )
+            if has_input or (node.leader_id and (node._proposals.ready or node._reads.has_waiting)):
+                yield "Node sleeps although it has input"
+            persister = node._persister
+            if persister._next is not None and persister._waker.task is not None and not persister.paused:
+                yield "Persister sleeps although a write is queued"
+        committer = self._committer
+        if committer._waker.task is not None:
+            machine = node.machine
+            has_work = (
+                machine.applied_index != committer.meta.index or machine.purging or committer._discarded
+            )
+            if has_work and not committer._busy.locked():  # an installation wakes it when it ends
+                yield "Committer sleeps although it has changes to commit or a file to delete"
+        if self._reads._order and self._reads._waker.task is not None:
+            yield "ReadScheduler sleeps although reads are queued"
+        queued = self._renewals
+        if queued._queue or (queued._singles and queued._single_calls < renewals._SINGLE_CALLS_MAX):
+            if queued._waker.task is not None:
+                yield "Renewals sleeps although renewals are queued"
+        if self._router._queue and self._router._waker.task is not None:
+            yield "Router sleeps although calls are queued"
+        if self._leader._queue and self._leader._waker.task is not None and self._can_serve_calls():
+            yield "Leader sleeps although calls are queued"
+        if self._maintenance._defragmented is not None and self._maintenance._waker.task is not None:
+            yield "MaintenanceService sleeps although a defragmentation is requested"
+        if self._server.flusher._requested and self._server.flusher._wake:
+            yield "Flusher sleeps although a flush is requested"
+        if self._requests.waiting and self._requests._has_waiting:
+            yield "RequestMemory sleeps although requests wait"
+        if self._responses._waiters and self._responses._exempt is None and self._responses._changed:
+            yield "ResponseMemory sleeps although a waiting response may proceed"
+
+    def _can_serve_calls(self) -> bool:
+        """Return whether the leader of the state machines could evaluate or reject a call now."""
+        leader = self._leader
+        is_ready = leader._evaluator is not None and leader.rollout.clock.offset is not None
+        return not leader._in_flight and (is_ready or not self._node.is_leader)
+
+    def lost_watch_wakeups(self) -> Iterator[str]:
+        """Like ``lost_wakeups``, for the tasks that deliver events. This visits every watcher."""
+        for fanout in self._components.by_class[Fanout]:
+            if fanout._queue and fanout._wake:
+                yield "Fanout sleeps although notifications are queued"
+        service = self._components[WatchService]
+        for stream in service._streams:
+            if stream._waker.task is not None and stream not in service.fanout._queue:
+                has_events = any(watcher.has_output for watcher in stream._watchers.values())
+                if has_events or stream._control or stream._progress_requested:
+                    yield "a watch stream sleeps although it has responses to send"
+
+    # -- deadlines
+
+    def overdue(self, *, is_disk_idle: bool) -> list[_Wait]:
+        """Count one tick, and return the waits that have exceeded their deadlines."""
+        earlier = self._waited
+        self._waited = {}
+        overdue = []
+        for wait in chain(self._storage_waits(), self._request_waits(), self._snapshot_waits()):
+            position, ticks = earlier.get(wait.what, (None, 0))
+            if position != wait.position:
+                ticks = 0
+            if is_disk_idle or not wait.needs_disk:
+                ticks += 1
+            self._waited[wait.what] = (wait.position, ticks)
+            if ticks > _DEADLINE_TICKS and ticks * self._node._tick_seconds > wait.seconds:
+                overdue.append(wait)
+        return overdue
+
+    def _storage_waits(self) -> Iterator[_Wait]:
+        node = self._node
+        state = node.state
+        if state.installing is not None:
+            yield _Wait("a snapshot is not installed", state.installing.meta, needs_disk=True)
+            return
+        if state.persisted_index < state.log.last_index:
+            yield _Wait("entries are not written to the WAL", state.persisted_index, needs_disk=True)
+        if state.applied_index < state.released_index and not node._applier._queue:
+            yield _Wait("released entries are not applied", state.applied_index)
+        saved_index = self._committer.meta.index
+        if saved_index < state.applied_index:
+            yield _Wait("the backend does not commit applied entries", saved_index, needs_disk=True)
+
+    def _request_waits(self) -> Iterator[_Wait]:
+        node = self._node
+        expirer = self._expirer
+        if node._now == self._swept_at:
+            yield _Wait("requests are not checked for timeouts", node._now)
+        self._swept_at = node._now
+        if expirer._sweep_at < node._now:
+            yield _Wait("leases are not checked for expiry", expirer._sweep_at)
+        # A renewal delays expiries. It waits for a checkpoint, a ReadIndex round and an expiry at most.
+        renewal_seconds = 3 * node.limits.request_timeout + _DEADLINE_SECONDS
+        if expirer._renewing:
+            yield _Wait("a renewal holds its leases", next(iter(expirer._renewing)), renewal_seconds)
+        if expirer._blocking:
+            yield _Wait("a renewal waits for the log", expirer._blocking[0], renewal_seconds)
+        for sequence, (_, deadline, _) in node._pending._proposals.items():
+            if deadline < node._now:
+                yield _Wait("a proposal is past its deadline", sequence)
+            break  # only the oldest
+        reads = node._reads
+        if reads._rounds:
+            yield _Wait("a ReadIndex round is neither confirmed nor retried", min(reads._rounds))
+        elif reads._waiting and node.leader_id:
+            yield _Wait("reads wait without a ReadIndex round", reads._context)
+        if reads._waiting and reads._waiting[0][1] < node._now:
+            yield _Wait("a read is past its deadline", reads._waiting[0][1])
+        if self._server.flusher.dirty:  # the limits on responses apply only to flushed connections
+            yield _Wait("responses are not flushed", (self._server.flusher.dirty[0], self._server.sent_bytes))
+
+    def _snapshot_waits(self) -> Iterator[_Wait]:
+        node = self._node
+        if node._events:  # they may report the end of a transfer
+            return
+        received = self._components[SnapshotReceiver]._partial
+        if received is not None and received.complete and not node._installer.pending:
+            yield _Wait("a received snapshot is neither installed nor discarded", received, seconds=1.0)
+        sender = self._components[snapshot_send.SnapshotSender]
+        if sender._sending and (positions := _transfer_positions(sender)):
+            yield _Wait("a snapshot transfer neither advances nor fails", positions, _attempt_seconds())
+        if node.state.leadership is not None:
+            for peer in node.state.leadership.progress:
+                if peer.state == ProgressState.SNAPSHOT and peer.node_id not in sender._sending:
+                    what = f"{peer.node_id} waits for a snapshot that is not being sent"
+                    yield _Wait(what, peer.next_index, seconds=1.0)
+
+    # -- counters and tasks
+
+    def ended_tasks(self) -> list[str]:
+        """Return the names of the background tasks that have ended."""
+        if self._server._draining:  # a graceful shutdown closes the listeners
+            return []
+        return sorted(name_of(task) for task in self._background if task.coro.cr_frame is None)
+
+    def queue_counters(self) -> Iterator[tuple[str, int, int]]:
+        """Yield the name and the value of each counter of queued work, and the sum over its holders."""
+        pending = self._node._pending
+        sizes = [size for _, _, size in pending._proposals.values()]
+        yield "PendingProposals.total_bytes", pending.total_bytes, sum(sizes)
+        admitted = [admission.size for account in self._requests._holders for admission in account._admitted]
+        yield "RequestMemory.total", self._requests.total, sum(admitted)
+        yield "RequestAccount.held", sum(account.held for account in self._requests._holders), sum(admitted)
+        accounts = [account for account in self._responses.holders if not account.is_closed]
+        yield "ResponseMemory.total", self._responses.total, sum(account.held for account in accounts)
+        yield "ResponseMemory.counted", self._responses.counted, sum(account.counted for account in accounts)
+        jobs = chain.from_iterable(self._reads._queues.values())
+        yield "ReadScheduler._queued_bytes", self._reads._queued_bytes, sum(job[-1] for job in jobs)
+        router = self._router
+        yield "Router._queued_bytes", router._queued_bytes, sum(call[0].size for call in router._queue)
+        queued = self._renewals
+        calls = queued._calls + queued._single_calls
+        yield "Renewals._calls + _single_calls", calls, self._components[LeaderCalls]._waiting
+        if not queued._calls:
+            held = sum(len(part[1]) for part in queued._queue) + len(queued._singles) + queued._single_calls
+            yield "Renewals._pending", queued._pending, held
+        leader = self._leader
+        if leader._waker.task is not None and not pending:  # no call is being evaluated or replicated
+            waiting = [call for call in (*leader._queue, *leader._held, *leader._suspects) if call.done]
+            yield "Leader._queued_bytes", leader._queued_bytes, sum(call.request.size for call in waiting)
+            yield "Leader._partial_bytes", leader._partial_bytes, sum(call.counted for call in waiting)
+            yield "Leader._in_flight", leader._in_flight, 0
+        if not pending:
+            yield "len(LeaseExpirer._expiring)", len(self._expirer._expiring), 0
+        watchers = self._components[Watchers]
+        yield "Watchers.count", watchers.count, sum(map(len, watchers._by_path.values()))
+        for peer in self._components[transport.Peers].peers.values():
+            if peer.channel is not None and not peer.channel._sending:
+                yield (
+                    "Channel._pending_bytes",
+                    peer.channel._pending_bytes,
+                    sum(map(len, peer.channel._pending)),
+                )
+
+    def connection_counters(self) -> Iterator[tuple[str, int, int]]:
+        """Like ``queue_counters``, for gRPC connections. Their counters vanish when they close."""
+        streams = self._components[WatchService]._streams
+        idle_watches = Counter(stream._account for stream in streams if stream._waker.task is not None)
+        queries = self._components[Queries]
+        has_reads = self._reads._queues or queries._queues or queries._waker.task is None
+        for connection in self._server._connections:
+            if connection._broken or connection.protocol.closed or connection._nursery is None:
+                continue
+            yield from _http2_counters(connection.protocol)
+            if not connection._writing:
+                yield (
+                    "GrpcConnection.backlog_bytes",
+                    connection.backlog_bytes,
+                    sum(map(len, connection._backlog)),
+                )
+            # Only a read, a query or a busy handler can have reserved memory for a response.
+            account = connection.account
+            if not has_reads and len(connection._nursery.child_tasks) == idle_watches[account]:
+                yield "Account.held", account.held, account.unread
+
+    def task_counters(self) -> Iterator[tuple[str, int, int]]:
+        """Like ``queue_counters``, for the counters whose holders are tasks."""
+        components = self._components
+        known = self._owners
+        self._owners = {
+            task: known[task] if task in known else owner_of(task)
+            for task in components.tasks()
+            if task not in self._background
+        }
+        tasks = Counter(map(id, self._owners.values()))
+        yield "LeaderCalls._waiting", components[LeaderCalls]._waiting, tasks[id(components[LeaderCalls])]
+        yield "Router._forwards", self._router._forwards, tasks[id(self._router)]
+        sender = components[snapshot_send.SnapshotSender]
+        yield "len(SnapshotSender._sending)", len(sender._sending), tasks[id(sender)]
+        for limiter in components.by_class[ConnectionLimiter]:
+            yield f"ConnectionLimiter.active ({limiter._kind})", limiter.active, tasks[id(limiter)]
+        server = components[PeerServer]
+        self._peer_calls = {
+            task: self._peer_calls.get(task) or peer_calls_of(task)
+            for task, owner in self._owners.items()
+            if owner is server
+        }
+        slots = chain.from_iterable(self._peer_calls.values())
+        for running, held in sorted((calls._running, tasks[id(calls)]) for calls in slots):
+            yield "_Calls._running", running, held
+
+
+def _http2_counters(protocol: ServerConnection) -> Iterator[tuple[str, int, int]]:
+    queued = unary = buffered = 0
+    for stream in protocol.streams.values():
+        if isinstance(stream, Outgoing):
+            queued += sum(map(len, stream.chunks))
+        if isinstance(stream, Stream):
+            buffered += stream.reader.pending + stream.unread
+        elif isinstance(stream, PartialRequest):
+            buffered += stream.reader.pending + len(stream.message or b"")
+        elif isinstance(stream, Outgoing):
+            unary += stream.queued
+    yield "ServerConnection.queued_bytes", protocol.queued_bytes, queued
+    yield "ServerConnection.unary_bytes", protocol.unary_bytes, unary
+    yield "ServerConnection.buffered_bytes", protocol.buffered_bytes, buffered
+
+
+def _transfer_positions(sender: snapshot_send.SnapshotSender) -> set[tuple[object, int, int]]:
+    """Return each transfer that has begun, with its failed attempts and its acknowledged chunks."""
+    nursery = sender._tasks.nursery
+    tasks = () if nursery is None else nursery.child_tasks
+    values = chain.from_iterable(map(local_variables, tasks))
+    transfers = [value for value in values if type(value) is snapshot_send._Transfer]
+    return {(transfer, transfer.attempts, transfer._next - len(transfer._window)) for transfer in transfers}
+
+
+def _attempt_seconds() -> float:
+    """Return the longest time for which an attempt to send a snapshot can continue without progress."""
+    connecting = transport.CONNECT_SECONDS + transport.HELLO_SECONDS
+    # One idle timeout may pass before the first acknowledgment, and one after the last.
+    waiting = snapshot_send.PROGRESS_SECONDS + 2 * snapshot_send.IDLE_SECONDS
+    return connecting + waiting + snapshot_send.RETRY_SECONDS * snapshot_send.ATTEMPTS_MAX + _DEADLINE_SECONDS

@@ -1,0 +1,316 @@
+"""Check that a healed cluster without clients has no work left.
+
+Every member follows one leader and has its whole log. Every transfer, configuration change and compaction has
+ended. Every counter, queue and lock in ``PENDING_WORK`` is zero, empty or free, nothing is overdue, and only
+background tasks remain. No request follows that could repair a stall, so each must end by itself.
+
+A test fails if a member has a counter, queue, flag or lock that is neither listed here nor known to hold no
+pending work.
+"""
+
+from __future__ import annotations
+
+import posixpath
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sized
+from errno import ETIMEDOUT
+from operator import attrgetter
+from types import MappingProxyType
+from typing import Final
+
+import trio
+
+from tercet.core.raft.progress import ProgressState
+from tercet.core.raft.state import RaftState
+from tercet.net.background.lease_expiry import LeaseExpirer
+from tercet.net.background.v2_expiry import V2Expiry
+from tercet.net.connection_limits import ConnectionLimiter
+from tercet.net.member import _Member
+from tercet.net.node.node import Node
+from tercet.net.peers.server import PeerServer
+from tercet.net.peers.transport import Peers
+from tercet.net.server.machines.leader import Leader
+from tercet.net.storage.committer import Committer
+
+from ..cluster import Cluster
+from ..violation import Checker, Violation
+from ..world.connection import Endpoint
+from .components import Components, name_of, owner_of
+from .pending_work import BACKGROUND_TASKS, peer_calls_of
+
+__all__ = ["PENDING_WORK", "QuiescenceChecker"]
+
+#: By class of ``net``: the attributes that hold pending work. A dotted name refers to a part of an attribute.
+PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
+    # The Raft driver.
+    "Node": "_inbox _events _durable _send _soft_state _tick_due _fast_start "
+            "machine.store._pins machine.purging",
+    "Applier": "_queue _remaining_steps _published rejected",
+    "CommitNotifier": "_held",
+    "ForwardedProposals": "proposals changes",
+    "PendingProposals": "_proposals total_bytes",
+    "ProposalQueue": "entries changes held",
+    "ReadIndexQueue": "_waiting _rounds _confirmed _unconfirmed _held",
+    # Storage and snapshots.
+    "Committer": "_busy _staging _discarded _compaction_waiters _chunks.has_dirty _chunks.repacking",
+    "DiskMonitor": "stalled_seconds",
+    "OpenViews": "_limits",
+    "Persister": "_next writing paused",
+    "SnapshotInstaller": "_pending",
+    "SnapshotReceiver": "_partial _busy",
+    "SnapshotSender": "_sending _limit",
+    "Storage": "_appending",
+    # Connections and memory.
+    "ClientServer": "_connections _awaiting_bytes _draining",
+    "Flusher": "dirty _requested",
+    "PeerServer": "_unadmitted",
+    "RequestMemory": "total waiting _holders _turns",
+    "ResponseMemory": "total counted is_full holders _exempt _waiters",
+    "WorkBudget": "_competitors",
+    "_Member": "_failed",
+    # Services.
+    "Dispatcher": "_calls _request_bytes",
+    "Fanout": "_queue",
+    "Gateway": "_parsing _slots",
+    "Handlers": "_scrapes",
+    "HealthService": "_pauses _stopped",
+    "KeyWaiters": "_waiting _index _unsubscribe _stopped",
+    "KeysHandler": "_compute_lock",
+    "LeaderCalls": "_waiting",
+    "LeaseExpirer": "_untracked _checkpoint_queue _expiring _renewing _blocking",
+    "MaintenanceService": "_defragmented",
+    "MetricsHandler": "_scrapes",
+    "Overview": "_lock",
+    "Passwords": "_slots",
+    "RangeStreamService": "_attempting _waiting",
+    "ReadScheduler": "_queues _order _needed _queued_bytes",
+    "Renewals": "_queue _singles _pending _calls _single_calls",
+    "SnapshotService": "_views",
+    "V2Expiry": "_proposed",
+    "WatchHub": "streams _watchers _index",
+    "WatchService": "_streams _need_leader long_read",
+    "Watchers": "_by_path count",
+    # User state machines.
+    "AttemptChecks": "_asking",
+    "Leader": "_queue _held _suspects _in_flight _queued_bytes _partial_bytes _should_pause",
+    "MachineEventService": "_waiting",
+    "MachineExportService": "_exports",
+    "Queries": "_queues _queued_bytes",
+    "Rollout": "activations",
+    "Router": "_queue _queued_bytes _forwards _held_results.size",
+})  # fmt: skip
+
+#: The tasks that may remain besides ``BACKGROUND_TASKS``: those of optional features and of peer connections.
+_OTHER_TASKS: Final = frozenset({
+    "ApplyVersionMonitor.run", "ClientServer._keep_alive", "Compactor.run", "CorruptionCheck._repeat",
+    "ConnectionLimiter._serve_connection", "PeerServer._close_when_idle", "Peers._dial_until_removed",
+    "Peers._ping", "until_error",
+})  # fmt: skip
+_LISTED_MAX: Final = 8  # items in the detail of a violation
+_TICKS_LATE_MAX: Final = 5
+
+_CAUGHT_UP: Final = "followers catch up"
+_NO_WORK: Final = "no work remains"
+
+
+class QuiescenceChecker:
+    """Polled after healing, once all clients have stopped."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        # The components of each member's latest process, by host.
+        self._components: dict[str, Components] = {}
+        # By property, host and item: since when it has been unfinished in virtual seconds, and its value.
+        self._unfinished: dict[tuple[str, str, str], tuple[float, object]] = {}
+
+    def poll(self) -> bool:
+        """Inspect all members, and return whether no work is left."""
+        earlier = self._unfinished
+        self._unfinished = {}
+        for name in self._cluster.names:
+            for rule, item, value in self._inspect(name):
+                key = (rule, name, item)
+                since = earlier[key][0] if key in earlier else self._cluster.sim.now
+                self._unfinished[key] = (since, value)
+        return not self._unfinished
+
+    def violation(self, seconds: float) -> Violation | None:
+        """Describe the work that every poll of the last ``seconds`` has found, or return None.
+
+        Other work is not reported, because periodic tasks, such as the corruption check, begin at any time.
+        """
+        latest = self._cluster.sim.now - seconds
+        stuck = sorted(key for key, (since, _) in self._unfinished.items() if since <= latest)
+        if not stuck:
+            return None
+        rule, host, _ = stuck[0]
+        items = [f"{key[2]} is {self._unfinished[key][1]}" for key in stuck if key[:2] == (rule, host)]
+        return Violation(Checker.LIVENESS, rule, ", ".join(items[:_LISTED_MAX]), host)
+
+    def end_half_open_connections(self) -> None:
+        """Fail the connections of clients that vanished without a FIN, as keepalive would after hours."""
+        for name in self._cluster.names:
+            for socket in self._connections_of(name):
+                client = socket._in.sender
+                is_member = client.process.host.name in self._cluster.names
+                if client.gone and not is_member and not socket.peer_has_finished:
+                    socket.fail(ETIMEDOUT)
+
+    def _connections_of(self, name: str) -> list[Endpoint]:
+        process = self._cluster.sim.hosts[name].process
+        sockets = () if process is None else process.sockets.values()
+        return [socket for socket in sockets if isinstance(socket, Endpoint)]
+
+    def _inspect(self, name: str) -> Iterator[tuple[str, str, object]]:
+        """Yield the property, the name and the value of each item that is not at rest."""
+        member = self._member(name)
+        if member is None:
+            yield "availability", "the member", "not running"
+            return
+        for item, value in self._replication(name, member[Node].state):
+            yield _CAUGHT_UP, item, value
+        for source in (_counters, _connections, _overdue, _tasks, self._host_resources):
+            for item, amount in source(member):
+                if amount:
+                    yield _NO_WORK, item, amount
+
+    def _member(self, name: str) -> Components | None:
+        process = self._cluster.sim.hosts[name].process
+        node = self._cluster.nodes.get(name)
+        if process is None or not process.alive or node is None or node._stopped:
+            return None
+        if name not in self._components or self._components[name].process is not process:
+            self._components[name] = Components(process)
+        return self._components[name]
+
+    def _replication(self, name: str, state: RaftState) -> Iterator[tuple[str, object]]:
+        leader_name = self._cluster.leader()
+        if leader_name is None:
+            yield "the leader", "missing"
+            return
+        leader = self._cluster.states[leader_name]
+        last_index = leader.log.last_index
+        if (state.current_term, state.leader_id) != (leader.current_term, leader.config.node_id):
+            yield "its leader", f"{state.leader_id} in term {state.current_term}, not {leader_name}"
+        for index in ("log.last_index", "persisted_index", "commit_index", "applied_index"):
+            if attrgetter(index)(state) != last_index:
+                yield index, f"{attrgetter(index)(state)} of {last_index}"
+        if state.installing is not None:
+            yield "the snapshot being installed", state.installing.meta.index
+        if state.configuration != leader.configuration or state.configuration.outgoing:
+            yield "the configuration", state.configuration
+        if name == leader_name:
+            yield from _leadership(state)
+
+    def _host_resources(self, member: Components) -> Iterator[tuple[str, object]]:
+        closed = [
+            socket for socket in self._connections_of(member.process.host.name) if socket.peer_has_finished
+        ]
+        yield "the number of open connections that the other end has closed", len(closed)
+        path = f"{member[Committer]._path}.new"
+        if member.process.world.disk.exists(path):
+            yield f"the temporary file {posixpath.basename(path)}", "not deleted"
+
+
+def _leadership(state: RaftState) -> Iterator[tuple[str, object]]:
+    leadership = state.leadership
+    assert leadership is not None
+    for field in ("transfer_target", "uncommitted_bytes", "reads"):
+        if amount := _amount(getattr(leadership, field)):
+            yield f"Leadership.{field}", amount
+    if leadership.pending_conf_index > state.applied_index:
+        yield "Leadership.pending_conf_index", leadership.pending_conf_index
+    for peer in leadership.progress:
+        if peer.state != ProgressState.REPLICATE:
+            yield f"the state of {peer.node_id}", ProgressState(peer.state).name
+        if peer.match_index != state.log.last_index:
+            yield f"the match index of {peer.node_id}", f"{peer.match_index} of {state.log.last_index}"
+        if peer.inflight or peer.inflight_bytes:
+            yield f"the window of {peer.node_id}", f"{peer.inflight} with the sizes {peer.inflight_bytes}"
+
+
+def _amount(value: object) -> object:
+    """Return how much work an attribute holds. The result is false if there is none."""
+    if isinstance(value, int | float):
+        return value
+    if isinstance(value, Counter):
+        return {key: count for key, count in value.items() if count}
+    if isinstance(value, Sized):
+        return len(value)
+    if isinstance(value, trio.Lock):
+        return "locked" if value.locked() else ""
+    if isinstance(value, trio.CapacityLimiter):
+        return value.borrowed_tokens
+    if isinstance(value, trio.Semaphore):
+        assert value.max_value is not None, "the slots in use are unknown without a maximum"
+        return value.max_value - value.value
+    return "set" if value else ""
+
+
+def _counters(member: Components) -> Iterator[tuple[str, object]]:
+    for kind, components in member.by_class.items():
+        for attribute in PENDING_WORK.get(kind.__name__, "").split():
+            for component in components:
+                yield f"{kind.__name__}.{attribute}", _amount(attrgetter(attribute)(component))
+    views = member[Committer]._retention._tracked
+    yield "the number of views that are open for followers", sum(view.until == float("inf") for view in views)
+
+
+def _connections(member: Components) -> Iterator[tuple[str, object]]:
+    for limiter in member.by_class[ConnectionLimiter]:
+        if limiter._kind != "peer":
+            yield f"ConnectionLimiter.active ({limiter._kind})", limiter.active
+    for peer in member[Peers].peers.values():
+        yield f"Peer.calls to {peer.member_id}", len(peer.calls)
+        if peer.channel is not None:
+            yield f"Channel.pending_bytes to {peer.member_id}", peer.channel.pending_bytes
+        elif not peer.unknown:
+            yield f"the connection to {peer.member_id}", "missing"
+
+
+def _overdue(member: Components) -> Iterator[tuple[str, object]]:
+    node = member[Node]
+    now = member.process.world.clock.monotonic()
+    if now - node._now > _TICKS_LATE_MAX * node._tick_seconds:
+        yield "the last tick", f"{now - node._now:.1f} s ago"
+    if not member[_Member]._ready.is_set():
+        yield "the member", "not ready"
+    if node._proposal_limit < 0 and not node.is_learner:
+        yield "Node._proposal_limit", node._proposal_limit
+    yield (
+        "the number of applied entries that the backend lacks",
+        node.applied_index - member[Committer].meta.index,
+    )
+    if not node.is_leader:
+        return
+    # An item without a deadline would never expire.
+    deadlines = member[LeaseExpirer]._deadlines
+    leases = [lease.id for lease in node.machine.lessor if (deadlines.get(lease.id) or now) <= now]
+    yield "the list of leases that are overdue or have no deadline", leases
+    v2_deadlines = member[V2Expiry]._deadlines
+    keys = [key for key in node.machine.v2.tree.expirations if (v2_deadlines.get(key) or now) <= now]
+    yield "the list of v2 keys that are overdue or have no deadline", keys
+    leader = member[Leader]
+    evaluator = leader._evaluator
+    if evaluator is None:
+        if leader._definitions and not node.alarms:
+            yield "the evaluator of the state machines", "missing"
+    elif leader._seconds_to_timer(evaluator) <= 0:
+        yield "a timer of a state machine", "due"
+    elif evaluator.lifecycle.has_work:
+        yield "an operation on a state machine", "unfinished"
+
+
+def _tasks(member: Components) -> Iterator[tuple[str, object]]:
+    tasks = member.tasks()
+    counts = Counter(map(name_of, tasks))
+    for name in BACKGROUND_TASKS - counts.keys():
+        yield f"the task {name}", "not running"
+    for name in counts.keys() - BACKGROUND_TASKS - _OTHER_TASKS:
+        yield f"the number of tasks in {name}", counts[name]
+    servers = [
+        task
+        for task in tasks
+        if name_of(task).startswith("PeerServer.") and owner_of(task) is member[PeerServer]
+    ]
+    yield "_Calls._running", sum(calls._running for task in servers for calls in peer_calls_of(task))

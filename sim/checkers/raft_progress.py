@@ -1,0 +1,153 @@
+"""The rules that keep Raft making progress, checked on a single step of a single node.
+
+A step that omits some work is often repaired by the next proposal or election, so a deadline would not notice
+it. These rules require the work in the step that makes it possible, and keep the counters of flow control
+exact. Like those of ``raft_rules``, they hold for any event, and call none of the core's predicates.
+
+Source: Ongaro and Ousterhout 2014, figure 2; Ongaro's thesis. Each rule names its section.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from typing import Final
+
+from tercet.core.raft.progress import Progress, ProgressState
+from tercet.core.raft.quorum import Configuration
+from tercet.core.raft.state import Config, Leadership, RaftState
+from tercet.core.raft.types import Applied, Effects, Entry, HeartbeatRequest, Persisted, Tick, TimeoutNow
+
+from .invariants import RuleViolation
+
+__all__ = ["check_progress", "is_quorum"]
+
+_REPLICATE: Final = int(ProgressState.REPLICATE)
+_FLOW_CONTROL: Final = "flow control (thesis 10.2.1)"
+
+
+def is_quorum(configuration: Configuration, nodes: Collection[int]) -> bool:
+    """Return whether ``nodes`` includes a majority of each voter set."""
+    groups = (configuration.voters, configuration.outgoing)
+    return all(2 * sum(voter in nodes for voter in group) > len(group) for group in groups if group)
+
+
+def check_progress(before: RaftState, event: object, effects: Effects, after: RaftState) -> None:
+    """Raise ``RuleViolation`` if the step from ``before`` to ``after`` leaves work undone."""
+    kind = type(event)
+    if after.released_index < after.commit_index and after.released_index < after.persisted_index:
+        raise RuleViolation("apply (figure 2)", "a committed and durable entry is released immediately")
+    if kind is Tick and before.lease_guard and after.lease_guard >= before.lease_guard:
+        raise RuleViolation("leader lease (thesis 6.4.1)", "every tick shortens the promise not to vote")
+    old = before.leadership
+    new = after.leadership
+    if old is None or new is None:
+        return
+    if after.config.max_uncommitted_bytes:
+        _check_uncommitted_bytes(before, effects, after, new.uncommitted_bytes - old.uncommitted_bytes)
+    if effects.configuration is None and (new.progress is not old.progress or effects.entries):
+        _check_followers(before, old, effects, after, new)
+    if kind is Persisted or effects.configuration is not None:
+        _check_commit(after, new)
+    if new.reads:
+        _check_reads(after, new)
+    if new.transfer_target:
+        _check_transfer(old, effects, after, new)
+    elif after.configuration.auto_leave:
+        has_applied = kind is Applied and after.applied_index > before.applied_index
+        if (has_applied or old.transfer_target) and new.pending_conf_index <= after.applied_index:
+            raise RuleViolation("membership (6)", "a leader leaves a joint configuration as soon as it may")
+    if new.pending_conf_index not in (old.pending_conf_index, after.log.last_change):
+        raise RuleViolation("membership (6)", "only a change in the log blocks further changes")
+    if kind is Tick and _may_send(before):
+        _check_heartbeats(old, effects, after, new)
+
+
+def _may_send(state: RaftState) -> bool:
+    """Return whether a leader's vote is durable. A sole voter is elected before that."""
+    is_sole_voter = is_quorum(state.configuration, (state.config.node_id,))
+    return not is_sole_voter or state.log.term_at(state.persisted_index) == state.current_term
+
+
+def _proposed_bytes(entries: Iterable[Entry], term: int) -> int:
+    return sum([len(entry.data) for entry in entries if entry.term == term and not entry.kind])
+
+
+def _check_uncommitted_bytes(before: RaftState, effects: Effects, after: RaftState, change: int) -> None:
+    expected = _proposed_bytes(effects.entries, after.current_term) if effects.entries else 0
+    if after.commit_index != before.commit_index:
+        committed = after.log.entries(before.commit_index + 1, after.commit_index)
+        expected -= _proposed_bytes(committed, after.current_term)
+    if change != expected:
+        text = (
+            f"uncommitted_bytes follows the uncommitted proposals, so it changes by {expected}, not {change}"
+        )
+        raise RuleViolation(_FLOW_CONTROL, text)
+
+
+def _check_followers(
+    before: RaftState, old: Leadership, effects: Effects, after: RaftState, new: Leadership
+) -> None:
+    config = after.config
+    for earlier, peer in zip(old.progress, new.progress, strict=True):
+        if peer.inflight and (peer.state != _REPLICATE or peer.inflight[0] <= peer.match_index):
+            text = f"the window of {peer.node_id} holds only unacknowledged requests, not {peer.inflight}"
+            raise RuleViolation(_FLOW_CONTROL, text)
+        if config.max_inflight_bytes and len(peer.inflight_bytes) != len(peer.inflight):
+            text = f"the window of {peer.node_id} has one size per request, not {peer.inflight_bytes}"
+            raise RuleViolation(_FLOW_CONTROL, text)
+        if peer.next_index > after.log.last_index or peer.state != _REPLICATE:
+            continue
+        has_cause = effects.entries or peer.match_index > earlier.match_index
+        if has_cause and peer.node_id != config.node_id and _has_room(config, peer) and _may_send(before):
+            raise RuleViolation(_FLOW_CONTROL, f"a leader sends entries to {peer.node_id} while it has room")
+
+
+def _has_room(config: Config, peer: Progress) -> bool:
+    if config.max_inflight_bytes and sum(peer.inflight_bytes) >= config.max_inflight_bytes:
+        return False
+    return len(peer.inflight) < config.max_inflight_appends
+
+
+def _check_commit(state: RaftState, leadership: Leadership) -> None:
+    ahead = [peer for peer in leadership.progress if peer.match_index > state.commit_index]
+    if 2 * len(ahead) > len(state.configuration.voters):
+        holders = [
+            peer.node_id for peer in ahead if state.log.term_at(peer.match_index) == state.current_term
+        ]
+        if is_quorum(state.configuration, holders):
+            raise RuleViolation("commit (5.3)", "a leader commits an entry of its term once a quorum has it")
+
+
+def _check_reads(state: RaftState, leadership: Leadership) -> None:
+    rule = "read (thesis 6.4)"
+    if state.log.term_at(state.commit_index) != state.current_term:
+        return
+    number = leadership.reads[0].round
+    if not 0 < number <= leadership.read_round:
+        raise RuleViolation(rule, "a round is in flight while a read waits")
+    confirmers = [peer.node_id for peer in leadership.progress if peer.acked_round >= number]
+    if 2 * (len(confirmers) + 1) > len(state.configuration.voters):
+        if is_quorum(state.configuration, [state.config.node_id, *confirmers]):
+            raise RuleViolation(rule, "a read is released once a quorum has confirmed its round")
+
+
+def _check_transfer(old: Leadership, effects: Effects, after: RaftState, new: Leadership) -> None:
+    rule = "transfer (thesis 3.10)"
+    target = new.transfer_target
+    if target not in after.configuration.voters:
+        raise RuleViolation(rule, "a transfer ends when its target is no longer a voter")
+
+    def is_ready(leadership: Leadership) -> bool:
+        matched = {peer.node_id: peer.match_index for peer in leadership.progress}
+        return leadership.transfer_target == target and matched[target] == after.log.last_index
+
+    if is_ready(new) and not is_ready(old) and TimeoutNow not in map(type, effects.send):
+        raise RuleViolation(rule, "the target gets TimeoutNow as soon as it has the whole log")
+
+
+def _check_heartbeats(old: Leadership, effects: Effects, after: RaftState, new: Leadership) -> None:
+    if old.heartbeat_elapsed + 1 < after.config.heartbeat_ticks:
+        return
+    receivers = {message.to for message in effects.send if type(message) is HeartbeatRequest}
+    if len(receivers) < len(new.progress) - 1:
+        raise RuleViolation("heartbeat (5.2)", "a leader sends a heartbeat to every member in each interval")

@@ -1,0 +1,198 @@
+"""An idle cluster has no work left, every kind of leftover is named, and the inventory is complete."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import sys
+from collections.abc import Awaitable, Callable, Iterator
+from functools import cache
+
+import trio
+
+from tercet.core.raft.types import Unreachable
+from tercet.net.peers.snapshot_receive import SnapshotReceiver
+from tercet.net.server.machines.router import Router
+from tercet.net.storage.committer import Committer
+from tercet.net.world import World
+from tercet.sim.checkers.components import Components, attributes_of
+from tercet.sim.checkers.quiescence import PENDING_WORK, QuiescenceChecker
+from tercet.sim.simulation import Simulation
+
+#: By class: the attributes that shrink or are reset, but need not be empty in an idle member.
+NOT_PENDING_WORK = {
+    # Caches, statistics and settings.
+    "Access": "_verified",
+    "Committer": "_progress",
+    "FlightRecorder": "_budget_left _cost _gap _recorded",
+    "KeysHandler": "_files _reads",
+    "PeerServer": "_accepted",
+    "Peers": "peers",
+    "Rollout": "_classes _has_polled _offsets _problems _warnings",
+    # The next request resets these.
+    "Fanout": "_budget",
+    "Leader": "_is_suspect_queued",
+    "Queries": "_is_closed",
+    "RequestMemory": "_has_committed",
+    "Router": "_should_pause",
+    # These describe live leases and keys, or background tasks.
+    "LeaseExpirer": "_checkpointing _deadlines _extended",
+    "V2Expiry": "_failed _tracked _tracking",
+    "WaitList": "_tasks",
+    # The checker has its own rules for these.
+    "Channel": "_pending _pending_bytes _sending",
+    "ConnectionLimiter": "_warned active",
+    "LogRetention": "_tracked",
+    "Node": "_proposal_limit",
+    "Peer": "_attempt calls unknown",
+    "_Total": "size",
+}  # fmt: skip
+
+
+def after_boot(test: Callable[[Simulation], Awaitable[None]], **options: object) -> None:
+    """Run a test once three members are idle."""
+    simulation = Simulation(1, members=3, options=options)
+
+    async def main() -> None:
+        await simulation.boot()
+        assert await leftovers(simulation) == ""
+        await test(simulation)
+
+    simulation.run(main)
+
+
+async def leftovers(simulation: Simulation, seconds: float = 2.0) -> str:
+    """Return the work that remains after ``seconds``, or ""."""
+    checker = QuiescenceChecker(simulation.cluster)
+    deadline = simulation.sim.now + seconds
+    while not checker.poll() and simulation.sim.now < deadline:
+        await simulation.sim.sleep(0.1)
+        checker.end_half_open_connections()
+    return str(checker.violation(seconds / 2) or "")
+
+
+def components_of(simulation: Simulation, name: str) -> Components:
+    process = simulation.sim.host(name).process
+    assert process is not None
+    return Components(process)
+
+
+def roles(simulation: Simulation) -> tuple[str, str, str]:
+    """Return the leader and the two followers."""
+    leader = simulation.cluster.leader()
+    assert leader is not None
+    first, second = (name for name in simulation.cluster.names if name != leader)
+    return leader, first, second
+
+
+async def put_keys(simulation: Simulation, member: str, count: int) -> None:
+    async def program(_: World) -> None:
+        async with simulation.cluster.client("client", (simulation.cluster.client_url(member),)) as client:
+            for number in range(count):
+                await client.put(b"%d" % number, b"x" * 10_000)
+
+    await simulation.sim.start("client", program).done.wait()
+
+
+def test_violation_names_the_member_the_counter_and_its_value() -> None:
+    async def test(simulation: Simulation) -> None:
+        member = components_of(simulation, "n2")
+        member[Router]._held_results.size = 17
+        simulation.cluster.nodes["n2"].machine.store.pin(1)
+        member[Committer]._staging.acquire_nowait()
+        assert await leftovers(simulation) == (
+            "no work remains on n2: Committer._staging is locked, Node.machine.store._pins is 1, "
+            "Router._held_results.size is 17"
+        )
+
+    after_boot(test)
+
+
+def test_follower_that_stays_in_probe_is_reported() -> None:
+    async def test(simulation: Simulation) -> None:
+        leader, follower, _ = roles(simulation)
+        follower_id = simulation.cluster.nodes[follower].member_id
+        simulation.sim.pause(follower)
+        simulation.cluster.nodes[leader].post_event(Unreachable(follower_id))
+        await simulation.sim.sleep(0.1)
+        expected = f"followers catch up on {leader}: the state of {follower_id} is PROBE"
+        assert await leftovers(simulation, 0.4) == expected
+        simulation.sim.resume(follower)
+        assert await leftovers(simulation) == ""
+
+    after_boot(test)
+
+
+def test_open_client_connection_is_reported_unless_its_client_has_vanished() -> None:
+    async def program(world: World) -> None:
+        await world.net.connect("n1", 2379)
+        await trio.sleep_forever()
+
+    async def test(simulation: Simulation) -> None:
+        simulation.sim.start("client", program)
+        await simulation.sim.sleep(0.1)
+        assert "ConnectionLimiter.active (client) is 1" in await leftovers(simulation, 0.4)
+        simulation.sim.crash("client")
+        assert await leftovers(simulation) == ""
+
+    after_boot(test)
+
+
+def test_abandoned_snapshot_is_deleted_once_the_follower_catches_up_from_the_log() -> None:
+    async def test(simulation: Simulation) -> None:
+        sim, cluster = simulation.sim, simulation.cluster
+        leader, successor, follower = roles(simulation)
+        sim.kill(successor)
+        cluster.reconfigure(successor, snapshot_count=10_000)  # it keeps its whole log
+        sim.restart(successor)
+        sim.kill(follower)
+        for _ in range(3):
+            await put_keys(simulation, leader, 5)
+            await sim.sleep(0.3)
+        for link in sim.network.links([leader], [follower]):
+            link.bytes_per_second = 50_000
+        sim.restart(follower)
+        await sim.sleep(0.1)
+        receiver = components_of(simulation, follower)[SnapshotReceiver]
+        while receiver._partial is None:
+            await sim.sleep(0.05)
+        sim.kill(leader)
+        while cluster.leader() != successor:
+            await sim.sleep(0.1)
+        sim.restart(leader)
+        assert await leftovers(simulation, 6.0) == ""
+
+    after_boot(test, snapshot_count=5, snapshot_catchup_entries=3)
+
+
+@cache
+def source_of(module: str) -> str:
+    return inspect.getsource(sys.modules[module])
+
+
+def releasable_attributes(component: object) -> Iterator[str]:
+    """Yield the locks of a component, and the attributes that its module reduces or sets to True."""
+    modules = [base.__module__ for base in type(component).__mro__ if base.__module__.startswith("tercet.")]
+    source = "".join(map(source_of, modules))
+    for name, value in attributes_of(component).items():
+        released = rf"\.{name}((\[.*\])? -= | = True|\.(pop\w*|remove|discard|clear)\()|del \w+\.{name}\["
+        is_lock = isinstance(value, trio.Lock | trio.Semaphore | trio.CapacityLimiter)
+        if is_lock or re.search(released, source):
+            yield name
+
+
+def test_inventory_covers_every_counter_queue_flag_and_lock_of_a_member() -> None:
+    """If this fails, add the attribute to ``PENDING_WORK`` or, if it may remain, to ``NOT_PENDING_WORK``."""
+
+    async def test(simulation: Simulation) -> None:
+        by_class = components_of(simulation, "n1").by_class
+        assert PENDING_WORK.keys() | NOT_PENDING_WORK.keys() <= {kind.__name__ for kind in by_class}
+        unlisted = []
+        for kind, components in by_class.items():
+            name = kind.__name__
+            listed = f"{PENDING_WORK.get(name, '')} {NOT_PENDING_WORK.get(name, '')}".split()
+            attributes = releasable_attributes(components[0])
+            unlisted += [f"{name}.{attribute}" for attribute in attributes if attribute not in listed]
+        assert not unlisted, " ".join(sorted(unlisted))
+
+    after_boot(test, enable_v2=True)
