@@ -299,6 +299,8 @@ class Backend(Protocol):
 
         Raises:
             OSError: There is too little space or no descriptor. Nothing has changed, and no copy remains.
+            Corruption: The file is corrupt, or the disk failed after the copy had replaced it. Later commits
+                may be lost, so the member must stop.
         """
 
     def close(self) -> None:

@@ -97,7 +97,7 @@ class Committer:
         self._waker = Waker()  # wakes ``run`` when it is idle
         self._busy = trio.Lock()  # held during a commit, defragmentation or installation
         self._staging = trio.Lock()  # the file for a received snapshot is being created or deleted
-        self._failure: Exception | None = None  # of a commit, whose changes are lost
+        self._failure: Exception | None = None  # of a commit or a copy, after which changes are lost
         self._discarded = False  # that file is closed, and ``run`` has yet to delete it
         self._progress: deque[tuple[int, int]] = deque()  # (index, WAL bytes written) per commit
         self._views = OpenViews(world.probe, self.sizes, limits.quota_bytes or DEFAULT_QUOTA_BYTES)
@@ -218,6 +218,7 @@ class Committer:
 
         Raises:
             OSError: A copy failed, for example on a full disk. The backend has lost nothing and stays usable.
+            Corruption: The backend is unusable, and all later commits fail. The member must stop.
         """
         node = self._node
         assert node is not None
@@ -258,7 +259,13 @@ class Committer:
     async def _copy_backend(self) -> None:
         async with self._busy:
             await stall(self._world, self._world.probe.point("committer.defragment.before"))
-            await self.backend.defragment()
+            try:
+                await self.backend.defragment()
+            except Corruption as error:
+                # The copy may have replaced the file. A commit that waits for the lock would then write to
+                # the deleted file, and release the log behind it before the member has stopped.
+                self._failure = error
+                raise
             await stall(self._world, self._world.probe.point("committer.defragment.after"))
         self._notify_commit()
 

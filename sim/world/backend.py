@@ -140,7 +140,7 @@ class SimBackend:
         state, _, checksum = self._with_changes(())
         await self._disk.commit(_Commit(self._disk, self._inode, self._process, state, 0, checksum))
         self._process.check()
-        self._inode.high_water = self._inode.size = self._inode.in_use()
+        self._inode = self._disk.replace_backend(self._inode, self._process)
 
     def close(self) -> None:
         self._closed = True

@@ -26,6 +26,8 @@ from zlib import crc32
 
 import trio
 
+from tercet.core.errors import Corruption
+
 from ..engine.engine import Engine
 from ..engine.seeds import stream
 from .backend_inode import BackendInode
@@ -175,6 +177,24 @@ class SimDisk:
     def new_backend(self) -> BackendInode:
         self._inodes += 1
         return BackendInode(self._inodes)
+
+    def replace_backend(self, old: BackendInode, process: Process) -> BackendInode:
+        """Rename a compact, synced copy over a backend, sync the directory, and return the copy.
+
+        Raises:
+            Corruption: The sync failed. The copy has the name, but a power cut may restore ``old``.
+        """
+        path = next(path for path, inode in self.files.items() if inode is old)
+        copy = self.new_backend()
+        copy.settle(old.state, durable=False)
+        copy.durable_state = old.durable_state
+        self.change_files({path: copy})
+        process.disk_operation()
+        problem = self.random_error()
+        if problem is not None:
+            raise Corruption(f"cannot complete the replacement of {path}: {problem.strerror}")
+        self.commit_directory(posixpath.dirname(path))
+        return copy
 
     def program_now(self) -> int:
         """Return the time of the program's next operation: the end of its blocking call, if it is in one."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import ClassVar
@@ -66,7 +67,7 @@ def digests() -> list[bytes]:
 
 DIGESTS = digests()
 #: (operation type of the first crash, disk operation of a second crash during recovery; 0: none).
-CRASHES = [("disk", 0), ("disk", 6), ("sync", 0), ("sync", 9)]
+CRASHES = [("disk", 0), ("disk", 12), ("sync", 0), ("sync", 15)]
 
 
 class FakeNode:
@@ -130,6 +131,7 @@ class CrashRun:
         self.sim = SimWorld(seed, ("n",))
         self.acknowledged = 0
         self.installing = False
+        self.crashed_resuming = False  # the second crash came after the recovery had read the log
         self.found_index = -1
         self.found_digest = b""
 
@@ -163,6 +165,7 @@ class CrashRun:
         if crash_again_at:
             host.arm("disk", crash_again_at)
             await self.sim.start("n", self.recover).done.wait()
+            self.crashed_resuming = not host.up and "wal.recover.read" in host.points
             self.sim.crash("n")
         await self.sim.start("n", self.recover).done.wait()
         return crashed
@@ -175,6 +178,7 @@ class CrashRun:
 @pytest.mark.parametrize(("operation", "crash_again_at"), CRASHES)
 def test_crash_at_any_step_loses_no_acknowledged_entry(operation: str, crash_again_at: int) -> None:
     crashes = 0
+    crashed_resuming = False
     for crash_at in range(1, 1000):
         trial = CrashRun(seed=crash_at)
         crashed = trial.sim.run(trial.run, operation, crash_at, crash_again_at)
@@ -182,11 +186,13 @@ def test_crash_at_any_step_loses_no_acknowledged_entry(operation: str, crash_aga
         assert trial.acknowledged <= trial.found_index <= trial.acknowledged + 1
         assert trial.found_digest == DIGESTS[trial.found_index]
         crashes += crashed
+        crashed_resuming |= trial.crashed_resuming
         if not crashed:
             break
     else:
         raise AssertionError("no run finished without a crash")
     assert crashes > 40
+    assert crashed_resuming == bool(crash_again_at)
 
 
 def test_log_is_truncated_behind_backend_index() -> None:
@@ -580,3 +586,34 @@ def test_no_commit_follows_a_failed_one(monkeypatch: pytest.MonkeyPatch) -> None
         assert (await OpenMember.open(world)).node.machine.digest() == member.node.machine.digest()
 
     run_in_world(body)
+
+
+@pytest.mark.parametrize("failing", range(1, 4))
+def test_disk_error_in_a_defragmentation_loses_no_entry(failing: int) -> None:
+    """If the copy has replaced the backend, the committer must not release the log behind the old file."""
+    errors: list[type] = []
+
+    async def defragment(world: World) -> None:
+        member = await OpenMember.open(world)
+        sim.host("n").arm("disk-error", failing)
+        try:
+            await member.committer.defragment()
+        except (OSError, Corruption) as error:
+            errors.append(type(error))
+        # The committer's task may run again before the member has stopped.
+        for index in range(1, ENTRIES + 1):
+            await member.node.append_and_apply(index)
+            with suppress(Corruption):
+                await member.committer.commit()
+
+    async def main() -> None:
+        await sim.start("n", defragment).done.wait()
+        sim.crash("n")
+        await sim.start("n", trial.recover).done.wait()
+
+    trial = CrashRun(seed=1)
+    sim = trial.sim
+    sim.run(main)
+    assert sim.failures == []
+    assert trial.found_digest == DIGESTS[ENTRIES]
+    assert errors == [Corruption if failing == 3 else OSError]

@@ -36,6 +36,10 @@ def after(appended: int) -> Log:
     return entries
 
 
+#: The numbers of disk operations in which a recovery can be rewriting and syncing the log's tail.
+RESUMING = range(12, 16)
+
+
 class CrashRun:
     """A host that appends to its WAL until the power fails."""
 
@@ -43,6 +47,7 @@ class CrashRun:
         self.sim = SimWorld(seed, ("n",))
         self.acknowledged = 0
         self.recovered: Recovered | None = None
+        self.crashed_resuming = False  # the second crash came after the recovery had read the log
 
     async def append_all(self, world: World) -> None:
         storage, _ = await Storage.open(world, "/data", ME, segment_bytes=SEGMENT)
@@ -69,6 +74,7 @@ class CrashRun:
         if crash_again_at:
             host.arm("disk", crash_again_at)
             await self.sim.start("n", self.open_only).done.wait()
+            self.crashed_resuming = not host.up and "wal.recover.read" in host.points
             self.sim.crash("n")
         await self.sim.start("n", self.open_only).done.wait()
         first = self.recovered
@@ -81,9 +87,10 @@ class CrashRun:
 
 
 @pytest.mark.parametrize("operation", ["disk", "sync"])
-@pytest.mark.parametrize("crash_again_at", range(9))
+@pytest.mark.parametrize("crash_again_at", [0, 2, 9, 10, 11, *RESUMING])
 def test_power_loss_at_any_step_loses_no_acknowledged_record(operation: str, crash_again_at: int) -> None:
     crashes = 0
+    crashed_resuming = False
     for crash_at in range(1, 400):
         trial = CrashRun(seed=1000 * crash_again_at + crash_at)
         crashed = trial.sim.run(trial.run, operation, crash_at, crash_again_at)
@@ -96,11 +103,13 @@ def test_power_loss_at_any_step_loses_no_acknowledged_record(operation: str, cra
             number = trial.recovered.entries[-1].term
             assert trial.recovered.hard_state == batch(number)[0]
         crashes += crashed
+        crashed_resuming |= trial.crashed_resuming
         if not crashed:
             break
     else:
         raise AssertionError("no run finished without a crash")
     assert crashes > {"disk": 40, "sync": 10}[operation]
+    assert crashed_resuming == (crash_again_at in RESUMING)
 
 
 def test_injected_power_losses_produce_torn_records() -> None:
