@@ -50,6 +50,7 @@ StepListener = Callable[[str, object, object, RaftState], None]
 #: is unhealthy.
 _STRICT = 0.2
 _LEASES = 0.5  # probability of lease-based reads, which tolerate all simulated clock faults
+_CLIENT_PORT = 2379
 _JOIN_SECONDS = 0.5  # delay between join attempts
 _KEY_FILE = "/keys/tokens"
 #: A value for ``MemberConfig.auth_token`` that enables JWTs. The signing key is installed on every member.
@@ -121,10 +122,15 @@ class Cluster:
         """The client URLs of all members."""
         return tuple(self.client_url(name) for name in self.names)
 
+    @property
+    def has_other_clients(self) -> bool:
+        """Whether a client other than Tercet's may have sent a request. The checkers do not see its calls."""
+        return _CLIENT_PORT in self.sim.network.socket_api_ports
+
     @staticmethod
     def client_url(name: str) -> str:
         """Return the client URL of the member on a host."""
-        return f"http://{name}:2379"
+        return f"http://{name}:{_CLIENT_PORT}"
 
     def peer_url(self, name: str, *, moved: bool = False) -> str:
         """Return a member's peer URL or, with ``moved``, the URL after its next move."""
@@ -152,7 +158,7 @@ class Cluster:
         return MemberConfig(
             name=name,
             data_dir="/data",
-            listen_client_urls=("http://0.0.0.0:2379",),
+            listen_client_urls=(f"http://0.0.0.0:{_CLIENT_PORT}",),
             advertise_client_urls=(self.client_url(name),),
             **self._peer_url_fields(name),
             initial_cluster_state="new" if name in self._founders else "existing",

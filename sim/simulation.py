@@ -92,7 +92,7 @@ class Simulation:
         self.checkers: Checkers = Checkers(self.sim, lambda: self.cluster)
         marks = Marks(lambda name, mark: self.sim.hosts[name].count(mark))
         #: The listeners that follow those of the checkers.
-        self._listeners = (marks, *listeners)
+        self._listeners: tuple[StepListener, ...] = (marks, *listeners)
         #: The members. It is empty if ``members`` is 0.
         self.cluster: Cluster = Cluster(
             self.sim,
@@ -192,8 +192,14 @@ class Simulation:
         return self.nemesis.expects(error) or self.operator.atlas.expects(when, host, error)
 
     def destructive_faults(self) -> list[str]:
-        """Return the kinds of fault that have fired and may have destroyed acknowledged data."""
-        return [kind for kind in self.nemesis.fired if Trait.DESTRUCTIVE in KINDS[kind].traits]
+        """Return the kinds of fault that have fired on a member and may have destroyed acknowledged data."""
+        destructive = [kind for kind in self.nemesis.fired if Trait.DESTRUCTIVE in KINDS[kind].traits]
+        members = {*self.cluster.names, *self.cluster.nodes}
+        return [
+            interval.kind
+            for interval in self.nemesis.intervals
+            if interval.kind in destructive and not members.isdisjoint(interval.targets)
+        ]
 
     def report_crashes(self) -> None:
         """Report each program that has exited with an exception, unless a fault explains it."""

@@ -2,7 +2,8 @@
 
 It observes the writes and state machine commands of every ``RpcClient`` in a run, above their retries, and
 looks for them in a replay of the log. So no client has to read the effect. A call is identified by its
-content: if several calls are equal, an effect is a violation only if all of them were rejected.
+content: if several calls are equal, an effect is a violation only if all of them were rejected. It cannot
+see the calls of other client libraries, so ``Checkers`` ignores its result if one has connected.
 """
 
 from __future__ import annotations

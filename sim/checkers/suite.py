@@ -75,7 +75,7 @@ class Checkers:
             self._restart,
             LivenessChecker(),
             self._pending_work,
-            FalseAlarmChecker(node),
+            FalseAlarmChecker(node, lambda: cluster().has_other_clients),
             ServingChecker(parts),
             RuleChecker(sim.seed),
             DriverChecker(sim, node),
@@ -119,7 +119,10 @@ class Checkers:
         if not self._replayed:
             difference = self._replay.run(self._applied)
             self._evaluation.finish()
-            self._replayed = [difference, self._rejections.violation]
+            self._replayed = [difference]
+            # Another client may have repeated a rejected write, byte for byte.
+            if not self._cluster().has_other_clients:
+                self._replayed.append(self._rejections.violation)
 
     def _on_step(self, name: str, event: object, effects: object, state: RaftState) -> None:
         if state.applied_index > self._applied:

@@ -68,15 +68,18 @@ class FalseAlarmChecker:
 
     Args:
         node_of: Returns the node that started last on a host, or None.
+        has_other_clients: Returns whether a test may have raised the alarm itself, through the API.
     """
 
-    def __init__(self, node_of: Callable[[str], Node | None]) -> None:
+    def __init__(self, node_of: Callable[[str], Node | None], has_other_clients: Callable[[], bool]) -> None:
         self.violation: Violation | None = None
         self._node_of = node_of
+        self._has_other_clients = has_other_clients
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
         if type(event) is Applied and not self.violation and (node := self._node_of(name)) is not None:
-            if members := corrupt_members(node.machine):
+            members = corrupt_members(node.machine)
+            if members and not self._has_other_clients():
                 names = {member.id: member.name for member in node.machine.members.all()}
                 member = names.get(members[0]) or f"{members[0]:x}"
                 detail = f"a CORRUPT alarm was raised at entry {event.index}"

@@ -155,6 +155,7 @@ class TcpTransport(Transport):
             raise os_error(errno.EISCONN)
         self.process.network_operation()
         ip, source = self.network.address_of(address[0]), self.local_address()[1]
+        self.network.socket_api_ports.add(address[1])
         self._attempt = ConnectionAttempt(self.network, self.process, ip, address[1], source)
         self._attempt.waiter = self
         self._attempt.syn_sent()

@@ -18,6 +18,7 @@ from typing import Any, Final, TypeVar, overload
 
 import trio
 
+from tercet.core.errors import Rejected
 from tercet.core.suggest import unknown_name_message
 from tercet.net.common.exception_groups import only_leaf
 from tercet.net.statemachine.base import StateMachine
@@ -56,7 +57,7 @@ _BUG_IN_TERCET: Final = (
     "This is a bug in Tercet, not in your test: one of its members or clients broke a rule that it must keep"
     " under every fault. Please report it with the test and its seed."
 )
-_DESTRUCTIVE: Final = "The test injected the fault {}, under which Tercet does not guarantee this property."
+_DESTRUCTIVE: Final = "The test injected the fault {} into a member, so Tercet could not keep its guarantees:"
 
 
 class SimTimeout(AssertionError):
@@ -323,8 +324,9 @@ class SimulatedWorld:
         """Run ``await test(world)`` and return its result. The simulation stops when the test returns.
 
         Raises:
-            PropertyViolation: A member or Tercet's client broke one of its rules. If the test has also
-                failed, its error is the cause.
+            PropertyViolation: A member or Tercet's client broke one of its rules, or a member raised an
+                unexpected exception. If the test has also failed, its error is the cause.
+            Rejected: A member refused to start with the test's state machines.
             SimTimeout, SimulationStuck, Livelock: The test did not finish.
             ValueError: A fault is malformed or starts after ``limit``. Or the test has passed, but a fault
                 names a host that it never had.
@@ -332,7 +334,7 @@ class SimulatedWorld:
             RunawayCall: A state machine call did not return.
             ProgramHung: A program blocked outside the simulator, or computed without end.
             Escape: Code made a call that cannot be simulated.
-            Exception: Raised by the test, a member, or a program that had no waiter.
+            Exception: Raised by the test, or by a program that had no waiter.
         """
         if not self._is_generated:
             require_valid_schedule(self._schedule, seconds=self._limit)
@@ -363,16 +365,22 @@ class SimulatedWorld:
         return result
 
     def _check_members(self, test_error: BaseException | None) -> None:
-        """Raise ``PropertyViolation`` if a checker has found one. ``test_error`` becomes its cause."""
+        """Raise ``PropertyViolation`` for a violation or a member's crash. ``test_error`` is its cause."""
+        failures = self._sim.failures
+        failures[:] = [(when, host, error) for when, host, error in failures if _is_bug_in_tercet(error)]
+        is_crash = any(error is test_error for _, _, error in failures)
+        self._simulation.report_crashes()
         violations = self._simulation.violations()
         if not violations:
             return
         lines = [str(violation) for violation in violations]
         if destructive := self._simulation.destructive_faults():
-            lines.append(_DESTRUCTIVE.format(destructive[0]))
-        else:
-            lines.append(_BUG_IN_TERCET)
-        if test_error is not None:
+            # The test has asked for this damage, and may be checking that its programs cope with it.
+            if test_error is not None:
+                test_error.add_note("\n".join([_DESTRUCTIVE.format(destructive[0]), *lines]))
+            return
+        lines.append(_BUG_IN_TERCET)
+        if test_error is not None and not is_crash:
             leaf = only_leaf(test_error)
             lines.append(f"The test also failed, possibly as a consequence: {type(leaf).__name__}: {leaf}")
         raise PropertyViolation(violations[0].property, "\n".join(lines)) from test_error
@@ -445,6 +453,16 @@ class SimulatedWorld:
 
     def _log_event(self, host: str, text: str) -> None:
         self._timeline.note(host, text)
+
+
+def _is_bug_in_tercet(error: BaseException) -> bool:
+    """Return whether Tercet is to blame for an exception in a member.
+
+    It is not if the member has refused the test's class or settings, or if the simulator or pytest has
+    interrupted the code of the test's state machine.
+    """
+    leaf = only_leaf(error)
+    return isinstance(leaf, Exception) and not isinstance(leaf, Rejected | Escape | ProgramHung)
 
 
 _NO_ASYNCIO: Final = (

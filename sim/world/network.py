@@ -54,6 +54,9 @@ class SimNetwork:
         #: Called for each connection that a process opens to a port. Returns a tap for the sent data, or
         #: None.
         self.tap: Callable[[Process, int], Callable[[bytes], None] | None] = _no_tap
+        #: The TCP ports to which a program has connected with the ``socket`` module. Tercet's own code
+        #: connects through its ``World`` instead.
+        self.socket_api_ports: set[int] = set()
         self.udp_sockets: dict[tuple[str, int], SimDatagramSocket] = {}
         #: If not 0, the jitter of the links between hosts that are first used from now on.
         self.jitter_ns = 0

@@ -76,8 +76,19 @@ LIMITS_PAGE = Path(__file__).parents[2] / "docs" / "reference" / "limits.md"
 _MEMBER_CODE = re.compile(r"tercet\.(core|net)\.(?!client\.)")
 #: A real member runs everything below these functions in a thread.
 _THREADED = (InlineCompute.run.__code__, SimBackend._with_changes.__code__)
+#: The checkers call a member's code too, e.g. to recover a copy of its disk. That work is not the member's,
+#: except in coroutines and in these functions, which stand in for its methods.
+_STAND_INS = re.compile(
+    r"_Observer\.([a-z]|_checked_queries)|DriverChecker\._enqueue|_Leader\._propose_expiry"
+)
 #: These functions resume tasks. The first calls no Trio instruments, so the tracer has to find the steps.
 _SCHEDULERS = ("FastScheduler._step", "unrolled_run")
+
+
+def _is_checker(frame: FrameType) -> bool:
+    if not frame.f_globals.get("__name__", "").startswith("tercet.sim.checkers."):
+        return False
+    return not (frame.f_code.co_flags & CO_COROUTINE or _STAND_INS.match(frame.f_code.co_qualname))
 
 
 class StepMeter:
@@ -87,7 +98,7 @@ class StepMeter:
         self.most: Counter[str] = Counter()
         self._step: Counter[CodeType] = Counter()
         self._names: dict[CodeType, str] = {}  # "" for code that is not a member's
-        self._threads = 0
+        self._threads = 0  # the frames of threads and checkers on the stack
 
     @contextmanager
     def measuring(self) -> Iterator[None]:
@@ -119,13 +130,16 @@ class StepMeter:
         code = frame.f_code
         if code.co_flags & CO_COROUTINE and frame.f_back and frame.f_back.f_code.co_qualname in _SCHEDULERS:
             self._end_step()
-        if code is _THREADED[0] or code is _THREADED[1]:
+        if self._threads:
+            return None
+        if code is _THREADED[0] or code is _THREADED[1] or _is_checker(frame):
+            frame.f_trace_lines = False
             self._threads += 1
             return self._on_thread_event
         if code not in self._names:
             module, function = frame.f_globals.get("__name__", ""), code.co_qualname.partition(".<locals>")[0]
             self._names[code] = f"{module[7:]}.{function}" if _MEMBER_CODE.match(module) else ""
-        return self._on_event if self._names[code] and not self._threads else None
+        return self._on_event if self._names[code] else None
 
     def _on_event(self, frame: FrameType, event: str, argument: object) -> Any:
         if event == "line" and not self._threads:
