@@ -42,7 +42,7 @@ Arcs: TypeAlias = dict[str, list[tuple[int, int]]]
 #: the code whose area is "".
 _AREAS: Final[Mapping[str, str]] = {
     "core/etcd/* core/wire/proto/* net/cli/* net/flags/* net/process.py net/proxies/* net/real/* net/tls/* "
-    "net/discovery/* net/embed/* net/client/bridges/* net/common/portable.py "
+    "net/discovery/* net/embed/* net/client/bridges/* net/client/sync.py net/common/portable.py "
     "net/statemachine/standalone.py net/statemachine/export_file.py": "",
     "net/statemachine/class_checks.py net/statemachine/declare.py net/statemachine/definition.py "
     "net/statemachine/models.py": "class definitions",

@@ -51,7 +51,7 @@ AREAS: Final[Mapping[str, str]] = {
         "machines machine-* upgrades client-retry rolling-crash"
     ),
     "*/concurrency.py */key_waiters.py */recipes/* net/client/leadership.py": "lock queues long-pause",
-    "net/client/*": "machine-client client-api concurrent-calls append reset client-retry",
+    "net/client/*": "machine-client client-* watchers concurrent-calls append reset",
     "net/peers/* net/channel.py */wire/peer.py */leader_forwarding.py": (
         "concurrent-calls late-messages reset half-open corrupt tcp-split clog"
     ),

@@ -1,7 +1,7 @@
 """Planted bugs in how the client resumes a watch.
 
-They need a restore from a backup, or a long idle period before a compaction. Campaigns generate neither, so
-these bugs are not in the campaigns' table: the simulated tests of the client plant and detect them.
+They need a restore from a backup, or a long idle period before a compaction. Campaigns only imitate these
+(``workloads.features.client_api.streams``). The simulated tests of the client plant and detect the bugs.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Planted bugs that clients observe as lost or duplicated writes."""
+"""Planted bugs that clients observe as lost or duplicated writes, or as stale state."""
 
 from __future__ import annotations
 
@@ -8,13 +8,19 @@ from typing import Any
 
 from tercet.core.raft import Entry, SnapshotMeta, initial_state
 from tercet.core.raft.log import Log
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.observe import Observer
+from tercet.net.client.rpc import Compare, RpcClient
+from tercet.net.client.rpc.channel import GrpcChannel
+from tercet.net.client.rpc.retry import RetryState
+from tercet.net.client.rpc.values import GetResult
+from tercet.net.client.transaction import Transaction
 
 from .mutation import Mutation, replaced
 
 __all__ = ["MUTATIONS"]
 
 _call = RpcClient.call
+_unchanged = Transaction._unchanged
 _log = initial_state._log
 
 
@@ -32,6 +38,29 @@ async def _call_as_idempotent(
 
 def _retry_non_idempotent() -> AbstractContextManager[None]:
     return replaced(RpcClient, "call", _call_as_idempotent)
+
+
+def _rejected_retry_is_definite() -> AbstractContextManager[None]:
+    return replaced(RetryState, "check_definite", lambda *_: None)
+
+
+def _existing_keys_unchanged(self: Transaction, span: tuple[bytes, bytes], read: GetResult) -> list[Compare]:
+    return [compare for compare in _unchanged(self, span, read) if not compare.range_end]
+
+
+def _transaction_ignores_phantoms() -> AbstractContextManager[None]:
+    return replaced(Transaction, "_unchanged", _existing_keys_unchanged)
+
+
+async def _wait_for_future_change(self: Observer[Any], revision: int, connection: GrpcChannel) -> None:
+    start, end = self._span
+    if connection.usable:
+        async with self._client.watch(start, range_end=end, resume=False) as watch:
+            await watch.receive()
+
+
+def _view_watches_from_now() -> AbstractContextManager[None]:
+    return replaced(Observer, "_wait_for_change", _wait_for_future_change)
 
 
 def _log_up_to_the_snapshot(entries: tuple[Entry, ...], snapshot: SnapshotMeta | None, base_term: int) -> Log:
@@ -52,6 +81,30 @@ MUTATIONS = (
         "The client retries every request with an unknown outcome, including non-idempotent writes.",
         "a connection lost between a write and its response",
         _retry_non_idempotent,
+        world="simulated",
+    ),
+    Mutation(
+        "rejected-retry-is-definite",
+        "Jepsen jetcd 0.8.2",
+        "The client reports a write as rejected if its retry is, although the first attempt was applied.",
+        "a lost response to an idempotent write, and a member that rejects the retry",
+        _rejected_retry_is_definite,
+        world="simulated",
+    ),
+    Mutation(
+        "transaction-ignores-phantoms",
+        "Eswaran et al. 1976",
+        "An optimistic transaction commits although a key was created in a range that it has read.",
+        "a new key between a transaction's range read and its commit",
+        _transaction_ignores_phantoms,
+        world="simulated",
+    ),
+    Mutation(
+        "view-watches-from-now",
+        "Kubernetes list and watch",
+        "A view watches from the current revision instead of that of its read, and so stays stale.",
+        "a change between a view's read and its watch",
+        _view_watches_from_now,
         world="simulated",
     ),
     Mutation(

@@ -99,6 +99,7 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "net.client.rpc.batcher.CALLS_MAX": (3, 5),
     "net.client.rpc.framing.CONNECTION_WINDOW": (70_000,),
     "net.client.rpc.framing.STREAM_WINDOW": (400, 2_000),
+    "net.client.rpc.watch.PROGRESS_SECONDS": (1,),
     "net.work_budget.STEPS_MAX": (1, 3, 20),
     "net.node.proposal_queue.PROPOSALS_MAX": (1, 5),
     "net.node.proposal_queue.RETENTION_SECONDS": (1,),

@@ -70,7 +70,7 @@ def test_most_pairs_of_feature_workloads_meet() -> None:
 def test_state_machines_permissions_and_learners_are_common() -> None:
     plans = plans_from(0)[:100]
     assert sum(any("machines" in WORKLOADS[name].options for name in one.features) for one in plans) > 85
-    assert sum("permissions" in one.features for one in plans) > 30
+    assert sum("permissions" in one.features for one in plans) > 25
     assert sum(any((f.kind, f.amount) == ("grow", 1) for f in one.all_faults) for one in plans) > 15
 
 

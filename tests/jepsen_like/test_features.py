@@ -156,6 +156,7 @@ BUGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "leases": lambda patch: patch.setattr(Lessor, "detach", lambda *_: None),
     "concurrent-calls": _sort_renewals,
     "client-api": lambda patch: patch.setattr(Key, "missing", Key.exists),
+    "client-leases": lambda patch: patch.setattr(LockHandle, "conditions", lambda _: []),
     "machines": _keep_deleted_rows,
     "exactly-once": lambda patch: patch.setattr(transaction.Transaction, "run", _keep_effects),
     "machine-calls": lambda patch: patch.setattr(IdempotencyKeys, "find", lambda *_: None),
@@ -374,6 +375,23 @@ def test_call_that_hangs_after_healing_is_invalid(monkeypatch: pytest.MonkeyPatc
     assert "no iteration completed after all faults had healed" in outcome.reason
 
 
+@pytest.mark.parametrize(
+    ("mutation", "feature", "violated"),
+    [
+        ("rejected-retry-is-definite", "client-api", "definite errors"),
+        ("transaction-ignores-phantoms", "client-api", "serializability"),
+        ("view-watches-from-now", "watchers", "progress"),
+    ],
+)
+def test_proxy_workloads_find_client_bugs_without_cluster_faults(
+    mutation: str, feature: str, violated: str, scan: Scan
+) -> None:
+    with MUTATIONS[mutation].apply():
+        outcomes = (run_workload(feature, 1.0, seed, nodes=1)[0] for seed in scan(range(3, 23)))
+        outcome = next(outcome for outcome in outcomes if outcome.verdict != "valid")
+    assert outcome.violations[0].cause() == (feature, violated), outcome.reason
+
+
 def test_client_api_finds_transaction_reads_at_mixed_revisions(
     monkeypatch: pytest.MonkeyPatch, scan: Scan
 ) -> None:
@@ -387,7 +405,7 @@ def test_client_api_finds_transaction_reads_at_mixed_revisions(
     outcomes = (run_workload("client-api", seed=seed)[0] for seed in scan(range(3, 13)))
     outcome = next(one for one in outcomes if one.verdict != "valid")
     assert outcome.checker == "client-api"
-    assert "in one transaction" in outcome.reason or "read as a range" in outcome.reason
+    assert outcome.reason.startswith("serializability")
 
 
 def test_client_api_finds_missed_deletion_in_a_transaction_range(
@@ -400,7 +418,7 @@ def test_client_api_finds_missed_deletion_in_a_transaction_range(
         lambda own, span, _: [Compare.mod_revision(span[0], "<", own._revision + 1, span[1])],
     )
     outcomes = (run_workload("client-api", seed=seed)[0] for seed in scan(range(3, 13)))
-    assert any("the range that a transaction recorded" in one.reason for one in outcomes)
+    assert any("what it had read has changed" in one.reason for one in outcomes)
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ Calls are recorded in the history as ``kind.call``. An anomaly is the ``error`` 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
 
@@ -169,9 +170,7 @@ class FeatureClient:
         Raises:
             Indeterminate: The outcome is unknown, or the error is transient.
         """
-        self._pacer.count_call()
-        if trio.lowlevel.current_task() is self._task:  # the calls of other tasks are meant to race
-            await self._pacer.before_step()
+        await self.pace()
         found: list[T | RpcError] = []
         times = invoked = 0
 
@@ -203,6 +202,43 @@ class FeatureClient:
         if self.now > self.known_until:
             raise Indeterminate("the response arrived too late to be checked")
         return found[0]
+
+    async def attempt(self, f: str, call: Callable[[], Awaitable[T]]) -> T | TercetError:
+        """Make a call once, without a pause before it. Return its result or its error, of any kind."""
+        outcomes: list[T | TercetError] = []
+
+        def describe() -> str:
+            response = describe_response(outcomes[0]) if outcomes else "unknown"
+            return f"{describe_call(f, call)} -> {response}"
+
+        async def act() -> int:
+            self.recorder.descriptions[self.recorder.latest] = describe
+            try:
+                outcomes.append(await call())
+            except TercetError as error:
+                outcomes.append(error)
+                raise
+            return 0
+
+        operation = Operation(self.context.number, f"{self.kind}.{f}", 0)
+        await self.recorder.call_once(operation, act, self.context.now)
+        return outcomes[0]
+
+    async def pace(self) -> None:
+        """Count a call toward the workload's rate, and pause if the workload is ahead of it."""
+        self.count_call()
+        if trio.lowlevel.current_task() is self._task:  # the calls of other tasks are meant to race
+            await self._pacer.before_step()
+
+    async def compact(self, revision: int, *, physical: bool = False) -> None:
+        """Compact, except in the final iteration, when other workloads need the history to finish."""
+        if self.is_final:
+            return
+        self.recorder.add_compactions([(self.recorder.time(self.context.now()), revision)])
+        call = partial(self.client.compact, revision, physical=physical)
+        response = await self.request("compact", call, value=revision)
+        if isinstance(response, RpcError) and response != rpc_errors.COMPACTED:
+            raise Anomaly(f"the compaction at {revision} was rejected: {response}", violates=_JUSTIFIED)
 
     async def concurrently(self, *actions: Callable[[], Awaitable[object]]) -> None:
         """Run the actions concurrently to completion, then raise one of their errors, preferring an

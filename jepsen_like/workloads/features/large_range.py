@@ -160,17 +160,7 @@ class _Iteration:
         """
         await self.change(self.rng.randrange(1, _KEYS))
         revision = self.rng.choice((self._revisions[-1], *self._revisions[-_RECENT:]))
-        await self._compact(revision, physical=waits and self.rng.random() < 0.5)
-
-    async def _compact(self, revision: int, *, physical: bool) -> None:
-        """Compact, except in the final iteration, when other workloads need the history to finish."""
-        if self.feature.is_final:
-            return
-        self.feature.recorder.add_compactions(
-            [(self.feature.recorder.time(self.feature.context.now()), revision)]
-        )
-        call = partial(self.client.compact, revision, physical=physical)
-        _allow_compacted(await self.feature.request("compact", call, value=revision))
+        await self.feature.compact(revision, physical=waits and self.rng.random() < 0.5)
 
     # -- reads ------------------------------------------------------------------------------------
 
@@ -187,7 +177,7 @@ class _Iteration:
         """Check that a compaction keeps the state at its own revision and every event from there on."""
         if self.rng.random() < 0.4:
             revision = self._revisions[-1]
-            await self._compact(revision, physical=True)
+            await self.feature.compact(revision, physical=True)
             await self._read(Get(self.keys.prefix, self.keys.end, revision=revision))
             self._check_reads()
             await self.keys.verify_events()

@@ -1,32 +1,42 @@
 """Concurrent watches: while some start and stop, each of the others must receive all of its events.
 
-An iteration keeps several watches open on the same few keys. They cover a key, a prefix or a range, and start
+An iteration keeps many watches open on the same few keys. They cover a key, a prefix or a range, and start
 at the current or an older revision. A progress request gives the revision up to which a watch is complete. Up
-to there, it must have delivered each event in its range once and in order, with the previous value.
+to there, it must have delivered each event in its range once and in order. The public client follows the same
+keys through a faulty proxy (``client_api.streams``).
 """
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
 import msgspec
 
-from tercet.net.client.rpc import Compacted, Event, Put, WatchCancelled
+from tercet.net.client.rpc import Compacted, Compare, Delete, Event, Get, Put, WatchCancelled
 from tercet.net.client.rpc.prefix import prefix_end
+from tercet.net.client.rpc.values import GetResult, Operation
 from tercet.net.client.rpc.watch import Watch
 
 from ..workload import feature_workload
 from .base import FeatureClient, Indeterminate
+from .client_api.session import open_session
+from .client_api.streams import KEEPALIVE, Streams
 from .kv_model import KvModel
 
 __all__ = ["run_watchers"]
 
-#: Some names are prefixes of others, so several watches overlap at each prefix length.
-_NAMES: Final = ("a", "aa", "ab", "abc", "b", "ba", "bb", "c")
-_STEPS: Final = (12, 36)
-_PADDING: Final = (0, 0, 250)  # padding bytes, so that an idle watch falls behind
-_WATCHES_MAX: Final = 6
+#: Some names are prefixes or immediate successors of others, so that ranges nest, overlap and touch.
+_NAMES: Final = (b"a", b"a\0", b"aa", b"ab", b"a\xff", b"a\xff\xff", b"b", b"ba", b"bb", b"c", b"d", b"\xff")
+_PREFIXES: Final = (b"", b"", b"a", b"a", b"a\xff", b"b", b"c")  # of the public client's streams
+_STEPS: Final = (10, 22)
+_PADDINGS: Final = ((0,), (0, 0, 250))  # choices of padding bytes, so that an idle watch falls behind
+_WATCHES_MAX: Final = (4, 14)  # enough for every rotation in the member's interval tree
+_OPEN_ENDED_FRACTION: Final = 0.06  # of the ranges; they also receive the events of other workloads
+_SHARED_FRACTION: Final = 0.3  # of the ranges equal that of another watch
+_WRITE_ATTEMPTS: Final = 3
 _SILENCE_SECONDS: Final = 0.2  # idle time before a progress request
 _TIMEOUT_SECONDS: Final = 3.0
 
@@ -45,12 +55,16 @@ class _Watcher(msgspec.Struct):
     "watchers",
     checks="watch guarantee",
     pause_ms=500,
-    weight=2,
-    summary=("While concurrent watches on overlapping keys start and stop, each receives all of its events."),
-    options={"watch_progress_notify_interval": 1.0},
+    weight=3,
+    summary=(
+        "While watches on nested and overlapping ranges start and stop, each receives all of its events. The "
+        "Python client's watches and views resume after lost connections."
+    ),
+    options={"watch_progress_notify_interval": 1.5},
     knobs={
         "limits.stream_queue_bytes": (500,),
         "net.client.rpc.framing.STREAM_WINDOW": (300,),
+        "net.client.rpc.watch.PROGRESS_SECONDS": (1,),
         "net.server.services.watch_hub._MANY_EVENTS": (2, 10000),
         "net.server.services.watcher._MAX_PENDING": (1, 5),
     },
@@ -59,33 +73,52 @@ class _Watcher(msgspec.Struct):
 async def run_watchers(feature: FeatureClient) -> None:
     """Run one iteration."""
     iteration = _Iteration(feature)
-    try:
-        steps = (
-            iteration.put,
-            iteration.put,
-            iteration.put,
-            iteration.delete,
-            iteration.swap,
-            iteration.open,
-            iteration.open,
-            iteration.leave,
-        )
-        for _ in range(feature.rng.randrange(*_STEPS)):
-            await feature.rng.choice(steps)()
-        for watcher in list(iteration.watchers):
-            await iteration.verify(watcher)
-    finally:
-        for watcher in iteration.watchers:
-            await watcher.watch.__aexit__()
+    async with open_session(feature, keepalive=KEEPALIVE) as session:
+        streams = Streams(session, iteration.keys, iteration.put)
+        try:
+            await _run_steps(feature, iteration, streams)
+        finally:
+            await streams.close()
+            for watcher in iteration.watchers:
+                await watcher.watch.__aexit__()
     feature.deferred_check = iteration.finish
+
+
+async def _run_steps(feature: FeatureClient, iteration: _Iteration, streams: Streams) -> None:
+    rng = feature.rng
+
+    async def open_stream() -> None:
+        await streams.open(iteration.keys.prefix + rng.choice(_PREFIXES))
+
+    steps: tuple[Callable[[], Awaitable[object]], ...] = (
+        iteration.put_some, iteration.put_some, iteration.delete, iteration.open,
+        iteration.open, iteration.leave, iteration.leave, open_stream, streams.glance, streams.follow,
+        streams.follow, streams.resume, streams.resume,
+    )  # fmt: skip
+    for _ in range(iteration.watches_max - 2):
+        await iteration.open()
+    await open_stream()
+    await open_stream()
+    for _ in range(rng.randrange(*_STEPS)):
+        await rng.choice(steps)()
+    await iteration.put_all()
+    await feature.concurrently(*(partial(iteration.verify, watcher) for watcher in iteration.watchers))
+    await streams.catch_up()
+    await rng.choice((streams.check_restore, streams.check_restore, streams.check_idle_progress))()
 
 
 class _Iteration:
     def __init__(self, feature: FeatureClient) -> None:
-        self.feature, self.rng, self.client = feature, feature.rng, feature.client
-        self.keys = KvModel(feature, feature.name())
-        self.watchers: list[_Watcher] = []
-        self.serial = 0
+        self.feature = feature  # records the calls
+        self.rng = feature.rng  # draws the steps
+        self.client = feature.client  # writes, and has the low-level watches
+        self.keys = KvModel(feature, feature.name())  # the model
+        self.watchers: list[_Watcher] = []  # the open low-level watches
+        self.watches_max = self.rng.choice(_WATCHES_MAX)  # of these
+        self._paddings = self.rng.choice(_PADDINGS)  # of the values
+        self._serial = 0  # makes each value unique
+        self._guard = self.keys.prefix[:-1]  # a key outside the model that every write changes
+        self._guard_revision = 0  # that of the last write
 
     async def finish(self) -> None:
         """Verify the keys and their watch events."""
@@ -95,47 +128,62 @@ class _Iteration:
     # -- changes ----------------------------------------------------------------------------------
 
     def _value(self) -> bytes:
-        self.serial += 1
-        return b"%d" % self.serial + b"." * self.rng.choice(_PADDING)
+        self._serial += 1
+        return b"value %d;" % self._serial + b"." * self.rng.choice(self._paddings)
 
-    def _key(self) -> bytes:
-        return self.keys.key(self.rng.choice(_NAMES))
+    async def _write(self, f: str, operations: Sequence[Operation]) -> int:
+        """Apply operations exactly once, so that the watches outlive a fault. Return the revision."""
+        unchanged = Compare.mod_revision(self._guard, "=", self._guard_revision)
+        call = partial(self.client.txn, [unchanged], [*operations, Put(self._guard)], [Get(self._guard)])
+        for _ in range(_WRITE_ATTEMPTS - 1):
+            with suppress(Indeterminate):
+                done = await self.feature.expect_ok(f, call)
+                break
+        else:
+            done = await self.feature.expect_ok(f, call)
+        self._guard_revision = done.header.revision
+        if isinstance(guard := done.responses[-1], GetResult):  # an earlier attempt has been applied
+            self._guard_revision = guard.kvs[0].mod_revision
+        return self._guard_revision
 
-    async def put(self) -> None:
-        """Put one key."""
-        key, value = self._key(), self._value()
-        done = await self.feature.expect_ok("put", partial(self.client.put, key, value), key=key.decode())
-        self.keys.put(key, value, 0, done.header.revision)
+    async def put(self, *keys: bytes) -> int:
+        """Put keys in one revision, and return it."""
+        puts = [Put(key, self._value()) for key in keys]
+        revision = await self._write("put", puts)
+        for put in puts:
+            self.keys.put(put.key, put.value, 0, revision)
+        return revision
 
-    async def swap(self) -> None:
-        """Put several keys in one revision."""
-        puts = [Put(self.keys.key(name), self._value()) for name in self.rng.sample(_NAMES, 3)]
-        done = await self.feature.expect_ok(
-            "swap", partial(self.client.txn, (), puts), key=puts[0].key.decode()
-        )
-        for one in puts:
-            self.keys.put(one.key, one.value, 0, done.header.revision)
+    async def put_some(self) -> None:
+        """Put one or several keys."""
+        names = self.rng.sample(_NAMES, self.rng.choice((1, 1, 3, 6)))
+        await self.put(*(self.keys.prefix + name for name in names))
+
+    async def put_all(self) -> None:
+        """Put every key, so that a member looks up each of them in its index of watches."""
+        await self.put(*(self.keys.prefix + name for name in _NAMES))
 
     async def delete(self) -> None:
         """Delete a prefix."""
-        key = self._key()
-        end = prefix_end(key)
-        done = await self.feature.expect_ok(
-            "delete", partial(self.client.delete, key, range_end=end), key=key.decode()
-        )
-        deleted = [other for other in self.keys.rows if key <= other < end]
-        self.feature.check_equal("deleted count", done.deleted, len(deleted))
-        self.keys.delete(deleted, done.header.revision)
+        prefix = self.keys.prefix + self.rng.choice(_NAMES)
+        revision = await self._write("delete", [Delete(prefix, prefix_end(prefix))])
+        self.keys.delete([key for key in self.keys.rows if key.startswith(prefix)], revision)
 
     # -- watches ----------------------------------------------------------------------------------
 
     async def open(self) -> None:
         """Start a watch at the current revision or at a revision with a change."""
-        if len(self.watchers) == _WATCHES_MAX:
+        if len(self.watchers) == self.watches_max:
             await self.leave()
         first, last = sorted(self.rng.sample(_NAMES, 2))
-        start = self.keys.key(first)
-        end = self.rng.choice((b"", prefix_end(start), prefix_end(start), self.keys.key(last)))
+        start = self.keys.prefix + first
+        end = self.rng.choice((b"", start + b"\0", prefix_end(start), *[self.keys.prefix + last] * 4))
+        if self.rng.random() < _OPEN_ENDED_FRACTION:
+            end = b"\0"
+        elif self.watchers and self.rng.random() < _SHARED_FRACTION:
+            other = self.rng.choice(self.watchers)
+            start = other.start
+            end = other.end
         since = self.rng.choice((0, 0, *self.keys.revisions[-3:]))
         watch = self.client.watch(
             start, range_end=end, start_revision=since, prev_kv=True, progress_notify=True
@@ -148,8 +196,9 @@ class _Iteration:
         if scope.cancelled_caught:
             await watch.__aexit__()
             raise Indeterminate("timed out creating a watch")
-        self.feature.record("watch", key=f"{start.decode()}..{end.decode()}", value=watch.next_revision)
-        self.watchers.append(_Watcher(watch, start, end or start + b"\0", watch.next_revision))
+        self.feature.record("watch", key=f"{start!r}..{end!r}", value=watch.next_revision)
+        bound = self.keys.end if end == b"\0" else end or start + b"\0"
+        self.watchers.append(_Watcher(watch, start, bound, watch.next_revision))
 
     async def leave(self) -> None:
         """Close a random watch, possibly verifying it first."""
@@ -159,7 +208,7 @@ class _Iteration:
                 await self.verify(watcher)
             self.watchers.remove(watcher)
             await watcher.watch.__aexit__()
-            self.feature.record("leave", key=f"{watcher.start.decode()}..{watcher.end.decode()}")
+            self.feature.record("leave", key=f"{watcher.start!r}..{watcher.end!r}")
 
     async def verify(self, watcher: _Watcher) -> None:
         """Wait until a watch reports that it has caught up, then verify its events."""
@@ -180,6 +229,7 @@ class _Iteration:
         received = [
             (event.kv.mod_revision, event.kv.key, event.kv if event.kind == "put" else None)
             for event in watcher.received
+            if event.kv.key.startswith(self.keys.prefix)
         ]
         expected = self.keys.events(watcher.start, watcher.end, watcher.since)
         self.feature.check_equal(

@@ -170,6 +170,8 @@ class KeepAlive:
         assert self._nursery is not None
         if self._client.world.clock.monotonic() >= self.alive_until:
             self._mark_lost()
+        # ``on_lost`` may just have cancelled the body, and that must not replace the body's own exception.
+        self._nursery.cancel_scope.shield = True
         self._nursery.cancel_scope.cancel()
         # Let the body's exception propagate unchanged, without an exception group.
         await self._nurseries.__aexit__(None, None, None)

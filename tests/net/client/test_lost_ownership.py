@@ -140,6 +140,18 @@ def test_scope_raises_when_its_body_blocks_beyond_the_ttl(scope: str) -> None:
     with_cluster(test)
 
 
+@pytest.mark.parametrize("scope", SCOPES)
+def test_exception_of_a_body_that_blocks_beyond_the_ttl_propagates(scope: str) -> None:
+    async def test(setting: ClusterEnv) -> None:
+        async with setting.connect() as db:
+            with pytest.raises(ZeroDivisionError):
+                async with SCOPES[scope](db):
+                    block(setting, TTL)
+                    raise ZeroDivisionError
+
+    with_cluster(test)
+
+
 @pytest.mark.parametrize(
     ("scope", "eviction"), [*((recipe, "delete") for recipe in RECIPES), ("lease", "revoke")]
 )

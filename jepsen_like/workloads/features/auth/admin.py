@@ -20,6 +20,7 @@ from .model import KINDS, READ, READWRITE, ROOT, WRITE, Grants, Need, covered
 __all__ = ["AuthAdmin"]
 
 _KEYS: Final = "bcdef"
+_SUFFIXES: Final = (b"", b"", b"", b"", b"\0", b"\xff")
 _ON_LEASE: Final = "bd"  # keys that are initially attached to the lease
 _ROLES_MAX: Final = 4
 _ROOT_FRACTION: Final = 0.06
@@ -50,7 +51,7 @@ class AuthAdmin:
         """
         keys = [self.keys.key(letter) for letter in _KEYS]
         allowed = sum(self.is_allowed([(kind, key, b"")]) for key in keys for kind in (READ, WRITE))
-        more = (self.grant, self.grant, self.grant, self.grant_role, self.add_role)
+        more = (self.grant, self.grant_related, self.grant, self.grant_role, self.add_role)
         less = (self.revoke, self.revoke, self.revoke, self.take, self.delete_role, self.verify)
         await self.rng.choice(more if allowed < len(keys) else (*more[2:], *less))()
 
@@ -106,8 +107,8 @@ class AuthAdmin:
         await self.call("UserAdd", rpc_errors.USER_EXISTS, name=self.user, password="second")
         await self.add_role()
         await self.grant_role()
-        for _ in range(3):
-            await self.grant()
+        await self.grant()
+        await self.grant_related()
         client, call = self.feature.client, self.feature.expect_ok
         self.lease = (await call("lease", partial(client.lease_grant, _LEASE_SECONDS))).id
         for letter in _KEYS[::2]:
@@ -127,10 +128,14 @@ class AuthAdmin:
 
     # -- steps ------------------------------------------------------------------------------------
 
+    def _bounds(self, count: int) -> list[bytes]:
+        """Return distinct keys in ascending order. Some are the immediate successor of a letter."""
+        letters = sorted(self.rng.sample(_KEYS, count))
+        return [self.keys.key(letter) + self.rng.choice(_SUFFIXES) for letter in letters]
+
     def span(self) -> tuple[bytes, bytes]:
         """Return a random span: one key, a bounded range, a prefix, or an unbounded range."""
-        first, last = sorted(self.rng.sample(_KEYS, 2))
-        start, end = self.keys.key(first), self.keys.key(last)
+        start, end = self._bounds(2)
         kind = self.rng.randrange(10)
         if kind < 4:
             return start, b""
@@ -154,10 +159,27 @@ class AuthAdmin:
 
     async def grant(self) -> None:
         """Grant a range, possibly replacing the permission type of an existing grant."""
+        await self._grant(*self.span(), self.rng.choice((*KINDS, READWRITE, READWRITE)))
+
+    async def grant_related(self) -> None:
+        """Grant ranges that nest, overlap, touch or just miss each other, which the member must merge."""
+        a, b, c, d = self._bounds(4)
+        spans = self.rng.choice((
+            ((a, d), (b, c)),
+            ((a, b"\0"), (b, c)),
+            ((a, c), (b, d)),
+            ((a, b), (b, c), (c, d)),
+            ((a, b), (b, b""), (b + b"\0", d)),
+            ((a, b), (b + b"\0", d)),
+        ))  # fmt: skip
+        for key, end in self.rng.sample(spans, len(spans)):
+            await self._grant(key, end, READWRITE)
+        self.changed = a, d
+
+    async def _grant(self, key: bytes, end: bytes, kind: int) -> None:
         if not self.roles:
             return
-        name, (key, end) = self._role_to_change(), self.span()
-        kind = self.rng.choice((*KINDS, READWRITE, READWRITE))
+        name = self._role_to_change()
         request = rpc.AuthRoleGrantPermissionRequest(name=name)
         request.perm.permType, request.perm.key, request.perm.range_end = kind, key, end  # type: ignore[assignment]
         await self.call("RoleGrantPermission", name=name, perm=request.perm)

@@ -1,0 +1,409 @@
+"""An HTTP/2 proxy inside the client's process, which injects faults into chosen calls and endpoints.
+
+The client's recovery code runs only if a fault hits one particular call, which the nemesis rarely achieves.
+A workload therefore gives its client ``FaultyProxy.world``, and requests a fault just before the call, as
+with Toxiproxy or Envoy's fault filter. The proxy uses only ``World``, so it also works with real clusters.
+
+Invariant: the proxy never lies about a request. It reports a request as unprocessed only if it has not
+forwarded it. It cannot read TLS connections, where only the faults of endpoints have an effect.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import Counter, deque
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from enum import Enum, auto
+from random import Random
+from typing import Final, cast
+
+import trio
+
+from tercet.core import rpc_errors
+from tercet.core.wire.http2.frames import (
+    PREFACE,
+    ErrorCode,
+    FrameType,
+    goaway_frame,
+    reset_frame,
+    window_frame,
+)
+from tercet.core.wire.http2.hpack import HeaderDecoder
+from tercet.net.channel import Channel, until_error
+from tercet.net.world import Connection, Network, ReceiveLoop, World
+
+from .http2_variants import (
+    PROXY_PING,
+    Frame,
+    ambiguous_ending,
+    protocol_violation,
+    reframed,
+    split_frames,
+    status_frame,
+)
+
+__all__ = ["AFTER_REQUEST", "BEFORE_REQUEST", "CallFault", "EndpointFault", "FaultyProxy", "open_proxy"]
+
+_PENDING_BYTES_MAX: Final = 64 << 20
+_REFRAMED_FRACTION: Final = 0.3  # of the connections
+
+
+class CallFault(Enum):
+    """What happens to one call."""
+
+    REFUSE = auto()  # RST_STREAM with REFUSED_STREAM, instead of forwarding the request
+    GO_AWAY = auto()  # a GOAWAY that excludes the stream, instead of forwarding the request
+    REJECT = auto()  # etcd's "too many requests", instead of forwarding the request
+    DRAIN = auto()  # a GOAWAY that includes the stream, and then the response
+    CLOSE = auto()  # the connection closes instead of the response
+    DRAIN_AND_CLOSE = auto()  # the same, after a GOAWAY that includes the stream
+    TRUNCATE = auto()  # the connection closes after the first message of the response
+    FAIL = auto()  # a reset or a status that leaves the outcome open, instead of the response
+    GARBLE = auto()  # a violation of HTTP/2, instead of the response
+    STALL = auto()  # the connection stays open, but carries neither the response nor anything else
+    OUTAGE = auto()  # like CLOSE, and all endpoints refuse connections
+
+
+#: The faults after which a client can send any request again.
+BEFORE_REQUEST: Final = (CallFault.REFUSE, CallFault.GO_AWAY)
+#: The faults that immediately end a call whose request the member has processed.
+AFTER_REQUEST: Final = (
+    CallFault.CLOSE, CallFault.DRAIN_AND_CLOSE, CallFault.TRUNCATE, CallFault.FAIL, CallFault.FAIL,
+    CallFault.GARBLE,
+)  # fmt: skip
+
+
+class EndpointFault(Enum):
+    """How an endpoint fails."""
+
+    DOWN = auto()  # its connections close, and it refuses new ones
+    UNREACHABLE = auto()  # its connections stall, and so does dialing it
+    FROZEN = auto()  # it accepts connections, but all of them stall
+    CLOSING = auto()  # it accepts connections, but closes all of them
+    NO_LEADER = auto()  # it rejects every call with etcd's "no leader"
+
+
+@asynccontextmanager
+async def open_proxy(
+    world: World, rng: Random, environment: Mapping[str, str] = {}
+) -> AsyncIterator[FaultyProxy]:
+    """Run a proxy during the body, whose exception propagates without an exception group.
+
+    Args:
+        environment: The variables of ``FaultyProxy.world``.
+    """
+    manager = trio.open_nursery()
+    nursery = await manager.__aenter__()
+    try:
+        yield FaultyProxy(world, rng, nursery, environment)
+    finally:
+        nursery.cancel_scope.cancel()
+        await manager.__aexit__(None, None, None)
+
+
+class FaultyProxy:
+    """Forwards the connections that are opened through ``world``. Create it with ``open_proxy``.
+
+    A method is the last part of a gRPC path, such as "Put". An endpoint is ``host:port``.
+    """
+
+    def __init__(
+        self, world: World, rng: Random, nursery: trio.Nursery, environment: Mapping[str, str]
+    ) -> None:
+        #: The host as the client sees it. Its network can only ``connect``.
+        self.world = dataclasses.replace(world, net=cast("Network", self), environment=environment)
+        self.rng = rng  # chooses the form of each fault
+        self.dialed: list[str] = []  # the endpoint of every attempt to connect
+        self.calls: Counter[str] = Counter()  # the calls that the client has started, by method
+        #: When the last call of each method was forwarded, on the client's monotonic clock.
+        self.forwarded_at: dict[str, float] = {}
+        #: Bytes to find in the responses of watches, and a replacement of the same length; None: no change.
+        self.replacement: tuple[bytes, bytes] | None = None
+        self.replaced = 0  # the frames that ``replacement`` has changed
+        self._net = world.net  # reaches the members
+        self._nursery = nursery  # runs the links
+        self._links: list[_Link] = []  # the open connections
+        self._methods: Sequence[str] = ()  # the calls that ``_call_faults`` apply to
+        self._call_faults: deque[CallFault] = deque()  # for the next of these calls, one each
+        self._endpoint_faults: dict[str, EndpointFault] = {}  # by endpoint; "" stands for all
+
+    @contextmanager
+    def failing_calls(self, methods: Sequence[str], faults: Sequence[CallFault]) -> Iterator[None]:
+        """Inject one fault into each of the body's first calls of these methods. End an outage at exit."""
+        self._methods = methods
+        self._call_faults = deque(faults)
+        try:
+            yield
+        finally:
+            self._call_faults.clear()
+            if CallFault.OUTAGE in faults:
+                self._endpoint_faults.pop("", None)
+
+    @contextmanager
+    def failing_endpoint(self, fault: EndpointFault, endpoint: str = "") -> Iterator[None]:
+        """Let one endpoint fail during the body; "": all. Its stalled connections close at exit."""
+        self._fail_endpoint(fault, endpoint)
+        try:
+            yield
+        finally:
+            self._endpoint_faults.pop(endpoint, None)
+            for link in self._links_to(endpoint):
+                if link.is_stalled:
+                    link.hang_up()
+
+    def close_connections(self) -> None:
+        """Close all connections."""
+        for link in self._links_to(""):
+            link.hang_up()
+
+    def stall_connections(self) -> None:
+        """Make all connections half-open: they carry nothing, and the client is not notified."""
+        for link in self._links:
+            link.is_stalled = True
+
+    def end_streams(self) -> None:
+        """End all open calls with a reset or an error status, and keep their connections."""
+        for link in self._links:
+            link.end_streams()
+
+    async def connect(self, host: str, port: int, *, first_address: int = 0) -> Connection:
+        """See ``Network.connect``."""
+        endpoint = f"{host}:{port}"
+        self.dialed.append(endpoint)
+        if self._fault_of(endpoint) is EndpointFault.UNREACHABLE:
+            await trio.sleep_forever()
+        if self._fault_of(endpoint) is EndpointFault.DOWN:
+            await trio.lowlevel.checkpoint()
+            raise ConnectionRefusedError(f"{endpoint} is down")
+        link = _Link(self, endpoint, await self._net.connect(host, port, first_address=first_address))
+        self._links.append(link)
+        self._nursery.start_soon(link.run)
+        link.apply(self._fault_of(endpoint))
+        return link
+
+    def _fail_endpoint(self, fault: EndpointFault, endpoint: str) -> None:
+        self._endpoint_faults[endpoint] = fault
+        for link in self._links_to(endpoint):
+            link.apply(fault)
+
+    def _links_to(self, endpoint: str) -> list[_Link]:
+        return [link for link in self._links if endpoint in ("", link.remote)]
+
+    def _fault_of(self, endpoint: str) -> EndpointFault | None:
+        return self._endpoint_faults.get(endpoint) or self._endpoint_faults.get("")
+
+    def _next_fault(self, method: str) -> CallFault | None:
+        self.calls[method] += 1
+        if self._call_faults and method in self._methods:
+            return self._call_faults.popleft()
+        return None
+
+
+class _Link(ReceiveLoop):
+    """One proxied connection. It is the client's ``Connection``, and owns the one to the member."""
+
+    def __init__(self, proxy: FaultyProxy, endpoint: str, upstream: Connection) -> None:
+        self.remote = endpoint  # as in ``Connection``
+        self.is_stalled = False  # discard everything, in both directions
+        self._proxy = proxy  # has the faults
+        self._upstream = Channel(upstream, _PENDING_BYTES_MAX)  # to the member
+        self._scope = trio.CancelScope()  # of ``run``
+        self._is_http2: bool | None = None  # None: the client has sent nothing yet
+        self._reframes = proxy.rng.random() < _REFRAMED_FRACTION  # see ``http2_variants.reframed``
+        self._decoder = HeaderDecoder()  # of the client's headers
+        self._from_client = b""  # an incomplete frame
+        self._from_member = b""  # the same in the other direction
+        self._to_client = bytearray()  # not yet received
+        self._readable = trio.Event()  # ``_to_client`` has grown, or the connection has ended
+        self._has_ended = False  # the client receives EOF after ``_to_client``
+        self._is_closed = False  # by the client
+        self._is_going_away = False  # a GOAWAY has excluded all later streams
+        self._open: dict[int, str] = {}  # the method of each forwarded stream that has not ended
+        self._withheld: set[int] = set()  # the streams that were not forwarded
+        self._faults: dict[int, CallFault] = {}  # by stream, until the response arrives
+
+    async def run(self) -> None:
+        """Exchange data with the member until the connection ends."""
+        try:
+            with self._scope:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(until_error, self._upstream.write_pending, self._scope)
+                    with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+                        await self._upstream.connection.receive_each(self._on_member_data)
+                    self._scope.cancel()
+        finally:
+            self._upstream.connection.close()
+            if not self.is_stalled:
+                self.hang_up()
+
+    def apply(self, fault: EndpointFault | None) -> None:
+        """Apply the fault of this connection's endpoint."""
+        if fault in (EndpointFault.DOWN, EndpointFault.CLOSING):
+            self.hang_up()
+        elif fault in (EndpointFault.UNREACHABLE, EndpointFault.FROZEN):
+            self.is_stalled = True
+
+    def hang_up(self) -> None:
+        """Close the connection from the proxy's side."""
+        if not self._has_ended:
+            self._has_ended = True
+            self._proxy._links.remove(self)
+            self._scope.cancel()
+            self._readable.set()
+
+    def end_streams(self) -> None:
+        """See ``FaultyProxy.end_streams``."""
+        for stream in list(self._open):
+            self._end_stream(stream)
+
+    # -- the client's side ------------------------------------------------------------------------
+
+    def try_send(self, data: bytes) -> int:
+        """As in ``Connection``. Accepts everything."""
+        if self._is_closed:
+            raise trio.ClosedResourceError
+        if not (self.is_stalled or self._has_ended):
+            forwarded = self._filter_requests(data)
+            if forwarded and not self._upstream.send(forwarded):
+                self.hang_up()
+        return len(data)
+
+    async def send_all(self, data: bytes) -> None:
+        """As in ``Connection``."""
+        self.try_send(data)
+        await trio.lowlevel.checkpoint()
+
+    async def receive(self, max_bytes: int) -> bytes:
+        """As in ``Connection``."""
+        while not (self._to_client or self._has_ended):
+            self._readable = trio.Event()
+            await self._readable.wait()
+        if self._is_closed:
+            raise trio.ClosedResourceError
+        if self._reframes and self._to_client:
+            max_bytes = min(max_bytes, self._proxy.rng.randint(1, 2 * len(self._to_client)))
+        data = bytes(self._to_client[:max_bytes])
+        del self._to_client[:max_bytes]
+        return data
+
+    def close_sending(self) -> None:
+        """As in ``Connection``."""
+        self._upstream.connection.close_sending()
+
+    def close(self) -> None:
+        """As in ``Connection``."""
+        self._is_closed = True
+        self.hang_up()
+
+    def _deliver(self, data: bytes) -> None:
+        if not (self.is_stalled or self._has_ended):
+            self._to_client += data
+            self._readable.set()
+
+    # -- requests ---------------------------------------------------------------------------------
+
+    def _filter_requests(self, data: bytes) -> bytes:
+        """Return the part of the client's data that the member receives."""
+        forwarded = []
+        if self._is_http2 is None:
+            self._is_http2 = data.startswith(PREFACE)
+            if self._is_http2:
+                forwarded.append(PREFACE)
+                data = data.removeprefix(PREFACE)
+        if not self._is_http2:
+            return data
+        frames, self._from_client = split_frames(self._from_client + data)
+        for frame in frames:
+            if frame.kind == FrameType.HEADERS:
+                self._begin_call(frame)
+            elif frame.kind == FrameType.RST_STREAM:
+                self._open.pop(frame.stream, None)
+                self._faults.pop(frame.stream, None)
+            if frame.stream in self._withheld:
+                if frame.kind == FrameType.DATA and frame.payload:
+                    self._deliver(window_frame(0, len(frame.payload)))
+            elif (frame.kind, frame.payload) != (FrameType.PING, PROXY_PING):
+                forwarded.append(frame.encode())
+        return b"".join(forwarded)
+
+    def _begin_call(self, headers: Frame) -> None:
+        proxy = self._proxy
+        stream = headers.stream
+        path = dict(self._decoder.decode(headers.payload))[b":path"]
+        method = path.decode().rpartition("/")[2]
+        fault = proxy._next_fault(method)
+        if proxy._fault_of(self.remote) is EndpointFault.NO_LEADER:
+            self._withhold(stream, status_frame(stream, rpc_errors.NO_LEADER))
+        elif fault is CallFault.REJECT:
+            self._withhold(stream, status_frame(stream, rpc_errors.TOO_MANY_REQUESTS))
+        elif fault is CallFault.REFUSE:
+            self._withhold(stream, reset_frame(stream, ErrorCode.REFUSED_STREAM))
+        elif fault is CallFault.GO_AWAY or self._is_going_away:
+            # The client may start more calls before it reads the GOAWAY, which covers them too.
+            self._is_going_away = True
+            self._withhold(stream, goaway_frame(max(self._open, default=0), ErrorCode.NO_ERROR))
+        else:
+            self._open[stream] = method
+            proxy.forwarded_at[method] = proxy.world.clock.monotonic()
+            if fault is not None:
+                self._faults[stream] = fault
+
+    def _withhold(self, stream: int, response: bytes) -> None:
+        self._withheld.add(stream)
+        self._deliver(response)
+
+    # -- responses --------------------------------------------------------------------------------
+
+    def _on_member_data(self, data: bytes) -> bool:
+        if not self._is_http2:
+            self._deliver(data)
+            return True
+        frames, self._from_member = split_frames(self._from_member + data)
+        for frame in frames:
+            if self.is_stalled or self._has_ended:
+                break
+            self._forward_response(frame)
+        return True
+
+    def _forward_response(self, frame: Frame) -> None:
+        proxy = self._proxy
+        fault = None
+        if frame.ends_stream or frame.kind == FrameType.DATA:  # a member may send the headers in advance
+            fault = self._faults.pop(frame.stream, None)
+        if fault is CallFault.TRUNCATE and frame.kind == FrameType.DATA:
+            message_bytes = 5 + int.from_bytes(frame.payload[1:5], "big")
+            self._deliver(Frame(FrameType.DATA, 0, frame.stream, frame.payload[:message_bytes]).encode())
+        if fault is not None:
+            self._inject(fault, frame.stream)
+        if proxy.replacement and frame.kind == FrameType.DATA and self._open.get(frame.stream) == "Watch":
+            changed = frame._replace(payload=frame.payload.replace(*proxy.replacement))
+            proxy.replaced += changed != frame
+            frame = changed
+        if frame.ends_stream:
+            self._open.pop(frame.stream, None)
+        # The frames of a stream that a fault has ended still count for HPACK and flow control.
+        self._deliver(reframed(proxy.rng, frame) if self._reframes else frame.encode())
+
+    def _inject(self, fault: CallFault, stream: int) -> None:
+        """Inject a fault at the start of a response."""
+        if fault in (CallFault.DRAIN, CallFault.DRAIN_AND_CLOSE):
+            self._is_going_away = True
+            self._deliver(goaway_frame(max(self._open), ErrorCode.NO_ERROR))
+        if fault is CallFault.FAIL:
+            self._end_stream(stream)
+        elif fault is CallFault.GARBLE:
+            self._deliver(protocol_violation(self._proxy.rng, stream))
+            self.is_stalled = True  # the client must close the connection
+        elif fault is CallFault.STALL:
+            self.is_stalled = True
+        elif fault is CallFault.OUTAGE:
+            self._proxy._fail_endpoint(EndpointFault.DOWN, "")
+        elif fault is not CallFault.DRAIN:
+            self.hang_up()
+
+    def _end_stream(self, stream: int) -> None:
+        del self._open[stream]
+        self._faults.pop(stream, None)
+        self._deliver(ambiguous_ending(self._proxy.rng, stream))
+        self._upstream.send(reset_frame(stream, ErrorCode.CANCEL))
