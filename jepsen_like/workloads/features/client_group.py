@@ -34,6 +34,7 @@ T = TypeVar("T")
 #: for an abandoned lease to expire, and less than a waiter's ``RECHECK_SECONDS``.
 _STALL_SECONDS: Final = (3.0, 9.0, 3.0)
 _POLL_SECONDS: Final = 0.04
+_RECONNECT_SECONDS: Final = 0.12  # usually enough to connect again and to read
 _READ_SECONDS: Final = 0.3  # between two reads of a condition in the cluster
 #: The timeouts after which an iteration of an observer or a subscription is cancelled and repeated.
 _CANCEL_SECONDS: Final = (0.0005, 0.002, 0.01, 0.3)
@@ -118,15 +119,27 @@ class ClientGroup:
 
     @asynccontextmanager
     async def disturbing(self, *participants: Participant, compacts: bool = True) -> AsyncIterator[None]:
-        """Often keep some participants offline during the body, and compact the revisions that they miss."""
+        """Let some participants miss the body's changes, and often compact the revisions of these.
+
+        A participant is offline, or it reconnects and reads before the body and watches only after it.
+        """
         rng = self.feature.rng
-        with ExitStack() as outages:
-            is_disturbed = rng.random() < 0.7
+        with ExitStack() as faults:
+            are_watches_delayed = False
             for participant in participants:
-                if is_disturbed and rng.random() < 0.6:
-                    outages.enter_context(participant.client.offline())
+                client = participant.client
+                client.losses_left = max(client.losses_left, 1)
+                roll = rng.random()
+                if roll < 0.3:
+                    faults.enter_context(client.offline())
+                elif roll < 0.55:
+                    faults.enter_context(client.delaying_watches())
+                    client.disconnect()
+                    are_watches_delayed = True
+            if are_watches_delayed:
+                await self.feature.clock.sleep(_RECONNECT_SECONDS)
             yield
-            if compacts and is_disturbed and rng.random() < 0.6:
+            if compacts and rng.random() < 0.45:
                 await self._compact()
 
     async def _compact(self) -> None:
@@ -139,6 +152,7 @@ class ClientGroup:
             revision = await self._write()
             feature.recorder.add_compactions([(feature.recorder.time(feature.context.now()), revision)])
             await feature.request("compact", partial(feature.client.compact, revision), value=revision)
+            await feature.clock.sleep(_POLL_SECONDS)  # for the other members to apply it
         except Indeterminate:
             pass  # no check depends on the compaction
 

@@ -81,6 +81,8 @@ class _BarrierModel:
         await group.until(f"a round of {self.name}", lambda: all(party.round for party in self.parties))
         for party in self.rng.sample(self.parties, len(self.parties)):
             finished = [other.participant for other in self.parties if other.has_finished]
+            if sum(other.round == party.round and not other.has_finished for other in self.parties) == 1:
+                await self.feature.clock.sleep(0.25)  # enough for another party to leave too early
             async with group.disturbing(*finished[-1:]):
                 party.release.set()
                 await group.pause()

@@ -85,11 +85,11 @@ class Holder(Generic[Handle]):
         assert self.handle is not None
         key = self.handle.key
         self.may_be_evicted = True
-        if feature.rng.random() < 0.35:
+        if feature.rng.random() < 0.25:
             await revoke(feature, self.handle.lease.id)
         else:
             # If the lease of a job's claim has just expired, the same key can belong to another worker.
-            change = feature.rng.choice((Delete(key), Put(key, b"")))
+            change = feature.rng.choice((Delete(key), Put(key, b""), Put(key, b"x")))
             evict = partial(feature.client.txn, self.handle.conditions(), [change])
             await feature.expect_ok("evict", evict, key=key.decode())
         self._must_fail = self.is_inside

@@ -81,9 +81,8 @@ class _LockState(msgspec.Struct):
 async def run_lock(feature: FeatureClient) -> None:
     """Run one iteration: hold a lock, a semaphore or leadership, count, or observe an election."""
     rng = feature.rng
-    sizes: list[int] = feature.recorder.shared.setdefault("g/lock/sizes", [1, rng.choice((2, 2, 3))])
-    if sizes and feature.context.number % feature.context.count == 0 and not feature.is_final:
-        await feature.concurrently(*(partial(_check_waiters_once, feature, sizes, size) for size in sizes))
+    if feature.context.number == 0 and not feature.iterations:
+        await _check_wait_queues(feature, [1, rng.choice((2, 2, 3))])
         return
     if feature.is_final or rng.random() < _EVICTIONS:
         await run_eviction(feature)
@@ -116,10 +115,16 @@ async def run_lock(feature: FeatureClient) -> None:
             raise Indeterminate("another client held the lock")
 
 
-async def _check_waiters_once(feature: FeatureClient, sizes: list[int], size: int) -> None:
-    """Check a wait queue with ``size`` slots. If that completes, the run does not repeat it."""
-    await check_waiters(feature, size)
-    sizes.remove(size)
+async def _check_wait_queues(feature: FeatureClient, sizes: list[int]) -> None:
+    """Check a wait queue of each size. After an interruption, the deferred check repeats it."""
+
+    async def check(size: int) -> None:
+        await check_waiters(feature, size)
+        sizes.remove(size)
+
+    feature.deferred_check = partial(_check_wait_queues, feature, sizes)
+    await feature.concurrently(*(partial(check, size) for size in sizes))
+    feature.deferred_check = None
 
 
 def _slot(feature: FeatureClient) -> int:

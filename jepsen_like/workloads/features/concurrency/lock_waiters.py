@@ -6,7 +6,7 @@ change is compacted. The next waiter must acquire, and an observer of the electi
 
 from __future__ import annotations
 
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import AbstractAsyncContextManager, ExitStack, suppress
 from functools import partial
 from typing import Final
 
@@ -24,7 +24,7 @@ from .holders import Holder, revoke
 
 __all__ = ["check_waiters"]
 
-_TTL: Final = 4
+_TTL: Final = 6  # the loss of its lease would wake a waiter that has missed a release
 _WAITERS: Final = 2
 _LONG_WAIT_SECONDS: Final = 1e6  # it never passes, even if clocks jump
 
@@ -63,6 +63,19 @@ class _WaitQueueModel:
         await expect_usage_error(self.feature, ValueError, "size=0", partial(db.semaphore, self.name, 0))
         if self.size == 1:
             self.follower = Follower(group, db.election(self.name).leaders(), self._check_leader)
+        with ExitStack() as delay:
+            if self.rng.random() < 0.5:  # the first release precedes the watch of the first waiter
+                delay.enter_context(group.participants[self.size].client.delaying_watches())
+            await self._queue_up()
+            await self._pass_on()
+        while not all(contender.has_ended for contender in self.contenders):
+            await self._pass_on()
+        if self.follower is not None:
+            await self.follower.until("that there is no leader", lambda leader: leader is None)
+
+    async def _queue_up(self) -> None:
+        """Start the holders and the waiters, and one more waiter that gives up."""
+        group = self.group
         for position, participant in enumerate(group.participants[:-1]):
             if self.rng.random() < 0.2:  # applications may keep other keys below the prefix
                 key = f"{self.name}/setting-{position}"
@@ -72,16 +85,12 @@ class _WaitQueueModel:
                 await group.until("a free lock", partial(_has_acquired, first))
             else:
                 self._start(participant, wait=self.rng.choice((None, None, _LONG_WAIT_SECONDS)))
-                await group.pause()
+                await group.until("the watch of a waiter", partial(_is_watching, participant))
         impatient = self._start(self.observer, wait=self.rng.choice((0, 0.01, 0.2)))
         impatient.release.set()
         await group.until("the timeout of a waiter", lambda: impatient.has_ended)
-        if self.rng.random() < 0.4:
+        if self.rng.random() < 0.3:
             await self._evict_waiter()
-        while not all(contender.has_ended for contender in self.contenders):
-            await self._pass_on()
-        if self.follower is not None:
-            await self.follower.until("that there is no leader", lambda leader: leader is None)
 
     def _start(self, participant: Participant, wait: float | None) -> _Contender:
         db = participant.db
@@ -168,7 +177,7 @@ class _WaitQueueModel:
         await self._check_election(holder)
         await group.pause()
         others = [participant for participant in group.participants if participant is not holder.participant]
-        if self.rng.random() < 0.35:
+        if self.rng.random() < 0.5:
             async with group.disturbing(*group.participants):
                 await holder.evict()
             if self.rng.random() < 0.3:  # the exit races with the detection of the loss
@@ -215,6 +224,11 @@ class _WaitQueueModel:
             raise Anomaly(f"the evicted holder {handle!r} has made a fenced write", violates="fencing")
         if evicted.has_ended:
             await expect_usage_error(self.feature, LeaseLost, "check() after the scope", handle.check)
+
+
+def _is_watching(participant: Participant) -> bool:
+    """Return whether a contender watches its predecessor, or its own key if it has acquired."""
+    return participant.client.watches > 0
 
 
 def _has_acquired(contender: _Contender) -> bool:

@@ -73,15 +73,18 @@ class _QueueModel:
         self.finished: set[str] = set()  # the jobs whose body has ended normally
         self.removed: set[str] = set()  # the jobs whose scope has ended normally
         self.holders: list[Holder[Job[str]]] = []  # one for each call of ``take``
+        self.may_work = trio.Event()  # until it is set, the workers only hold their first jobs
         self.mishaps_left = 2  # the number of deliveries that may still fail on purpose
 
     async def run(self) -> None:
         group = self.group
-        for _ in range(self.rng.choice((0, 2, 3))):
+        for _ in range(self.rng.choice((2, 2, 3))):
             await self._put()
         await self._check_size()
         for worker in self.workers:
             group.start(self._work, worker)
+        await group.until(f"a job of {self.name} while another is claimed", self._are_all_busy)
+        self.may_work.set()
         for _ in range(2):
             await self._wait_for_jobs()
             await group.pause()
@@ -102,6 +105,9 @@ class _QueueModel:
             await self.queue.put(self.rng.choice((value, value.encode())))
             self.added.append(value)
             self.feature.record("put", key=self.name, value=value)
+
+    def _are_all_busy(self) -> bool:
+        return sum(holder.is_inside for holder in self.holders) >= min(_WORKERS, len(self.added))
 
     async def _wait_for_jobs(self) -> None:
         await self.group.until(f"the jobs of {self.name}", lambda: self.finished.issuperset(self.added))
@@ -144,6 +150,7 @@ class _QueueModel:
             check(count == 1, f"{count} workers hold {job.value!r}", violates="mutual exclusion")
 
     async def _process(self, holder: Holder[Job[str]]) -> None:
+        await self.may_work.wait()
         await self.feature.clock.sleep(self.rng.choice(_WORK_SECONDS))
         if not self.mishaps_left or self.rng.random() < 0.6:
             return

@@ -6,12 +6,16 @@ are lost or never arrive. Each caller must get its own outcome, and the count of
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+import trio
+
 from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
 from tercet.core.rpc_errors import RpcError, Status
+from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.client.conflict import Conflict
 from tercet.net.client.recipes.mutex import LockHandle
 from tercet.net.client.rpc.errors import SessionExpired
@@ -23,21 +27,27 @@ from ...workload import feature_workload
 from ..base import Anomaly, FeatureClient
 from ..client_group import ClientGroup, expect_usage_error, open_group
 from .client_subscriptions import check_named_subscription, check_subscription
-from .journal import Journal, OutdatedJournal, Receipt, Refused
-from .requests import auth_status, call, unique_number
+from .journal import Journal, MissingJournal, OutdatedJournal, Receipt, Refused
+from .requests import auth_status, call, expect, unique_number
 from .retries import UNREACHED, check_for_user, has_elapsed
 
 __all__ = ["run_machine_client"]
 
 _TIMEOUT_SECONDS: Final = 1.0
-_BURSTS: Final = 5
+_BURSTS: Final = 4
 #: Calls without a delay share a batch. The others wait for a request that is in flight.
 _DELAYS: Final = (0.0, 0.0, 0.0, 0.0005, 0.002)
-_CANCEL_SECONDS: Final = (0.0, 0.0002, 0.001, 0.003, 0.008, 0.1)
+#: The times after which a call is cancelled; None: never.
+_CANCEL_SECONDS: Final = (0.0, 0.0002, 0.001, 0.003, 0.008, *[None] * 10)
+#: A batch waits 5 ms and a retry 50 ms. These ticks together are longer.
+_TICK_SECONDS: Final = 0.04
+_IDLE_TICKS: Final = 3
 #: The ways to make a call, with their weights.
 _WAYS: Final = {
-    "credit": 10, "debit": 5, "refuse": 2, "removed": 0.7, "by name": 1, "with a key": 1, "fenced": 1,
+    "credit": 10, "debit": 5, "refuse": 2, "removed": 0.5, "missing": 1,
+    "by name": 1, "with a key": 1, "fenced": 1,
 }  # fmt: skip
+_FAILING_WAYS: Final = ("refuse", "removed", "missing", "fenced")
 
 
 @feature_workload(
@@ -58,8 +68,8 @@ _WAYS: Final = {
         "net.server.machines.leader.PARTIAL_BYTES_MAX": (500,),
         "net.statemachine.evaluator.ENTRY_BYTES": (300, 256 << 10),
         "net.statemachine.layout.EVENTS_MAX": (24,),
-        "net.statemachine.sessions.ROW_BYTES_MAX": (500, sessions.ROW_BYTES_MAX, sessions.ROW_BYTES_MAX),
-        "net.statemachine.sessions.SESSIONS_MAX": (2, sessions.SESSIONS_MAX, sessions.SESSIONS_MAX),
+        "net.statemachine.sessions.ROW_BYTES_MAX": (500, *[sessions.ROW_BYTES_MAX] * 3),
+        "net.statemachine.sessions.SESSIONS_MAX": (3, sessions.SESSIONS_MAX),
     },
 )
 async def run_machine_client(feature: FeatureClient) -> None:
@@ -81,6 +91,7 @@ class _CallModel:
         self.client = group.participants[0].client
         self.db = group.participants[0].db
         self.runs: dict[int, tuple[int, ...]] = {}  # the possible numbers of runs, by token
+        self.in_flight: set[int] = set()  # the tokens of the calls that have not ended
         self.has_expired = False  # a call has raised ``SessionExpired``
         self.released: LockHandle  # of a lock that is certainly no longer held
 
@@ -93,13 +104,11 @@ class _CallModel:
             pass
         await feature.expect_ok("delete", partial(feature.db.delete, self.released.key))
         feature.deferred_check = self._check_runs
+        self.group.start(self._detect_delays)
         for _ in range(_BURSTS):
-            self.group.begin_step("the outcome of a state machine call")
-            self.client.losses_left = self.rng.choice((0, 2, 4))
-            self.client.ignores_next_response = self.rng.random() < 0.3
-            await feature.concurrently(*[self._call_twice] * self.rng.choice((2, 3, 5, 8)))
+            await self._burst()
             await self.group.pause()
-        self.client.ignores_next_response = self.rng.random() < 0.2
+        self.client.ignored_method = self.rng.choice(("", "", "Call"))
         await self._check_runs(by_name=True)
         await self._check_outdated_class()
         if self.has_expired and min(sessions.SESSIONS_MAX, sessions.COMMANDS_PER_SESSION_MAX) > UNREACHED:
@@ -108,18 +117,61 @@ class _CallModel:
                 is_idle = has_elapsed(feature, elapsed, sessions.IDLE_SECONDS)
                 await check_for_user(feature, auth, is_idle, "a call got SessionExpired below all limits")
 
-    async def _call_twice(self) -> None:
-        """Make two calls. A caller that calls again immediately joins the next batch."""
+    async def _burst(self) -> None:
+        """Run concurrent callers under one kind of fault."""
+        self.group.begin_step("the outcome of a state machine call")
+        fault = self.rng.choice(("none", "lost responses", "no response", "outage"))
+        self.client.losses_left = 3 if fault == "lost responses" else 0
+        self.client.ignored_method = "CallMany" if fault == "no response" else ""
+        # Without a response, the interesting callers are those that leave after their batch was sent.
+        cancellations = (None, 0.05) if fault == "no response" else _CANCEL_SECONDS
+        actions = [partial(self._call_twice, cancellations)] * self.rng.choice((3, 4, 6, 8))
+        outages = [self._interrupt] if fault == "outage" else []
+        await self.feature.concurrently(*actions, *outages)
+
+    async def _interrupt(self) -> None:
+        """Go offline before the responses arrive. If the limit on sessions is small, evict this one."""
+        self.client.ignored_method = "CallMany"
+        await self.feature.clock.sleep(self.rng.choice((0.002, 0.03, 0.03)))
+        with self.client.offline():
+            self.client.ignored_method = ""
+            if sessions.SESSIONS_MAX < UNREACHED:
+                for _ in range(sessions.SESSIONS_MAX):
+                    await expect(
+                        self.feature, "OpenSession", rpc.CallRequest(machine="journal", method="time")
+                    )
+
+    async def _detect_delays(self) -> None:
+        """Check that no call waits for its batch while the connection is idle."""
+        while True:
+            await self.feature.clock.sleep(_TICK_SECONDS)
+            waiting = set(self.in_flight)
+            sent = len(self.client.sent)
+            for _ in range(_IDLE_TICKS):  # one sleep would not do, because this host can be paused
+                if not (waiting and self.client.is_idle and sent == len(self.client.sent)):
+                    break
+                await self.feature.clock.sleep(_TICK_SECONDS)
+                waiting &= self.in_flight
+            else:
+                unsent = [token for token in sorted(waiting) if not self._was_sent(token)]
+                is_stuck = bool(unsent) and self.client.is_idle and sent == len(self.client.sent)
+                self.feature.check(not is_stuck, f"the calls {unsent} wait although no request is in flight")
+
+    def _was_sent(self, token: int) -> bool:
+        return any(b"%d" % token in message for message in self.client.sent)
+
+    async def _call_twice(self, cancellations: Sequence[float | None]) -> None:
+        """Make two calls, each with a timeout from ``cancellations``. The second joins the next batch."""
         await self.feature.clock.sleep(self.rng.choice(_DELAYS))
         for _ in range(2):
             token = unique_number(self.feature)
             self.runs[token] = (0, 1)
-            if self.rng.random() < 0.75:
+            seconds = self.rng.choice(cancellations)
+            self.in_flight.add(token)
+            with trio.CancelScope() if seconds is None else self.feature.clock.timeout(seconds) as scope:
                 await self._call(token)
-                continue
-            with self.feature.clock.timeout(self.rng.choice(_CANCEL_SECONDS)) as scope:
-                await self._call(token)
-            if scope.cancelled_caught and not any(b"%d" % token in message for message in self.client.sent):
+            self.in_flight.remove(token)
+            if scope.cancelled_caught and not self._was_sent(token):
                 self.runs[token] = (0,)  # a cancelled call must not be sent later
 
     async def _call(self, token: int) -> None:
@@ -130,7 +182,7 @@ class _CallModel:
             receipt = await self._send(way, token, padding)
         except OutcomeUnknown as error:
             self.has_expired |= isinstance(error, SessionExpired)
-            if way in ("refuse", "removed", "fenced"):
+            if way in _FAILING_WAYS:
                 self.runs[token] = (0,)
             self.feature.record("unknown", key=way, value=token)
         except Rejected as error:
@@ -140,7 +192,7 @@ class _CallModel:
         else:
             self.runs[token] = (1,)
             self.feature.record("applied", key=way, value=token)
-            self.feature.check(way not in ("refuse", "removed", "fenced"), f"{what} returned {receipt}")
+            self.feature.check(way not in _FAILING_WAYS, f"{what} returned {receipt}")
             self.feature.check(receipt.runs == 1, f"{what} ran {receipt.runs} times", violates="exactly-once")
             expected = Receipt("debit" if way == "debit" else "credit", token, 1, padding)
             self.feature.check_equal(f"the result of {what}", receipt, expected)
@@ -156,6 +208,8 @@ class _CallModel:
                 return await db.call(Journal.credit, token, padding, idempotency_key=str(token))
             case "fenced":
                 return await db.call(Journal.credit, token, padding, held=self.released)
+            case "missing":
+                return await db.call(MissingJournal.credit, token, padding)
             case "removed":
                 return await db.call(OutdatedJournal.removed, token, padding)
             case _:
@@ -209,5 +263,5 @@ def _is_justified(way: str, token: int, error: TercetError) -> bool:
     if isinstance(error, Conflict):
         return way == "fenced"
     if isinstance(error, RpcError) and error.code == Status.NOT_FOUND:
-        return way == "removed"
+        return way in ("removed", "missing")
     return is_inconclusive(error)

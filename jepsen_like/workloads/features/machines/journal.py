@@ -9,7 +9,16 @@ from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, query
 from tercet.net.statemachine.table import Table
 
-__all__ = ["Comment", "Journal", "OutdatedJournal", "Receipt", "Refused", "Story", "is_story"]
+__all__ = [
+    "Comment",
+    "Journal",
+    "MissingJournal",
+    "OutdatedJournal",
+    "Receipt",
+    "Refused",
+    "Story",
+    "is_story",
+]
 
 
 @dataclass
@@ -85,12 +94,21 @@ class Journal(StateMachine):
         return self.last_event()
 
 
+class MissingJournal(StateMachine):
+    """A state machine that no member runs."""
+
+    @command
+    def credit(self, token: int, padding: str = "") -> Receipt:
+        """Make the cluster reject the whole batch."""
+        raise NotImplementedError
+
+
 class OutdatedJournal(StateMachine, name="journal"):
     """Another release, which no member runs. It has a removed method and other result types."""
 
     @command
     def removed(self, token: int, padding: str = "") -> Receipt:
-        """Make the cluster reject the whole batch."""
+        """Fail, while the other calls of the batch succeed."""
         raise NotImplementedError
 
     @command
