@@ -75,6 +75,7 @@ __all__ = [
 ]  # fmt: skip
 
 _CHECK_SECONDS = 30.0
+_GUIDED_STEPS = 100_000  # of the search that confirms a violation of a watch
 _UNGUIDED_STEPS = 3000  # of the search, before the members' changes guide it
 _CORRUPT_CHECK_SECONDS = 1.3  # several corruption checks per run, so that false alarms show
 _DRILL_FRACTION = 0.25  # fraction of runs that end with ``sim.faults.divergence.alarm_drill``
@@ -386,10 +387,16 @@ def _check_with_applied_changes(history: History, result: Result) -> tuple[Histo
     limits = Limits(seconds=_CHECK_SECONDS, clock=time.process_time)
     if result.changes and history.header.model == "etcd":
         verdict = check_history(history, limits=msgspec.structs.replace(limits, steps=_UNGUIDED_STEPS))
-        if verdict.verdict == "valid" or verdict.checker != "etcd":
+        if verdict.verdict == "valid" or verdict.checker not in ("etcd", "watch"):
+            return history, verdict
+        guided = with_applied_changes(history, result.changes, round(result.virtual_seconds * 1e9) + 1)
+        if verdict.checker == "watch":
+            # At its step limit, the search ignores the watches and can guess an order that they refute.
+            second = check_history(guided, limits=msgspec.structs.replace(limits, steps=_GUIDED_STEPS))
+            if second.verdict == "valid" or second.checker not in ("etcd", "watch"):
+                return guided, second
             return history, verdict
         if verdict.verdict == "unknown":
-            guided = with_applied_changes(history, result.changes, round(result.virtual_seconds * 1e9) + 1)
             verdict = check_history(guided, limits=limits)
             # After a contradiction, the changes may be at fault, so the history is checked alone.
             if verdict.verdict == "valid" or verdict.checker not in ("etcd", "watch"):

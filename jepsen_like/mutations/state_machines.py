@@ -10,8 +10,10 @@ from typing import Any
 from tercet.core.command import ApplyResult
 from tercet.core.errors import TercetError
 from tercet.core.machine_rows import MachineRows, Writes
+from tercet.core.wire.proto.machines_pb2 import SubscriptionRequest
+from tercet.net.client.rpc.batcher import _Batch
 from tercet.net.client.rpc.commands import CommandSender
-from tercet.net.client.state_machines import Subscription
+from tercet.net.client.state_machines import NamedSubscription, Subscription
 from tercet.net.node.node import Node
 from tercet.net.server.machines.leader import Leader
 from tercet.net.server.machines.queries import Queries
@@ -116,6 +118,12 @@ async def _fetch_from_now_after_reconnect(self: Subscription[Any]) -> None:
     await _fetch(self)
 
 
+async def _fetch_and_acknowledge(self: NamedSubscription[Any]) -> None:
+    if self._acknowledged < (self._after or 0):
+        self._acknowledged = await self._send(SubscriptionRequest.ACKNOWLEDGE, self._after)
+    await Subscription._fetch(self)
+
+
 def _mutation(name: str, origin: str, description: str, needs: str, *patch: Any) -> Mutation:
     return Mutation(name, origin, description, needs, lambda: replaced(*patch), world="simulated")
 
@@ -183,5 +191,19 @@ MUTATIONS = (
         "After a reconnect, a subscription continues with future events and skips those in between.",
         "a subscriber that loses its connection while events are emitted",
         Subscription, "_fetch", _fetch_from_now_after_reconnect,
+    ),
+    _mutation(
+        "acknowledged-on-fetch",
+        "Kafka's automatic offset commit",
+        "A named subscription acknowledges the delivered events when it fetches the next ones.",
+        "a consumer that reads on and then stops without an acknowledgment",
+        NamedSubscription, "_fetch", _fetch_and_acknowledge,
+    ),
+    _mutation(
+        "batch-without-deadline",
+        "Tercet's batching of calls",
+        "Only the first caller of a batch enforces its deadline, even if that caller is cancelled.",
+        "a batch that gets no response, and a cancellation of its first caller",
+        _Batch, "share_deadline", _ignore,
     ),
 )  # fmt: skip

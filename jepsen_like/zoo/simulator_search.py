@@ -84,6 +84,8 @@ SEARCH_HINTS: Final[Mapping[str, SearchHint]] = MappingProxyType(
         "retry-without-session": SearchHint("scenarios:deposed,crash-at-commit", (3,), "exactly-once", 200),
         "overdue-timer-fires-twice": SearchHint("scenarios:deposed,rolling-crash", (3,), "exactly-once", 200),
         "subscription-resumes-from-now": SearchHint("scenarios:rolling-crash", (3,), "exactly-once", 200),
+        "acknowledged-on-fetch": SearchHint("all", (3,), "machine-client", seconds=3.0),
+        "batch-without-deadline": SearchHint("all", (3,), "machine-client", seconds=3.0),
         "v2-refresh-keeps-deadline": SearchHint("scenarios:leader-transfers", (3,), "v2", 60),
         "v2-events-not-persisted": SearchHint("scenarios:rolling-crash", (3,), "v2", 60),
         "read-released-early": SearchHint("all", (3,), "concurrent-calls", 0, 3.0),

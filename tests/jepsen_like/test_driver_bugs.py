@@ -2,13 +2,28 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+from typing import Any
+
 import pytest
 from msgspec.structs import replace
 
+from tercet.core.mvcc.record import make_record, make_tombstone
+from tercet.jepsen_like.campaign import plan as campaign_plan
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.jepsen_like.checkers.applied_order import with_applied_changes
 from tercet.jepsen_like.checkers.dispatch import check_history
 from tercet.jepsen_like.checkers.verdict import Limits
+from tercet.jepsen_like.history.format import (
+    Header,
+    History,
+    Kv,
+    Operation,
+    Response,
+    Watch,
+    WatchBatch,
+    WatchEvent,
+)
 from tercet.jepsen_like.zoo.simulator_search import _plans
 
 from ..seeds import Scan
@@ -43,3 +58,30 @@ def test_applied_changes_decide_a_history_with_many_unobserved_writes() -> None:
     assert check_history(history, limits=limits).verdict == "unknown"
     guided = with_applied_changes(history, record.result.changes, 10**12)
     assert check_history(guided, limits=limits).verdict == "valid"
+
+
+@pytest.mark.parametrize(("version", "expected"), [(1, "valid"), (3, "invalid")])
+def test_watch_is_not_blamed_for_the_guess_of_a_search_that_ended_early(
+    version: int, expected: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Revision 3 was compacted, so only a later event shows that the lost deletion took effect."""
+    monkeypatch.setattr(campaign_plan, "_UNGUIDED_STEPS", 0)
+    event = WatchEvent("put", Kv("k/a", "2", 4, 4, version))
+    history = History(
+        (
+            Operation(1, "put", 1, 2, "ok", key="k/a", value="1", result=Response(2)),
+            Operation(1, "delete", 3, None, "info", key="k/a"),
+            Operation(2, "put", 11, 12, "ok", key="k/a", value="2", result=Response(4)),
+            Operation(3, "leases.checked", 13, 14, "ok", value=1),
+        ),
+        (Watch(4, "k/a", 3, start_revision=4, batches=(WatchBatch(13, 4, (event,)),)),),
+        Header(features=("leases",)),
+    )
+    changes = [
+        make_record(b"k/a", 2, 2, 0, 1, b"1", 0),
+        make_tombstone(b"k/a", 3, 0),
+        make_record(b"k/a", 4, 4, 0, 1, b"2", 0),
+    ]
+    result: Any = SimpleNamespace(changes=changes, virtual_seconds=1.0)
+    _, verdict = campaign_plan._check_with_applied_changes(history, result)
+    assert verdict.verdict == expected, verdict.reason

@@ -475,6 +475,16 @@ def test_lock_workload_finds_planted_bug(mutation: str, symptom: str, scan: Scan
         assert any(symptom in run_workload("lock", seed=seed)[0].reason for seed in scan(range(3, 13)))
 
 
+@pytest.mark.parametrize(
+    ("mutation", "symptom"),
+    [("acknowledged-on-fetch", "at-least-once"), ("batch-without-deadline", "progress")],
+)
+def test_machine_client_workload_finds_planted_bug(mutation: str, symptom: str, scan: Scan) -> None:
+    with MUTATIONS[mutation].apply():
+        outcomes = (run_workload("machine-client", 1.0, seed, nodes=1)[0] for seed in scan(range(3, 23)))
+        assert any(("machine-client", symptom) == one.cause() for run in outcomes for one in run.violations)
+
+
 def test_campaign_accepts_keys_only_ranges_without_leases() -> None:
     with keys_only_without_lease():
         outcome, _ = run_plan(Plan(seed=3, seconds=3.0, workloads=("lock", "queues"), schedule=()))
