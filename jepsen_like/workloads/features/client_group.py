@@ -149,9 +149,7 @@ class ClientGroup:
         if feature.context.stop.is_set() or feature.recorder.header.retention:
             return
         try:
-            revision = await self._write()
-            feature.recorder.add_compactions([(feature.recorder.time(feature.context.now()), revision)])
-            await feature.request("compact", partial(feature.client.compact, revision), value=revision)
+            await feature.compact(await self._write())
             await feature.clock.sleep(_POLL_SECONDS)  # for the other members to apply it
         except Indeterminate:
             pass  # no check depends on the compaction
