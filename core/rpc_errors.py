@@ -62,6 +62,7 @@ __all__ = [
     "ROLE_NOT_GRANTED",
     "ROOT_ROLE_MISSING",
     "ROOT_USER_MISSING",
+    "SNAPSHOT_TOO_SLOW",
     "STALE_WRITES",
     "STOPPED",
     "TIMEOUT",
@@ -165,6 +166,12 @@ TOO_MANY_LEARNERS = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: too man
 PEER_URL_EXISTS = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: Peer URLs already exists")
 REQUEST_TOO_LARGE = RpcRejected(Status.INVALID_ARGUMENT, "etcdserver: request is too large")
 TOO_MANY_REQUESTS = RpcRejected(Status.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
+#: The member has ended a Snapshot or Hash call to protect its quota.
+SNAPSHOT_TOO_SLOW = RpcRejected(
+    Status.RESOURCE_EXHAUSTED,
+    "etcdserver: the snapshot was read too slowly, and the space that it retains would exceed the quota: "
+    "use a faster connection, or raise --quota-backend-bytes",
+)
 #: There was no leader before the request's deadline, so the request was never proposed.
 NOT_PROPOSED = RpcRejected(Status.DEADLINE_EXCEEDED, "context deadline exceeded")
 #: The member has restarted and has not yet applied everything that it may have acknowledged before.

@@ -64,7 +64,7 @@ class Clock(Protocol):
         """Return the Unix time in seconds. May jump."""
 
     async def sleep(self, seconds: float) -> None:
-        """Sleep for ``seconds`` >= 0 of this clock's time; 0 is a checkpoint."""
+        """Sleep for ``seconds`` >= 0 of this clock's time; 0 is a checkpoint, and less a ``ValueError``."""
 
     def timeout(self, seconds: float) -> AbstractContextManager[trio.CancelScope]:
         """Cancel the body after ``seconds`` on this clock, like ``trio.move_on_after``.
@@ -81,7 +81,10 @@ class Receiver(Protocol):
 
 
 class Connection(Protocol):
-    """One TCP connection. Errors are ``OSError`` (reset, broken pipe, ETIMEDOUT)."""
+    """One TCP connection. Errors are ``OSError`` (reset, broken pipe, ETIMEDOUT).
+
+    Only one call reports a reset or a timeout. After it, a receive returns EOF and a send raises EPIPE.
+    """
 
     @property
     def remote(self) -> str:
@@ -196,7 +199,8 @@ class DiskFile(Protocol):
     """An open file with positional reads and writes.
 
     After an ``OSError`` (EIO, ENOSPC) it is unknown what was written. After a failed sync the file must not
-    be trusted, and the node stops.
+    be trusted, and the node stops. ``sync`` and ``persist`` can be cancelled only on entry. A closed file
+    raises ``OSError`` (EBADF).
     """
 
     def size(self) -> int: ...
@@ -262,7 +266,10 @@ class Backend(Protocol):
     async def commit(self, changes: Iterable[Change]) -> None:
         """Commit atomically and durably in a thread, which also iterates ``changes``.
 
-        Commits must not overlap. Raises ``OSError`` (ENOSPC, EIO).
+        A new ``view`` sees the commit once it is durable, which is before this returns. The other reads and
+        the sizes change when it returns. Cancellation takes effect only on entry.
+
+        Commits must not overlap. Raises ``OSError`` (ENOSPC, EIO), also if too many views are open.
         """
 
     def commit_now(self, changes: Iterable[Change]) -> None:
@@ -283,7 +290,10 @@ class Backend(Protocol):
         """Scan the last committed state like ``BackendView.scan``. Consume it before the next checkpoint."""
 
     def view(self) -> BackendView:
-        """Return a snapshot of the last committed state."""
+        """Return a snapshot of the last durable commit, which may be newer than the state that ``get`` reads.
+
+        At least 100 views can be open. Beyond the limit, this raises ``OSError``.
+        """
 
     def size(self) -> int:
         """Return the file size in bytes."""
@@ -317,8 +327,8 @@ class Disk(Protocol):
     async def offload(self, job: Callable[[], T]) -> T:
         """Run ``job``, which makes blocking calls to this disk, in a disk thread and return its result.
 
-        Cancellation takes effect only before the job starts. The job must not use Trio, the probe, or state
-        that other tasks change. Raises what the job raises.
+        Cancellation takes effect only on entry. Other tasks can see the job's effects before this returns.
+        The job must not use Trio, the probe, or state that other tasks change. Raises what the job raises.
         """
 
     def exists(self, path: str) -> bool: ...
@@ -372,7 +382,7 @@ class Compute(Protocol):
     """Runs CPU-heavy work, such as password hashing, without blocking the member's tasks."""
 
     async def run(self, function: Callable[[], T]) -> T:
-        """Call ``function`` in a thread (inline in a simulation). It must not touch the member's state."""
+        """Call ``function`` in a thread, while other tasks run. It must not touch the member's state."""
 
 
 class InlineCompute:

@@ -10,10 +10,10 @@ from typing import Any
 
 import msgspec
 
-from tercet.core.backend_schema import META_BUCKET, Meta
+from tercet.core.backend_schema import META_BUCKET, META_KEY, Meta, decode_meta
 from tercet.core.machine import Machine
 from tercet.core.raft import RaftState
-from tercet.core.raft.types import Effects, Persisted
+from tercet.core.raft.types import Effects, Persisted, SnapshotMeta
 from tercet.core.wal import Tail
 from tercet.net.common import directories
 from tercet.net.node.node import Node
@@ -21,7 +21,7 @@ from tercet.net.node.startup_gate import StartupGate
 from tercet.net.peers.snapshot_receive import SnapshotReceiver
 from tercet.net.storage.committer import Committer
 from tercet.net.storage.wal import Storage
-from tercet.net.world import Backend, Change, Probe
+from tercet.net.world import Backend, BackendView, Change, Probe
 
 from .mutation import Mutation, replaced
 
@@ -30,6 +30,7 @@ __all__ = ["MUTATIONS"]
 _gather = Node._collect_effects
 _attach = Committer.attach
 _next_meta = Committer._next_meta
+_view = Committer.view
 _begin = SnapshotReceiver._begin
 
 
@@ -116,6 +117,16 @@ def _data_directory_not_synced() -> AbstractContextManager[None]:
     return replaced(directories, "_ancestors", _only_parent)
 
 
+def _view_with_metadata_of_backend(self: Committer) -> tuple[SnapshotMeta, BackendView]:
+    metadata, view = _view(self)
+    row = self.backend.get(META_BUCKET, META_KEY)
+    return metadata if row is None else decode_meta(row).configuration, view
+
+
+def _snapshot_ahead_of_metadata() -> AbstractContextManager[None]:
+    return replaced(Committer, "view", _view_with_metadata_of_backend)
+
+
 MUTATIONS = (
     Mutation(
         "single-node-skips-fsync",
@@ -171,6 +182,14 @@ MUTATIONS = (
         "A member syncs the directories inside its data directory, but not the one that contains it.",
         "a first start, and a power loss on a file system that promises only what POSIX requires",
         _data_directory_not_synced,
+        world="simulated",
+    ),
+    Mutation(
+        "snapshot-ahead-of-metadata",
+        "Tercet",
+        "A snapshot takes its index from the last commit that has returned, but its rows from a new view.",
+        "a snapshot that begins after a commit has become visible, and before the committing task resumes",
+        _snapshot_ahead_of_metadata,
         world="simulated",
     ),
 )

@@ -30,7 +30,7 @@ ERRORS: Final[dict[ErrorCause, tuple[RpcError, ...]]] = {
     ErrorCause.UNAVAILABLE: (
         errors.LEADER_CHANGED, errors.NO_LEADER, errors.NO_SPACE, errors.NOT_CAPABLE, errors.NOT_LEADER,
         errors.NOT_PROPOSED, errors.NOT_READY, errors.TIMEOUT_WAIT_APPLIED, errors.TOO_MANY_REQUESTS,
-        errors.UNHEALTHY,
+        errors.SNAPSHOT_TOO_SLOW, errors.UNHEALTHY,
         # A client that is bound to a new member reaches it before its promotion.
         errors.NOT_SUPPORTED_FOR_LEARNER,
     ),

@@ -107,6 +107,7 @@ SEARCH_HINTS: Final[Mapping[str, SearchHint]] = MappingProxyType(
         "keys-only-lease": SearchHint("all", (3,), "lock"),
         "unreported-loss": SearchHint("all", (3,), "lock"),
         "unwatched-key": SearchHint("all", (3,), "lock"),
+        "snapshot-ahead-of-metadata": SearchHint("scenarios:left-behind", (3,), "register"),
         "serve-before-replay": SearchHint("scenarios:power-loss-all,rolling-crash", (3,)),
         "progress-below-start": SearchHint("scenarios:left-behind,slow-watchers", (3,), "watch", 100),
     }

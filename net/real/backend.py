@@ -138,9 +138,9 @@ class _View:
     def __init__(self, environment: _Environment) -> None:
         self._environment: _Environment | None = environment
         self._path = environment.path
-        environment.users += 1
         with _translated(environment.path):
             self._transaction = environment.handle.begin(buffers=True)
+        environment.users += 1
 
     def renew(self) -> None:
         """Advance to the latest committed state."""
@@ -205,6 +205,9 @@ class _View:
         environment, self._environment = self._environment, None
         if environment is not None:
             self._transaction.abort()
+            # An aborted transaction keeps one of the 126 reader slots until the object is freed. A leader
+            # keeps the closed view of each snapshot transfer for a while, and would run out of slots.
+            del self._transaction
             environment.release()
 
     def _check(self) -> None:

@@ -565,6 +565,9 @@ class LogRetention:
 
     def track(self, member_id: int, index: int, view: BackendView) -> BackendView:
         """Track ``view``, a snapshot at ``index``. Closing the returned view marks the transfer's end."""
+        # Transfers to one follower can fail for days while the log is too short for ``needed_from`` to run.
+        now = self._clock.monotonic()
+        self._tracked = [earlier for earlier in self._tracked if earlier.until >= now]
         tracked = _TrackedView(member_id, view, index, self._clock)
         self._tracked.append(tracked)
         return tracked

@@ -11,14 +11,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from tercet.core.rpc_errors import SNAPSHOT_TOO_SLOW
+
 from ..world import BackendView, Probe
 
 __all__ = ["OpenViews", "ViewRevoked"]
 
-_REASON: Final = (
-    "the snapshot was read too slowly, and the space that it retains would exceed the quota: "
-    "use a faster connection, or raise --quota-backend-bytes"
-)
+_REASON: Final = SNAPSHOT_TOO_SLOW.message.removeprefix("etcdserver: ")
 
 
 class ViewRevoked(OSError):

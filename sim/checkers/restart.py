@@ -58,7 +58,10 @@ class _InstantDisk(SimDisk):
     async def sync(self, inode: Inode, process: Process) -> None:
         inode.commit(inode.written)
 
-    async def wait_for_thread(self, process: Process, delay_ns: int = 0) -> None:
+    async def start_job(self) -> None:
+        pass
+
+    async def wait_for_thread(self, process: Process, limit_ns: int = 0) -> None:
         pass
 
 

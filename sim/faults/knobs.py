@@ -149,7 +149,7 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "net.server.grpc.streams._BATCH_REQUESTS": (1, 2),
     "net.server.services.renewals._SINGLE_CALLS_MAX": (8,),
     "net.server.services.renewals._FEW_KEYS": (0, 1),
-    "sim.world.backend.THREAD_DELAY_MS": (2, 20),
+    "sim.world.backend.THREAD_DELAY_MS": (5, 20),
     # Runs with the fault stalled-readers have much smaller values: ``slow_work.SMALL_RESPONSE_MEMORY``.
     "net.response_memory.CONNECTION_BYTES": (4 << 20,),
     "net.response_memory.MEMBER_BYTES": (8 << 20,),
@@ -204,7 +204,7 @@ _MIN_PROBABILITY: Final[Mapping[str, float]] = MappingProxyType({
     "net.server.v2.keys.LONG_NODES": 0.4,
     "net.statemachine.evaluator.ENTRY_BYTES": 0.5,
     "net.work_budget.STEPS_MAX": 0.7,
-    "sim.world.backend.THREAD_DELAY_MS": 0.3,
+    "sim.world.backend.THREAD_DELAY_MS": 0.5,
     "sim.world.connection.CAPACITY": 0.4,
 })  # fmt: skip
 #: Fraction of the knobs outside ``MEMBER_KNOBS`` that a run sets; each seed picks one value.

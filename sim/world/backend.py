@@ -4,6 +4,10 @@ The rows are attached to the file's inode, so renames, removals, unsynced direct
 backend like any other file. A commit takes as long as an fsync and becomes durable at a random time within
 that interval, before it returns. It is atomic: a crash before that time loses all of it, and a later crash
 loses none. A lying disk loses acknowledged commits at the next power cut.
+
+As with LMDB, a new view sees a commit from the time at which it becomes durable, while the committing task is
+still waiting. The backend's own reads and sizes change only when that task resumes. Borrowed values and
+unfinished scans become invalid then. Open views are limited in number, and make the file grow.
 """
 
 from __future__ import annotations
@@ -12,88 +16,161 @@ import errno
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from itertools import chain, islice
 from typing import Final
 from zlib import crc32
 
 from tercet.net.world import Change
 
-from .backend_inode import BackendInode, Bucket, State
+from .backend_inode import PAGE_BYTES, BackendInode, Bucket, State
 from .disk import SimDisk
 from .host import Process, Waiter
 
 __all__ = ["SimBackend"]
 
-#: A knob. A real commit reads its changes in a thread; this many ms may pass first, while the loop runs.
+#: A knob: the most ms for which a commit's thread stops while it reads the changes, and for which its task
+#: then waits to resume. The event loop runs meanwhile. With 0, only the fsync takes time.
 THREAD_DELAY_MS: Final = 0
+#: With this many open views, commits and further views fail. LMDB has 126 readers, and needs a few itself.
+VIEWS_MAX: Final = 120
+#: A delayed thread first reads fewer changes than this.
+_EARLY_CHANGES: Final = 8
 
 
 class _View:
-    def __init__(self, state: State, process: Process) -> None:
-        self._state: State | None = state
-        self._process = process
+    """A ``BackendView``. It is an entry of ``open_views`` until it is closed."""
+
+    def __init__(self, state: State, process: Process, open_views: dict[_View, None]) -> None:
+        #: The bytes that commits have written since this view was opened. They could not reuse free pages.
+        self.retained_bytes = 0
+        self._state: State | None = state  # None once closed
+        self._process = process  # the owner
+        self._open_views = open_views  # of the same file
+        open_views[self] = None
 
     def get(self, bucket: str, key: bytes) -> bytes | None:
-        found = self._bucket(bucket)
-        return None if found is None else found.rows.get(key)
+        rows = self._open_state().get(bucket)
+        return None if rows is None else rows.rows.get(key)
 
     def scan(
         self, bucket: str, start: bytes = b"", end: bytes | None = None, limit: int = 0
     ) -> Iterator[tuple[bytes, bytes]]:
-        found = self._bucket(bucket)
-        if found is None:
+        rows = self._open_state().get(bucket)
+        if rows is None:
             return
-        keys = found.keys(start, end)
+        keys = rows.keys(start, end)
         for key in keys[:limit] if limit else keys:
-            yield key, found.rows[key]
+            yield key, rows.rows[key]
+            if self._state is None:
+                raise OSError(errno.EIO, "the scan has outlived its transaction")
 
     def buckets(self) -> tuple[str, ...]:
-        self._bucket("")
-        state = self._state or {}
+        state = self._open_state()
         return tuple(name for name in sorted(state) if state[name].rows)
 
     def close(self) -> None:
         self._state = None
+        self._open_views.pop(self, None)
 
-    def _bucket(self, bucket: str) -> Bucket | None:
+    def _open_state(self) -> State:
         self._process.check()
-        state = self._state
-        if state is None:
+        if self._state is None:
             raise OSError(errno.EBADF, "the backend was closed")
-        return state.get(bucket)
+        return self._state
 
 
 class SimBackend:
     """An open backend of one process; see ``net.world.Backend``."""
 
     def __init__(self, process: Process, disk: SimDisk, inode: BackendInode) -> None:
-        self._process = process
-        self._disk = disk
-        self._inode = inode
-        self._state = inode.state  # the process's view: a commit is visible once it has returned
-        self._closed = self._has_failed = False
+        self._process = process  # the owner
+        self._disk = disk  # supplies the latencies and the faults
+        self._inode = inode  # has the newest commit, even if its caller has not resumed
+        self._closed = False  # ``close`` was called
+        self._has_failed = False  # a commit has raised ``OSError``
+        self._is_writing = False  # a commit or a defragmentation is in progress
+        self._views: dict[_View, None] = {}  # the open results of ``view``, oldest first
+        self._borrowed: dict[tuple[str, bytes], bytearray] = {}  # copies of rows, by bucket and key
+        self._current = _View(inode.state, process, {})  # the last commit that has returned
+        self._sizes = (0, 0)  # of the file and in use, in bytes, after that commit
+        self._refresh()
 
     async def commit(self, changes: Iterable[Change]) -> None:
-        if THREAD_DELAY_MS:
-            await self._disk.wait_for_thread(self._process, THREAD_DELAY_MS * 1_000_000)
-        state, growth, checksum = self._with_changes(changes)
-        with self._committing():
-            await self._disk.commit(_Commit(self._disk, self._inode, self._process, state, growth, checksum))
-        self._process.check()
-        self._state = self._inode.state
+        await self._disk.start_job()
+        with self._writing():
+            if THREAD_DELAY_MS:
+                remaining = iter(changes)
+                early = list(islice(remaining, self._disk.rng.randrange(_EARLY_CHANGES)))
+                changes = chain(early, remaining)
+                await self._delay_thread()
+            state, growth, checksum = self._with_changes(changes)
+            with self._committing():
+                await self._write(state, growth, checksum)
+        self._retain_pages(growth)
+        self._refresh()
 
     def commit_now(self, changes: Iterable[Change]) -> None:
         self._process.blocking_disk_operation("commit_now")
-        state, growth, checksum = self._with_changes(changes)
         disk = self._disk
-        with self._committing():
-            disk.check_error()
-            disk.check_space(growth)
+        with self._writing():
+            state, growth, checksum = self._with_changes(changes)
+            with self._committing():
+                self._require_reader()
+                disk.check_error()
+                disk.check_space(growth)
         if disk.host.is_due("sync"):
             disk.host.crash_at("sync")
             self._process.check()
         self._inode.settle(state, durable=False)
-        self._state = state
+        self._retain_pages(growth)
+        self._refresh()
         disk.block(partial(self._settle, state, checksum))
+
+    async def _write(self, state: State, growth: int, checksum: int) -> None:
+        """Make ``state`` durable and visible to new views, some time before this returns."""
+        self._require_reader()
+        await self._disk.commit(_Commit(self._disk, self._inode, self._process, state, growth, checksum))
+        if THREAD_DELAY_MS:
+            await self._delay_thread()
+        self._process.check()
+
+    async def _delay_thread(self) -> None:
+        await self._disk.wait_for_thread(self._process, THREAD_DELAY_MS * 1_000_000)
+
+    @contextmanager
+    def _writing(self) -> Iterator[None]:
+        """Enforce the rule that commits and defragmentations do not overlap."""
+        self._process.check()
+        assert not self._is_writing, "a commit or a defragmentation of this backend is already in progress"
+        self._is_writing = True
+        try:
+            yield
+        finally:
+            self._is_writing = False
+
+    def _require_reader(self) -> None:
+        if len(self._views) >= VIEWS_MAX:
+            raise OSError(errno.EIO, f"the backend has no free reader: {len(self._views)} views are open")
+
+    def _retain_pages(self, written_bytes: int) -> None:
+        """Extend the file by the pages of a commit, if an open view prevents the reuse of free pages."""
+        for view in self._views:
+            view.retained_bytes += (written_bytes // PAGE_BYTES + 1) * PAGE_BYTES
+            self._inode.extend(self._inode.in_use() + view.retained_bytes)
+
+    def _refresh(self) -> None:
+        """Advance the backend's own reads to the newest commit."""
+        self._invalidate_reads()
+        self._current = _View(self._inode.state, self._process, {})
+        in_use = self._inode.in_use()
+        self._sizes = (max(self._inode.high_water, in_use), in_use)
+
+    def _invalidate_reads(self) -> None:
+        """End the unfinished scans, and overwrite the borrowed values, whose pages LMDB may now reuse."""
+        self._current.close()
+        for copy in self._borrowed.values():
+            copy[:] = b"\xdb" * len(copy)
+        self._borrowed.clear()
 
     @contextmanager
     def _committing(self) -> Iterator[None]:
@@ -113,11 +190,17 @@ class SimBackend:
     def get(self, bucket: str, key: bytes) -> bytes | None:
         return self._now().get(bucket, key)
 
-    def borrow(self, bucket: str, key: bytes) -> bytes | None:
-        return self._now().get(bucket, key)
+    def borrow(self, bucket: str, key: bytes) -> memoryview | None:
+        value = self._now().get(bucket, key)
+        if value is None:
+            return None
+        copy = self._borrowed.get((bucket, key))
+        if copy is None:
+            copy = self._borrowed[bucket, key] = bytearray(value)
+        return memoryview(copy).toreadonly()
 
-    def borrow_unverified(self, bucket: str, key: bytes) -> bytes | None:
-        return self._now().get(bucket, key)
+    def borrow_unverified(self, bucket: str, key: bytes) -> memoryview | None:
+        return self.borrow(bucket, key)
 
     def scan(
         self, bucket: str, start: bytes = b"", end: bytes | None = None, limit: int = 0
@@ -125,39 +208,46 @@ class SimBackend:
         return self._now().scan(bucket, start, end, limit)
 
     def view(self) -> _View:
-        return self._now()
+        self._now()
+        self._require_reader()
+        return _View(self._inode.state, self._process, self._views)
 
     def size(self) -> int:
-        return max(self._inode.high_water, self._inode.in_use())
+        return self._sizes[0]
 
     def size_in_use(self) -> int:
-        return self._inode.in_use()
+        return self._sizes[1]
 
     def readers(self) -> int:
-        return 1  # states are immutable, so views hold no resources
+        return 1 + len(self._views)
 
     async def defragment(self) -> None:
-        state, _, checksum = self._with_changes(())
-        await self._disk.commit(_Commit(self._disk, self._inode, self._process, state, 0, checksum))
-        self._process.check()
+        await self._disk.start_job()
+        with self._writing():
+            state, _, checksum = self._with_changes(())
+            await self._write(state, self._inode.in_use(), checksum)  # the copy needs space too
         self._inode = self._disk.replace_backend(self._inode, self._process)
+        self._views = {}  # the open ones keep the replaced file
+        self._refresh()
 
     def close(self) -> None:
+        assert not (self._is_writing and self._process.alive), "the backend was closed during a commit"
         self._closed = True
+        self._invalidate_reads()
 
     def _now(self) -> _View:
         if self._closed:
             raise OSError(errno.EBADF, "the backend was closed")
         if self._disk.error_rate:
             self._disk.check_error()
-        return _View(self._state, self._process)
+        return self._current
 
     def _with_changes(self, changes: Iterable[Change]) -> tuple[State, int, int]:
         """Return the state after the changes, its growth in bytes, and a checksum for the run's digest."""
         self._process.disk_operation()
         if self._closed:
             raise OSError(errno.EBADF, "the backend was closed")
-        state = dict(self._state)
+        state = dict(self._inode.state)
         copied: dict[str, None] = {}  # buckets already copied
         growth = checksum = 0
         for bucket, key, value in changes:
@@ -193,7 +283,7 @@ class _Commit:
         self._checksum = checksum
 
     def settle(self, _: object) -> bool:
-        """Make the commit durable if its process is still alive."""
+        """Make the commit durable and visible to new views, if its process is still alive."""
         if self._process.alive:
             self._inode.settle(self._state, durable=not self._disk.lying)
             self._disk.note_commit(self._checksum)

@@ -8,9 +8,9 @@ from typing import TypeAlias
 
 from .inode import Inode
 
-__all__ = ["BackendInode", "Bucket", "State"]
+__all__ = ["PAGE_BYTES", "BackendInode", "Bucket", "State"]
 
-_PAGE_BYTES = 4096
+PAGE_BYTES = 4096
 _ROW_BYTES = 16  # approximate overhead per row
 
 
@@ -64,13 +64,17 @@ class BackendInode(Inode):
         self.state = state
         if durable:
             self.durable_state = state
-        self.high_water = max(self.high_water, self.in_use())
+        self.extend(self.in_use())
+
+    def extend(self, size: int) -> None:
+        """Make the file at least ``size`` bytes long."""
+        self.high_water = max(self.high_water, size)
         self.size = self.high_water
 
     def in_use(self) -> int:
         """Return the size of all rows in bytes, rounded to whole pages."""
         used = sum([bucket.used for bucket in self.state.values()])
-        return (used // _PAGE_BYTES + 3) * _PAGE_BYTES
+        return (used // PAGE_BYTES + 3) * PAGE_BYTES
 
     def power_cut(self, mode: str, rng: random.Random) -> str:
         self.state = self.durable_state

@@ -172,7 +172,9 @@ class SimClock:
 
     async def sleep(self, seconds: float) -> None:
         self._process.check()
-        if seconds <= 0:
+        if not seconds >= 0:
+            raise ValueError(f"need seconds >= 0, got {seconds}")
+        if seconds == 0:
             await trio.lowlevel.checkpoint()
             return
         waiter = Waiter(self._process)

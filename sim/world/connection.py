@@ -3,7 +3,8 @@
 ``Pipe`` models the kernel and keeps working while the process is paused: data arrives, is acknowledged and is
 buffered. As on Linux, closing sends FIN after the data, or a reset if unread data remains. A packet for a
 closed endpoint triggers a reset. If the peer is unreachable, the sender retransmits with exponential backoff
-and eventually fails with ETIMEDOUT.
+and eventually fails with ETIMEDOUT. Only one call reports a failure. After it, a receive returns EOF and a
+send raises EPIPE.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from zlib import crc32
 
 import trio
 
-from tercet.net.world import ReceiveLoop
+from tercet.net.world import RECEIVE_BYTES
 
 from ..engine.engine import SECOND, Engine
 from .host import DeferredWakeup, Process, Waiter
@@ -254,7 +255,7 @@ class Pipe:
         return self.writer.fire()
 
 
-class Endpoint(ReceiveLoop):
+class Endpoint:
     """One end of a connection: the ``Connection`` interface of a process."""
 
     def __init__(self, process: Process, address: str, remote: str) -> None:
@@ -262,6 +263,7 @@ class Endpoint(ReceiveLoop):
         self.address = address
         self._remote = remote
         self._error = 0
+        self._error_reported = False  # a send or a receive has raised ``_error``
         self._closed = False
         self._sending_closed = False
         self.gone = False  # the kernel has dropped the connection
@@ -309,8 +311,10 @@ class Endpoint(ReceiveLoop):
     async def send_all(self, data: bytes) -> None:
         if self._sending:
             raise trio.BusyResourceError("another task is sending on this connection")
-        await trio.lowlevel.checkpoint()
+        await trio.lowlevel.checkpoint_if_cancelled()
         sent = self.try_send(data)
+        if sent == len(data):
+            await self._yield_after_call()
         while sent < len(data):
             self._sending = True
             try:
@@ -329,33 +333,69 @@ class Endpoint(ReceiveLoop):
         self._check_can_send()
 
     async def receive(self, max_bytes: int) -> bytes:
-        if self._receiving:
-            raise trio.BusyResourceError("another task is receiving on this connection")
-        pipe = self._in
-        if pipe.buffer and not self._closed:
-            await trio.lowlevel.checkpoint()
-        self._receiving = True
+        self._start_receiving()
         try:
-            while True:
-                self.process.check()
-                if self._closed:
-                    raise trio.ClosedResourceError("this connection was closed")
-                if pipe.buffer:
-                    self.process.network_operation()
-                    return pipe.read(max_bytes)
-                if self._error:
-                    raise OSError(self._error, os.strerror(self._error))
-                if pipe.eof:
-                    await trio.lowlevel.checkpoint()
-                    return b""
-                await pipe.reader.wait()
+            await trio.lowlevel.checkpoint_if_cancelled()
+            was_readable = self.readable
+            while not (self.readable or self._closed):
+                await self._in.reader.wait()
+            data = self._read(max_bytes)
+            if was_readable:
+                await self._yield_after_call()
+            return data
         finally:
             self._receiving = False
 
+    async def receive_each(self, on_data: Callable[[bytes], bool], *, urgent: bool = False) -> None:
+        """As in ``Connection``. As with the real poller, no task runs between the callbacks of one burst."""
+        self._start_receiving()
+        pipe = self._in
+        try:
+            if self.readable:
+                await trio.lowlevel.cancel_shielded_checkpoint()
+            while True:
+                while not (self.readable or self._closed):
+                    await pipe.reader.wait()
+                await trio.lowlevel.checkpoint_if_cancelled()
+                cut = pipe.link.split_point(pipe.buffered) if pipe.link.split_rate else 0
+                try:
+                    data = self._read(min(cut or RECEIVE_BYTES, RECEIVE_BYTES))
+                except OSError as problem:
+                    raise trio.BrokenResourceError(str(problem)) from problem
+                if not on_data(data) or not data:
+                    break
+            self._check_open()  # the callback may have closed the connection
+            await self._yield_after_call()
+        finally:
+            self._receiving = False
+
+    def _start_receiving(self) -> None:
+        self._check_open()
+        if self._receiving:
+            raise trio.BusyResourceError("another task is receiving on this connection")
+        self._receiving = True
+
+    def _read(self, max_bytes: int) -> bytes:
+        """Return buffered data or EOF, or raise. The connection must be ``readable`` or closed."""
+        self._check_open()
+        if self._in.buffer:
+            self.process.network_operation()
+            return self._in.read(max_bytes)
+        if self._in.eof or self._error_reported:
+            return b""
+        raise self._take_error()
+
+    async def _yield_after_call(self) -> None:
+        """Let other tasks run between a call's effect and its return. They may cancel or close meanwhile."""
+        await trio.lowlevel.cancel_shielded_checkpoint()
+        self.process.check()
+
     def close_sending(self) -> None:
-        self._check_can_send()
-        self._sending_closed = True
-        self._out.send(b"", fin=True)
+        self.process.network_operation()
+        self._check_open()
+        if not (self._sending_closed or self._error):
+            self._sending_closed = True
+            self._out.send(b"", fin=True)
 
     def close(self) -> None:
         if self._closed or not self.process.alive:
@@ -466,12 +506,27 @@ class Endpoint(ReceiveLoop):
         self._in.reader.fire()
         self._out.writer.fire()
 
+    def _check_open(self) -> None:
+        self.process.check()
+        if self._closed:
+            raise trio.ClosedResourceError("this connection was closed")
+
     def _check_can_send(self) -> None:
         self.process.network_operation()
-        if self._closed or self._sending_closed:
-            raise trio.ClosedResourceError("this connection was closed for sending")
-        if self._error:
-            raise OSError(self._error, os.strerror(self._error))
+        if self._closed:
+            raise trio.ClosedResourceError("this connection was closed")
+        if self._error or self._sending_closed:
+            raise self._take_error()
+
+    def _take_error(self) -> OSError:
+        """Return the connection's failure the first time, and otherwise EPIPE."""
+        code = errno.EPIPE
+        if self._error and not self._error_reported:
+            self._error_reported = True
+            is_reset_after_fin = self._error == errno.ECONNRESET and self._in.eof
+            if not is_reset_after_fin:
+                code = self._error
+        return OSError(code, os.strerror(code))
 
 
 def connected_pair(

@@ -22,6 +22,7 @@ __all__ = ["BROADCAST", "SimDatagramSocket"]
 QUEUE_MAX: Final = 256
 #: The address of all hosts.
 BROADCAST: Final = "255.255.255.255"
+_PAYLOAD_BYTES_MAX: Final = 65_507  # of UDP over IPv4
 _NOTE_DATAGRAM: Final = 0x23
 
 
@@ -56,7 +57,7 @@ class SimDatagramSocket:
         process.sockets[self._handle] = network.udp_sockets[self._key] = self
 
     async def receive(self) -> tuple[bytes, tuple[Any, ...]]:
-        await trio.lowlevel.checkpoint()
+        await trio.lowlevel.checkpoint_if_cancelled()  # a burst is received without yielding
         while True:
             self._process.check()
             if self._closed:
@@ -72,6 +73,8 @@ class SimDatagramSocket:
 
     def send(self, data: bytes, address: tuple[Any, ...]) -> None:
         self._process.check()
+        if len(data) > _PAYLOAD_BYTES_MAX:
+            return
         network, host = self._network, self._process.host
         targets = list(network.hosts.values()) if address[0] == BROADCAST else []
         with suppress(OSError):

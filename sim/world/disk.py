@@ -402,16 +402,21 @@ class SimDisk:
         if self.host.is_due("sync"):
             self._crash_later(done - 1)
         self.engine.at(done, job.complete)
-        while not job.finished:
-            await job.waiter.wait()
+        with trio.CancelScope(shield=True):
+            while not job.finished:
+                await job.waiter.wait()
         if problem is not None:
             raise problem
 
-    async def wait_for_thread(self, process: Process, delay_ns: int = 0) -> None:
-        """Wait for an offloaded job, by default for 1/8 of an fsync; cancellable only on entry."""
+    async def start_job(self) -> None:
+        """Begin an operation in a disk thread. This is its only cancellation point."""
         await trio.lowlevel.checkpoint_if_cancelled()
+
+    async def wait_for_thread(self, process: Process, limit_ns: int = 0) -> None:
+        """Wait for a handoff to or from a disk thread: a random time, by default up to 1/8 of an fsync."""
         process.check()
-        due = self.program_now() + (delay_ns or self.sync_latency_ns * self.slow_factor >> 3)
+        limit_ns = limit_ns or self.sync_latency_ns * self.slow_factor >> 3
+        due = self.program_now() + self.rng.randint(0, limit_ns)
         self.busy_until = max(self.busy_until, due)
         waiter = Waiter(process)
         self.engine.at(due, lambda _: waiter.fire())
@@ -525,8 +530,8 @@ class _Sync:
     def complete(self, _: object) -> bool:
         ended = self.process.ended
         if self.power != self.disk._power or (ended is not None and ended < self.begun):
-            return False
-        if self.fails:
+            pass  # a caller that has outlived its disk still resumes, because it cannot be cancelled
+        elif self.fails:
             self.disk._fail_sync(self.inode, self.mark)
         else:
             self.disk._complete(self.inode, self.mark, self.logged)

@@ -23,6 +23,9 @@ __all__ = ["DiskPort"]
 
 T = TypeVar("T")
 
+#: The probability that other tasks, or a crash, come between a call of ``persist`` and its write.
+_LATE_WRITE_RATE = 0.125
+
 
 class _Lock:
     def __init__(self, process: Process, path: str) -> None:
@@ -49,14 +52,22 @@ class _File:
             self._process.blocking_disk_operation(blocking)
         else:
             self._process.disk_operation()
-        if not self._open:
-            raise ValueError(f"{self._path} is closed")
         self._disk.check_error()
 
+    def _require_open(self) -> None:
+        if not self._open:
+            self._process.check()
+            raise OSError(errno.EBADF, "the file was closed", self._path)
+
     def size(self) -> int:
+        self._require_open()
         return self._inode.size
 
     def write_at(self, offset: int, data: bytes) -> None:
+        self._require_open()
+        self._write_or_fail(offset, data)
+
+    def _write_or_fail(self, offset: int, data: bytes) -> None:
         disk = self._disk
         try:
             self._operation()
@@ -76,15 +87,18 @@ class _File:
         self._disk.note_write(offset, data)
 
     def read_at(self, offset: int, length: int) -> bytes:
+        self._require_open()
         self._operation()
         data = self._inode.read(offset, length)
         return self._disk.misread(data) if self._disk.misreads and data else data
 
     def truncate(self, size: int) -> None:
+        self._require_open()
         self._operation("truncate")
         self._resize(size)
 
     def allocate(self, size: int) -> None:
+        self._require_open()
         self._operation("allocate")
         if size > self._inode.size:
             self._resize(size)
@@ -95,16 +109,25 @@ class _File:
         self._inode.resize(size, self._disk.program_now())
 
     async def sync(self) -> None:
+        self._require_open()
+        await self._disk.start_job()
+        await self._sync()
+
+    async def _sync(self) -> None:
         self._operation()
         await self._disk.sync(self._inode, self._process)
         self._process.check()
 
     async def persist(self, offset: int, data: bytes) -> float:
-        self.write_at(offset, data)
+        self._require_open()
+        await self._disk.start_job()
+        if self._disk.rng.random() < _LATE_WRITE_RATE:
+            await self._disk.wait_for_thread(self._process)
+        self._write_or_fail(offset, data)
         in_flight = self._disk.writes_in_flight
         in_flight[self._inode] = (self._inode.written, offset, len(data))
         try:
-            await self.sync()
+            await self._sync()
         finally:
             if self._process.alive:  # otherwise the entry may belong to the next process
                 in_flight.pop(self._inode, None)
@@ -123,12 +146,14 @@ class DiskPort:
 
     async def offload(self, job: Callable[[], T]) -> T:
         process = self._process
+        await self._disk.start_job()
         await self._disk.wait_for_thread(process)
         process.in_disk_thread = True
         try:
             return job()
         finally:
             process.in_disk_thread = False
+            await self._disk.wait_for_thread(process)  # other tasks see the effects before the caller resumes
 
     def exists(self, path: str) -> bool:
         path = _absolute(path)

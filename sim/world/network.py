@@ -11,7 +11,9 @@ import errno
 import os
 from collections import deque
 from collections.abc import Callable, Iterable
+from functools import partial
 from socket import EAI_NONAME, gaierror
+from typing import TypeVar
 from zlib import crc32
 
 import trio
@@ -23,6 +25,8 @@ from .host import DeferredWakeup, Host, Process, Waiter
 from .link import Link, LinkEnd
 
 __all__ = ["ANY", "LOOPBACK", "ConnectionAttempt", "NetworkPort", "SimListener", "SimNetwork", "unix_port"]
+
+T = TypeVar("T")
 
 _NOTE_CONNECT = 0x22
 ANY = "0.0.0.0"
@@ -178,7 +182,7 @@ class SimListener:
         return len(self._queue) >= self.backlog
 
     async def accept(self) -> Endpoint:
-        await trio.lowlevel.checkpoint()
+        await trio.lowlevel.checkpoint_if_cancelled()  # a burst of connections is accepted without yielding
         if self._accepting:
             raise trio.BusyResourceError("another task is accepting")
         self._accepting = True
@@ -358,16 +362,17 @@ class NetworkPort:
         return await self.connect("localhost", unix_port(path))
 
     async def lookup_host(self, host: str) -> tuple[str, ...]:
-        await trio.lowlevel.checkpoint()
-        return (self._network.address_of(host),)
+        return (await self._in_thread(partial(self._network.address_of, host)),)
 
     async def lookup_address(self, address: str) -> tuple[str, ...]:
-        await trio.lowlevel.checkpoint()
-        return (self._network.name_of(address, self._process.host),)
+        return (await self._in_thread(partial(self._network.name_of, address, self._process.host)),)
+
+    async def _in_thread(self, lookup: Callable[[], T]) -> T:
+        """Run a lookup with the timing of a thread, like the real resolver."""
+        return await self._process.world.compute.run(lookup)
 
     async def lookup_services(self, name: str) -> tuple[tuple[str, int], ...]:
-        await trio.lowlevel.checkpoint()
-        records = self._network.services.get(name)
+        records = await self._in_thread(partial(self._network.services.get, name))
         if not records:
             raise OSError(errno.EHOSTUNREACH, f"lookup {name}: no such host")
         return records

@@ -107,6 +107,8 @@ class SimUserCode:
                     close()
                     await clock.sleep(_STOP_SECONDS[-1])
                     outcome = Interrupted(f"has failed: {harm}", has_run=harm == "timeout")
+        if is_slow:  # a real member polls for the end of a slow job
+            await clock.sleep(_STOP_SECONDS[0])
 
     def _exit_in(self, call: UserCall, number: int) -> None:
         """End the process, and raise ``ProcessDied``."""

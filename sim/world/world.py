@@ -24,6 +24,7 @@ from tercet.net.world import CURRENT_WORLD, World
 from ..engine.engine import Engine
 from ..engine.seeds import SchedulerHook, stream
 from .clock import HostClock, SimClock
+from .compute import SimCompute
 from .disk import SimDisk
 from .disk_port import DiskPort
 from .host import CURRENT_PROCESS, DISK_FAILURES, Host, Process
@@ -137,6 +138,7 @@ class SimWorld:
             rng=rng,
             probe=SimProbe(process, step, self.failures),
             environment=self.environment,
+            compute=SimCompute(clock, rng.stream("compute")),
             user_code=SimUserCode(process, rng.stream("user code"), self.harmful_calls),
             budget=WorkBudget(clock.monotonic),
         )

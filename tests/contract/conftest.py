@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import pytest
 import trio
 
+from tercet.net.real.user_code import ThreadedUserCode
+from tercet.net.real.watchdog import Watchdog
 from tercet.net.real.world import real_world
 from tercet.net.world import World
 from tercet.sim.host_os import patches
@@ -30,10 +34,13 @@ class Machine:
     folder: str
 
 
-def _run_real(body: Body) -> None:
+def _run_real(folder: Path, body: Body) -> None:
     async def main() -> None:
+        world = real_world("real", seed=1, log_level="fatal", environment={})
+        if hasattr(os, "register_at_fork"):  # Windows runs no state machines
+            world = replace(world, user_code=ThreadedUserCode(folder / "attempts", Watchdog(60, exits=False)))
         with trio.fail_after(60):
-            await body(real_world("real", seed=1, log_level="fatal", environment={}))
+            await body(world)
 
     trio.run(main)
 
@@ -41,8 +48,33 @@ def _run_real(body: Body) -> None:
 @pytest.fixture(params=["real", "simulated"])
 def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Machine:
     if request.param == "real":
-        return Machine(_run_real, str(tmp_path))
+        return Machine(partial(_run_real, tmp_path), str(tmp_path))
     return Machine(lambda body: run_in_world(body, seed=11), "/")
+
+
+async def happens_during(
+    world: World, start: Callable[[], Awaitable[object]], look: Callable[[], bool]
+) -> bool:
+    """Return whether another task can see ``look()`` become true before ``await start()`` has returned.
+
+    No single call has to show it, so the operation is repeated many times.
+    """
+
+    async def operate(observer: trio.CancelScope) -> None:
+        await start()
+        observer.cancel()
+
+    for _ in range(500):
+        was_seen = False
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(operate, nursery.cancel_scope)
+            while True:
+                await world.clock.sleep(0.000_02)
+                if not nursery.cancel_scope.cancel_called:
+                    was_seen |= look()
+        if was_seen:
+            return True
+    return False
 
 
 def _run_simulated(program: Callable[[], None]) -> None:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+
 import pytest
 import trio
 
 from tercet.core.errors import Corruption
 from tercet.net.world import World
 
-from .conftest import Machine
+from .conftest import Machine, happens_during
 
 
 def test_committed_rows_persist_across_reopen(machine: Machine) -> None:
@@ -142,5 +144,129 @@ def test_opening_non_backend_file_raises_corruption(machine: Machine) -> None:
         world.disk.write_atomic(f"{machine.folder}/file", b"no backend" * 1000)
         with pytest.raises(Corruption):
             world.disk.open_backend(f"{machine.folder}/file")
+
+    machine.run(body)
+
+
+def test_closed_views_do_not_count_toward_the_reader_limit(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        backend = world.disk.open_backend(f"{machine.folder}/backend")
+        closed = []  # a caller may keep a closed view, as the log retention does
+        for _ in range(200):
+            closed.append(backend.view())
+            closed[-1].close()
+        await backend.commit([("rows", b"k", b"v")])
+        assert backend.readers() == 1
+        backend.close()
+
+    machine.run(body)
+
+
+def test_new_view_sees_a_commit_before_its_caller_resumes_but_get_does_not(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        backend = world.disk.open_backend(f"{machine.folder}/backend")
+        returned = None  # the value of the last commit that has returned
+        sizes = (backend.size(), backend.size_in_use())
+
+        async def commit() -> None:
+            nonlocal returned, sizes
+            value = (returned or b"") + bytes(5000)
+            await backend.commit([("rows", b"a", value), ("rows", b"b", value)])
+            returned = value
+            sizes = (backend.size(), backend.size_in_use())
+
+        def view_is_ahead() -> bool:
+            assert backend.get("rows", b"a") == returned
+            assert dict(backend.scan("rows")).get(b"b") == returned
+            assert (backend.size(), backend.size_in_use()) == sizes
+            with closing(backend.view()) as view:
+                assert view.get("rows", b"a") == view.get("rows", b"b")
+                return view.get("rows", b"a") != returned
+
+        assert await happens_during(world, commit, view_is_ahead)
+        backend.close()
+
+    machine.run(body)
+
+
+def test_cancelled_caller_starts_no_commit_or_defragmentation(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        backend = world.disk.open_backend(f"{machine.folder}/backend")
+        with world.clock.timeout(-1) as commit_scope:
+            await backend.commit([("rows", b"k", b"v")])
+        with world.clock.timeout(-1) as defragment_scope:
+            await backend.defragment()
+        assert commit_scope.cancelled_caught and defragment_scope.cancelled_caught
+        with closing(backend.view()) as view:
+            assert view.buckets() == ()
+        backend.close()
+
+    machine.run(body)
+
+
+def test_scan_fails_after_a_commit_or_after_its_view_is_closed(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        backend = world.disk.open_backend(f"{machine.folder}/backend")
+        await backend.commit([("rows", b"a", b"1"), ("rows", b"b", b"2")])
+        view = backend.view()
+        scans = [backend.scan("rows"), view.scan("rows")]
+        assert [next(scan) for scan in scans] == [(b"a", b"1")] * 2
+        await backend.commit([("rows", b"c", b"3")])
+        view.close()
+        for scan in scans:
+            with pytest.raises(OSError):
+                next(scan)
+        backend.close()
+
+    machine.run(body)
+
+
+def test_borrowed_value_is_a_read_only_memoryview(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        backend = world.disk.open_backend(f"{machine.folder}/backend")
+        await backend.commit([("rows", b"k", b"value")])
+        for borrowed in (backend.borrow("rows", b"k"), backend.borrow_unverified("rows", b"k")):
+            assert isinstance(borrowed, memoryview)
+            assert borrowed.readonly
+            assert borrowed == b"value"
+        backend.close()
+
+    machine.run(body)
+
+
+def test_open_views_are_counted_and_limited(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        backend = world.disk.open_backend(f"{machine.folder}/backend")
+        views = [backend.view() for _ in range(100)]
+        await backend.commit([("rows", b"k", b"v")])
+        with pytest.raises(OSError, match="reader"):
+            for _ in range(26):
+                views.append(backend.view())
+        assert backend.readers() == 1 + len(views)
+        with pytest.raises(OSError, match="reader"):
+            await backend.commit([("rows", b"k", b"w")])
+        for view in views:
+            view.close()
+        backend.close()
+
+    machine.run(body)
+
+
+def test_file_grows_with_each_commit_only_while_a_view_is_open(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        backend = world.disk.open_backend(f"{machine.folder}/backend")
+
+        async def growth() -> int:
+            before = backend.size()
+            for number in range(20):
+                await backend.commit([("rows", b"k", b"%02d" % number)])
+            return backend.size() - before
+
+        await growth()
+        assert await growth() == 0
+        with closing(backend.view()):
+            assert await growth() >= 15 * 4096
+        assert backend.size_in_use() < backend.size() // 2
+        backend.close()
 
     machine.run(body)

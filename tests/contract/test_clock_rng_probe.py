@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from tercet.net.world import World
@@ -33,6 +34,14 @@ def test_zero_sleep_yields_to_other_tasks(machine: Machine) -> None:
             for _ in range(10):
                 await world.clock.sleep(0)
             assert ran
+
+    machine.run(body)
+
+
+def test_negative_sleep_raises_value_error(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        with pytest.raises(ValueError):
+            await world.clock.sleep(-1e-9)
 
     machine.run(body)
 
@@ -83,7 +92,8 @@ def test_probe_accepts_all_calls(machine: Machine) -> None:
         probe.count("calls", 2, kind="put")
         probe.gauge("level", 3.5)
         probe.observe("seconds", 0.25)
-        probe.point("somewhere")
+        probe.add_source(list)
+        assert probe.point("somewhere") is None
         assert probe.step is None
 
     machine.run(body)

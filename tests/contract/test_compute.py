@@ -7,7 +7,7 @@ import trio
 
 from tercet.net.world import World
 
-from .conftest import Machine
+from .conftest import Machine, happens_during
 
 
 def test_run_returns_result(machine: Machine) -> None:
@@ -48,5 +48,18 @@ def test_cancelled_caller_does_not_start_function(machine: Machine) -> None:
             await world.compute.run(lambda: ran.append(1))
         assert scope.cancelled_caught
         assert not ran
+
+    machine.run(body)
+
+
+def test_other_tasks_run_between_the_function_and_the_return(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        results: list[int] = []
+
+        async def compute() -> None:
+            await world.compute.run(lambda: results.append(1))
+            results.clear()
+
+        assert await happens_during(world, compute, lambda: bool(results))
 
     machine.run(body)

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import errno
+from functools import partial
+
 import pytest
+import trio
 
 from tercet.net.world import World
 
-from .conftest import Machine
+from .conftest import Machine, happens_during
 
 
 def test_file_reads_back_writes_at_offsets(machine: Machine) -> None:
@@ -103,5 +107,97 @@ def test_open_file_survives_rename(machine: Machine) -> None:
         file.close()
         assert world.disk.read(f"{machine.folder}/b") == b"onetwo"
         assert not world.disk.exists(f"{machine.folder}/a")
+
+    machine.run(body)
+
+
+def test_offload_returns_the_result_or_raises_the_error_of_its_job(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        path = f"{machine.folder}/file"
+        with pytest.raises(FileNotFoundError):
+            await world.disk.offload(partial(world.disk.read, path))
+        await world.disk.offload(partial(world.disk.write_atomic, path, b"data"))
+        assert await world.disk.offload(partial(world.disk.read, path)) == b"data"
+
+    machine.run(body)
+
+
+def test_effect_of_an_offloaded_job_is_visible_before_its_caller_resumes(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        disk = world.disk
+        path = f"{machine.folder}/file"
+
+        async def remove() -> None:
+            disk.open(path, create=True).close()
+            await disk.offload(partial(disk.remove, path))
+
+        disk.open(path, create=True).close()
+        assert await happens_during(world, remove, lambda: not disk.exists(path))
+
+    machine.run(body)
+
+
+def test_concurrent_offloaded_jobs_can_return_in_another_order(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        started: list[int] = []
+        returned: list[int] = []
+
+        async def offload(number: int) -> None:
+            started.append(number)
+            path = f"{machine.folder}/{number}"
+            await world.disk.offload(partial(world.disk.exists, path))
+            returned.append(number)
+
+        for _ in range(200):
+            async with trio.open_nursery() as nursery:
+                for number in range(4):
+                    nursery.start_soon(offload, number)
+            if returned != started:
+                return
+        pytest.fail("the jobs always returned in the order of their calls")
+
+    machine.run(body)
+
+
+def test_operation_in_a_disk_thread_is_cancelled_only_on_entry(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        file = world.disk.open(f"{machine.folder}/file", create=True)
+        write = partial(file.write_at, 0, b"x")
+
+        async def cancel(scope: trio.CancelScope) -> None:
+            scope.cancel()
+
+        for operation in (file.sync, partial(file.persist, 0, b"x"), partial(world.disk.offload, write)):
+            file.truncate(0)
+            with world.clock.timeout(-1) as early:
+                await operation()
+            assert early.cancelled_caught
+            assert file.size() == 0
+            async with trio.open_nursery() as nursery:
+                with trio.CancelScope() as late:
+                    nursery.start_soon(cancel, late)
+                    await operation()
+            assert late.cancel_called and not late.cancelled_caught
+        file.close()
+
+    machine.run(body)
+
+
+def test_close_lets_a_started_write_finish_and_rejects_later_calls(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        path = f"{machine.folder}/file"
+        file = world.disk.open(path, create=True)
+
+        async def close() -> None:
+            file.close()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(close)
+            await file.persist(0, b"data")
+        assert world.disk.read(path) == b"data"
+        for call in (file.size, partial(file.read_at, 0, 1), partial(file.write_at, 0, b"x")):
+            with pytest.raises(OSError) as raised:
+                call()
+            assert raised.value.errno == errno.EBADF
 
     machine.run(body)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import errno
+import sys
 
 import pytest
 import trio
 import trio.testing
 
+from tercet.net.common import portable
 from tercet.net.world import Connection, World
 
 from .conftest import Machine
@@ -339,5 +341,170 @@ def test_udp_socket_delivers_whole_datagrams_and_replies_to_their_sender(machine
         client.close()
         with pytest.raises(trio.ClosedResourceError):
             await server.receive()
+
+    machine.run(body)
+
+
+async def _reset_connection(world: World) -> Connection:
+    """Return a connection that its peer has reset."""
+    client, server = await pair(world)
+    await client.send_all(b"hardly read")
+    await server.receive(1)
+    server.close()
+    await world.clock.sleep(0.05)
+    return client
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other kernels report a reset differently")
+def test_only_one_call_reports_a_reset(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        sender = await _reset_connection(world)
+        with pytest.raises(ConnectionResetError):
+            sender.try_send(b"x")
+        assert await sender.receive(1) == b""  # looks like an orderly end
+        receiver = await _reset_connection(world)
+        with pytest.raises(ConnectionResetError):
+            await receiver.receive(1)
+        for connection in (sender, receiver):
+            assert await connection.receive(1) == b""
+            with pytest.raises(BrokenPipeError):
+                connection.try_send(b"x")
+            connection.close_sending()
+            connection.close()
+
+    machine.run(body)
+
+
+def test_send_after_half_close_raises_broken_pipe(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        client, server = await pair(world)
+        client.close_sending()
+        client.close_sending()
+        with pytest.raises(BrokenPipeError):
+            client.try_send(b"x")
+        client.close()
+        server.close()
+
+    machine.run(body)
+
+
+def test_call_that_need_not_wait_takes_effect_before_other_tasks_run(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        client, server = await pair(world)
+
+        async def close(connection: Connection) -> None:
+            connection.close()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(close, client)
+            await client.send_all(b"ab")
+        assert await server.receive(1) == b"a"
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(close, server)
+            assert await server.receive(1) == b"b"
+
+    machine.run(body)
+
+
+def test_receive_loop_yields_after_its_last_callback_and_reports_a_close_in_it(machine: Machine) -> None:
+    if not portable.HAS_EPOLL:
+        pytest.skip("without epoll, the callbacks run in the caller's task")
+
+    async def body(world: World) -> None:
+        client, server = await pair(world)
+        declined = trio.Event()
+        has_returned = False
+        was_interleaved = False
+
+        def decline(data: bytes) -> bool:
+            declined.set()
+            return False
+
+        async def observe() -> None:
+            nonlocal was_interleaved
+            await declined.wait()
+            was_interleaved |= not has_returned
+
+        def close(data: bytes) -> bool:
+            server.close()
+            return False
+
+        for _ in range(100):  # Trio orders the tasks of one iteration randomly
+            declined = trio.Event()
+            has_returned = False
+            await client.send_all(b"x")
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(observe)
+                await server.receive_each(decline)
+                has_returned = True
+        assert was_interleaved
+        await client.send_all(b"y")
+        with pytest.raises(trio.ClosedResourceError):
+            await server.receive_each(close)
+        client.close()
+
+    machine.run(body)
+
+
+def test_pending_connections_are_accepted_without_yielding(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        listener = await world.net.listen("127.0.0.1", 0)
+        connections = [await world.net.connect("127.0.0.1", port_of(listener.address)) for _ in range(3)]
+        await world.clock.sleep(0.05)
+        accepted_before_other_task: list[int] = []
+
+        async def other() -> None:
+            accepted_before_other_task.append(len(connections) - 3)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(other)
+            for _ in range(3):
+                connections.append(await listener.accept())
+        assert accepted_before_other_task == [3]
+        for connection in connections:
+            connection.close()
+        listener.close()
+
+    machine.run(body)
+
+
+def test_oversized_datagram_is_dropped(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        socket = await world.net.listen_udp("127.0.0.1", 0)
+        for message in (bytes(65_508), b"small"):
+            socket.send(message, ("127.0.0.1", port_of(socket.address)))
+        assert (await socket.receive())[0] == b"small"
+        socket.close()
+
+    machine.run(body)
+
+
+def test_unix_socket_connects_only_while_it_listens(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        path = f"{machine.folder}/s"
+        listener = await world.net.listen_unix(path)
+        with pytest.raises(OSError) as raised:
+            await world.net.listen_unix(path)
+        assert raised.value.errno == errno.EADDRINUSE
+        listener.close()
+        with pytest.raises(OSError):
+            await world.net.connect_unix(path)
+        listener = await world.net.listen_unix(path)
+        client = await world.net.connect_unix(path)
+        server = await listener.accept()
+        await client.send_all(b"hello")
+        assert await receive_exactly(server, 5) == b"hello"
+        for resource in (client, server, listener):
+            resource.close()
+
+    machine.run(body)
+
+
+def test_lookups_resolve_the_loopback_host_and_reject_an_invalid_service(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        assert (await world.net.lookup_host("localhost"))[0] == "127.0.0.1"
+        assert "localhost" in await world.net.lookup_address("127.0.0.1")
+        with pytest.raises(OSError, match="lookup"):
+            await world.net.lookup_services("_etcd._tcp..invalid")  # an empty label: no server is asked
 
     machine.run(body)

@@ -19,9 +19,10 @@ from tercet.net.client.rpc import RpcClient
 from tercet.net.config import MemberConfig
 from tercet.net.node.node import Node
 from tercet.net.startup.bootstrap import BootstrapResult, plan_start
-from tercet.net.world import InlineCompute, World
+from tercet.net.world import World
 from tercet.sim.cluster import Cluster
 from tercet.sim.engine.seeds import stream
+from tercet.sim.world.compute import SimCompute
 from tercet.sim.world.world import SimWorld
 
 from ..simulated_cluster import in_cluster
@@ -492,9 +493,9 @@ def log_count(sim: SimWorld, name: str, message: str) -> int:
 def test_slow_snapshot_load_under_writes_needs_no_second_snapshot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    run = InlineCompute.run
+    run = SimCompute.run
 
-    async def slowly(compute: InlineCompute, function: Callable[[], Any]) -> Any:
+    async def slowly(compute: SimCompute, function: Callable[[], Any]) -> Any:
         if getattr(function, "func", None) is load_machine:
             await trio.sleep(3)
         return await run(compute, function)
@@ -514,7 +515,7 @@ def test_slow_snapshot_load_under_writes_needs_no_second_snapshot(
         assert log_count(sim, away, "applied snapshot") == 1
         assert cluster.states[away].applied_index > cluster.states[leader].log.base_index
 
-    monkeypatch.setattr(InlineCompute, "run", slowly)
+    monkeypatch.setattr(SimCompute, "run", slowly)
     in_cluster(test, **SMALL)
 
 

@@ -33,10 +33,10 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.client import RpcClient
 from tercet.net.statemachine import evaluator
 from tercet.net.statemachine.definition import definition_of
-from tercet.net.world import InlineCompute
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.knobs import override_knobs
 from tercet.sim.world.backend import SimBackend
+from tercet.sim.world.compute import SimCompute
 from tercet.sim.world.world import SimWorld
 
 from ..simulated_cluster import in_cluster
@@ -75,7 +75,7 @@ OPTIONS = {
 LIMITS_PAGE = Path(__file__).parents[2] / "docs" / "reference" / "limits.md"
 _MEMBER_CODE = re.compile(r"tercet\.(core|net)\.(?!client\.)")
 #: A real member runs everything below these functions in a thread.
-_THREADED = (InlineCompute.run.__code__, SimBackend._with_changes.__code__)
+_THREADED = (SimCompute.run.__code__, SimBackend._with_changes.__code__)
 #: The checkers call a member's code too, e.g. to recover a copy of its disk. That work is not the member's,
 #: except in coroutines and in these functions, which stand in for its methods.
 _STAND_INS = re.compile(

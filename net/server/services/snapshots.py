@@ -16,7 +16,7 @@ from tercet.core.backend_schema import META_BUCKET, META_KEY, decode_meta
 from tercet.core.etcd.convert import StoredKeys, StoredState
 from tercet.core.etcd.schema import Entries
 from tercet.core.etcd.snapshot import DatabaseHash, Export
-from tercet.core.rpc_errors import TOO_MANY_REQUESTS, RpcRejected, Status
+from tercet.core.rpc_errors import SNAPSHOT_TOO_SLOW, TOO_MANY_REQUESTS
 from tercet.core.versions import storage_version
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
@@ -96,8 +96,8 @@ class SnapshotService:
         self._views += 1
         try:
             yield
-        except ViewRevoked as revoked:
-            raise RpcRejected(Status.RESOURCE_EXHAUSTED, f"etcdserver: {revoked}") from None
+        except ViewRevoked:
+            raise SNAPSHOT_TOO_SLOW.with_traceback(None) from None
         finally:
             self._views -= 1
 

@@ -107,9 +107,11 @@ class OpenMember:
         self.storage, self.committer, self.node, self.log = storage, committer, node, log
 
     @classmethod
-    async def open(cls, world: World, limits: CommitterConfig = LIMITS) -> OpenMember:
-        storage, recovered = await Storage.open(world, "/data", ME, segment_bytes=4096)
-        committer = Committer(world, "/data", storage, limits)
+    async def open(
+        cls, world: World, limits: CommitterConfig = LIMITS, data_dir: str = "/data"
+    ) -> OpenMember:
+        storage, recovered = await Storage.open(world, data_dir, ME, segment_bytes=4096)
+        committer = Committer(world, data_dir, storage, limits)
         _, entries, _ = await match_log(storage, recovered, committer.meta)
         node = FakeNode(committer.machine, storage)
         for found in entries:
@@ -289,6 +291,33 @@ def test_retention_expires_if_follower_never_catches_up() -> None:
         return member.committer.meta.base_index
 
     assert run_in_world(body) > 30
+
+
+async def test_leader_commits_after_more_snapshot_transfers_than_lmdb_has_readers(tmp_path: Path) -> None:
+    world = real_world("test", seed=1, log_level="error", environment={})
+    member = await OpenMember.open(world, data_dir=str(tmp_path))
+    await member.node.append_and_apply(1)
+    await member.committer.commit()
+    for _ in range(200):
+        member.committer.view_for_peer(0xB2)[1].close()
+    await member.node.append_and_apply(2)
+    await member.committer.commit()
+    assert member.committer.meta.index == 2
+    member.close()
+
+
+def test_retention_forgets_expired_transfers_without_a_log_truncation() -> None:
+    async def body(world: World) -> None:
+        member = await OpenMember.open(world)
+        await member.node.append_and_apply(1)
+        await member.committer.commit()
+        for _ in range(5):
+            member.committer.view_for_peer(0xB2)[1].close()
+            await world.clock.sleep(LOADING_SECONDS + 1.0)
+        assert len(member.committer._retention._tracked) == 1
+        member.close()
+
+    run_in_world(body)
 
 
 def test_raft_learns_log_base_only_after_it_is_durable() -> None:

@@ -213,7 +213,7 @@ def test_failed_sync_can_lose_earlier_writes_for_good() -> None:
     assert outcomes("common", fail_sync, lambda disk: disk.files["/d/f"].data.decode()) == {"old", "Nld"}
 
 
-@pytest.mark.parametrize(("fault", "expected"), [("kill", {4096, 8192, 9000}), ("error", {3, 4096, 8192})])
+@pytest.mark.parametrize(("fault", "expected"), [("kill", {3, 4096, 8192, 9000}), ("error", {3, 4096, 8192})])
 def test_interrupted_write_can_end_at_a_page_boundary(fault: str, expected: set[int]) -> None:
     sizes = set()
 
@@ -358,14 +358,14 @@ def test_sync_in_flight_at_power_cut_is_not_durable() -> None:
 
         async def sync() -> None:
             nonlocal returned
-            await file.sync()
-            returned = True
+            with suppress(ProcessDied):
+                await file.sync()
+                returned = True
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(sync)
             await sim.sleep(0.001)
-            nursery.cancel_scope.cancel()
-        assert after_power_cut(sim, "lose") == b"old"
+            assert after_power_cut(sim, "lose") == b"old"
         assert not returned
         await sim.sleep(5)
         assert sim.world_for("a").disk.read("/d/f") == b"old"

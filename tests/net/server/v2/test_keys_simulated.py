@@ -13,8 +13,9 @@ import trio
 from tercet.core.errors import OutcomeUnknown
 from tercet.core.v2.tree import Tree
 from tercet.jepsen_like.workloads.clients.v2 import V2Client, V2Reply
-from tercet.net.world import Connection, InlineCompute
+from tercet.net.world import Connection
 from tercet.sim.cluster import Cluster
+from tercet.sim.world.compute import SimCompute
 from tercet.sim.world.world import SimWorld
 
 from ....simulated_cluster import in_cluster
@@ -96,7 +97,7 @@ def test_concurrent_large_listings_hold_one_tree_copy(
         alive.append(sum(one() is not None for one in copies))
         return made
 
-    async def slowly(_: InlineCompute, function: Callable[[], T]) -> T:
+    async def slowly(_: SimCompute, function: Callable[[], T]) -> T:
         await trio.sleep(0.1)
         return function()
 
@@ -114,7 +115,7 @@ def test_concurrent_large_listings_hold_one_tree_copy(
 
     monkeypatch.setattr("tercet.net.server.v2.keys.LONG_NODES", 1)
     monkeypatch.setattr(Tree, "copy", counted)
-    monkeypatch.setattr(InlineCompute, "run", slowly)
+    monkeypatch.setattr(SimCompute, "run", slowly)
     in_cluster(test, enable_v2=True)
     assert len(alive) == 9
     assert max(alive) == 1

@@ -1,0 +1,61 @@
+"""Contract of the UserCode interface, for the worker thread and the simulator."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import pytest
+
+from tercet.net.world import UserJob, World
+
+from .conftest import Machine
+
+
+@dataclass(frozen=True)
+class Square:
+    """A ``UserCall``."""
+
+    number: int
+    name: str = "square"
+    attempt: str = ""
+
+    def run(self) -> object:
+        return self.number**2
+
+
+def test_job_receives_the_outcome_of_each_call_in_order(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        outcomes = []
+
+        def job() -> UserJob:
+            for number in range(4):
+                outcomes.append((yield Square(number)))
+
+        await world.user_code.run(job(), 60, lambda: None)
+        assert outcomes == [0, 1, 4, 9]
+
+    machine.run(body)
+
+
+def test_error_of_the_job_is_raised_in_the_caller(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        def job() -> UserJob:
+            yield Square(1)
+            raise LookupError("of the job")
+
+        with pytest.raises(LookupError, match="of the job"):
+            await world.user_code.run(job(), 60, lambda: None)
+
+    machine.run(body)
+
+
+def test_attempt_that_has_returned_has_not_stopped_the_process(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        def job() -> UserJob:
+            assert (yield Square(2, attempt="a1")) == 4
+
+        assert world.user_code.has_stopped_in("a1") is False
+        await world.user_code.run(job(), 60, lambda: None)
+        assert world.user_code.has_stopped_in("a1") is False
+
+    machine.run(body)
