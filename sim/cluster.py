@@ -95,7 +95,6 @@ class Cluster:
         #: Called in a member's process with its host, once the dicts above have the member.
         self.on_started: Callable[[str], None] = lambda name: None
         self.steps = 0
-        self.election_times: list[int] = []  # times of leader elections, in virtual ns
         #: Called after every step. A change applies to the members that start afterward.
         self.listeners = listeners
         self._recorder = recorder
@@ -269,10 +268,6 @@ class Cluster:
 
         def step(event: object, effects: object, state: object) -> None:
             assert isinstance(state, RaftState)
-            if state.role == Role.LEADER:
-                before = states.get(name)
-                if before is None or (before.role, before.current_term) != (state.role, state.current_term):
-                    self.election_times.append(self.sim.engine.now)
             states[name] = state
             self.steps += 1
             for listener in listeners:

@@ -34,8 +34,8 @@ from .faults.catalog import Schedule, generate_schedule
 from .faults.client_faults import client_names
 from .faults.divergence import alarm_drill
 from .faults.knobs import Knobs, generate_knobs, member_options, override_knobs
-from .faults.nemesis import FaultInterval
 from .simulation import Simulation
+from .timeline import ElectionEvent, TimelineEvent
 from .violation import Checker, Violation
 from .world.host import LogLine
 from .world.user_code import RunawayCall
@@ -183,12 +183,16 @@ class Result(msgspec.Struct, kw_only=True):
     violations: list[Violation]  # earliest first
     began: int = 0  # when the clients and the faults started, in virtual ns
     schedule: Schedule
-    intervals: list[FaultInterval]
+    timeline: list[TimelineEvent]  # in seconds since the start of the run
     compactions: list[tuple[int, int]]  # requested by the operator: (virtual ns, revision)
-    elections: list[int]  # times of leader elections, in virtual ns
     rounds: list[tuple[int, int]] | None = None  # ReadIndex: (requested, confirmed) in ns; None: not observed
     changes: list[Record] = []  # of all keys, as the members applied them; empty if not observed
     logs: dict[str, list[LogLine]] = {}  # the most recent log lines of each member
+
+    @property
+    def elections(self) -> list[int]:
+        """The times of leader elections, in ns since the start of the run."""
+        return [round(event.at * 1e9) for event in self.timeline if isinstance(event, ElectionEvent)]
 
 
 def run_simulation(
@@ -317,9 +321,8 @@ class _Run:
             violations=self.simulation.violations(),
             began=self.simulation.began,
             schedule=self.plan,
-            intervals=self.nemesis.intervals,
+            timeline=self.simulation.timeline.events,
             compactions=self.operator.compactions,
-            elections=self.cluster.election_times,
             rounds=self.checkers.rounds,
             changes=changes.records(),
             logs=self._logs_before_drill or _logs(self.cluster),

@@ -16,6 +16,9 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 from msgspec.structs import replace
 
+from tercet.core.raft.state import RaftState
+from tercet.core.raft.types import Role, SnapshotInstalled
+
 from .checkers.coverage_marks import Marks
 from .checkers.suite import Checkers
 from .cluster import Cluster, StepListener
@@ -25,7 +28,7 @@ from .faults.fault_atlas import SimFaultAtlas
 from .faults.nemesis import OperatorInjector
 from .faults.operator import Operator
 from .faults.sim_nemesis import SimNemesis
-from .timeline import Timeline
+from .timeline import ElectionEvent, RestartEvent, SnapshotEvent, Timeline
 from .trace_recorder import Recording
 from .violation import Checker, Violation
 from .world.journal import Model
@@ -91,8 +94,11 @@ class Simulation:
         #: Observe every step of the members, and the calls of their clients.
         self.checkers: Checkers = Checkers(self.sim, lambda: self.cluster)
         marks = Marks(lambda name, mark: self.sim.hosts[name].count(mark))
+        #: The events of the run.
+        self.timeline = Timeline(lambda: self.sim.now, self.add_to_trace)
+        self.sim.on_lifecycle = self.timeline.on_lifecycle
         #: The listeners that follow those of the checkers.
-        self._listeners: tuple[StepListener, ...] = (marks, *listeners)
+        self._listeners: tuple[StepListener, ...] = (marks, _MemberEvents(self.timeline), *listeners)
         #: The members. It is empty if ``members`` is 0.
         self.cluster: Cluster = Cluster(
             self.sim,
@@ -105,11 +111,8 @@ class Simulation:
         self.cluster.on_started = self._on_started
         #: Performs the administrative faults, such as membership changes.
         self.operator = Operator(self.sim, self.cluster, SimFaultAtlas(self.sim, self.cluster))
-        #: The events of the run.
-        self.timeline = Timeline(lambda: self.sim.now - self.began / 1e9, self.add_to_trace)
         #: Injects faults.
         self.nemesis = make_nemesis(self.cluster, self.operator, self.timeline)
-        self.nemesis.on_change = self.add_to_trace
         #: When ``boot`` returned, in virtual ns.
         self.began = 0
         #: The violations that ``checkers`` lacks: crashes, and those of ``report`` and of earlier histories.
@@ -177,7 +180,6 @@ class Simulation:
 
     def _on_started(self, name: str) -> None:
         self.checkers.attach(name)
-        self.nemesis.attach(name)
 
     # -- results ----------------------------------------------------------------------------------
 
@@ -227,6 +229,29 @@ class Simulation:
         names = {str(member): name for member, name in self.cluster.member_ids().items()}
         detail = _MEMBER_ID.sub(lambda number: names.get(number[0], number[0]), violation.detail)
         return replace(violation, detail=detail)
+
+
+class _MemberEvents:
+    """A ``cluster.StepListener`` that adds elections, restarts and snapshots to the timeline."""
+
+    def __init__(self, timeline: Timeline) -> None:
+        self._timeline = timeline
+        #: The latest term in which each host that has started was the leader; 0 if there is none.
+        self._led: dict[str, int] = {}
+
+    def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
+        timeline = self._timeline
+        if event is None:
+            has_run = name in self._led
+            self._led[name] = 0
+            if has_run:
+                entries = state.log.last_index - state.log.base_index
+                timeline.add(RestartEvent(at=timeline.now(), host=name, entries=entries))
+        elif type(event) is SnapshotInstalled:
+            timeline.add(SnapshotEvent(at=timeline.now(), host=name, index=state.log.base_index))
+        if state.role == Role.LEADER and self._led.get(name) != state.current_term:
+            self._led[name] = state.current_term
+            timeline.add(ElectionEvent(at=timeline.now(), host=name, term=state.current_term))
 
 
 def _crash(host: str, seconds: float, error: BaseException) -> Violation:

@@ -1,27 +1,37 @@
-"""The timeline of a failed run: faults, elections, client operations and violations, in time order.
+"""Select the operations and violations of a failed run, and convert them to events of its timeline.
 
-The terminal, pytest, the trace player and the HTML report all take their operations and violations from here.
-Times are nanoseconds on the history's clock. Clients are named after their hosts, as in fault schedules.
+The terminal, pytest, the trace player and the HTML report all take them from here. Clients are named after
+their hosts, as in fault schedules.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from typing import Final, NamedTuple
+from math import inf
+from typing import Final
 
 import msgspec
 
 from tercet.core.trace import Note, read_trace, write_trace
 from tercet.sim.faults.client_faults import client_names
 from tercet.sim.run import Result
+from tercet.sim.timeline import (
+    CallEvent,
+    ErrorEvent,
+    NoteEvent,
+    TimelineEvent,
+    ViolationEvent,
+    format_timeline,
+    shorten,
+)
 from tercet.sim.violation import Violation
 
 from ..checkers.verdict import Verdict
-from ..history.format import History, Operation, Watch, WatchBatch
+from ..history.format import History, Operation, WatchBatch
 from ..history.timeline import describe, describe_batch, describe_watch
 
-__all__ = ["INSTANT_NS", "Event", "FailureTimeline"]
+__all__ = ["INSTANT_NS", "FailureTimeline"]
 
 _OPERATIONS_MAX: Final = 24  # a longer history is abridged
 _RECENT_OPERATIONS: Final = 12  # shown of such a history, apart from those that the checker names
@@ -29,16 +39,7 @@ _WATCH_RESPONSES: Final = 4
 _MEMBER_EVENTS_MAX: Final = 12
 #: A shorter operation only marks an event.
 INSTANT_NS: Final = 1000
-_TEXT_MAX: Final = 400
 _BOOKKEEPING: Final = (".checked", ".wrong")  # records of a feature workload that are not calls
-
-
-class Event(NamedTuple):
-    """A line of the timeline. ``marked`` events are part of the contradiction."""
-
-    time: int
-    text: str
-    marked: bool = False
 
 
 class FailureTimeline(msgspec.Struct, frozen=True):
@@ -48,7 +49,7 @@ class FailureTimeline(msgspec.Struct, frozen=True):
         clients: The number of client hosts, >= 1.
         found: The run's violations.
         end: The duration of the run in seconds, which is the time of a violation that has none.
-        origin: The time that is shown as 0.
+        origin: The time that events count as 0, in ns on the history's clock.
     """
 
     history: History
@@ -77,11 +78,11 @@ class FailureTimeline(msgspec.Struct, frozen=True):
             found.insert(0, Violation(verdict.checker, verdict.property, verdict.reason, host, time / 1e9))
         return [msgspec.structs.replace(one, detail=self.with_client_names(one.detail)) for one in found]
 
-    def violations(self) -> list[Event]:
+    def violations(self) -> list[ViolationEvent]:
         """Return the violations, starting with the one that determines the run's verdict."""
         return [
-            Event(round((self.end if one.seconds is None else one.seconds) * 1e9), str(one))
-            for one in self.found
+            ViolationEvent(at=self._seconds(self._time_of(violation)), violation=str(violation))
+            for violation in self.found
         ]
 
     def operations(self) -> list[Operation]:
@@ -90,10 +91,11 @@ class FailureTimeline(msgspec.Struct, frozen=True):
         In a long history, these come only from the workload that failed and, for a feature workload, from
         the clients involved.
         """
-        core, violations = self.verdict.core, self.violations()
+        core = self.verdict.core
+        violations = self.found
         calls = [one for one in self.history.operations if not one.f.endswith(_BOOKKEEPING)]
         named = {one.invoke for one in core}
-        before = [one for one in calls if not violations or one.invoke <= violations[0].time]
+        before = [one for one in calls if not violations or one.invoke <= self._time_of(violations[0])]
         is_long = len(before) > _OPERATIONS_MAX
         if core and is_long:
             workload, processes = _workload(core[0]), {one.process for one in core}
@@ -109,64 +111,72 @@ class FailureTimeline(msgspec.Struct, frozen=True):
         batches = () if watch is None else watch.batches
         return [one for one in batches if not end or one.time <= end][-_WATCH_RESPONSES:]
 
-    def describe(self, operation: Operation) -> str:
-        """Return an operation with its client, its member if known, its arguments and its result."""
-        via = f" via {operation.member}" if operation.member else ""
-        via += f" [{_workload(operation)}]" if operation.description else ""
-        error = f" ({operation.error})" if operation.error and operation.outcome != "ok" else ""
-        return f"{self.client(operation.process)}{via}: {describe(operation)}{error}"
+    def call_event(self, operation: Operation) -> CallEvent:
+        """Return the event of an operation, with its member if known, its arguments and its result."""
+        call = describe(operation)
+        if operation.error and operation.outcome != "ok":
+            call += f" ({operation.error})"
+        if operation.description:
+            call = f"[{_workload(operation)}] {call}"
+        if operation.member:
+            call = f"via {operation.member}: {call}"
+        end = operation.returned
+        if end is not None and end - operation.invoke < INSTANT_NS:
+            end = operation.invoke
+        return CallEvent(
+            at=self._seconds(operation.invoke),
+            end=None if end is None else self._seconds(end),
+            host=self.client(operation.process),
+            call=call,
+            is_suspect=any(operation.invoke == named.invoke for named in self.verdict.core),
+        )
 
     def lines(self, result: Result) -> list[str]:
         """Return the timeline up to the last violation as text, with a heading."""
-        violations, operations = self.violations(), self.operations()
-        end = max((one.time for one in violations), default=round(result.virtual_seconds * 1e9))
-        named = {one.invoke for one in self.verdict.core}
-        events = [
-            *(event for event in _faults(result) if event.time <= end),
-            *sorted(event for event in _member_events(result) if event.time <= end)[-_MEMBER_EVENTS_MAX:],
-            *(Event(one.invoke, self._with_return(one), one.invoke in named) for one in operations),
-            *(self._watch_events(self.verdict.watch) if self.verdict.watch else ()),
-            *(Event(one.time, f"VIOLATION: {one.text}") for one in violations),
-        ]
-        total = sum(not one.f.endswith(_BOOKKEEPING) for one in self.history.operations)
-        notes = [
-            *(["* marks the contradiction"] if any(event.marked for event in events) else []),
-            *([f"{len(operations)} of {total} operations"] if len(operations) < total else []),
-        ]
-        return [
-            f"Timeline, in seconds ({'; '.join(notes)}):" if notes else "Timeline, in seconds:",
-            *(
-                f"{self._seconds(time):8.3f}  {'*' if marked else ' '} {_short(text)}"
-                for time, text, marked in sorted(events, key=lambda event: event.time)
-            ),
-        ]
+        violations = self.violations()
+        end = max((event.at for event in violations), default=inf)
+        recorded = [self._shifted(event) for event in (*result.timeline, *_logged_errors(result))]
+        recorded = sorted((event for event in recorded if event.at <= end), key=_start)
+        faults = [event for event in recorded if event.kind in ("fault", "heal")]
+        of_members = [event for event in recorded if event.kind in ("member", "error")]
+        calls = [self.call_event(operation) for operation in self.operations()]
+        events = [*faults, *of_members[-_MEMBER_EVENTS_MAX:], *calls, *self._watch_events(), *violations]
+        heading = "Timeline, in seconds"
+        total = sum(not operation.f.endswith(_BOOKKEEPING) for operation in self.history.operations)
+        if len(calls) < total:
+            heading += f", with {len(calls)} of {total} operations"
+        return format_timeline(sorted(events, key=_start), heading, len(events))
 
     def annotate(self, trace: bytes, verdict: str) -> bytes:
         """Return a trace with a note for each operation when it ends, and one for the first violation."""
         decoded = read_trace(trace)
-        notes = [
-            Note(0, one.returned or one.invoke, "client", _short(self.describe(one)))
-            for one in self.history.operations
-            if not one.f.endswith(_BOOKKEEPING)
-        ]
+        notes = []
+        for operation in self.history.operations:
+            if not operation.f.endswith(_BOOKKEEPING):
+                event = self.call_event(operation)
+                text = shorten(f"{event.host}: {event.label}")
+                notes.append(Note(0, operation.returned or operation.invoke, "client", text))
         end = max((record.time_ns for record in decoded.records), default=0)
-        notes.append(Note(0, next((one.time for one in self.violations()), end), "verdict", verdict))
+        notes.append(Note(0, self._time_of(self.found[0]) if self.found else end, "verdict", verdict))
         records = sorted((*decoded.records, *notes), key=lambda record: record.time_ns)
         return write_trace(msgspec.structs.replace(decoded, records=tuple(records)))
 
-    def _with_return(self, operation: Operation) -> str:
-        text = _short(self.describe(operation), _TEXT_MAX - 20)
-        if operation.returned is None or operation.returned - operation.invoke < INSTANT_NS:
-            return text
-        return f"{text} {'at' if '->' in text else 'until'} {self._seconds(operation.returned):.3f}"
-
-    def _watch_events(self, watch: Watch) -> Iterator[Event]:
-        client, end = self.client(watch.process), self.verdict.time
-        yield Event(watch.invoke, f"{client}: {describe_watch(watch)}")
+    def _watch_events(self) -> Iterator[NoteEvent]:
+        watch = self.verdict.watch
+        if watch is None:
+            return
+        client = self.client(watch.process)
+        yield NoteEvent(at=self._seconds(watch.invoke), host=client, text=describe_watch(watch))
         for batch in self.watch_responses():
-            yield Event(
-                batch.time, f"{client}: the watch delivers {describe_batch(batch)}", batch.time == end
-            )
+            text = f"the watch delivers {describe_batch(batch)}"
+            is_suspect = batch.time == self.verdict.time
+            yield NoteEvent(at=self._seconds(batch.time), host=client, text=text, is_suspect=is_suspect)
+
+    def _time_of(self, violation: Violation) -> int:
+        return round((self.end if violation.seconds is None else violation.seconds) * 1e9)
+
+    def _shifted(self, event: TimelineEvent) -> TimelineEvent:
+        return msgspec.structs.replace(event, at=self._seconds(round(event.at * 1e9)))
 
     def _seconds(self, time: int) -> float:
         return max(0, time - self.origin) / 1e9
@@ -177,25 +187,12 @@ def _workload(operation: Operation) -> str:
     return operation.f.partition(".")[0] if "." in operation.f else ""
 
 
-def _faults(result: Result) -> Iterator[Event]:
-    for interval in result.intervals:
-        fault = f"{interval.kind} {' '.join(interval.targets)}".strip()
-        yield Event(round(interval.begin * 1e9), f"fault: {fault}")
-        if interval.end is not None and interval.end > interval.begin:
-            yield Event(round(interval.end * 1e9), f"heal: {fault}")
-
-
-def _member_events(result: Result) -> Iterator[Event]:
-    """Yield the elections, restarts, snapshots and errors in the members' logs."""
+def _logged_errors(result: Result) -> Iterator[ErrorEvent]:
     for name, lines in result.logs.items():
-        for time, level, message, fields in lines:
-            if fields.get("role") == "leader":
-                yield Event(time, f"{name}: is leader in term {fields.get('term')}")
-            elif fields.get("fresh") is False:
-                yield Event(time, f"{name}: restarts with {fields.get('entries')} entries in its log")
-            elif level in ("error", "fatal") or message == "applied snapshot":
-                yield Event(time, f"{name}: {message}")
+        for time, level, message, _ in lines:
+            if level in ("error", "fatal"):
+                yield ErrorEvent(at=time / 1e9, host=name, text=message)
 
 
-def _short(text: str, characters: int = _TEXT_MAX) -> str:
-    return text if len(text) <= characters else f"{text[: characters - 4]} ..."
+def _start(event: TimelineEvent) -> float:
+    return event.at

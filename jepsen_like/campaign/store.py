@@ -6,7 +6,7 @@ CAMPAIGN/seed-N/plan.json        every input of the run
                 verdict.json     the checker's verdict with the failing core
                 history.cbor     the clients' requests and responses (for ``tercet check``)
                 schedule.json    the faults, one per line
-                intervals.json   the actual start and end time of each fault
+                timeline.jsonl   the actual start and end time of each fault
                 logs.jsonl       the members' logs, timed from the start of the run
                 run.trace        every step of every member
                 n1.log, ...      the output of each member, for real processes
@@ -26,7 +26,7 @@ from types import MappingProxyType
 import msgspec
 
 from tercet.sim.faults.catalog import describe_schedule
-from tercet.sim.faults.nemesis import FaultInterval
+from tercet.sim.timeline import TimelineEvent
 from tercet.sim.world.host import LogLine
 
 from ..checkers.verdict import Verdict
@@ -87,7 +87,7 @@ def run_files(
         "outcome.json": msgspec.json.format(_encoder.encode(outcome)) + b"\n",
         "verdict.json": msgspec.json.format(_encoder.encode(record.verdict)) + b"\n",
         "schedule.json": _encoder.encode_lines(outcome.plan.all_faults),
-        "intervals.json": _encoder.encode_lines(record.result.intervals),
+        "timeline.jsonl": _encoder.encode_lines(record.result.timeline),
         "logs.jsonl": _encoder.encode_lines(_merged_logs(record.result.logs)),
         "history.cbor": encode(record.history),
         **({"run.trace": trace} if trace else {}),
@@ -174,7 +174,7 @@ class StoredRun(msgspec.Struct, frozen=True):
     outcome: RunResult
     verdict: Verdict
     history: History
-    intervals: list[FaultInterval]
+    timeline: list[TimelineEvent]
     trace: bytes
     logs: list[StoredLogLine] = []
 
@@ -187,7 +187,7 @@ def load_run(directory: Path) -> StoredRun:
             msgspec.json.decode((directory / "outcome.json").read_bytes(), type=RunResult),
             msgspec.json.decode((directory / "verdict.json").read_bytes(), type=Verdict),
             decode((directory / "history.cbor").read_bytes()),
-            msgspec.json.Decoder(FaultInterval).decode_lines((directory / "intervals.json").read_bytes()),
+            msgspec.json.Decoder(TimelineEvent).decode_lines((directory / "timeline.jsonl").read_bytes()),
             trace.read_bytes() if trace.exists() else b"",
             msgspec.json.Decoder(StoredLogLine).decode_lines(logs.read_bytes()) if logs.exists() else [],
         )

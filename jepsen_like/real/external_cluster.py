@@ -126,8 +126,7 @@ async def _observe(plan: Plan) -> tuple[RunResult, Record]:
     result = Result(
         seed=plan.seed, nodes=len(plan.endpoints), digest="", virtual_seconds=spent,
         cpu_seconds=time.process_time() - used, operations=workload.operations, events=0, faults_fired={},
-        points={}, violations=violations, schedule=(), intervals=[], compactions=[], elections=[],
-    )  # fmt: skip
+        points={}, violations=violations, schedule=(), timeline=[], compactions=[],    )  # fmt: skip
     outcome, record = check_run(plan, workload, result)
     return msgspec.structs.replace(outcome, version=version), record
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 
 import msgspec
 
+from tercet.sim.timeline import ElectionEvent, RestartEvent, TimelineEvent
 from tercet.sim.world.host import LogLine
 
-__all__ = ["parse_log"]
+__all__ = ["member_events", "parse_log"]
 
 _STANDARD_FIELDS = ("level", "ts", "msg", "caller", "logger")
 
@@ -26,3 +28,14 @@ def parse_log(text: bytes, began: int) -> list[LogLine]:
         time = round(when.timestamp() * 1e9) - began
         found.append((time, str(fields.get("level", "")), str(fields.get("msg", "")), rest))
     return found
+
+
+def member_events(logs: Mapping[str, Sequence[LogLine]]) -> Iterator[TimelineEvent]:
+    """Yield the elections and restarts that the fields of Tercet's log lines show, by member."""
+    for name, lines in logs.items():
+        for time, _, _, fields in lines:
+            match fields:
+                case {"role": "leader", "term": int(term)}:
+                    yield ElectionEvent(at=time / 1e9, host=name, term=term)
+                case {"fresh": False, "entries": int(entries)}:
+                    yield RestartEvent(at=time / 1e9, host=name, entries=entries)

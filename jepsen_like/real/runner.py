@@ -41,7 +41,7 @@ from ..campaign.store import save_run
 from ..workloads.registry import WORKLOADS, faults_for, is_limited, with_main
 from .fault_atlas import ProcessFaultAtlas
 from .load import RealClientContext, longest_write_gap_ms
-from .logs import parse_log
+from .logs import member_events, parse_log
 from .processes import ClusterFailed, Diverged, NeverStarted, ProcessCluster, require_whole_api
 from .world import Members, Processes
 
@@ -204,6 +204,8 @@ def run_plan_on_processes(plan: Plan, progress: Callable[[str], None] = _ignore_
         if run.never_started is not None:
             raise run.never_started
         logs = {name: cluster.log(name) for name in cluster.names}
+    log_lines = {name: parse_log(text, run.began) for name, text in logs.items()}
+    events = [*run.nemesis.timeline.events, *member_events(log_lines)]
     result = Result(
         seed=plan.seed,
         nodes=plan.nodes,
@@ -216,10 +218,9 @@ def run_plan_on_processes(plan: Plan, progress: Callable[[str], None] = _ignore_
         points={},
         violations=run.violations,
         schedule=plan.schedule or (),
-        intervals=run.nemesis.intervals,
+        timeline=sorted(events, key=lambda event: event.at),
         compactions=run.operator.compactions,
-        elections=[],
-        logs={name: parse_log(text, run.began) for name, text in logs.items()},
+        logs=log_lines,
     )
     progress("checking the history")
     outcome, record = check_run(plan, workload, result)

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import Fault
 from tercet.sim.testbed.nemesis import HostIo
+from tercet.sim.timeline import CrashEvent
 
 from .runs import SimulationResult
 
@@ -80,7 +81,7 @@ def recovery_points(
     Args:
         usual_sites: The sites of the points in the run without faults.
     """
-    crashes = (event for event in result.timeline if event.kind == "crash" and event.host == host)
+    crashes = (event for event in result.timeline if isinstance(event, CrashEvent) and event.host == host)
     if (restarted := next((event.end for event in crashes), None)) is None:
         return []
     later = [(io, number) for io, number in _numbered(result, (host,)) if io.at >= restarted and io.site]

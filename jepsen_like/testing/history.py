@@ -27,7 +27,7 @@ from tercet.core.suggest import unknown_name_message
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import Method
 from tercet.sim.testbed.client_calls import format_call, format_value, report_call
-from tercet.sim.timeline import TimelineEvent
+from tercet.sim.timeline import CallEvent
 from tercet.sim.violation import PropertyViolation
 from tercet.sim.world.host import CURRENT_PROCESS
 
@@ -76,7 +76,7 @@ class _Call:
     returned: int | None = None
     outcome: Outcome = "info"
     result: Any = None
-    event: TimelineEvent | None = None  # None outside a simulated test
+    event: CallEvent | None = None  # None outside a simulated test
 
     def __str__(self) -> str:
         span = f"{self.invoke}..{self.returned or ''}"

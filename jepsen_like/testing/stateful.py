@@ -31,7 +31,7 @@ from tercet.sim.faults.catalog import Fault
 from tercet.sim.testbed.world import SimulatedWorld
 
 from . import strategies
-from .failure_report import format_timeline
+from .failure_report import format_test_timeline
 from .history import History
 from .hypothesis_calls import context_for_thread, target_coverage
 
@@ -198,7 +198,7 @@ class ClusterMachine(RuleBasedStateMachine):
             raise
         finally:
             if failure is not None:
-                failure.add_note("\n".join(format_timeline(self.world.timeline)))
+                failure.add_note("\n".join(format_test_timeline(self.world.timeline)))
 
     def _stop(self) -> None:
         if self._thread.ident is not None:

@@ -35,7 +35,7 @@ from tercet.net.telemetry.latency_plot import latency_plot
 from ..player.page import play_of, render_page
 from .chart import Bar, Row, Window, draw_chart
 from .logs import log_table
-from .timeline import Steps, fault_rows, member_rows, operation_rows, violation_rows, watch_rows
+from .timeline import Steps, event_rows, member_rows, operation_rows, watch_rows
 
 __all__ = ["fill_template", "render_report", "write_report"]
 
@@ -128,12 +128,12 @@ def _render_sections(run: StoredRun, timeline: FailureTimeline, title: str) -> t
             member_rows(play.view, run.outcome.violations),
         )
         player = base64.b64encode(zlib.compress(render_page([play]).encode(), 9)).decode()
-    violations = violation_rows(timeline, steps)
+    violations = event_rows(timeline.violations(), steps)
     calls = operation_rows(timeline, steps) if violations else []
     suspects = [*violations[:1], *(row for row in calls if row.css_class == "suspect")]
     if run.verdict.watch is not None:
         suspects += watch_rows(timeline, run.verdict.watch, steps)
-    faults = fault_rows(run.intervals, steps)
+    faults = event_rows((event for event in run.timeline if event.kind == "fault"), steps)
     bands = [msgspec.structs.replace(bar, step=-1) for row in faults for bar in row.bars]
     bands += [Bar(begin=row.bars[0].begin, end=row.bars[0].end, css_class="violation") for row in violations]
     whole = Window(0.0, max(run.outcome.virtual_seconds, 0.001) * _PAST_THE_END)

@@ -12,13 +12,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from tercet.jepsen_like.testing.failure_report import count_faults, relevant_events
+from tercet.jepsen_like.testing.failure_report import count_faults
 from tercet.jepsen_like.testing.runs import SimulationResult
 from tercet.net.common.exception_groups import only_leaf
-from tercet.sim.timeline import TimelineEvent
+from tercet.sim.timeline import CallEvent, CrashEvent, FaultEvent, TimelineEvent, relevant_events
 
 from .chart import Bar, Row, Window, draw_chart, shortened
 from .report import fill_template
+from .timeline import event_bar, event_row
 
 __all__ = ["render_test_page"]
 
@@ -32,7 +33,6 @@ _ZOOM_THRESHOLD: Final = 0.6  # a longer part of the run is legible without a ch
 _MARGIN: Final = 0.15  # on each side of a zoomed chart, as a fraction of its span
 _MARGIN_SECONDS: Final = 0.008  # at least
 _LABEL_PERCENT: Final = 10  # a narrower bar has no room for text
-_CSS_CLASSES: Final = {"crash": "down", "error": "delivery wrong"}  # where they differ from the kinds
 
 
 def render_test_page(
@@ -69,9 +69,8 @@ def _zoom_windows(events: Sequence[TimelineEvent], whole: Window) -> list[Window
             groups[-1].append(event)
     windows = []
     for group in groups:
-        ends = (
-            event.end for event in group if event.end is not None and event.end < event.at + _CLOSE_SECONDS
-        )
+        bars = map(event_bar, group)
+        ends = (bar.end for bar in bars if bar.end is not None and bar.end < bar.begin + _CLOSE_SECONDS)
         begin, end = group[0].at, max([group[-1].at, *ends])
         margin = max((end - begin) * _MARGIN, _MARGIN_SECONDS)
         is_telling = len(group) > 1 or group[0].kind == "fault"
@@ -81,24 +80,15 @@ def _zoom_windows(events: Sequence[TimelineEvent], whole: Window) -> list[Window
 
 
 def _chart(window: Window, result: SimulationResult, events: Sequence[TimelineEvent]) -> str:
-    rows = []
-    for event in events:
-        if event.kind == "fault":
-            label, _, details = event.text.removeprefix("fault: ").partition(", ")
-            rows.append(Row(label=label, small=details, bars=(_bar(event, window),), css_class="fault"))
+    faults = [event for event in events if isinstance(event, FaultEvent)]
+    rows = [event_row(fault) for fault in faults]
     for host in dict.fromkeys([*result.hosts, *(event.host for event in events if event.host)]):
-        bands = [_bar(event, window) for event in events if host in event.affected]
+        bands = [event_bar(fault) for fault in faults if host in (fault.targets or result.hosts)]
         own = sorted((event for event in events if event.host == host), key=_layer)
         lane = Bar(begin=0.0, end=window.end, css_class="lane")
-        bars = (lane, *bands, *_io_marks(window, result, host), *(_bar(event, window) for event in own))
+        bars = (lane, *bands, *_io_marks(window, result, host), *(_lane_bar(event, window) for event in own))
         rows.append(Row(label=host, bars=bars, css_class="host"))
-    for event in events:
-        if event.kind in ("error", "lost") or event.is_suspect:
-            bar = replace(_bar(event, window), label="")
-            text = (
-                event.text.rpartition(" at ")[0] if event.is_suspect and event.end is not None else event.text
-            )
-            rows.append(Row(label=f"{event.host}: {text}".removeprefix(": "), bars=(bar,), css_class="wrong"))
+    rows += [event_row(event) for event in events if event.kind in ("error", "lost") or event.is_suspect]
     return draw_chart(window, rows)
 
 
@@ -115,17 +105,17 @@ def _io_marks(window: Window, result: SimulationResult, host: str) -> list[Bar]:
 
 def _layer(event: TimelineEvent) -> tuple[bool, bool, bool]:
     """Order the bars of a lane so that long ones do not hide short or important ones."""
-    return event.kind == "lost", event.is_suspect, event.end is not None or event.kind == "note"
+    is_open = isinstance(event, CallEvent | CrashEvent) and event.end is None
+    return event.kind == "lost", event.is_suspect, not is_open
 
 
-def _bar(event: TimelineEvent, window: Window) -> Bar:
-    end = event.end if event.kind in ("call", "crash", "fault") else event.at
-    width = window.percent(window.end if end is None else end) - window.percent(event.at)
-    label = event.text.rpartition(" at ")[0] if event.kind == "call" and width > _LABEL_PERCENT else ""
-    css_class = f"{_CSS_CLASSES.get(event.kind, event.kind)}{' wrong' * event.is_suspect}"
-    return Bar(
-        begin=event.at, end=end, css_class=css_class, label=label, title=f"{event.at:.6f} s: {event.text}"
-    )
+def _lane_bar(event: TimelineEvent, window: Window) -> Bar:
+    """Return the bar of an event. That of a call shows the call, if it has room."""
+    bar = event_bar(event)
+    width = window.percent(window.end if bar.end is None else bar.end) - window.percent(bar.begin)
+    if isinstance(event, CallEvent) and width > _LABEL_PERCENT:
+        return replace(bar, label=event.label)
+    return bar
 
 
 def _table(timeline: Sequence[TimelineEvent]) -> str:
@@ -137,7 +127,7 @@ def _table(timeline: Sequence[TimelineEvent]) -> str:
             continue
         for event in events:
             is_wrong = event.is_suspect or event.kind in ("error", "lost")
-            level = "error" if is_wrong else "" if event.kind in ("call", "note") else "warn"
+            level = "error" if is_wrong else "" if event.kind in ("call", "note", "member") else "warn"
             cells = (f"{event.at:.3f} s", event.host, event.text)
             rows.append(f'<tr class="{level}">{"".join(f"<td>{escape(cell)}</td>" for cell in cells)}</tr>')
     return "".join(rows)

@@ -1,9 +1,12 @@
-"""Build the chart rows of a run report: violations, faults, members, operations and watches."""
+"""Draw the events of a timeline as bars and rows, for the pages of campaigns and of simulated tests.
+
+A campaign's page also has rows for the members' roles and for watches, and links each bar to a trace step.
+"""
 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from tercet.core.raft import Role
 from tercet.core.raft.types import Propose
@@ -12,15 +15,17 @@ from tercet.jepsen_like.campaign.failure_timeline import FailureTimeline
 from tercet.jepsen_like.history.format import Operation, Request, Txn, Watch, WatchBatch
 from tercet.jepsen_like.history.timeline import describe_batch, describe_watch
 from tercet.sim.faults.catalog import KINDS
-from tercet.sim.faults.nemesis import FaultInterval
+from tercet.sim.timeline import CallEvent, CrashEvent, FaultEvent, TimelineEvent, ViolationEvent
 from tercet.sim.violation import Checker, Violation
 
 from ..trace.view import STATE_CHANGE, View
 from .chart import Bar, Row
 
-__all__ = ["Steps", "fault_rows", "member_rows", "operation_rows", "violation_rows", "watch_rows"]
+__all__ = ["Steps", "event_bar", "event_row", "event_rows", "member_rows", "operation_rows", "watch_rows"]
 
 _SECOND = 1e9
+#: The CSS classes that differ from the kinds of their events.
+_CSS_CLASSES = {"crash": "down", "error": "delivery wrong", "member": "note"}
 
 
 class Steps:
@@ -67,31 +72,47 @@ def _written_value(operation: Operation) -> str:
     return operation.value if operation.f == "put" and isinstance(operation.value, str) else ""
 
 
-def violation_rows(timeline: FailureTimeline, steps: Steps | None) -> list[Row]:
-    """Return one row for each violation."""
-    rows = []
-    for time, text, _ in timeline.violations():
-        when = time / _SECOND
-        step = -1 if steps is None else steps.at_seconds(when)
-        bar = Bar(begin=when, end=when, css_class="delivery wrong", title=text, step=step)
-        small = f"at {when:.3f} s"
-        rows.append(Row(label=f"Violation: {text}", small=small, bars=(bar,), css_class="wrong", step=step))
-    return rows
+def event_bar(event: TimelineEvent, step: int = -1) -> Bar:
+    """Return the bar of an event. A click opens the trace at ``step``, unless that is -1."""
+    end = event.end if isinstance(event, CallEvent | CrashEvent | FaultEvent) else event.at
+    css_class = _CSS_CLASSES.get(event.kind, event.kind)
+    if event.is_suspect:
+        css_class += " wrong"
+    return Bar(
+        begin=event.at, end=end, css_class=css_class, title=f"{event.at:.6f} s: {event.text}", step=step
+    )
 
 
-def fault_rows(intervals: Sequence[FaultInterval], steps: Steps | None) -> list[Row]:
-    """Return one row for each injected fault."""
-    rows = []
-    for interval in intervals:
-        kind = KINDS[interval.kind]
-        amount = f" ({text})" if (text := kind.describe_amount(interval.amount)) else ""
-        on = f" on {', '.join(interval.targets)}" if interval.targets else ""
-        label, step = f"{interval.kind}{on}", -1 if steps is None else steps.at_seconds(interval.begin)
-        bar = Bar(begin=interval.begin, end=interval.end, css_class="fault", title=label, step=step)
-        rows.append(
-            Row(label=label, small=f"{kind.summary}{amount}", bars=(bar,), css_class="fault", step=step)
-        )
-    return rows
+def event_row(event: TimelineEvent, step: int = -1) -> Row:
+    """Return a row that shows only this event. ``step`` is as for ``event_bar``."""
+    small = f"at {event.at:.3f} s"
+    match event:
+        case FaultEvent():
+            label = event.label
+            css_class = "fault"
+            summary = [KINDS[event.fault].summary] if event.fault in KINDS else []  # a preemption has none
+            small = "; ".join([*summary, *event.details])
+        case CallEvent():
+            label = event.label.replace("->", "→")
+            css_class = "suspect" if event.is_suspect else ""
+            if event.end is None:
+                small += ", no response"
+            elif event.end > event.at:
+                small += f", completed in {_format_duration(event.end - event.at)}"
+        case ViolationEvent():
+            label = f"Violation: {event.violation}"
+            css_class = "wrong"
+        case _:
+            label = event.text
+            css_class = "wrong"
+    if event.host:
+        label = f"{event.host}: {label}"
+    return Row(label=label, small=small, bars=(event_bar(event, step),), css_class=css_class, step=step)
+
+
+def event_rows(events: Iterable[TimelineEvent], steps: Steps | None) -> list[Row]:
+    """Return one row for each event, with a link to the trace at its time."""
+    return [event_row(event, -1 if steps is None else steps.at_seconds(event.at)) for event in events]
 
 
 def member_rows(view: View, violations: Sequence[Violation]) -> list[Row]:
@@ -133,16 +154,10 @@ def _role_bars(roles: list[tuple[float, str, int, int]], last: float) -> Iterato
 
 def operation_rows(timeline: FailureTimeline, steps: Steps | None) -> list[Row]:
     """Return one row per operation, in invocation order. Those that the checker names are suspects."""
-    rows, named = [], {one.invoke for one in timeline.verdict.core}
-    for one in timeline.operations():
-        label, css_class = timeline.describe(one).replace("->", "→"), "suspect" * (one.invoke in named)
-        begin, end = one.invoke / _SECOND, None if one.returned is None else one.returned / _SECOND
-        took = "no response" if end is None else f"completed in {_format_duration(end - begin)}"
-        step = -1 if steps is None else steps.for_operation(one)
-        bar = Bar(begin=begin, end=end, css_class="call", title=f"{label}\n{begin:.6f} s, {took}", step=step)
-        small = f"at {begin:.3f} s, {took}"
-        rows.append(Row(label=label, small=small, bars=(bar,), css_class=css_class, step=step))
-    return rows
+    return [
+        event_row(timeline.call_event(operation), -1 if steps is None else steps.for_operation(operation))
+        for operation in timeline.operations()
+    ]
 
 
 def _format_duration(seconds: float) -> str:

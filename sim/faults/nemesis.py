@@ -1,8 +1,7 @@
 """The nemesis: executes a fault schedule on simulated or real hosts and heals every fault.
 
 ``sim.faults.injectors`` implements each kind. ``Nemesis`` puts the schedule on the engine's event heap,
-resolves the target "leader" when a fault starts, and records the interval and targets of every fault that
-fired, for reports.
+resolves the target "leader" when a fault starts, and adds every fault that fires to the timeline.
 """
 
 from __future__ import annotations
@@ -10,37 +9,25 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
-import msgspec
-
 from tercet.core.errors import Corruption
 
+from ..timeline import FaultEvent, Timeline
 from ..world.host import DISK_FAILURES, Process
 from ..world.overrides import Overrides
 from .catalog import KINDS, LEADER, Fault, Schedule, Trait, failpoint_of
 from .context import Heal
 from .fault_atlas import all_errors_are
 from .hosts import Hosts
+from .kind import grace_period
 from .operator import Job
 from .triggers import Triggers
 
-__all__ = ["FaultInterval", "Nemesis"]
+__all__ = ["Nemesis"]
 
 _MS = 1_000_000
 _DOWN_MS = 300  # how long a fault at a named failpoint lasts after it has fired
 
 OperatorInjector: TypeAlias = Callable[[Job, Fault, tuple[str, ...]], Heal | None]
-
-
-class FaultInterval(msgspec.Struct):
-    """A fault that fired, with its targets and interval in virtual seconds. ``end`` is None while it is
-    active.
-    """
-
-    kind: str
-    targets: tuple[str, ...]
-    begin: float
-    end: float | None = None
-    amount: int = 0
 
 
 class Nemesis:
@@ -52,6 +39,7 @@ class Nemesis:
         leader: Returns the current leader, or None.
         operator: Performs administrative faults. None skips them.
         needs_snapshot: Returns whether a member needs a snapshot. None means never.
+        timeline: Receives the faults that fire. None creates one.
     """
 
     def __init__(
@@ -61,23 +49,25 @@ class Nemesis:
         leader: Callable[[], str | None],
         operator: OperatorInjector | None = None,
         needs_snapshot: Callable[[str], bool] | None = None,
+        timeline: Timeline | None = None,
     ) -> None:
         self.sim = sim
         self.nodes = tuple(nodes)
-        self.intervals: list[FaultInterval] = []
+        self.timeline = timeline or Timeline(lambda: sim.now)
+        #: The faults that have fired, in order.
+        self.events: list[FaultEvent] = []
+        #: Their number, by kind.
         self.fired: dict[str, int] = {}
-        #: Called with a description when a fault starts ("fault", "crash") or ends ("heal").
-        self.on_change: Callable[[str, str], None] | None = None
         self._leader = leader
         self._operator = operator
         self._needs_snapshot = needs_snapshot
-        self._active: dict[int, tuple[FaultInterval, Heal]] = {}
+        self._active: dict[int, tuple[FaultEvent, Heal]] = {}
         self._number = 0
         self._triggers = Triggers()  # a subclass reports the events
         self._healed = False
         self.overrides = Overrides()
-        self._starting: FaultInterval | None = None  # the fault being injected
-        self._armed: dict[tuple[str, str], FaultInterval] = {}  # armed crashes by (host, operation)
+        self._starting: FaultEvent | None = None  # the fault being injected
+        self._armed: dict[tuple[str, str], FaultEvent] = {}  # armed crashes by (host, operation)
         self._disk_failed: list[Process | None] = []  # the processes that got an injected disk error
         sim.on_crash_point = self._crashed_at_point
 
@@ -141,39 +131,46 @@ class Nemesis:
         targets = self._resolve(fault)
         if targets is None:
             return None
-        interval = self._starting = FaultInterval(fault.kind, targets, self.sim.now, amount=fault.amount)
+        event = self._starting = FaultEvent(
+            at=self.timeline.now(),
+            fault=fault.kind,
+            targets=targets,
+            amount=grace_period(fault) or fault.amount,
+        )
         kind = KINDS[fault.kind]
         heal = kind.inject(self, fault, targets)
         if heal is None:
             return None
         if Trait.ARMED not in kind.traits:  # armed faults are counted when they fire
-            self._count(interval)
+            self._count(event)
         self._number += 1
-        self._active[self._number] = (interval, heal)
+        self._active[self._number] = (event, heal)
         return self._number
 
-    def _count(self, interval: FaultInterval) -> None:
-        self.fired[interval.kind] = self.fired.get(interval.kind, 0) + 1
-        self.intervals.append(interval)
-        self._notify("fault", interval)
+    def _count(self, event: FaultEvent) -> None:
+        self.fired[event.fault] = self.fired.get(event.fault, 0) + 1
+        self.events.append(event)
+        self._add_details(event)
+        self.timeline.add_fault(event)
 
-    def _has_fired(self, interval: FaultInterval) -> bool:
-        return any(interval is fired for fired in reversed(self.intervals))
+    def _add_details(self, event: FaultEvent) -> None:
+        """Describe a fault that has just fired."""
+        kind = KINDS[event.fault]
+        event.is_directed = kind.targets == "pair"
+        if amount := kind.describe_amount(event.amount):
+            event.details += (amount,)
 
-    def _notify(self, what: str, interval: FaultInterval) -> None:
-        if self.on_change is not None:
-            self.on_change(what, f"{interval.kind} {' '.join(interval.targets)}".strip())
+    def _has_fired(self, event: FaultEvent) -> bool:
+        return any(event is fired for fired in reversed(self.events))
 
     def end(self, number: int) -> bool:
         """Heal a fault injected by ``begin``. Idempotent."""
         entry = self._active.pop(number, None)
         if entry is not None:
-            interval, heal = entry
+            event, heal = entry
             heal()
-            if self._has_fired(interval):  # skip armed crashes that never fired
-                interval.end = self.sim.now
-                if interval.end > interval.begin:
-                    self._notify("heal", interval)
+            if self._has_fired(event):  # skip armed crashes that never fired
+                self.timeline.end_fault(event)
         return True
 
     def expects(self, error: BaseException) -> bool:
@@ -190,18 +187,18 @@ class Nemesis:
         return existing if len(existing) == len(names) else None
 
     def arm(self, name: str, operation: str, count: int) -> Heal | None:
-        host, key, interval = self.sim.host(name), (name, operation), self._starting
-        assert interval is not None
+        host, key, event = self.sim.host(name), (name, operation), self._starting
+        assert event is not None
         if host.is_armed(operation):
             return None
         host.arm(operation, count)
-        self._armed[key] = interval
+        self._armed[key] = event
 
         def heal() -> None:
-            if self._armed.get(key) is interval:
+            if self._armed.get(key) is event:
                 del self._armed[key]
                 host.disarm(operation)
-            elif not self._has_fired(interval):
+            elif not self._has_fired(event):
                 return
             elif operation == "step":
                 self.sim.resume(name)
@@ -227,11 +224,12 @@ class Nemesis:
         if operation in DISK_FAILURES:
             self.sim.host(name).disarm(operation)
             self._disk_failed.append(self.sim.host(name).process)
-        interval = self._armed.pop((name, operation), None)
-        if interval is None:
+        event = self._armed.pop((name, operation), None)
+        if event is None:
             return
-        interval.targets, interval.begin = (name,), self.sim.now
-        self._count(interval)
+        event.targets = (name,)
+        event.at = self.timeline.now()
+        self._count(event)
         for number, (active, _) in self._active.items():
-            if active is interval and failpoint_of(interval.kind):
+            if active is event and failpoint_of(event.fault):
                 self.sim.engine.after(_DOWN_MS * _MS, self.end, number)

@@ -1,48 +1,127 @@
-"""The nemesis of a simulated cluster, which also starts faults at the events of its members."""
+"""The nemesis of a simulated run, which also starts faults at events (``sim.faults.triggers``)."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from msgspec.structs import replace
 
 from ..cluster import Cluster
-from ..timeline import Timeline
+from ..timeline import FaultEvent, Timeline
+from ..world.host import CURRENT_PROCESS, Process
 from ..world.world import SimWorld
-from .catalog import Trait, has_trait
+from .catalog import KINDS, Fault, Trait, has_trait
 from .nemesis import Nemesis, OperatorInjector
 from .triggers import OTHER, SELF
 
 __all__ = ["SimNemesis"]
 
+_ACTIONS: Final = {
+    "send": "sends to {peer}",
+    "receive": "receives from {peer}",
+    "write": "writes to its disk",
+    "sync": "begins an fsync",
+}
 _MS: Final = 1_000_000
 
 
 class SimNemesis(Nemesis):
-    """A ``Nemesis`` that observes the I/O and the coverage marks of all current and later members."""
+    """A ``Nemesis`` that observes the messages, disk operations and coverage marks of all hosts."""
 
     sim: SimWorld
 
     def __init__(self, cluster: Cluster, operator: OperatorInjector, timeline: Timeline) -> None:
-        super().__init__(cluster.sim, cluster.names, cluster.leader, operator, cluster.needs_snapshot)
+        super().__init__(
+            cluster.sim, cluster.names, cluster.leader, operator, cluster.needs_snapshot, timeline
+        )
         self._cluster = cluster
-        self._timeline = timeline
+        #: Describes the trigger of the fault that is being injected, or is "".
+        self._cause = ""
+        #: How many faults cut each link before that fault.
+        self._cuts: dict[tuple[str, str], int] = {}
+        self.sim.observe(self.on_io, self.on_event)
 
-    def attach(self, name: str) -> None:
-        """Observe a member's host."""
-        host = self.sim.host(name)
-        host.on_io = host.on_mark = self.on_event
+    def on_io(self, host: str, event: str, peer: str) -> None:
+        """Handle a message, or a disk operation through ``World``. See ``Host.on_io``."""
+        self.on_event(host, "send" if event == "datagram" else event, peer)
 
     def on_event(self, host: str, event: str, peer: str = "") -> None:
         """Start the faults that an event triggers. ``peer`` is the other end of a message."""
-        members = self._cluster.names
-        if host not in members:
-            return  # it has been removed
-        for waiting in self._triggers.take_due(host, event, peer, self.sim.engine.now):
-            names = {SELF: host, OTHER: members[(members.index(host) + 1) % len(members)]}
-            fault = replace(waiting, targets=tuple(names.get(one, one) for one in waiting.targets))
+        for fault in self._take_due(host, event, peer):
+            action = _ACTIONS[event].format(peer=peer) if event in _ACTIONS else f'reaches "{event}"'
             if has_trait(fault, Trait.ON_SEND) and event == "send" and not fault.lag:
-                self._begin(fault)
+                self._begin_triggered(fault, f"as {host} {action}" if len(fault.targets) == 1 else "", None)
             else:
-                now = self.sim.host(host).disk.program_now()  # ahead of the engine after a blocking sync
-                self.sim.engine.at(now + fault.lag * _MS, self._begin, fault)
+                self._fire(fault, f"{host} {action}{self._describe_caller(event)}")
+
+    def _take_due(self, host: str, event: str, peer: str) -> list[Fault]:
+        """Count an event. Return the faults that it triggers, with their host and targets resolved."""
+        members = self._cluster.names
+        due = self._triggers.take_due(host, event, peer, self.sim.engine.now, members)
+        if not due:
+            return due
+        # For an event on any other host, the next member is the first one.
+        position = members.index(host) + 1 if host in members else 0
+        names = {SELF: host, OTHER: members[position % len(members)] if members else OTHER}
+        return [
+            replace(fault, host=host, targets=tuple(names.get(name, name) for name in fault.targets))
+            for fault in due
+        ]
+
+    def _describe_caller(self, event: str) -> str:
+        """Return where the program that causes an event is in its code, or ""."""
+        return ""
+
+    def _fire(self, fault: Fault, action: str) -> None:
+        """Start a fault ``fault.lag`` ms after the current action of ``fault.host``."""
+        caller = CURRENT_PROCESS.get(None)
+        lag = f"{fault.lag} ms" if fault.lag else "right"
+        is_started = False
+
+        def start(_: object = None) -> bool:
+            nonlocal is_started
+            if is_started:
+                return False
+            is_started = True
+            return self._begin_triggered(fault, f"{lag} after {action}", caller)
+
+        now = self.sim.host(fault.host).disk.program_now()  # ahead of the engine after a blocking sync
+        self._schedule(fault, now + fault.lag * _MS, start)
+
+    def _schedule(self, fault: Fault, when: int, start: Callable[..., bool]) -> None:
+        """Call ``start`` at ``when``, in virtual ns. Only its first call has an effect."""
+        self.sim.engine.at(when, start)
+
+    def _begin_triggered(self, fault: Fault, cause: str, caller: Process | None) -> bool:
+        """Start a fault now. ``caller`` is the process that has caused the event, or None."""
+        self._cause = cause
+        try:
+            return self._begin(fault)
+        finally:
+            self._cause = ""
+
+    def begin(self, fault: Fault) -> int | None:
+        """Inject a fault now. See ``Nemesis.begin``."""
+        self._cuts = self.sim.network.cuts()
+        return super().begin(fault)
+
+    def _add_details(self, event: FaultEvent) -> None:
+        super()._add_details(event)
+        cut: list[tuple[str, str]] = []
+        if Trait.ARMED not in KINDS[event.fault].traits:  # an armed fault fires long after ``begin``
+            cut = [link for link, count in self.sim.network.cuts().items() if count > self._cuts.get(link, 0)]
+        if self._cause:
+            event.details += (self._cause,)
+        if cut:
+            event.is_directed = False  # the list shows the directions
+            event.details += (_describe_cut(cut),)
+
+
+def _describe_cut(links: list[tuple[str, str]]) -> str:
+    """Return text such as "cuts a<->b a->c"."""
+    both = [
+        f"{source}<->{target}" for source, target in links if source < target and (target, source) in links
+    ]
+    single = [f"{source}->{target}" for source, target in links if (target, source) not in links]
+    return f"cuts {' '.join([*sorted(both), *sorted(single)])}"

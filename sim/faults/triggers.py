@@ -7,6 +7,7 @@ changes. A trigger such as "the third send from a to b" does not depend on the t
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Final
 
 from .kind import Fault
@@ -40,12 +41,13 @@ class Triggers:
         """Discard all faults."""
         self._waiting.clear()
 
-    def take_due(self, host: str, event: str, peer: str, now: int) -> list[Fault]:
+    def take_due(self, host: str, event: str, peer: str, now: int, members: Collection[str]) -> list[Fault]:
         """Count an event. Remove and return the faults that it triggers."""
         due = []
         for trigger in tuple(self._waiting.get(event, ())):
             fault = trigger.fault
-            if trigger.armed_at <= now and fault.host in ("", host) and fault.peer in ("", peer):
+            is_its_host = host == fault.host if fault.host else host in members
+            if trigger.armed_at <= now and is_its_host and fault.peer in ("", peer):
                 trigger.left -= 1
                 if trigger.left <= 0:
                     self._waiting[event].remove(trigger)

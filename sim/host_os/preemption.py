@@ -153,7 +153,8 @@ class Preemptor:
         #: Whether a thread has run beside another thread of its host, or on behalf of a Trio task.
         self.has_threads = False
         #: Called with the host and a description of each preemption.
-        self.on_preempt: Callable[[str, str], object] = lambda host, text: None
+        #: Called with each preemption, the name of its thread and its place in the code.
+        self.on_preempt: Callable[[Preemption, str, str], object] = lambda fault, thread, location: None
         self._engine = engine
         self._mode = Preempt.NEVER
         self._scheduled: dict[tuple[str, int, str, int], Preemption] = {}
@@ -315,8 +316,7 @@ class Preemptor:
 
     def _preempt(self, thread: Preemptible, frame: FrameType, fault: Preemption) -> None:
         self.fired.append(fault)
-        host, stall = fault.targets[0], f" for {fault.amount} µs" if fault.amount else ""
-        self.on_preempt(host, f"preempt {thread.thread.name} on {host}{stall} in {locate(frame)}")
+        self.on_preempt(fault, thread.thread.name, locate(frame))
         thread.preempted_at = fault.site
         thread.give_way(self._stall, fault.amount * 1000, fault.duration)
         thread.preempted_at = None

@@ -21,7 +21,7 @@ import trio
 from tercet.net.client.client import Client
 from tercet.net.statemachine.declare import Method
 
-from ..timeline import TimelineEvent, current_timeline
+from ..timeline import CallEvent, current_timeline
 from ..world.host import CURRENT_PROCESS, ProcessDied
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
@@ -67,7 +67,7 @@ def report_client_calls() -> Iterator[None]:
 
 
 @contextmanager
-def _reported(text: str) -> Iterator[tuple[TimelineEvent | None, Callable[[str], None]]]:
+def _reported(text: str) -> Iterator[tuple[CallEvent | None, Callable[[str], None]]]:
     """Report the start of a call and any error. Yield its event, and the function that reports a success."""
     timeline = current_timeline()
     if timeline is None or _IN_CALL.get():
@@ -87,7 +87,7 @@ def _reported(text: str) -> Iterator[tuple[TimelineEvent | None, Callable[[str],
 @contextmanager
 def report_call(
     function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]
-) -> Iterator[tuple[TimelineEvent | None, Callable[[str], None]]]:
+) -> Iterator[tuple[CallEvent | None, Callable[[str], None]]]:
     """Add the call that the body makes to the timeline, and any error that it raises.
 
     Yield its event, or None outside a simulated test, and a function that takes the text of a success.

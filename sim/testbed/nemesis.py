@@ -1,4 +1,4 @@
-"""The nemesis of a simulated test. It also starts faults at a program's own network and disk calls."""
+"""The nemesis of a simulated test. It records the programs' I/O, and starts faults at their file calls."""
 
 from __future__ import annotations
 
@@ -13,28 +13,22 @@ from ..cluster import Cluster
 from ..engine.engine import SECOND
 from ..faults.catalog import KINDS, Fault, Schedule, Trait, has_trait
 from ..faults.kind import grace_period
-from ..faults.nemesis import FaultInterval, OperatorInjector
+from ..faults.nemesis import OperatorInjector
 from ..faults.sim_nemesis import SimNemesis
 from ..host_os.kernel import Kernel, current_process
-from ..timeline import Timeline, TimelineEvent
+from ..timeline import NoteEvent, Timeline
 from ..world.host import CURRENT_PROCESS, Process
 from .call_site import call_site, describe_call_site
 
 __all__ = ["HostIo", "TestbedNemesis"]
 
-_ACTIONS: Final = {
-    "send": "sends to ",
-    "receive": "receives from ",
-    "write": "writes to its disk",
-    "sync": "begins an fsync",
-}
 _MS: Final = 1_000_000
 _DELAYS_SHOWN: Final = 4  # for each fault
 _ACTIVITY_MAX: Final = 100_000  # operations that a run records
 
 
 class HostIo(NamedTuple):
-    """An operation of a program: one of ``EVENTS``, at virtual seconds since the test started."""
+    """An operation of a program: one of ``IO_EVENTS``, at virtual seconds since the test started."""
 
     at: float
     host: str
@@ -46,7 +40,7 @@ class HostIo(NamedTuple):
 
 
 class TestbedNemesis(SimNemesis):
-    """Executes the schedules of a test, and describes each fault in the timeline. See ``Nemesis``."""
+    """Executes the schedules of a test. ``on_thread_error`` receives the errors of the programs' threads."""
 
     __test__ = False  # keeps pytest from collecting this class
 
@@ -68,13 +62,7 @@ class TestbedNemesis(SimNemesis):
         self._is_recording = False
         self._waits = 0  # the calls of ``wait_until_healed``
         self._busy_until = -1  # when the last scheduled fault ends, in virtual ns
-        self._cause = ""  # describes the trigger of the fault that is being injected
-        self._cuts: dict[tuple[str, str], int] = {}  # the links' counters before that fault
         self._delayed: Counter[int] = Counter()  # messages, by the number of the fault
-        self._events: dict[int, TimelineEvent] = {}  # by id of the interval
-
-    def attach(self, name: str) -> None:
-        """Do nothing: ``on_io`` already observes every host."""
 
     def play(self, schedule: Schedule) -> None:
         """Schedule the faults, and arm the triggers, relative to the current time."""
@@ -88,7 +76,7 @@ class TestbedNemesis(SimNemesis):
     async def wait_until_healed(self) -> None:
         """Discard the triggers that have not fired, and wait for the end of all other scheduled faults."""
         if self.waited_at is None:
-            self.waited_at = self._timeline.now()
+            self.waited_at = self.timeline.now()
         self._waits += 1
         self._triggers.clear()
         await trio.lowlevel.checkpoint()
@@ -115,23 +103,21 @@ class TestbedNemesis(SimNemesis):
         """Record a message, or a member's disk operation, and start the faults that it triggers."""
         is_datagram = event == "datagram"
         event = "send" if is_datagram else event
-        for fault in self._record(HostIo(self._timeline.now(), host, event, peer, is_datagram)):
-            where = describe_call_site() if event == "send" else ""
-            self._fire(fault, peer, f"{host} {_ACTIONS[event]}{peer}{where}")
+        self._record(HostIo(self.timeline.now(), host, event, peer, is_datagram))
+        self.on_event(host, event, peer)
         if event == "send" and self._active:
             self._note_delay(host, peer)
 
     def _on_file_io(self, host: str, event: str, call: str, path: str) -> None:
-        io = HostIo(self._timeline.now(), host, event, "", False, (call, call_site()))
-        for fault in self._record(io):
+        self._record(HostIo(self.timeline.now(), host, event, "", False, (call, call_site())))
+        for fault in self._take_due(host, event, ""):
             action = f"{host} calls {call} on {path}{describe_call_site()}"
             if fault.is_before:
-                self._extend(fault, self.sim.engine.now)
-                self._begin_with_cause(fault, f"right before {action}", CURRENT_PROCESS.get(None))
+                self._begin_triggered(fault, f"right before {action}", CURRENT_PROCESS.get(None))
             elif event == "sync" and not fault.lag:
                 self._fire_after_sync(fault, action)
             else:
-                self._fire(fault, "", action)
+                self._fire(fault, action)
 
     def _fire_after_sync(self, fault: Fault, action: str) -> None:
         """Start a fault when the sync returns, or when another thread of the host makes a call.
@@ -144,96 +130,42 @@ class TestbedNemesis(SimNemesis):
         def start() -> None:
             # During the sync, another fault may kill the caller, or the test may begin to wait for healing.
             if caller.alive and self._waits == waits:
-                self._extend(fault, self.sim.engine.now)
-                self._begin_with_cause(fault, f"right after {action}", caller)
+                self._begin_triggered(fault, f"right after {action}", caller)
 
         self.kernel.due_faults.setdefault(fault.host, []).append(start)
 
-    def _record(self, io: HostIo) -> list[Fault]:
-        """Record an operation that is about to happen, and return the faults that it triggers."""
+    def _record(self, io: HostIo) -> None:
+        """Record an operation that is about to happen."""
         if self._is_recording and len(self.activity) < _ACTIVITY_MAX:
             self.activity.append(io)
-        return self._triggers.take_due(io.host, io.event, io.peer, self.sim.engine.now)
 
     def _note_delay(self, host: str, peer: str) -> None:
         """Show the first messages that a slow link or sender delays."""
-        for number, (interval, _) in self._active.items():
-            if Trait.ON_SEND in KINDS[interval.kind].traits and interval.targets in ((host,), (host, peer)):
+        for number, (event, _) in self._active.items():
+            if Trait.ON_SEND in KINDS[event.fault].traits and event.targets in ((host,), (host, peer)):
                 self._delayed[number] += 1
                 if self._delayed[number] <= _DELAYS_SHOWN:
-                    self._timeline.add(
-                        host, f"sends to {peer}, which will receive it {interval.amount} ms late"
-                    )
+                    text = f"sends to {peer}, which will receive it {event.amount} ms late"
+                    self.timeline.add(NoteEvent(at=self.timeline.now(), host=host, text=text))
 
-    def _fire(self, fault: Fault, peer: str, action: str) -> None:
-        when = self.sim.host(fault.host).disk.program_now()  # ahead of the engine after a blocking sync
-        when += fault.lag * _MS
+    def _describe_caller(self, event: str) -> str:
+        return describe_call_site() if event == "send" else ""
+
+    def _schedule(self, fault: Fault, when: int, start: Callable[..., bool]) -> None:
         self._extend(fault, when)
-        if has_trait(fault, Trait.ON_SEND) and fault.event == "send" and not fault.lag:
-            cause = f"as {fault.host} sends to {peer}" if len(fault.targets) == 1 else ""
-            self._begin_with_cause(fault, cause)
-            return
-        is_started, caller = False, CURRENT_PROCESS.get(None)
-
-        def start(_: object = None) -> bool:
-            nonlocal is_started
-            was_started, is_started = is_started, True
-            lag = f"{fault.lag} ms" if fault.lag else "right"
-            return not was_started and self._begin_with_cause(fault, f"{lag} after {action}", caller)
-
+        super()._schedule(fault, when, start)
         # The event runs only when the program waits. A program that makes two renames in a row does not wait
         # between them, so its next call also starts the fault.
-        self.sim.engine.at(when, start)
         if when == self.sim.engine.now and fault.event != "receive":
             self.kernel.due_faults.setdefault(fault.host, []).append(start)
 
-    def _begin_with_cause(self, fault: Fault, cause: str, caller: Process | None = None) -> bool:
-        """Start a triggered fault. ``caller`` is the process that made the triggering call, if one did."""
+    def _begin_triggered(self, fault: Fault, cause: str, caller: Process | None) -> bool:
+        self._extend(fault, self.sim.engine.now)
         if fault.kind == "kill-process" and not fault.amount and caller is not None:
             manager = caller.host.service_manager
             if manager is not None and fault.targets == (caller.host.name,):
-                if (position := manager.position_of(caller)) is None:
+                position = manager.position_of(caller)
+                if position is None:
                     return False  # it has ended in the meantime
                 fault = replace(fault, amount=position + 1)
-        self._cause = cause
-        try:
-            return self._begin(fault)
-        finally:
-            self._cause = ""
-
-    def begin(self, fault: Fault) -> int | None:
-        """Inject a fault now. See ``Nemesis.begin``."""
-        self._cuts = self.sim.network.cuts()
-        if grace := grace_period(fault):
-            fault = replace(fault, amount=grace)  # so that the timeline shows the default
-        return super().begin(fault)
-
-    def _notify(self, what: str, interval: FaultInterval) -> None:
-        super()._notify(what, interval)
-        name = f"{interval.kind} {' '.join(interval.targets)}".strip()
-        if what == "heal":
-            self._timeline.add("", f"heal: {name}", "heal")
-            return
-        kind = KINDS[interval.kind]
-        now_cut = {} if Trait.ARMED in kind.traits else self.sim.network.cuts()
-        cut = [link for link, count in now_cut.items() if count > self._cuts.get(link, 0)]
-        if kind.targets == "pair" and not cut:
-            name = f"{interval.kind} {'->'.join(interval.targets)}"
-        details = [kind.describe_amount(interval.amount), self._cause, _describe_cut(cut)]
-        text = ", ".join([f"fault: {name}", *filter(None, details)])
-        self._events[id(interval)] = self._timeline.add_fault(text, interval.targets or self.nodes)
-
-    def end(self, number: int) -> bool:
-        """Heal a fault injected by ``begin``. Idempotent."""
-        entry = self._active.get(number)
-        super().end(number)
-        if entry is not None and (event := self._events.pop(id(entry[0]), None)) is not None:
-            event.end = self._timeline.now()
-        return True
-
-
-def _describe_cut(links: list[tuple[str, str]]) -> str:
-    """Return text such as "cuts a<->b a->c", or "" if there are no links."""
-    both = [f"{one}<->{other}" for one, other in links if one < other and (other, one) in links]
-    single = [f"{one}->{other}" for one, other in links if (other, one) not in links]
-    return f"cuts {' '.join([*sorted(both), *sorted(single)])}" if links else ""
+        return super()._begin_triggered(fault, cause, caller)

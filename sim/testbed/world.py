@@ -33,7 +33,7 @@ from ..host_os.preemption import Preempt, Preemption
 from ..host_os.watchdog import ProgramHung, blocked_threads
 from ..schedules import require_valid_schedule
 from ..simulation import Simulation
-from ..timeline import TimelineEvent
+from ..timeline import ErrorEvent, LostWriteEvent, PreemptionEvent, TimelineEvent
 from ..violation import PropertyViolation
 from ..world.host import CURRENT_PROCESS, Host
 from ..world.journal import MODELS, Model
@@ -127,10 +127,6 @@ class SimulatedWorld:
         self._sim.engine.describe = blocked_tasks
         if not members and seed % 3:
             self._sim.network.jitter_ns = _JITTER_NS
-        self._sim.on_lifecycle = self._timeline.on_lifecycle
-        self._sim.on_io = self._nemesis.on_io
-        for member in self._sim.hosts.values():
-            member.on_io = self._nemesis.on_io
         self._schedule = tuple(fault for fault in schedule if not isinstance(fault, Preemption))
         #: A search has chosen the schedule, so it may name a host that this run does not create.
         self._is_generated = False
@@ -180,7 +176,7 @@ class SimulatedWorld:
             self.hosts[name] = SimulatedHost(
                 self._sim, name, self._on_unhandled, partial(self._log_event, name)
             )
-            self._sim.host(name).disk.on_loss = lambda text: self._timeline.note(name, text, "lost")
+            self._sim.host(name).disk.on_loss = lambda text: self._timeline.note(name, text, LostWriteEvent)
         if function is not None:
             self.hosts[name].start(function, *args)
         return self.hosts[name]
@@ -393,6 +389,7 @@ class SimulatedWorld:
         for number in range(self._clients):
             self.host(f"c{number + 1}")
         await self._simulation.boot()
+        self._timeline.restart_clock()
         self._nemesis.play(self._schedule)
         self._sim.engine.after(seconds_to_ns(self._limit), self._time_out)
         result: list[T] = []
@@ -432,7 +429,7 @@ class SimulatedWorld:
         """Fail the test with an unhandled error. Only the first one is raised."""
         cause = only_leaf(error)
         self._timeline.note(
-            "", f"{source} failed with {type(cause).__name__}: {ADDRESS.sub('', str(cause))}", "error"
+            "", f"{source} failed with {type(cause).__name__}: {ADDRESS.sub('', str(cause))}", ErrorEvent
         )
         if self._error is None:
             self._error = error
@@ -440,8 +437,17 @@ class SimulatedWorld:
                 error.add_note(f"{source} raised this {self.now:.3f} s after the test began")
             self._scope.cancel()
 
-    def _on_preempt(self, host: str, text: str) -> None:
-        self._timeline.add_fault(f"fault: {text}", (host,)).end = self.now
+    def _on_preempt(self, fault: Preemption, thread: str, location: str) -> None:
+        event = PreemptionEvent(
+            at=self.now,
+            end=self.now,
+            fault=fault.kind,
+            targets=fault.targets,
+            amount=fault.amount,
+            thread=thread,
+            location=location,
+        )
+        self._timeline.add(event)
 
     def _on_paused(self, host: Host, task: trio.lowlevel.Task) -> None:
         self._log_event(host.name, f"is paused in {task_location(task) or task.name}")

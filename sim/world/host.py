@@ -15,6 +15,7 @@ import inspect
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
+from enum import Enum, auto
 from typing import Final, Protocol, TypeAlias
 
 import outcome
@@ -30,6 +31,7 @@ __all__ = [
     "DISK_FAILURES",
     "DeferredWakeup",
     "Host",
+    "Lifecycle",
     "LogLine",
     "Mortal",
     "Process",
@@ -49,6 +51,14 @@ DISK_FAILURES: Final = ("disk-error", "disk-full")
 _MAX_LOG_LINES: Final = 1000
 #: A log record: (virtual ns, level, message, fields).
 LogLine: TypeAlias = tuple[int, str, str, Mapping[str, object]]
+
+
+class Lifecycle(Enum):
+    """What happens to all programs of a host."""
+
+    START = auto()
+    KILL = auto()
+    POWER_CUT = auto()
 
 
 class ProcessDied(BaseException):

@@ -27,7 +27,7 @@ from .clock import HostClock, SimClock
 from .compute import SimCompute
 from .disk import SimDisk
 from .disk_port import DiskPort
-from .host import CURRENT_PROCESS, DISK_FAILURES, Host, Process
+from .host import CURRENT_PROCESS, DISK_FAILURES, Host, Lifecycle, Process
 from .journal import MODELS, Model
 from .network import NetworkPort, SimNetwork
 from .probe import SimProbe
@@ -79,10 +79,11 @@ class SimWorld:
         self.on_failure: Callable[[str, BaseException], None] | None = None
         #: Called with the host and the operation when an armed crash point fires.
         self.on_crash_point: Callable[[str, str], None] | None = None
-        #: Called with the host and "starts", "is killed" or "loses power".
-        self.on_lifecycle: Callable[[str, str], None] | None = None
-        #: Becomes ``Host.on_io`` of the hosts that are created from now on.
-        self.on_io: Callable[[str, str, str], None] | None = None
+        #: Called with the host when it starts, is killed or loses power.
+        self.on_lifecycle: Callable[[str, Lifecycle], None] | None = None
+        #: The arguments of ``observe``, for the hosts that are created later.
+        self._on_io: Callable[[str, str, str], None] | None = None
+        self._on_mark: Callable[[str, str], None] | None = None
         #: Whether clients retry calls whose outcome is indeterminate.
         self.clients_retry = False
         self.harmful_calls = HarmfulCalls(self._end_and_restart)
@@ -103,9 +104,18 @@ class SimWorld:
         if found is None:
             found = SimMachine(self.engine, name, len(self.hosts), self.file_system)
             found.on_crash_point = self._crash_point
-            found.on_io = self.on_io
+            found.on_io = self._on_io
+            found.on_mark = self._on_mark
             self.hosts[name] = self.network.hosts[name] = found
         return found
+
+    def observe(self, on_io: Callable[[str, str, str], None], on_mark: Callable[[str, str], None]) -> None:
+        """Set ``Host.on_io`` and ``Host.on_mark`` of all current and later hosts."""
+        self._on_io = on_io
+        self._on_mark = on_mark
+        for host in self.hosts.values():
+            host.on_io = on_io
+            host.on_mark = on_mark
 
     def world_for(self, name: str) -> World:
         """Return the ``World`` of a host's current process, creating the first process if necessary."""
@@ -195,7 +205,7 @@ class SimWorld:
         self.programs[name] = program
         host.up = True
         if self.on_lifecycle is not None:
-            self.on_lifecycle(name, "starts")
+            self.on_lifecycle(name, Lifecycle.START)
         process = self._new_main_process(host)
         self.engine.note(_NOTE_LIFECYCLE, host.index, process.number << 8)
         self._nursery.start_soon(self._supervise, process, program, name=f"{name}#{process.number}")
@@ -293,7 +303,7 @@ class SimWorld:
         if not alive and (not power or not host.up):
             return False
         if self.on_lifecycle is not None:
-            self.on_lifecycle(host.name, "loses power" if power else "is killed")
+            self.on_lifecycle(host.name, Lifecycle.POWER_CUT if power else Lifecycle.KILL)
         processes, host.children = host.processes, []
         for one in processes:
             if one.alive:

@@ -54,10 +54,13 @@ def test_fault_hits_the_member_of_the_event_after_its_lag() -> None:
         Fault(500, "power-cut", 50, (SELF,), event="leader elected", count=9),
     )
     _, record = run_plan(replace(QUIET, schedule=(*moves, *triggered)))
-    pause, kill = (one for one in record.result.intervals if one.kind != "move-leader")
-    assert (pause.kind, pause.targets, kill.kind, kill.targets) == ("pause", ("n3",), "kill", ("n2",))
-    assert kill.begin - pause.begin == pytest.approx(0.007)
-    assert any(0 <= pause.begin - time / 1e9 < 0.005 for time in record.result.elections)
+    pause, kill = (
+        event for event in record.result.timeline if event.kind == "fault" and event.fault != "move-leader"
+    )
+    assert (pause.fault, pause.targets, kill.fault, kill.targets) == ("pause", ("n3",), "kill", ("n2",))
+    assert kill.at - pause.at == pytest.approx(0.007)
+    assert kill.text == 'fault: kill n2, 7 ms after n2 reaches "leader elected"'
+    assert any(0 <= pause.at - time / 1e9 < 0.005 for time in record.result.elections)
 
 
 def test_lost_responses_make_outcomes_unknown() -> None:

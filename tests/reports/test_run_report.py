@@ -22,10 +22,8 @@ from tercet.net.telemetry.latency_plot import latency_plot
 from tercet.reports.run.chart import Window
 from tercet.reports.run.logs import log_table
 from tercet.reports.run.report import render_report, write_report
-from tercet.reports.run.timeline import fault_rows
 from tercet.reports.trace.view import view_of
 from tercet.sim.faults.catalog import KINDS
-from tercet.sim.faults.nemesis import FaultInterval
 from tercet.sim.violation import Violation
 
 from .browser import Browser, needs_browser
@@ -80,12 +78,9 @@ def test_headline_matches_checker(checker: str, headline: str) -> None:
     assert explain_verdict("invalid", [Violation(checker, "", "")])[0] == headline
 
 
-@pytest.mark.parametrize(("kind", "amount", "label"), [
-    ("crash-in-sync", 3, "completes (no. 3)"), ("rolling-restart", 0, ""), ("latency", 40, "(40 ms)"),
-])  # fmt: skip
-def test_fault_row_describes_the_amount(kind: str, amount: int, label: str) -> None:
-    (row,) = fault_rows([FaultInterval(kind, (), 1.0, amount=amount)], None)
-    assert row.small.endswith(label or KINDS[kind].summary)
+def test_fault_row_describes_the_kind_and_the_details() -> None:
+    row = event_row(FaultEvent(at=1.0, fault="latency", targets=("n1",), amount=40, details=("40 ms",)))
+    assert (row.label, row.small) == ("latency n1", f"{KINDS['latency'].summary}; 40 ms")
 
 
 @needs_browser

@@ -24,6 +24,7 @@ from tercet.sim.faults.catalog import (
 from tercet.sim.faults.nemesis import Nemesis
 from tercet.sim.faults.operator import Job
 from tercet.sim.testbed.scheduler_hook import HostScheduler
+from tercet.sim.timeline import Timeline
 from tercet.sim.world.message_proxy import Proxy
 from tercet.sim.world.world import SimWorld
 
@@ -137,7 +138,7 @@ def test_every_kind_fires_and_changes_the_world(kind: str) -> None:
         fault = msgspec.structs.replace(fault, amount=3)
     nemesis, middle, _ = play((fault,), 3.0)
     assert nemesis.fired == {fault.kind: 1}
-    assert [interval.kind for interval in nemesis.intervals] == [fault.kind]
+    assert [interval.fault for interval in nemesis.events] == [fault.kind]
     if kind not in (
         "reset",
         "reset-peers",
@@ -159,7 +160,7 @@ def test_every_fault_is_healed(kind: str) -> None:
         after.values[name] = tuple(row)
     assert after == expected
     assert all(
-        interval.end is not None for interval in nemesis.intervals if not interval.kind.startswith("crash")
+        interval.end is not None for interval in nemesis.events if not interval.fault.startswith("crash")
     )
 
 
@@ -328,12 +329,12 @@ def play_and_record(schedule: Schedule) -> tuple[Nemesis, list[tuple[str, str]]]
     """Run a schedule for 5 s. Return the nemesis and its notifications."""
     sim = SimWorld(5, NODES)
     seen: list[tuple[str, str]] = []
+    timeline = Timeline(lambda: sim.now, lambda what, text: seen.append((what, text)))
 
     async def main() -> Nemesis:
         for name in NODES:
             sim.start(name, busy)
-        nemesis = Nemesis(sim, NODES, lambda: None)
-        nemesis.on_change = lambda what, text: seen.append((what, text))
+        nemesis = Nemesis(sim, NODES, lambda: None, timeline=timeline)
         nemesis.play(schedule)
         await sim.sleep(5)
         nemesis.heal()
@@ -344,14 +345,14 @@ def play_and_record(schedule: Schedule) -> tuple[Nemesis, list[tuple[str, str]]]
 
 def test_armed_crash_interval_lasts_from_crash_to_restart() -> None:
     nemesis, seen = play_and_record((Fault(100, "crash-at-point", 1500, ("n1",), 3),))
-    (interval,) = nemesis.intervals
-    assert interval.end == 1.6 and 0.1 < interval.begin < 1.6
+    (interval,) = nemesis.events
+    assert interval.end == 1.6 and 0.1 < interval.at < 1.6
     assert seen == [("fault", "crash-at-point n1"), ("heal", "crash-at-point n1")]
 
 
 def test_armed_crash_that_never_fires_is_not_reported() -> None:
     nemesis, seen = play_and_record((Fault(100, "crash-at-point", 1500, ("n1",), 100_000),))
-    assert (nemesis.intervals, nemesis.fired, seen) == ([], {}, [])
+    assert (nemesis.events, nemesis.fired, seen) == ([], {}, [])
 
 
 def test_crashes_armed_for_different_operations_are_independent() -> None:
@@ -361,4 +362,4 @@ def test_crashes_armed_for_different_operations_are_independent() -> None:
     )
     nemesis, _ = play_and_record(schedule)
     assert nemesis.fired == {"crash-at-point": 1}
-    assert [interval.end for interval in nemesis.intervals] == [1.0]
+    assert [interval.end for interval in nemesis.events] == [1.0]
