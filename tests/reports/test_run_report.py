@@ -22,8 +22,10 @@ from tercet.net.telemetry.latency_plot import latency_plot
 from tercet.reports.run.chart import Window
 from tercet.reports.run.logs import log_table
 from tercet.reports.run.report import render_report, write_report
+from tercet.reports.run.timeline import event_row
 from tercet.reports.trace.view import view_of
 from tercet.sim.faults.catalog import KINDS
+from tercet.sim.timeline import FaultEvent
 from tercet.sim.violation import Violation
 
 from .browser import Browser, needs_browser
